@@ -1,46 +1,61 @@
-# The targets of this project. `make demo` and `make test` set up all they need themselves.
+# Every target installs and builds what it needs. Run `make` to list them.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
+.PHONY: help setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
-# Most tests wait for processes most of the time; tests/conftest.py keeps the heaviest from running at once.
+# More workers than cores, because most tests wait for other processes.
 TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
 SECONDS_EACH = $(or $(SECONDS),60)
+PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
 CPP_DIRS := dataplane/core tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := controlplane clustercli integration dataplane bench tests tools
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: ## Install system packages (as root), .venv, the native build
+setup: ## Install system packages (as root), development tools and the native build
 	@tools/setup
+
+setup-run: ## The same without development tools
+	@tools/setup run
 
 protos: ## Generate the protobuf modules into build/gen
 	@$(BIN)/python tools/protogen.py . build/gen
 
-demo: setup ## The main job on this machine (REPORT=FILE TRACE=FILE REQUESTS=N)
+demo: setup-run ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N)
 	@$(BIN)/akv demo $(if $(REPORT),--report "$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
 	  $(if $(REQUESTS),--requests "$(REQUESTS)")
 
-lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format
+lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs
 	@tools/lint
+
+docs: setup ## Build the manual into build/site
+	@$(BIN)/mkdocs build --strict
 
 fmt: setup ## Format Python and C++
 	$(BIN)/ruff check --fix $(PY_DIRS)
 	$(BIN)/ruff format $(PY_DIRS)
 	@$(BIN)/clang-format -i $(CPP_FILES)
 
-native-tests: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
+native-tests: setup ## C++ tests
+	@tools/native-tests release
+
+test: lint native-tests ## Lint, native, unit and integration tests
+	@$(PYTEST) tests/unit tests/integration
+
+# The fault tests mostly wait, so the sanitizer build uses the idle CPU. The last step reports its errors.
+test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and UBSan
+	@nice -n 19 tools/native-tests asan all >/dev/null 2>&1 & trap wait EXIT; $(PYTEST) tests/e2e
 	@tools/native-tests asan
 
-test: lint native-tests ## Lint and all tests
-	@$(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
+asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
+	@tools/native-tests asan
 
 tsan: setup ## C++ tests under ThreadSanitizer
 	@tools/native-tests tsan
@@ -55,10 +70,10 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 	@tools/setup check
 	@tools/fuzz $(SECONDS_EACH)
 
-properties: setup ## Property tests with new examples, 300 each where a test names no number
+properties: setup ## Property tests with fresh random examples
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-check: test tsan tidy fuzz properties ## What must be green before a change is done
+check: test test-e2e tsan tidy fuzz properties ## test and test-e2e, plus TSan, clang-tidy and fuzzing
 
 bench: setup ## One figure of docs/performance.md (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); alone: their names
 	@$(BIN)/python -m bench.figures $(or $(WHAT),--help) $(if $(QUICK),--quick) \
@@ -77,12 +92,12 @@ soak: setup ## Random faults on network namespaces, as root (FAULTS=200 SEED=N)
 	@AKV_FAULT_FULL=1 AKV_FAULTS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/fault/test_table_random.py
 
-lock: setup ## Write requirements.lock and requirements-plots.lock anew from pyproject.toml
+lock: setup ## Regenerate requirements*.lock from pyproject.toml
 	@tools/lock
 
-proto-baseline: setup ## Accept the protos of today as what `buf breaking` compares with
+proto-baseline: setup ## Make the current protos the baseline of `buf breaking`
 	@$(BIN)/buf build --exclude-source-info -o protos/baseline.json
 
 clean: ## Remove everything that was built (not .venv)
-	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf build dist dataplane/_native*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find $(PY_DIRS) -name __pycache__ -type d -prune -exec rm -rf {} +

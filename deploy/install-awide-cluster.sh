@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Installs the cluster service of a storage or witness host, or takes it off again.
+# Installs or uninstalls the cluster service on a storage or witness host.
 #
-# It can be run again and again: what is right stays, what is old is replaced, and settings that are there
-# are never changed. See docs/install.md.
+# Idempotent: outdated programs and units are replaced, and existing settings are kept. See
+# docs/deploy/install.md.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -16,7 +16,7 @@ readonly units=/etc/systemd/system
 readonly user=awide
 readonly commands=(awide-cluster clustercli akv-card-exporter akv-ping-exporter akv-witness-exporter akv-gateway
   akv-dataplane akv-softcard akv-nvme akv-agent)
-# What the agent keeps. Weights (/var/lib/akv/weights) are the operator's and are never removed.
+# Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
 readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/log/adp /srv/docker/awide/monitoring)
 
@@ -38,20 +38,20 @@ usage() {
   cat <<END
 Usage: $program [install|uninstall] [options]
 
-  --from PATH            install the program from this source tree or wheel
-                         (default: the tree that this script lies in)
-  --venv DIR             use the programs of this virtual environment instead of making $home/venv
+  --from PATH            source tree, or akv wheel; an akv_client wheel beside it is installed too
+                         (default: the tree that contains this script)
+  --venv DIR             use the programs of this virtual environment instead of creating $home/venv
   --host NAME            name of this host in the cluster (default: the machine's)
-  --address ADDRESS      literal address to serve on and to tell others (default: 127.0.0.1)
-  --witness              a host without cards: the witness exporter takes the card exporter's place
+  --address ADDRESS      IP address to listen on and advertise (default: 127.0.0.1)
+  --witness              a host without cards: run the witness exporter instead of the card exporter
   --insecure-loopback    serve without certificates, on loopback addresses only
   --no-start             don't enable and start the services
-  --root DIR             place the files below DIR, start nothing, make no user; needs --venv
+  --root DIR             only write files under DIR; start no service and create no user; needs --venv
   --dry-run              show what would be done, and do nothing
-  --purge                with uninstall: also settings, state, etcd's data and logs
-  -h, --help             show this
+  --purge                with uninstall: also remove settings, state, etcd data and logs
+  -h, --help             show this help
 
-Exit codes: 0 done, 1 failed, 2 wrong usage.
+Exit codes: 0 success, 1 failure, 2 usage error.
 END
 }
 
@@ -63,20 +63,20 @@ fail() {
 }
 say() { echo "$*"; }
 
-# act DESCRIPTION COMMAND...: says what is done, and does it unless --dry-run.
+# act DESCRIPTION COMMAND...: prints the description and runs the command, unless --dry-run is given.
 act() {
-  local what=$1 && shift
+  local description=$1 && shift
   changed=1
   if ((dry_run)); then
-    say "would $what"
+    say "would $description"
     return
   fi
-  say "$what"
+  say "$description"
   "$@"
 }
 
 # ---- options ------------------------------------------------------------------------------------------
-value_of() { if [ $# -lt 2 ] || [ -z "$2" ]; then fail 2 "$1 needs a value"; fi; }
+require_value() { if [ $# -lt 2 ] || [ -z "$2" ]; then fail 2 "$1 needs a value"; fi; }
 
 parse() {
   while [ $# -gt 0 ]; do
@@ -88,7 +88,7 @@ parse() {
       --no-start) start=0 ;;
       --purge) purge=1 ;;
       --from | --venv | --host | --address | --root)
-        value_of "$@"
+        require_value "$@"
         printf -v "${1#--}" %s "$2"
         shift
         ;;
@@ -96,7 +96,7 @@ parse() {
         usage
         exit 0
         ;;
-      *) fail 2 "$1 is not an option; $program --help shows them" ;;
+      *) fail 2 "unknown option $1; see $program --help" ;;
     esac
     shift
   done
@@ -107,7 +107,7 @@ is_loopback() { [[ $address =~ ^(127\.|::1$) ]]; }
 check_options() {
   [[ $root == "" || $root == /* ]] || fail 2 "--root $root is not an absolute path"
   root=${root%/}
-  [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge goes with uninstall only"
+  [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge requires uninstall"
   [ "$action" = install ] || return 0
   [[ $address =~ ^[0-9a-fA-F.:]+$ ]] || fail 2 "--address $address is not a literal IPv4 or IPv6 address"
   [[ $host == "" || $host =~ ^[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?$ ]] ||
@@ -115,9 +115,9 @@ check_options() {
   if ((insecure)) && ! is_loopback; then
     fail 2 "--insecure-loopback serves on loopback addresses only, and --address is $address"
   fi
-  [[ $root == "" || $venv != "" ]] || fail 2 "--root places files only: name the programs' --venv too"
+  [[ $root == "" || $venv != "" ]] || fail 2 "--root requires --venv"
   [[ $venv == "" || $venv == /* ]] || fail 2 "--venv $venv is not an absolute path"
-  [[ $venv == "" || $from == "" ]] || fail 2 "--venv brings the programs, so --from has no use: give one of them"
+  [[ $venv == "" || $from == "" ]] || fail 2 "--venv and --from are mutually exclusive"
 }
 
 check_machine() {
@@ -136,8 +136,8 @@ check_machine() {
 with_systemd() { [ -z "$root" ] && [ -d /run/systemd/system ]; }
 
 # ---- files --------------------------------------------------------------------------------------------
-# place SOURCE TARGET MODE: makes TARGET what SOURCE is; the rename makes it all or nothing.
-place() {
+# sync_file SOURCE TARGET MODE: atomically replaces TARGET if it differs from SOURCE.
+sync_file() {
   local source=$1 target=$root$2 mode=$3
   if [ -f "$target" ] && cmp -s "$source" "$target"; then
     say "unchanged $2"
@@ -154,7 +154,7 @@ put_file() {
   mv -f "$2.new" "$2"
 }
 
-# keep_or_create SOURCE TARGET: a file that is the operator's once it is there.
+# keep_or_create SOURCE TARGET: installs a settings file unless it exists.
 keep_or_create() {
   if [ -e "$root$2" ]; then
     say "kept $2"
@@ -170,7 +170,7 @@ link() {
     return
   fi
   if [ -e "$root$links/$name" ] && [ ! -L "$root$links/$name" ]; then
-    fail 1 "$links/$name is there and is not a link of this installation: move it away first"
+    fail 1 "$links/$name exists and is not a symlink: remove or rename it first"
   fi
   act "link $links/$name -> $wanted" put_link "$wanted" "$root$links/$name"
 }
@@ -187,7 +187,7 @@ directory() {
     act "create $path/" install -d -m "$mode" "$root$path"
   fi
   if [ -z "$root" ] && ((!dry_run)) && [ "$(stat -c %U "$path")" != "$user" ]; then
-    act "give $path/ to $user" chown -R "$user:$user" "$path"
+    act "chown $path/ to $user" chown -R "$user:$user" "$path"
   fi
 }
 
@@ -199,14 +199,29 @@ remove() {
 }
 
 # ---- install ------------------------------------------------------------------------------------------
-# What the programs were installed from, so that a second run installs nothing.
+# Digest of a wheel or source tree, used to skip reinstalling unchanged programs.
 source_digest() {
   if [ -f "$1" ]; then
-    sha256sum <"$1"
+    cat "${distributions[@]}" | sha256sum
   else
-    (cd "$1" && find pyproject.toml CMakeLists.txt clustercli controlplane dataplane integration bench protos tools/protogen.py -type f \
-      -not -name '*.pyc' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
+    (cd "$1" && find pyproject.toml CMakeLists.txt clustercli controlplane dataplane integration protos tools/protogen.py -type f \
+      -not -name '*.pyc' -not -name '*.so' -not -path 'integration/build/*' -not -path '*.egg-info/*' \
+      -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
   fi
+}
+
+# Both distributions are installed by path. akv-client is optional: of the programs, only `akv demo` needs it.
+find_distributions() {
+  local client
+  from=$(realpath "$from")
+  distributions=("$from")
+  if [ -d "$from" ]; then
+    distributions+=("$from/integration")
+    return
+  fi
+  for client in "${from%/*}"/akv_client-*.whl; do
+    [ ! -f "$client" ] || distributions+=("$client")
+  done
 }
 
 install_program() {
@@ -215,6 +230,7 @@ install_program() {
   [ -n "$from" ] || from=$(dirname "$here")
   [ -f "$from" ] || [ -f "$from/pyproject.toml" ] ||
     fail 1 "$from is neither a wheel nor the project's source tree: name one with --from"
+  find_distributions
   local digest
   digest=$(source_digest "$from")
   if [ "$(cat $home/source.sha256 2>/dev/null)" = "$digest" ]; then
@@ -225,14 +241,14 @@ install_program() {
 }
 put_program() {
   mkdir -p $home
-  rm -f $home/source.sha256 # a run that is broken off is taken up again by the next one
+  rm -f $home/source.sha256 # so that an interrupted installation is repeated
   [ -x "$venv/bin/python" ] || python3 -m venv "$venv"
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --upgrade --force-reinstall "$from"
+  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --upgrade --force-reinstall "${distributions[@]}"
   echo "$1" >$home/source.sha256
 }
 
 install_user() {
-  place "$here/sysusers-awide.conf" /usr/lib/sysusers.d/awide.conf 0644
+  sync_file "$here/sysusers-awide.conf" /usr/lib/sysusers.d/awide.conf 0644
   [ -z "$root" ] || return 0
   id "$user" >/dev/null 2>&1 ||
     act "create the user $user" useradd --system --home-dir /var/lib/awide-cluster --shell /usr/sbin/nologin "$user"
@@ -241,7 +257,7 @@ install_user() {
 settings_file() {
   local name=${host:-$(uname -n)}
   cat <<END
-# Settings of this host's cluster service and exporters (docs/cluster.md has all of them).
+# Settings of this host's cluster service and exporters (docs/operate/cluster.md describes them).
 AWC_HOST=$name
 AWC_ADDRESS=$address
 AWC_WITNESS=$witness
@@ -259,7 +275,7 @@ END
     echo "# Without certificates, on loopback addresses only."
     echo "AWC_SECURITY=insecure-loopback"
   else
-    echo "# The exporters serve HTTPS with the host's certificate (exporters.env says so to them)."
+    echo "# The exporters serve HTTPS with the host's certificate (see exporters.env)."
     echo "AWC_EXPORTER_TLS=1"
   fi
 }
@@ -270,18 +286,18 @@ exporters_file() {
 }
 
 install_settings() {
-  local written
-  written=$(mktemp)
-  settings_file >"$written"
-  keep_or_create "$written" "$config/awide-cluster.env"
-  rm -f "$written"
+  local temporary
+  temporary=$(mktemp)
+  settings_file >"$temporary"
+  keep_or_create "$temporary" "$config/awide-cluster.env"
+  rm -f "$temporary"
   keep_or_create "$here/settings/adpcli_compat.env" "$config/adpcli_compat.env"
-  # The exporters' own file: the cluster service refuses keys that are not its own.
+  # A separate file, because the cluster service rejects unknown keys.
   keep_or_create <(exporters_file) "$config/exporters.env"
   [ -n "$root" ] || ((dry_run)) || chown -R "root:$user" "$config"
 }
 
-# The node agent's settings; what the script can't know is the operator's to fill in.
+# Fills in node_id and address. The operator completes the rest.
 agent_file() {
   sed -e "s/^node_id: [^ ]*/node_id: ${host:-$(uname -n)}/" -e "s/^address: [^ ]*/address: $address/" \
     "$here/settings/agent.yaml"
@@ -291,18 +307,18 @@ install_agent_settings() { keep_or_create <(agent_file) "$agent_config/agent.yam
 install_units() {
   local file
   for file in "$here"/systemd/*.service; do
-    place "$file" "$units/${file##*/}" 0644
+    sync_file "$file" "$units/${file##*/}" 0644
   done
 }
 
-# Settings that are there say whether the host is a witness, whatever this run was told.
-heed_settings() {
+# An existing AWC_WITNESS setting overrides --witness.
+read_witness_setting() {
   local file=$root$config/awide-cluster.env wanted=$witness
   [ -r "$file" ] || return 0
   witness=$(sed -n -E "s/^[[:space:]]*(export )?AWC_WITNESS=[\"']?([01]).*/\2/p" "$file")
   witness=${witness:-0}
   if ((wanted && !witness)); then
-    say "AWC_WITNESS is 0 in $config/awide-cluster.env, and settings are yours: set it to 1 there and run this again"
+    say "AWC_WITNESS is 0 in $config/awide-cluster.env, which is never overwritten: set it to 1 there and run this again"
   fi
 }
 
@@ -310,7 +326,7 @@ services() {
   echo awide-cluster.service akv-ping-exporter.service
   if ((witness)); then echo akv-witness-exporter.service; else echo akv-card-exporter.service; fi
 }
-# The exporter that this host does not have: both would want the same port.
+# The card and witness exporters use the same port, so the unused one must be stopped.
 other_exporter() { if ((witness)); then echo akv-card-exporter.service; else echo akv-witness-exporter.service; fi; }
 
 start_services() {
@@ -318,7 +334,7 @@ start_services() {
   ((!units_changed)) || act "reload systemd" systemctl daemon-reload
   ((start)) || return 0
   local name
-  # The agent waits for its settings and certificate; once an operator has enabled it, it is kept up to date.
+  # The operator enables the agent after configuring it. Restart it only if it is enabled.
   if ((changed)) && systemctl is-enabled --quiet akv-agent.service 2>/dev/null; then
     act "restart akv-agent.service" systemctl restart akv-agent.service
   fi
@@ -332,19 +348,18 @@ start_services() {
   done
 }
 
-# Bash loads it for `clustercli` when it is first completed.
 install_completion() {
-  local written
-  written=$(mktemp)
+  local temporary
+  temporary=$(mktemp)
   if ((dry_run)) && [ ! -x "$venv/bin/clustercli" ]; then
     say "would create /usr/share/bash-completion/completions/clustercli"
-  elif _CLUSTERCLI_COMPLETE=source_bash "$venv/bin/clustercli" >"$written" && [ -s "$written" ]; then
-    place "$written" /usr/share/bash-completion/completions/clustercli 0644
+  elif _CLUSTERCLI_COMPLETE=source_bash "$venv/bin/clustercli" >"$temporary" && [ -s "$temporary" ]; then
+    sync_file "$temporary" /usr/share/bash-completion/completions/clustercli 0644
   else
-    rm -f "$written"
-    fail 1 "$venv/bin/clustercli gives no shell completion: is it complete?"
+    rm -f "$temporary"
+    fail 1 "$venv/bin/clustercli did not print a completion script: reinstall it"
   fi
-  rm -f "$written"
+  rm -f "$temporary"
 }
 
 install_all() {
@@ -354,7 +369,7 @@ install_all() {
   install_user
   for name in "${data_dirs[@]}"; do directory "$name" 0750; done
   install_settings
-  heed_settings
+  read_witness_setting
   install_agent_settings
   install_units
   install_completion
@@ -368,7 +383,7 @@ install_all() {
 }
 
 # ---- uninstall ----------------------------------------------------------------------------------------
-# Of a template all instances are stopped; what enabled them goes with the template's own links.
+# For a template unit, stops every instance.
 stop_unit() {
   systemctl stop "${1/@/@*}"
   systemctl disable --quiet "$1"

@@ -1,11 +1,8 @@
-"""An import-linter contract that reads a table: who may import whom.
+"""An import-linter contract type that lists the allowed imports between packages.
 
-import-linter's own contracts list what is forbidden, so a new package is free until someone thinks of it.
-Here a package may import what its row allows and nothing else of the project, and a module without a row
-breaks the contract.
-
-A row is "package -> allowed, allowed". The longest package that a module lies in is its row. Imports of
-packages without a row are other libraries; they have contracts of their own.
+The built-in contracts list forbidden imports, which leaves a new package unrestricted. Here each row reads
+"package -> allowed, allowed", a module belongs to the most specific row that contains it, and a module
+without a row breaks the contract. Third-party imports are ignored.
 """
 
 from collections.abc import Iterator
@@ -18,7 +15,11 @@ Table = dict[str, tuple[str, ...]]
 
 
 def parse_rows(rows: list[str]) -> Table:
-    """The table of these rows; a row without an arrow is a ValueError."""
+    """Map each package to its allowed imports.
+
+    Raises:
+        ValueError: A row has no arrow.
+    """
     table: Table = {}
     for row in rows:
         package, arrow, allowed = row.partition("->")
@@ -28,18 +29,17 @@ def parse_rows(rows: list[str]) -> Table:
     return table
 
 
-def lies_in(module: str, package: str) -> bool:
-    """Whether `module` is `package` or below it."""
+def is_within(module: str, package: str) -> bool:
     return module == package or module.startswith(f"{package}.")
 
 
 def row_of(module: str, table: Table) -> str | None:
-    """The longest package of the table that `module` lies in."""
-    return max((package for package in table if lies_in(module, package)), key=len, default=None)
+    """Return the most specific package in the table that contains `module`."""
+    return max((package for package in table if is_within(module, package)), key=len, default=None)
 
 
 def broken_imports(graph: grimp.ImportGraph, table: Table) -> Iterator[str]:
-    """One line for each import, or module without a row, that the table does not allow."""
+    """Yield one message per forbidden import and per module without a row."""
     for module in sorted(graph.modules):
         if graph.is_module_squashed(module):
             continue
@@ -47,13 +47,13 @@ def broken_imports(graph: grimp.ImportGraph, table: Table) -> Iterator[str]:
         if package is None:
             yield f"{module} has no row in the import table"
             continue
-        for other in sorted(graph.find_modules_directly_imported_by(module)):
-            target = row_of(other, table)
+        for imported in sorted(graph.find_modules_directly_imported_by(module)):
+            target = row_of(imported, table)
             if target is None or target == package:
                 continue
-            if not any(lies_in(other, allowed) for allowed in table[package]):
+            if not any(is_within(imported, allowed) for allowed in table[package]):
                 allowed_names = ", ".join(table[package]) or "nothing"
-                yield f"{module} imports {other}: {package} may import {allowed_names}"
+                yield f"{module} imports {imported}: {package} may import {allowed_names}"
 
 
 class ImportTable(Contract):
@@ -64,12 +64,10 @@ class ImportTable(Contract):
     rows = fields.ListField(subfield=fields.StringField())
 
     def check(self, graph: grimp.ImportGraph, verbose: bool) -> ContractCheck:
-        """Kept when no import of the graph leaves its row."""
         del verbose
         broken = list(broken_imports(graph, parse_rows(cast("list[str]", self.rows))))
         return ContractCheck(kept=not broken, metadata={"broken": broken})
 
     def render_broken_contract(self, check: ContractCheck) -> None:
-        """Print the imports that broke it."""
         for line in check.metadata["broken"]:
             output.print_error(line)

@@ -20,11 +20,11 @@ def generate(root: Path, out: Path) -> int:
     """Write akv/v1/*_pb2*.py and akv/etcd/etcd_pb2*.py below `out`; returns protoc's exit code."""
     out.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=out.parent, prefix=".protogen-") as scratch:
-        fresh = Path(scratch) / "gen"
-        fresh.mkdir()
-        code = compile_protos(root, fresh)
+        staging = Path(scratch) / "gen"
+        staging.mkdir()
+        code = compile_protos(root, staging)
         if code == 0:
-            replace_tree(fresh, out)
+            replace_tree(staging, out)
     return code
 
 
@@ -36,10 +36,10 @@ def compile_protos(root: Path, out: Path) -> int:
     if importlib.util.find_spec("mypy_protobuf") is not None:
         outputs += [f"--mypy_out={out}", f"--mypy_grpc_out={out}"]
     sources = [f"-I{root / 'protos'}", f"-Iakv/etcd={root / 'controlplane/store'}", f"-I{include}"]
-    ours = [
+    api_protos = [
         str(file.relative_to(root / "protos")) for file in sorted((root / "protos/akv/v1").glob("*.proto"))
     ]
-    code = int(protoc.main(["protoc", *sources, *outputs, *ours, "akv/etcd/etcd.proto"]))
+    code = int(protoc.main(["protoc", *sources, *outputs, *api_protos, "akv/etcd/etcd.proto"]))
     if code:
         return code
     for package in ("akv", "akv/v1", "akv/etcd"):
@@ -47,11 +47,11 @@ def compile_protos(root: Path, out: Path) -> int:
     return 0
 
 
-def replace_tree(fresh: Path, out: Path) -> None:
-    """Put `fresh` in the place of `out`, so that a reader never meets a half-written folder."""
+def replace_tree(staging: Path, out: Path) -> None:
+    """Replace `out` by renaming, so that readers never see a partly written folder."""
     if out.exists():
-        out.rename(fresh.parent / "old")
-    shutil.move(fresh, out)
+        out.rename(staging.parent / "old")
+    shutil.move(staging, out)
 
 
 if __name__ == "__main__":

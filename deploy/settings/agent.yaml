@@ -1,7 +1,7 @@
-# Settings of this node's agent, akv-agent (docs/agent.md has all keys).
+# Settings of akv-agent. See docs/operate/agent.md.
 node_id: gpu-1                                   # the name in cluster_cert
-address: 192.0.2.20                              # where this node's shards are reached
-cluster_hostname: storage-1,storage-2,witness-1  # asked in this order
+address: 192.0.2.20                              # address on which shards serve
+cluster_hostname: storage-1,storage-2,witness-1  # tried in this order
 cluster_ca: /etc/akv/agent/ca.pem
 cluster_cert: /etc/akv/agent/cert.pem
 cluster_key: /etc/akv/agent/key.pem
