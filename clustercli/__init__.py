@@ -1,1 +1,1 @@
-"""The operator's command line of the card cluster."""
+"""clustercli, the operator's command line."""

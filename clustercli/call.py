@@ -1,4 +1,4 @@
-"""One call of the cluster API, with its failures as sentences and exit codes."""
+"""gRPC calls to a cluster host, with failures mapped to messages and exit codes."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ from clustercli.target import Target
 
 HOST_METADATA = "awide-host"
 
-OK, REFUSED, USAGE, UNREACHABLE = 0, 1, 2, 3
+EXIT_FAILED, EXIT_USAGE, EXIT_UNREACHABLE = 1, 2, 3
 
 T = TypeVar("T")
 
 
-# What the same call may not meet the next time: no host, no leader, or a node that is away for a while.
-_PASSING = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
+# A retry may succeed once the host, leader or node is available again.
+_TRANSIENT_CODES = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
 
 
 class CallError(Exception):
-    """A call that failed: one sentence (what happened, to what, what to do) and the exit code.
+    """A failed command.
 
-    `passing`: the same call may succeed a little later.
+    Attributes:
+        exit_code: Exit status for the process.
+        transient: True if a retry may succeed.
     """
 
-    def __init__(self, sentence: str, exit_code: int, *, passing: bool = False) -> None:
-        super().__init__(sentence)
+    def __init__(self, message: str, exit_code: int, *, transient: bool = False) -> None:
+        super().__init__(message)
         self.exit_code = exit_code
-        self.passing = passing
+        self.transient = transient
 
 
 def call_cluster(
@@ -41,50 +43,61 @@ def call_cluster(
     request: Any,
     service: Callable[[grpc.Channel], Any] = cluster_pb2_grpc.ClusterServiceStub,
 ) -> T:
-    """Call one method of a service at `target` within `timeout` seconds. Raises CallError.
+    """Make one unary call on a new channel and return its response.
 
-    `service` makes the stub (ClusterServiceStub unless another is given), `method` takes its method.
+    Args:
+        target: Host to call.
+        timeout: Deadline in seconds.
+        action: Command name, used as the prefix of error messages.
+        method: Selects the method from the stub.
+        request: Request message.
+        service: Stub class.
+
+    Raises:
+        CallError: The host was unreachable or returned an error.
     """
     with target.channel() as channel:
         try:
             return method(service(channel))(request, timeout=timeout)
         except grpc.RpcError as error:
-            raise _explain(error, target, timeout, action) from None
+            raise _to_call_error(error, target, timeout, action) from None
 
 
-def _explain(error: grpc.RpcError, target: Target, timeout: float, action: str) -> CallError:
+def _to_call_error(error: grpc.RpcError, target: Target, timeout: float, action: str) -> CallError:
     assert isinstance(error, grpc.Call)
     code, details = error.code(), error.details() or ""
     host = dict(error.trailing_metadata() or ()).get(HOST_METADATA)
     if host is not None:
-        return CallError(f"{action} failed on {host}: {details}", REFUSED, passing=code in _PASSING)
+        return CallError(
+            f"{action} failed on {host}: {details}", EXIT_FAILED, transient=code in _TRANSIENT_CODES
+        )
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return CallError(
-            f"{action}: {target} gave no answer within {timeout:g} s; "
+            f"{action}: {target} did not respond within {timeout:g} s; "
             "see its log, or allow more time with --timeout",
-            UNREACHABLE,
-            passing=True,
+            EXIT_UNREACHABLE,
+            transient=True,
         )
     if code is grpc.StatusCode.UNAVAILABLE:
-        return CallError(f"{action}: {_no_connection(target, details)}", UNREACHABLE, passing=True)
-    return CallError(f"{action}: {target} answered {code.name}: {details}", REFUSED)
+        return CallError(
+            f"{action}: {_describe_connection_failure(target, details)}", EXIT_UNREACHABLE, transient=True
+        )
+    return CallError(f"{action}: {target} returned {code.name}: {details}", EXIT_FAILED)
 
 
-def _no_connection(target: Target, details: str) -> str:
-    """Why there is no connection, as far as it can be told: TLS refuses without a word of its own."""
+def _describe_connection_failure(target: Target, details: str) -> str:
+    """Infer the cause from the error text, because gRPC reports TLS failures as plain UNAVAILABLE."""
     lowered = details.lower()
     if target.credentials is None and ("socket closed" in lowered or "reset" in lowered):
         return (
-            f"{target} ends the connection at once; if it runs with AWC_SECURITY=mtls, give --ca, --cert and "
-            "--key, or ask on that host itself as root"
+            f"{target} closed the connection; if it runs with AWC_SECURITY=mtls, pass --ca, --cert and "
+            "--key, or run clustercli on that host as root"
         )
     if target.credentials is not None and any(word in lowered for word in ("verif", "handshake", "ssl")):
         return (
-            f"{target} shows no certificate of a host of your cluster ({details[:200]}); is it the right "
-            "host, and --ca the right CA?"
+            f"{target} did not present a host certificate of this cluster ({details[:200]}); "
+            "check --host and --ca"
         )
     if target.credentials is not None and "socket closed" in lowered:
-        return f"{target} does not take the certificate of {target.credentials.identity}; see its log"
-    return (
-        f"no cluster service answers at {target}; start awide-cluster there, or name another host with --host"
-    )
+        return f"{target} rejected the certificate of {target.credentials.identity}; see its log"
+    return f"cannot connect to {target}; start awide-cluster there, or choose another host with --host"

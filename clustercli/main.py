@@ -1,6 +1,6 @@
-"""clustercli: the operator's command line of the card cluster.
+"""Manage an akv cluster.
 
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 no cluster service answered.
+Exit codes: 0 success, 1 failure, 2 usage error, 3 cluster service unreachable.
 """
 
 from __future__ import annotations
@@ -13,38 +13,16 @@ from typing import Annotated
 
 import typer
 
-from clustercli.call import USAGE, CallError
-from clustercli.commands import (
-    cards,
-    diagnosis,
-    fabric,
-    fleet,
-    fleet_engines,
-    fleet_models,
-    fleet_nodes,
-    hosts,
-    overview,
-    pki,
-)
-from clustercli.printable import printable
+from clustercli.call import EXIT_USAGE, CallError
+from clustercli.commands import cards, cluster, diagnostics, engines, fabric, models, nodes, pki
+from clustercli.output import escape_controls
 from clustercli.session import Output, Session
 from clustercli.target import TargetError, read_target
 from controlplane.base.version import program_version
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # In the order in which --help lists them.
-SUBJECTS = (
-    hosts,
-    overview,
-    cards,
-    diagnosis,
-    pki,
-    fleet,
-    fleet_engines,
-    fleet_models,
-    fleet_nodes,
-    fabric,
-)
+COMMAND_MODULES = (cluster, cards, diagnostics, pki, nodes, engines, models, fabric)
 
 app = typer.Typer(
     help=__doc__,
@@ -54,8 +32,8 @@ app = typer.Typer(
 )
 
 
-def _show_version(wanted: bool) -> None:
-    if wanted:
+def _show_version(requested: bool) -> None:
+    if requested:
         typer.echo(program_version("clustercli"))
         raise typer.Exit
 
@@ -67,26 +45,27 @@ def options(
         str | None,
         typer.Option(
             envvar="CLUSTERCLI_HOST",
-            help="Cluster host to ask, ADDR[:PORT] or unix:PATH; this one unless given.",
+            help="Cluster host as ADDR[:PORT] or unix:PATH. Default: the local host.",
         ),
     ] = None,
     ca: Annotated[
         Path | None, typer.Option(envvar="CLUSTERCLI_CA", help="The cluster's CA (AWC_SECURITY=mtls).")
     ] = None,
     cert: Annotated[
-        Path | None, typer.Option(envvar="CLUSTERCLI_CERT", help="Your certificate of the role admin.")
+        Path | None, typer.Option(envvar="CLUSTERCLI_CERT", help="Client certificate with the admin role.")
     ] = None,
-    key: Annotated[Path | None, typer.Option(envvar="CLUSTERCLI_KEY", help="Its key, of mode 0600.")] = None,
-    output: Annotated[Output, typer.Option(help="Form of the answer.")] = Output.TABLE,
+    key: Annotated[
+        Path | None, typer.Option(envvar="CLUSTERCLI_KEY", help="Private key (mode 0600).")
+    ] = None,
+    output: Annotated[Output, typer.Option(help="Output format.")] = Output.TABLE,
     timeout: Annotated[
         float | None,
-        typer.Option(min=0.1, max=86400, help="Deadline in seconds (10 to read, 120 to change)."),
+        typer.Option(min=0.1, max=86400, help="Deadline in seconds (default: 10 for reads, 120 for writes)."),
     ] = None,
     _version: Annotated[
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
     ] = False,
 ) -> None:
-    """Read the global options."""
     try:
         target = read_target(host, ca, cert, key)
     except TargetError as error:
@@ -94,14 +73,14 @@ def options(
     context.obj = Session(target, output, timeout)
 
 
-for subject in SUBJECTS:
-    subject.register(app)
+for module in COMMAND_MODULES:
+    module.register(app)
 
 
-def hoist(arguments: Sequence[str]) -> list[str]:
-    """Move the global options in front of the command, so that both orders are right.
+def hoist_global_options(arguments: Sequence[str]) -> list[str]:
+    """Move global options before the command, so that users may put them on either side.
 
-    An option that lacks its value stands alone, so that nothing else is taken for it.
+    A trailing option without a value is returned alone; otherwise the command would become its value.
     """
     front: list[str] = []
     rest: list[str] = []
@@ -119,23 +98,22 @@ def hoist(arguments: Sequence[str]) -> list[str]:
     return front + rest
 
 
-def refuse_unreadable(arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Bytes that are no UTF-8 can't be sent to a host. Raises CallError."""
-    ours = {name: value for name, value in environment.items() if name.startswith("CLUSTERCLI_")}
-    for where, word in [*(("the argument", word) for word in arguments), *ours.items()]:
+def require_utf8(arguments: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Raise CallError for input that cannot be encoded in a protobuf string."""
+    variables = {name: value for name, value in environment.items() if name.startswith("CLUSTERCLI_")}
+    for source, word in [*(("the argument", word) for word in arguments), *variables.items()]:
         try:
             word.encode()
         except UnicodeEncodeError:
-            raise CallError(f"{where} is not UTF-8 text: correct {word[:80]!a}", USAGE) from None
+            raise CallError(f"{source} is not valid UTF-8: {word[:80]!a}", EXIT_USAGE) from None
 
 
 def main() -> None:
-    """Entry point of clustercli."""
     try:
-        refuse_unreadable(sys.argv[1:], os.environ)
-        app(args=hoist(sys.argv[1:]), prog_name="clustercli")
+        require_utf8(sys.argv[1:], os.environ)
+        app(args=hoist_global_options(sys.argv[1:]), prog_name="clustercli")
     except CallError as error:
-        typer.echo(printable(f"clustercli: {error}"), err=True)
+        typer.echo(escape_controls(f"clustercli: {error}"), err=True)
         sys.exit(error.exit_code)
 
 

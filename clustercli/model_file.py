@@ -1,4 +1,4 @@
-"""A model as an operator writes it: a YAML file with the fields of the API's Model."""
+"""Parser for the YAML files of `models apply`, whose keys are the fields of `fleet_pb2.Model`."""
 
 from __future__ import annotations
 
@@ -10,31 +10,34 @@ from akv.v1 import fleet_pb2
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.json_format import ParseDict, ParseError
 
-from controlplane.base.strict_yaml import YamlError, load_mapping
+from controlplane.base.config.strict_yaml import YamlError, load_mapping
 
-# Set by the service.
-_NOT_WRITTEN = "revision"
-_KINDS: dict[int, tuple[str, tuple[type, ...]]] = {
-    FieldDescriptor.CPPTYPE_STRING: ("text; numbers stand in quotes", (str,)),
+_READ_ONLY_FIELD = "revision"
+_YAML_TYPES: dict[int, tuple[str, tuple[type, ...]]] = {
+    FieldDescriptor.CPPTYPE_STRING: ("text; quote numeric values", (str,)),
     FieldDescriptor.CPPTYPE_BOOL: ("true or false", (bool,)),
     FieldDescriptor.CPPTYPE_DOUBLE: ("a number", (int, float)),
     FieldDescriptor.CPPTYPE_MESSAGE: ("a mapping", (dict,)),
 }
-_WHOLE = ("a whole number", (int,))
+_INTEGER = ("an integer", (int,))
 
 
 class ModelFileError(Exception):
-    """The file is no model: which file, what is wrong."""
+    """A model file is unreadable or invalid."""
 
 
 def read_model(path: Path) -> fleet_pb2.Model:
-    """Read a model. Raises ModelFileError; what its values may be, the service says."""
+    """Parse a model file, checking keys and types. The fleet service validates the values.
+
+    Raises:
+        ModelFileError: The message names the file and the offending key.
+    """
     try:
         document = load_mapping(path)
     except YamlError as error:
         raise ModelFileError(f"{path}: {error}") from None
-    if _NOT_WRITTEN in document:
-        raise ModelFileError(f"{path}: {_NOT_WRITTEN} is counted by the service; remove the line")
+    if _READ_ONLY_FIELD in document:
+        raise ModelFileError(f"{path}: {_READ_ONLY_FIELD} is assigned by the service; remove the line")
     if problem := next(_problems(document, fleet_pb2.Model.DESCRIPTOR, ""), None):
         raise ModelFileError(f"{path}: {problem}")
     try:
@@ -43,39 +46,39 @@ def read_model(path: Path) -> fleet_pb2.Model:
         raise ModelFileError(f"{path}: {error}") from None
 
 
-def _problems(document: dict[Any, Any], kind: Descriptor, where: str) -> Iterator[str]:
-    """What in a mapping is no field of the message, or not of its kind; `where` is the way to it."""
+def _problems(document: dict[Any, Any], descriptor: Descriptor, prefix: str) -> Iterator[str]:
+    """Yield a message per unknown key or wrong type. `prefix` is the path of `document` in the file."""
     for key, value in document.items():
-        field = kind.fields_by_name.get(key)
+        field = descriptor.fields_by_name.get(key)
         if field is None:
-            known = ", ".join(name for name in kind.fields_by_name if name != _NOT_WRITTEN)
-            yield f"{where}{key} is no key of a {kind.name.lower()}: there are {known}"
+            known = ", ".join(name for name in descriptor.fields_by_name if name != _READ_ONLY_FIELD)
+            yield f"{prefix}{key} is not a key of a {descriptor.name.lower()}: valid keys are {known}"
         elif value is None:
-            continue  # a key without a value, as it is in the JSON of `models get`: the default
+            continue  # null selects the default, as in the output of `models get`
         elif field.message_type is not None and field.message_type.GetOptions().map_entry:
-            yield from _map_problems(value, f"{where}{key}")
+            yield from _map_problems(value, f"{prefix}{key}")
         elif field.is_repeated:
-            yield from _list_problems(value, field, f"{where}{key}")
+            yield from _list_problems(value, field, f"{prefix}{key}")
         else:
-            yield from _value_problems(value, field, f"{where}{key}")
+            yield from _value_problems(value, field, f"{prefix}{key}")
 
 
 def _map_problems(value: Any, name: str) -> Iterator[str]:
     if not isinstance(value, dict) or not all(isinstance(v, str) for pair in value.items() for v in pair):
-        yield f"{name} is {value!r}, not lines of NAME: text; numbers stand in quotes"
+        yield f"{name} is {value!r}, not a mapping of strings; quote numeric values"
 
 
 def _list_problems(value: Any, field: FieldDescriptor, name: str) -> Iterator[str]:
     if not isinstance(value, list):
         yield f"{name} is {value!r}, not a list"
         return
-    for number, entry in enumerate(value):
-        yield from _value_problems(entry, field, f"{name}[{number}]")
+    for index, entry in enumerate(value):
+        yield from _value_problems(entry, field, f"{name}[{index}]")
 
 
 def _value_problems(value: Any, field: FieldDescriptor, name: str) -> Iterator[str]:
-    what, kinds = _KINDS.get(field.cpp_type, _WHOLE)
-    if not isinstance(value, kinds) or (isinstance(value, bool) and bool not in kinds):
-        yield f"{name} is {value!r}, not {what}"
+    expected, types = _YAML_TYPES.get(field.cpp_type, _INTEGER)
+    if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
+        yield f"{name} is {value!r}, not {expected}"
     elif isinstance(value, dict) and field.message_type is not None:
         yield from _problems(value, field.message_type, f"{name}.")

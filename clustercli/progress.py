@@ -1,4 +1,4 @@
-"""Waits until something that takes long is done, and tells on stderr what changes on the way."""
+"""Polling of long-running operations, with progress on stderr."""
 
 from __future__ import annotations
 
@@ -8,97 +8,113 @@ from typing import Any, TypeVar
 
 import typer
 from akv.v1 import fleet_pb2
-from akv.v1.fleet_pb2_grpc import FleetServiceStub
 
-from clustercli.call import REFUSED, CallError
-from clustercli.plain import plain
-from clustercli.printable import printable
-from clustercli.render_fleet import progress_text, shard_state
-from clustercli.session import READ_SECONDS, Session
+from clustercli.call import EXIT_FAILED, CallError
+from clustercli.output import escape_controls, to_document
+from clustercli.render.fleet import progress_text, shard_state
+from clustercli.session import Session
 
-PAUSE_SECONDS = 0.5
+POLL_SECONDS = 0.5
 
 Document = dict[str, Any]
-# What there is to tell of a document: a line for each thing, by its name.
+# Extracts status lines from a document, keyed by the item they describe.
 Lines = Callable[[Document], dict[str, str]]
 
 T = TypeVar("T")
 
 
-class Asker:
-    """Asks again and again; what passes (a host or a leader that is away) is told once and endured."""
+class Poller:
+    """Suppresses transient call errors, printing each distinct one once."""
 
     def __init__(self) -> None:
-        self._trouble = ""
+        self._last_error: str | None = None
 
-    def ask(self, question: Callable[[], T]) -> T | None:
-        """The answer, None while there is none. Raises CallError when asking again is of no use."""
+    def fetch(self, operation: Callable[[], T]) -> T | None:
+        """Return the operation's result, or None after a transient error. Other errors propagate."""
         try:
-            answer = question()
+            response = operation()
         except CallError as error:
-            if not error.passing:
+            if not error.transient:
                 raise
-            if str(error) != self._trouble:
-                typer.echo(printable(f"clustercli: {error}"), err=True)
-            self._trouble = str(error)
+            if str(error) != self._last_error:
+                typer.echo(escape_controls(f"clustercli: {error}"), err=True)
+            self._last_error = str(error)
             return None
-        self._trouble = ""
-        return answer
+        self._last_error = None
+        return response
 
 
 def list_shards(session: Session, model: str) -> Document:
-    """The shards of a model, or all."""
+    """Fetch the shards of `model`, or of all models if it is empty."""
     request = fleet_pb2.ListShardsRequest(model=model)
-    return plain(
-        session.call("shards", lambda stub: stub.ListShards, request, READ_SECONDS, FleetServiceStub)
-    )
+    return to_document(session.call("shards", request))
 
 
 def shard_lines(document: Document) -> dict[str, str]:
-    """What there is to tell of shards, and of replicas without a place."""
-    lines = {shard["shard_id"]: _line(shard) for shard in document["shards"]}
-    lines |= {u["replica_id"]: f"{u['replica_id']} has no place: {u['reason']}" for u in document["unplaced"]}
+    """Return a status line for each shard and each unplaced replica."""
+    lines = {shard["shard_id"]: _shard_line(shard) for shard in document["shards"]}
+    lines |= {
+        replica["replica_id"]: f"{replica['replica_id']} is unplaced: {replica['reason']}"
+        for replica in document["unplaced"]
+    }
     if document["waiting"]:
         lines["waiting"] = document["waiting"]
     return lines
 
 
 def follow(
-    ask: Callable[[], Document],
+    fetch: Callable[[], Document],
     done: Callable[[Document], bool],
-    what: str,
+    action: str,
     seconds: float,
     *,
     lines: Lines = shard_lines,
-    see: str = "clustercli shards",
+    status_command: str = "clustercli shards",
 ) -> Document:
-    """Ask until `done`; each change is a line on stderr. Raises CallError after `seconds`."""
-    end = time.monotonic() + seconds
-    told: dict[str, str] = {}
-    asker = Asker()
+    """Poll until an operation finishes, printing status lines as they change.
+
+    Args:
+        fetch: Returns the current state.
+        done: Returns True for a final state.
+        action: Name of the operation, for the timeout message.
+        seconds: Maximum time to wait.
+        lines: Extracts status lines from a state.
+        status_command: Command that the timeout message suggests.
+
+    Returns:
+        The final state.
+
+    Raises:
+        CallError: The wait timed out or a call failed permanently.
+    """
+    deadline = time.monotonic() + seconds
+    printed: dict[str, str] = {}
+    poller = Poller()
     while True:
-        document = asker.ask(ask)
+        document = poller.fetch(fetch)
         if document is not None:
-            _tell(lines(document), told)
+            _print_changes(lines(document), printed)
             if done(document):
                 return document
-        if time.monotonic() >= end:
-            raise CallError(f"{what}: not done within {seconds:g} s; it goes on, see {see}", REFUSED)
-        time.sleep(PAUSE_SECONDS)
+        if time.monotonic() >= deadline:
+            raise CallError(
+                f"{action}: not done within {seconds:g} s; still in progress, see {status_command}",
+                EXIT_FAILED,
+            )
+        time.sleep(POLL_SECONDS)
 
 
-def _tell(lines: dict[str, str], told: dict[str, str]) -> None:
-    """Print what is new since the last look."""
-    for name in [name for name in told if name not in lines]:
-        del told[name]
+def _print_changes(lines: dict[str, str], printed: dict[str, str]) -> None:
+    for name in [name for name in printed if name not in lines]:
+        del printed[name]
         typer.echo(f"{name}: gone", err=True)
     for name, line in lines.items():
-        if told.get(name) != line:
-            told[name] = line
-            typer.echo(printable(line), err=True)
+        if printed.get(name) != line:
+            printed[name] = line
+            typer.echo(escape_controls(line), err=True)
 
 
-def _line(shard: Document) -> str:
+def _shard_line(shard: Document) -> str:
     parts = (
         f"{shard['shard_id']}: {shard_state({**shard, 'retry_in_seconds': 0})} on {shard['node_id']}",
         progress_text(shard["progress"]),

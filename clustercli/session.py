@@ -1,4 +1,4 @@
-"""The global options of one run: whom to ask, for how long, and how the answer is printed."""
+"""State shared by all commands of one invocation: target host, deadline and output format."""
 
 from __future__ import annotations
 
@@ -10,97 +10,111 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
+from operator import attrgetter
 from typing import Annotated, Any
 
-import grpc
 import typer
-from akv.v1.cluster_pb2_grpc import ClusterServiceStub
+from akv.v1 import cluster_pb2, cluster_pb2_grpc, fleet_pb2, fleet_pb2_grpc, pki_pb2, pki_pb2_grpc
+from google.protobuf.message import Message
 from rich.console import Console, RenderableType
 
 from clustercli.call import CallError, call_cluster
-from clustercli.printable import printable, printable_document
+from clustercli.output import escape_controls, escape_document
 from clustercli.target import Target
 
 READ_SECONDS = 10.0
-CHANGE_SECONDS = 120.0
+WRITE_SECONDS = 120.0
 PIPE_COLUMNS = 240
+
+# Request type -> (stub class, method name). `buf lint` ensures that no two RPCs share a request type.
+_RPC_BY_REQUEST = {
+    method.input_type.full_name: (getattr(stubs, f"{service.name}Stub"), method.name)
+    for messages, stubs in (
+        (cluster_pb2, cluster_pb2_grpc),
+        (fleet_pb2, fleet_pb2_grpc),
+        (pki_pb2, pki_pb2_grpc),
+    )
+    for service in messages.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
 
 
 class Output(StrEnum):
-    """How an answer is printed."""
-
     TABLE = "table"
     JSON = "json"
 
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """Whether an answer is shown again and again, and the pause in seconds."""
+    """The --watch and --every options."""
 
-    on: bool
-    every: float
+    enabled: bool
+    interval_seconds: float
 
 
-WatchFlag = Annotated[bool, typer.Option("--watch", help="Show it again and again until interrupted.")]
+WatchFlag = Annotated[bool, typer.Option("--watch", help="Refresh until interrupted.")]
 WatchEvery = Annotated[
     float,
-    typer.Option("--every", min=0.2, max=86400, help="Seconds between two, with --watch."),
+    typer.Option("--every", min=0.2, max=86400, help="Refresh interval in seconds for --watch."),
 ]
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The global options of one run."""
+    """The parsed global options."""
 
     target: Target
     output: Output
     timeout: float | None
 
-    def call(
-        self,
-        action: str,
-        method: Callable[[Any], Callable[..., Any]],
-        request: Any,
-        seconds: float,
-        service: Callable[[grpc.Channel], Any] = ClusterServiceStub,
-    ) -> Any:
-        """Call a service of the asked host; `seconds` is the deadline unless --timeout was given."""
-        return call_cluster(self.target, self.timeout or seconds, action, method, request, service)
+    def call(self, action: str, request: Message, seconds: float = READ_SECONDS) -> Any:
+        """Call the RPC that takes `request` and return its response.
+
+        Args:
+            action: Command name, used as the prefix of error messages.
+            request: Request message; its type selects the RPC.
+            seconds: Deadline, unless --timeout overrides it.
+
+        Raises:
+            CallError: The host was unreachable or returned an error.
+        """
+        service, method = _RPC_BY_REQUEST[request.DESCRIPTOR.full_name]
+        return call_cluster(
+            self.target, self.timeout or seconds, action, attrgetter(method), request, service
+        )
 
     def show(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
-        """Print the answer on stdout."""
+        """Print `document` as JSON, or rendered by `table`."""
         if self.output is Output.JSON:
             typer.echo(json.dumps(document, indent=2, ensure_ascii=False))
         else:
             width = None if sys.stdout.isatty() else PIPE_COLUMNS
-            shown = table(printable_document(document))
-            Console(width=width, highlight=False, markup=False).print(shown)
+            rendered = table(escape_document(document))
+            Console(width=width, highlight=False, markup=False).print(rendered)
 
     def present(
         self,
-        ask: Callable[[], dict[str, Any]],
+        fetch: Callable[[], dict[str, Any]],
         table: Callable[[dict[str, Any]], RenderableType],
         watch: Watch,
     ) -> None:
-        """Print what `ask` gives: once, or again and again until interrupted.
+        """Fetch and print a document once, or repeatedly with --watch.
 
-        As JSON, a watched answer is one line. A failure ends only what is not watched.
+        While watching, errors are printed and retried, and JSON output is one document per line.
         """
-        if not watch.on:
-            return self.show(ask(), table)
+        if not watch.enabled:
+            return self.show(fetch(), table)
         with contextlib.suppress(KeyboardInterrupt):
             while True:
                 try:
-                    document = ask()
+                    document = fetch()
                 except CallError as error:
-                    typer.echo(printable(f"clustercli: {error}"), err=True)
+                    typer.echo(escape_controls(f"clustercli: {error}"), err=True)
                 else:
-                    self._show_again(document, table)
-                time.sleep(watch.every)
+                    self._refresh(document, table)
+                time.sleep(watch.interval_seconds)
 
-    def _show_again(
-        self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]
-    ) -> None:
+    def _refresh(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
         if self.output is Output.JSON:
             typer.echo(json.dumps(document, ensure_ascii=False))
             return
@@ -111,7 +125,6 @@ class Session:
 
 
 def session_of(context: typer.Context) -> Session:
-    """Return the session that main's options made for this run."""
     session = context.find_object(Session)
     assert session is not None, "the app's callback makes the session"
     return session

@@ -1,4 +1,4 @@
-"""Whom clustercli calls and how it proves who it is: a certificate, root's socket, nothing on loopback."""
+"""Selection of the host to call and the credentials to use."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from pathlib import Path
 import grpc
 
 from controlplane.base.addresses import AddressError, is_loopback, parse_host_port
-from controlplane.base.credentials import CredentialFiles, Credentials, CredentialsError
-from controlplane.base.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
+from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
 
 DEFAULT_PORT = 5000
 LOOPBACK = "127.0.0.1"
-# Where the cluster service of this host listens for root (AWC_ADMIN_SOCKET).
+# Default of AWC_ADMIN_SOCKET, which only root can open.
 ADMIN_SOCKET = Path("/run/awide-cluster/admin.sock")
 _SOCKET_SCHEME = "unix:"
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
@@ -23,12 +23,12 @@ _OPTIONS: tuple[tuple[str, int | str], ...] = (
 
 
 class TargetError(ValueError):
-    """An option, or a combination of them, that can't be used: which, and what to do."""
+    """The connection options are invalid or contradict each other."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """gRPC's address (`HOST:PORT` or `unix:PATH`), and credentials and their files where there are some."""
+    """A gRPC address (`HOST:PORT` or `unix:PATH`) and optional mTLS credentials."""
 
     address: str
     credentials: Credentials | None = None
@@ -36,11 +36,10 @@ class Target:
 
     @property
     def is_socket(self) -> bool:
-        """Whether this is a host's administration socket."""
         return self.address.startswith(_SOCKET_SCHEME)
 
     def channel(self) -> grpc.Channel:
-        """A fresh channel, to be closed by the caller."""
+        """Open a channel. The caller closes it."""
         if self.credentials is not None:
             secured = channel_credentials(self.credentials)
             return grpc.secure_channel(self.address, secured, options=(*_OPTIONS, *TLS_OPTIONS))
@@ -56,11 +55,14 @@ class Target:
 def read_target(
     host: str | None, ca: Path | None, cert: Path | None, key: Path | None, socket: Path = ADMIN_SOCKET
 ) -> Target:
-    """What --host, --ca, --cert and --key ask for. Raises TargetError.
+    """Build the target from --host, --ca, --cert and --key.
 
-    Without --host and certificate this host is asked, at its socket where there is one.
+    Without options, the target is the local admin socket if it exists, and 127.0.0.1 otherwise.
+
+    Raises:
+        TargetError: An option is invalid, or a non-loopback IP address was given without credentials.
     """
-    files = _files(ca, cert, key)
+    files = _credential_files(ca, cert, key)
     credentials = _load(files) if files is not None else None
     if host is None:
         if credentials is None and socket.is_socket():
@@ -68,22 +70,22 @@ def read_target(
         host = LOOPBACK
     if host.startswith(_SOCKET_SCHEME):
         if credentials is not None:
-            raise TargetError(f"--host {host} takes no certificate: leave --ca, --cert and --key out")
+            raise TargetError(f"--host {host} takes no certificate: omit --ca, --cert and --key")
         return Target(host)
     try:
-        place = parse_host_port(host, DEFAULT_PORT)
+        endpoint = parse_host_port(host, DEFAULT_PORT)
     except AddressError as error:
         raise TargetError(f"--host: {error}") from None
-    literal = place.host.replace(".", "").isdigit() or ":" in place.host
-    if credentials is None and literal and not is_loopback(place.host):
+    is_ip_address = endpoint.host.replace(".", "").isdigit() or ":" in endpoint.host
+    if credentials is None and is_ip_address and not is_loopback(endpoint.host):
         raise TargetError(
             f"--host {host} is not a loopback address: give --ca, --cert and --key (from clustercli pki "
-            "issue), so that nothing goes unencrypted over the network"
+            "issue) to encrypt the connection"
         )
-    return Target(str(place), credentials, files)
+    return Target(str(endpoint), credentials, files)
 
 
-def _files(ca: Path | None, cert: Path | None, key: Path | None) -> CredentialFiles | None:
+def _credential_files(ca: Path | None, cert: Path | None, key: Path | None) -> CredentialFiles | None:
     given = {"--ca": ca, "--cert": cert, "--key": key}
     missing = [name for name, path in given.items() if path is None]
     if len(missing) == len(given):

@@ -1,1 +1,1 @@
-"""The commands, one module a subject; `register` of each adds its own to the app."""
+"""Commands grouped by subject. Each module's `register` adds its commands to the Typer app."""

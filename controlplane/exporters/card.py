@@ -1,8 +1,6 @@
-"""akv-card-exporter: the state of each card's storage service as Prometheus metrics on :7891.
+"""akv-card-exporter: exports the state of each card's storage service on port 7891.
 
-The card CLI is asked at most once per `max_age` however many scrapes come, each call with a deadline.
-When it fails the status metrics are absent (what can't be read is unknown, never 0) and the failure
-itself is a metric.
+If the card CLI fails, `xdp_service_status` is omitted, because a 0 would mark healthy cards sick.
 """
 
 from __future__ import annotations
@@ -40,15 +38,15 @@ log = get_logger("card-exporter")
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The last outcome of the card CLI: its cards, or the error."""
+    """Result of one card CLI call. `read_at` is in monotonic seconds."""
 
     cards: tuple[ListedCard, ...]
-    error: str
-    at: float
+    error: str | None
+    read_at: float
 
 
 class CardReader:
-    """Shares one call of the card CLI among all scrapes of `max_age` seconds."""
+    """Caches the card CLI's result for `max_age` seconds."""
 
     def __init__(self, cli: CardCli, max_age: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._cli = cli
@@ -59,23 +57,24 @@ class CardReader:
         self.failures = 0
 
     async def read(self) -> Reading:
-        """Return a reading at most `max_age` old; waits for a running call instead of starting another."""
+        """Return the cached reading or refresh it. Concurrent scrapes share one CLI call."""
         async with self._lock:
-            if self._last is None or self._clock() - self._last.at >= self._max_age:
-                self._last = await self._ask(self._last)
+            if self._last is None or self._clock() - self._last.read_at >= self._max_age:
+                self._last = await self._run_cli(self._last)
             return self._last
 
-    async def _ask(self, before: Reading | None) -> Reading:
+    async def _run_cli(self, previous: Reading | None) -> Reading:
+        error: str | None = None
         try:
-            cards, error = await self._cli.list_cards(), ""
+            cards = await self._cli.list_cards()
         except CardCliError as failure:
             cards, error = (), str(failure)
             self.failures += 1
-        if error != (before.error if before is not None else ""):
+        if error != (previous.error if previous is not None else None):
             if error:
                 log.warning("card CLI failed", reason=error)
             else:
-                log.info("card CLI answers again")
+                log.info("card CLI recovered")
         return Reading(cards, error, self._clock())
 
 
@@ -83,11 +82,10 @@ class CardCollector:
     """Turns one reading into metric families."""
 
     def __init__(self) -> None:
-        self.reading = Reading((), "not asked yet", 0.0)
+        self.reading = Reading((), "not read yet", 0.0)
         self.failures = 0
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the families of the present reading."""
         labels = ("xdp", "serial")
         status = GaugeMetricFamily(
             "xdp_service_status", "1 while the card's storage service runs, else 0", labels=labels
@@ -97,15 +95,13 @@ class CardCollector:
         yield status
         yield GaugeMetricFamily(
             "card_cli_up",
-            "1 when the last call of the card CLI gave a usable list",
+            "1 when the last call of the card CLI succeeded",
             float(not self.reading.error),
         )
-        yield CounterMetricFamily("card_cli_failures", "Calls of the card CLI that gave none", self.failures)
+        yield CounterMetricFamily("card_cli_failures", "Failed calls of the card CLI", self.failures)
 
 
 class CardExporter:
-    """Renders one reading for each scrape."""
-
     def __init__(self, reader: CardReader) -> None:
         self._reader = reader
         self._collector = CardCollector()
@@ -113,22 +109,22 @@ class CardExporter:
         self._registry.register(self._collector)
 
     async def render(self) -> bytes:
-        """Return the exposition of a reading that is fresh enough."""
+        """Return the metrics in Prometheus text format."""
         self._collector.reading = await self._reader.read()
         self._collector.failures = self._reader.failures
         return generate_latest(self._registry)
 
 
-def _command_words(text: str) -> list[str]:
+def _split_command(text: str) -> list[str]:
     try:
-        words = shlex.split(text)
+        argv = shlex.split(text)
     except ValueError as error:
         raise typer.BadParameter(
             f"{text!r} is not a command line ({error}): balance its quotes", param_hint="--card-cli"
         ) from None
-    if not words or not words[0]:
+    if not argv or not argv[0]:
         raise typer.BadParameter("is empty: give the command that lists the cards", param_hint="--card-cli")
-    return words
+    return argv
 
 
 def command(
@@ -140,24 +136,23 @@ def command(
     ] = 5.0,
     max_age: Annotated[
         float,
-        typer.Option(help="Scrapes share an answer this old, seconds.", min=0, max=600),
+        typer.Option(help="Seconds for which the card list is cached.", min=0, max=600),
     ] = 1.0,
     tls_dir: TlsOption = None,
     insecure: InsecureOption = False,
     _version: Annotated[bool, version_option(PROGRAM)] = False,
 ) -> None:
     """Serve the state of this host's cards to Prometheus."""
-    words = _command_words(card_cli)
+    argv = _split_command(card_cli)
     configure_logging(PROGRAM)
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
-    exporter = CardExporter(CardReader(CardCli(words, timeout), max_age))
+    exporter = CardExporter(CardReader(CardCli(argv, timeout), max_age))
     run_exporter(
         address, lambda: uvloop.run(serve_until_signal(address, exporter.render, no_background, tls_dir))
     )
 
 
 def main() -> None:
-    """Entry point of akv-card-exporter."""
     typer.run(command)
 
 

@@ -1,7 +1,7 @@
-"""akv-ping-exporter: packet loss from this host to the other hosts' data addresses, on :9427.
+"""akv-ping-exporter: exports packet loss to the other hosts' data addresses on port 9427.
 
-Whom to ping stands in a file that the cluster service writes and that is read again when it changes. A host
-that can't send ICMP reports that, and no loss.
+The cluster service writes the targets file. If this host cannot send ICMP, the exporter sets
+`ping_socket_up` to 0 and omits the loss metrics.
 """
 
 from __future__ import annotations
@@ -35,16 +35,14 @@ _LABELS = ("source", "destination", "address")
 
 
 class PingCollector:
-    """Turns the windows of a pinger into metric families."""
-
     def __init__(self, pinger: Pinger) -> None:
         self._pinger = pinger
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the families as of now; a destination with too few probes has no loss yet."""
-        loss = GaugeMetricFamily("ping_loss_percent", "Lost probes of the window, percent", labels=_LABELS)
-        trip = GaugeMetricFamily(
-            "ping_round_trip_seconds", "Mean round trip of the window, seconds", labels=_LABELS
+        """Yield the current metrics, omitting loss for destinations with too few probes."""
+        loss = GaugeMetricFamily("ping_loss_percent", "Lost probes in the window, percent", labels=_LABELS)
+        round_trip = GaugeMetricFamily(
+            "ping_round_trip_seconds", "Mean round trip in the window, seconds", labels=_LABELS
         )
         sent = CounterMetricFamily("ping_sent", "Echo requests sent", labels=_LABELS)
         received = CounterMetricFamily("ping_received", "Echo replies received in time", labels=_LABELS)
@@ -55,10 +53,10 @@ class PingCollector:
             if percent is not None:
                 loss.add_metric(labels, percent)
             if seconds is not None:
-                trip.add_metric(labels, seconds)
+                round_trip.add_metric(labels, seconds)
             sent.add_metric(labels, window.sent)
             received.add_metric(labels, window.received)
-        yield from (loss, trip, sent, received)
+        yield from (loss, round_trip, sent, received)
         yield GaugeMetricFamily(
             "ping_socket_up", "1 when the last round could send, else 0", float(not self._pinger.error)
         )
@@ -67,7 +65,7 @@ class PingCollector:
         )
 
 
-def _source(text: str) -> str:
+def _parse_source(text: str) -> str:
     try:
         return canonical_address(text) if text else ""
     except AddressError as error:
@@ -76,12 +74,12 @@ def _source(text: str) -> str:
 
 def command(
     listen: Annotated[str, typer.Option(help="Address to serve on, ADDR[:PORT].")] = "127.0.0.1:9427",
-    targets: Annotated[Path, typer.Option(help="File that says whom to ping.")] = DEFAULT_TARGETS,
-    source: Annotated[str, typer.Option(help="Address to ping from; default: by the routes.")] = "",
+    targets: Annotated[Path, typer.Option(help="JSON file of ping targets.")] = DEFAULT_TARGETS,
+    source: Annotated[str, typer.Option(help="Source address. Default: chosen by the kernel.")] = "",
     interval: Annotated[
-        float, typer.Option(help="Seconds between pings, and to a loss.", min=0.05, max=60)
+        float, typer.Option(help="Ping interval and reply timeout in seconds.", min=0.05, max=60)
     ] = 1.0,
-    window: Annotated[float, typer.Option(help="Loss is of this many seconds.", min=0.5, max=600)] = 20.0,
+    window: Annotated[float, typer.Option(help="Averaging window in seconds.", min=0.5, max=600)] = 20.0,
     tls_dir: TlsOption = None,
     insecure: InsecureOption = False,
     _version: Annotated[bool, version_option(PROGRAM)] = False,
@@ -95,7 +93,7 @@ def command(
             param_hint="--window",
         )
     configure_logging(PROGRAM)
-    pinger = Pinger(TargetsFile(targets), IcmpProbe(_source(source)), options)
+    pinger = Pinger(TargetsFile(targets), IcmpProbe(_parse_source(source)), options)
     registry = CollectorRegistry()
     registry.register(PingCollector(pinger))
 
@@ -106,7 +104,6 @@ def command(
 
 
 def main() -> None:
-    """Entry point of akv-ping-exporter."""
     typer.run(command)
 
 

@@ -1,10 +1,11 @@
-"""Sends one ICMP echo request to every target in every round, and keeps what came back."""
+"""ICMP probing and sliding-window packet loss for the ping exporter."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,10 +22,9 @@ from icmplib import (
 )
 
 from controlplane.base.backoff import Clock
+from controlplane.base.files import NotReadableError, read_bounded
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import MAX_BYTES, PingTarget, PingTargets, PingTargetsError, parse_targets
-from controlplane.base.text_file import NotReadableError, read_bounded
-from controlplane.exporters.ping_window import LossWindow
 
 NO_SOCKET = (
     "this process may open neither raw nor datagram ICMP sockets: give it the capability CAP_NET_RAW "
@@ -36,17 +36,18 @@ log = get_logger("ping-exporter")
 
 
 class ProbeError(Exception):
-    """This host could not send: that says nothing about the destination."""
+    """A local failure to send, which must not count as packet loss."""
 
 
-# Round trip in seconds, None when no reply came within the seconds given. Raises ProbeError.
+# (address, timeout in seconds) -> round-trip time in seconds, or None if lost. May raise ProbeError.
 Probe = Callable[[str, float], Awaitable[float | None]]
 
 
 class IcmpProbe:
-    """One echo request through icmplib, with a raw socket or, where that is not allowed, a datagram one.
+    """Sends echo requests on a raw socket, falling back to an unprivileged datagram socket.
 
-    `source` is the address to send from; empty leaves it to the routes.
+    Args:
+        source: Source address. If empty, the kernel chooses one.
     """
 
     def __init__(self, source: str = "") -> None:
@@ -55,7 +56,6 @@ class IcmpProbe:
         self._id = random.randrange(0xFFFF)
 
     async def __call__(self, address: str, seconds: float) -> float | None:
-        """Ping a literal address once."""
         try:
             return await self._ping(address, seconds)
         except SocketPermissionError:
@@ -69,8 +69,7 @@ class IcmpProbe:
         with self._open(address) as socket:
             request = ICMPRequest(destination=address, id=self._next_id(), sequence=0)
             try:
-                # Connected, so that replies to all the other probes don't come here too, and nobody else's
-                # reply is taken for this one's.
+                # A connected socket receives replies from this destination only.
                 socket.sock.connect((address, 0))
                 socket.send(request)
                 reply = await socket.receive(request, seconds)
@@ -80,11 +79,11 @@ class IcmpProbe:
             return float(reply.time - request.time)
 
     def _open(self, address: str) -> AsyncSocket:
-        version6 = ":" in address
-        kind = ICMPv6Socket if version6 else ICMPv4Socket
-        source = self._source if self._source and (":" in self._source) == version6 else None
+        is_ipv6 = ":" in address
+        socket_class = ICMPv6Socket if is_ipv6 else ICMPv4Socket
+        source = self._source if self._source and (":" in self._source) == is_ipv6 else None
         try:
-            return AsyncSocket(kind(source, self._privileged))
+            return AsyncSocket(socket_class(source, self._privileged))
         except SocketPermissionError:
             raise
         except SocketAddressError:
@@ -93,14 +92,14 @@ class IcmpProbe:
             raise ProbeError(f"no ICMP socket: {error}") from None
 
     def _next_id(self) -> int:
-        """An id of each probe's own, so that a late reply to an earlier one is not taken for its."""
+        """Return a new ICMP id, so that a late reply cannot match a later probe."""
         self._id = self._id % 0xFFFF + 1
         return self._id
 
 
 @dataclass(frozen=True, slots=True)
 class PingOptions:
-    """Times in seconds. `timeout` is at most `interval`; `minimum` probes make a measurement."""
+    """Times in seconds, with `timeout` <= `interval`. Loss is reported from `minimum` probes on."""
 
     interval: float = 1.0
     timeout: float = 1.0
@@ -108,31 +107,76 @@ class PingOptions:
     minimum: int = 5
 
 
+class LossWindow:
+    """Probe results for one destination over a sliding window. Times are monotonic seconds.
+
+    Args:
+        seconds: Window length.
+        minimum: Probes needed to report loss, so that one lost packet at startup is not 100 %.
+    """
+
+    def __init__(self, seconds: float, minimum: int) -> None:
+        self._seconds = seconds
+        self._minimum = minimum
+        self._outcomes: deque[tuple[float, float | None]] = deque()
+        self.sent = 0
+        self.received = 0
+
+    def record(self, now: float, round_trip: float | None) -> None:
+        """Add a probe result: the round-trip time in seconds, or None if the probe was lost."""
+        self.sent += 1
+        self.received += round_trip is not None
+        self._outcomes.append((now, round_trip))
+        self._expire(now)
+
+    def loss_percent(self, now: float) -> float | None:
+        """Return the loss from 0 to 100, or None if there are too few probes."""
+        self._expire(now)
+        if len(self._outcomes) < self._minimum:
+            return None
+        lost = sum(round_trip is None for _, round_trip in self._outcomes)
+        return 100.0 * lost / len(self._outcomes)
+
+    def round_trip(self, now: float) -> float | None:
+        """Return the mean round-trip time in seconds, or None if there were no replies."""
+        self._expire(now)
+        times = [round_trip for _, round_trip in self._outcomes if round_trip is not None]
+        return sum(times) / len(times) if times else None
+
+    def clear(self) -> None:
+        """Empty the window, keeping the cumulative counters."""
+        self._outcomes.clear()
+
+    def _expire(self, now: float) -> None:
+        while self._outcomes and self._outcomes[0][0] <= now - self._seconds:
+            self._outcomes.popleft()
+
+
 class TargetsFile:
-    """Re-reads the targets file when it changes; what can't be read leaves the last good targets."""
+    """Ping targets loaded from a file. If it becomes invalid, the last valid targets stay in use."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._seen: tuple[int, int, int] | None = None
+        self._loaded_version: tuple[int, int, int] | None = None
         self.targets: PingTargets | None = None
-        self.error = "not read yet"
+        self.error: str | None = "not read yet"
 
     def refresh(self) -> None:
-        """Look at the file, and read it if it is another one than before. Logs once per change."""
+        """Reload the file if it changed."""
         try:
             status = self._path.stat()
             version = (status.st_ino, status.st_size, status.st_mtime_ns)
-            if version == self._seen and not self.error:
+            if version == self._loaded_version and not self.error:
                 return
             self.targets = parse_targets(read_bounded(self._path, MAX_BYTES))
         except (OSError, NotReadableError, PingTargetsError) as error:
-            why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-            self._failed(f"{self._path}: {why}")
+            reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+            self._set_error(f"{self._path}: {reason}")
             return
-        self._seen, self.error = version, ""
-        log.info("targets", source=self.targets.source, count=len(self.targets.targets))
+        self._loaded_version, self.error = version, None
+        log.info("targets loaded", source=self.targets.source, count=len(self.targets.targets))
 
-    def _failed(self, error: str) -> None:
+    def _set_error(self, error: str) -> None:
         if error != self.error:
             kept = len(self.targets.targets) if self.targets is not None else 0
             log.warning("targets file not usable", reason=error, effect=f"{kept} earlier targets are kept")
@@ -140,13 +184,13 @@ class TargetsFile:
 
 
 class Pinger:
-    """The rounds. What it knows is read by the collector between them."""
+    """Pings all targets periodically and keeps a loss window for each."""
 
     def __init__(
         self, file: TargetsFile, probe: Probe, options: PingOptions, clock: Clock = time.monotonic
     ) -> None:
         self.file = file
-        self.error = "no round yet"
+        self.error: str | None = "no round yet"
         self.windows: dict[PingTarget, LossWindow] = {}
         self._probe = probe
         self._options = options
@@ -155,39 +199,39 @@ class Pinger:
     async def run(self, stop: asyncio.Event) -> None:
         """One round every interval until `stop` is set."""
         while not stop.is_set():
-            began = self.clock()
+            started = self.clock()
             await self.round()
             try:
-                async with asyncio.timeout(max(0.0, self._options.interval - (self.clock() - began))):
+                async with asyncio.timeout(max(0.0, self._options.interval - (self.clock() - started))):
                     await stop.wait()
             except TimeoutError:
                 continue
 
     async def round(self) -> None:
-        """Ping every target once, all at once."""
+        """Ping all targets concurrently."""
         self.file.refresh()
-        wanted = self.file.targets.targets if self.file.targets is not None else ()
-        self.windows = {target: self.windows.get(target) or self._new_window() for target in wanted}
-        errors = await asyncio.gather(*(self._one(target) for target in wanted))
-        self._note_error(next(filter(None, errors), ""))
+        targets = self.file.targets.targets if self.file.targets is not None else ()
+        self.windows = {target: self.windows.get(target) or self._new_window() for target in targets}
+        errors = await asyncio.gather(*(self._probe_target(target) for target in targets))
+        self._set_error(next(filter(None, errors), None))
 
-    async def _one(self, target: PingTarget) -> str:
-        """Ping one target; what kept this host from sending, or nothing."""
+    async def _probe_target(self, target: PingTarget) -> str | None:
+        """Ping one target. Returns an error message if the probe could not be sent."""
         window = self.windows[target]
         try:
-            window.note(self.clock(), await self._probe(target.address, self._options.timeout))
+            window.record(self.clock(), await self._probe(target.address, self._options.timeout))
         except ProbeError as error:
-            # An old measurement must not stand for what can't be measured any more.
+            # Do not keep exporting a stale measurement.
             window.clear()
             return str(error)
-        return ""
+        return None
 
-    def _note_error(self, error: str) -> None:
+    def _set_error(self, error: str | None) -> None:
         if error != self.error:
             if error:
                 log.error("cannot ping", reason=error, effect="no packet loss is reported")
             else:
-                log.info("pings")
+                log.info("pinging targets")
         self.error = error
 
     def _new_window(self) -> LossWindow:

@@ -1,4 +1,4 @@
-"""What all exporters share: command-line options, GET /metrics over HTTP, and the end on a signal."""
+"""Command-line options and the HTTP(S) server shared by all exporters."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from aiohttp import web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port, parse_port
-from controlplane.base.credentials import CredentialFiles, CredentialsError
-from controlplane.base.http_tls import HttpTls
 from controlplane.base.logging import get_logger
+from controlplane.base.security.credentials import CredentialFiles, CredentialsError
+from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.version import program_version
 
 Render = Callable[[], Awaitable[bytes]]
-# Work beside the server; it ends by itself soon after `stop` is set.
+# A task that runs alongside the server and returns once the event is set.
 Background = Callable[[asyncio.Event], Awaitable[None]]
 
 InsecureOption = Annotated[bool, typer.Option("--insecure", help="Allow a non-loopback --listen.")]
@@ -28,17 +28,15 @@ TlsOption = Annotated[
     Path | None,
     typer.Option("--tls-dir", help="Serve HTTPS, with the cluster's ca.pem, cert.pem and key.pem in DIR."),
 ]
-# How often the files of --tls-dir are looked at.
-TLS_LOOK_SECONDS = 2.0
+TLS_POLL_SECONDS = 2.0
 
 log = get_logger("exporter")
 
 
 def version_option(program: str) -> typer.models.OptionInfo:
-    """The `--version` option of a program."""
 
-    def show(wanted: bool) -> None:
-        if wanted:
+    def show(requested: bool) -> None:
+        if requested:
             typer.echo(program_version(program))
             raise typer.Exit
 
@@ -49,16 +47,18 @@ def version_option(program: str) -> typer.models.OptionInfo:
 
 
 def listen_address(text: str, default_port: int, insecure: bool, tls_dir: Path | None) -> HostPort:
-    """The address of --listen: ADDR[:PORT], or ADDR,PORT with an IPv6 address that has no brackets, as in a
-    settings file. Raises typer.BadParameter; other than loopback only with --tls-dir or --insecure.
+    """Parse --listen as ADDR[:PORT], or as ADDR,PORT, which systemd units use for unbracketed IPv6.
+
+    Raises:
+        typer.BadParameter: The address is invalid, or not loopback without --tls-dir or --insecure.
     """
-    address, comma, digits = text.partition(",")
+    address, comma, port = text.partition(",")
     try:
-        listen = parse_host_port(address, parse_port(digits, text) if comma else default_port)
+        listen = parse_host_port(address, parse_port(port, text) if comma else default_port)
     except AddressError as error:
         raise typer.BadParameter(str(error), param_hint="--listen") from None
     if insecure and tls_dir is not None:
-        raise typer.BadParameter("is no use with --tls-dir: drop one of them", param_hint="--insecure")
+        raise typer.BadParameter("conflicts with --tls-dir: drop one of them", param_hint="--insecure")
     if not insecure and tls_dir is None and not is_loopback(listen.host):
         raise typer.BadParameter(
             f"{listen.host} is not a loopback address and metrics are not encrypted: give --tls-dir, or add "
@@ -69,22 +69,23 @@ def listen_address(text: str, default_port: int, insecure: bool, tls_dir: Path |
 
 
 def application(render: Render) -> web.Application:
-    """An aiohttp application that serves what `render` returns, in Prometheus' text format."""
 
     async def metrics(_request: web.Request) -> web.Response:
         return web.Response(body=await render(), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
-    served = web.Application(client_max_size=1024)
-    served.router.add_get("/metrics", metrics)
-    return served
+    app = web.Application(client_max_size=1024)
+    app.router.add_get("/metrics", metrics)
+    return app
 
 
 async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: Path | None = None) -> None:
-    """Serve until `stop` is set; with `tls_dir` as soon as a certificate is there. OSError when the address
-    can't be bound.
+    """Serve /metrics until `stop` is set. With `tls_dir`, first wait for a certificate.
+
+    Raises:
+        OSError: The address cannot be bound.
     """
     tls = HttpTls(CredentialFiles.in_directory(tls_dir), server=True) if tls_dir is not None else None
-    context = await _first_context(tls, stop) if tls is not None else None
+    context = await _wait_for_certificate(tls, stop) if tls is not None else None
     if stop.is_set():
         return
     runner = web.AppRunner(application(render), access_log=None)
@@ -93,41 +94,41 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
         await web.TCPSite(runner, listen.host, listen.port, ssl_context=context).start()
         port = runner.addresses[0][1]
         log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
-        while not await _stopped(stop, TLS_LOOK_SECONDS):
+        while not await _wait_for_stop(stop, TLS_POLL_SECONDS):
             if tls is not None and context is not None:
-                _renew(tls, context)
+                _reload_certificate(tls, context)
     finally:
         await runner.cleanup()
 
 
-async def _first_context(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLContext | None:
-    """Wait for the host's certificate, which it gets when it joins a cluster; None when we are stopped."""
-    said = ""
+async def _wait_for_certificate(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLContext | None:
+    """Wait until the host has joined a cluster and has a certificate. Returns None if stopped first."""
+    last_error = ""
     while not stop.is_set():
         try:
             return tls.context()
         except CredentialsError as error:
-            if str(error) != said:
-                said = str(error)
-                log.warning("no certificate yet", reason=said)
-        await _stopped(stop, TLS_LOOK_SECONDS)
+            if str(error) != last_error:
+                last_error = str(error)
+                log.warning("no certificate yet", reason=last_error)
+        await _wait_for_stop(stop, TLS_POLL_SECONDS)
     return None
 
 
-def _renew(tls: HttpTls, context: ssl.SSLContext) -> None:
-    """Show new files to those who connect from now on. The server holds its context, so that is changed."""
+def _reload_certificate(tls: HttpTls, context: ssl.SSLContext) -> None:
+    """Load a renewed certificate into the running server's context."""
     if not tls.changed():
         return
     try:
         tls.context()
         context.load_cert_chain(tls.files.certificate, tls.files.key)
-        log.info("certificate taken", path=str(tls.files.certificate))
+        log.info("certificate reloaded", path=str(tls.files.certificate))
     except OSError as error:
-        log.warning("certificate not taken", reason=str(error))
+        log.warning("certificate reload failed", reason=str(error))
 
 
-async def _stopped(stop: asyncio.Event, seconds: float) -> bool:
-    """Whether `stop` is set within that time."""
+async def _wait_for_stop(stop: asyncio.Event, seconds: float) -> bool:
+    """Return True if `stop` is set within `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             return await stop.wait()
@@ -138,21 +139,21 @@ async def _stopped(stop: asyncio.Event, seconds: float) -> bool:
 async def serve_until_signal(
     listen: HostPort, render: Render, background: Background, tls_dir: Path | None
 ) -> None:
-    """Serve until SIGTERM or SIGINT, with `background` beside it. OSError as `serve`."""
+    """Run the server and `background` until SIGTERM or SIGINT."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
-    work = asyncio.create_task(_guarded(background, stop), name="background")
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, stop.set)
+    task = asyncio.create_task(_run_background(background, stop), name="background")
     try:
         await serve(listen, render, stop, tls_dir)
     finally:
         stop.set()
-        await work
+        await task
 
 
-async def _guarded(background: Background, stop: asyncio.Event) -> None:
-    """An exporter whose work has ended must not go on serving what it measured last."""
+async def _run_background(background: Background, stop: asyncio.Event) -> None:
+    """Stop the server if the background task exits, rather than serve stale metrics."""
     try:
         await background(stop)
     finally:
@@ -160,13 +161,13 @@ async def _guarded(background: Background, stop: asyncio.Event) -> None:
 
 
 async def no_background(stop: asyncio.Event) -> None:
-    """For an exporter that measures only when it is asked."""
+    """Background task for exporters that measure on each scrape."""
     await stop.wait()
 
 
 def run_exporter(listen: HostPort, run: Callable[[], None]) -> None:
-    """Call `run`; an address that can't be served is a clear refusal."""
+    """Call `run`, reporting a bind failure as a usage error."""
     try:
         run()
     except OSError as error:
-        raise typer.BadParameter(f"{listen} can't be served: {error}", param_hint="--listen") from None
+        raise typer.BadParameter(f"cannot listen on {listen}: {error}", param_hint="--listen") from None

@@ -1,8 +1,4 @@
-"""akv-witness-exporter: says on :7891 that a host without cards is there and watched.
-
-It stands where other hosts have the card exporter, and serves no card metric: a witness has no cards, and
-says nothing about anyone else's.
-"""
+"""akv-witness-exporter: replaces the card exporter on port 7891 of a host without cards."""
 
 from __future__ import annotations
 
@@ -34,14 +30,13 @@ DEFAULT_PORT = 7891
 
 
 class WitnessCollector:
-    """The families of one witness host. `started` is Unix seconds."""
+    """Exports the host's name, the version and the start time (`started`, in Unix seconds)."""
 
     def __init__(self, name: str, started: float) -> None:
         self._name = name
         self._started = started
 
     def collect(self) -> Iterator[Metric]:
-        """Yield who the witness is and since when it is watched."""
         version = program_version(PROGRAM).removeprefix(PROGRAM).strip()
         yield InfoMetricFamily(
             "witness", "A cluster host without cards", {"witness": self._name, "version": version}
@@ -71,7 +66,6 @@ def command(
 
 
 def main() -> None:
-    """Entry point of akv-witness-exporter."""
     typer.run(command)
 
 

@@ -1,4 +1,4 @@
-"""clustercli's fleet commands without a cluster: documents, tables, model files, waiting."""
+"""Fleet commands without a cluster: JSON, tables, model files and progress polling."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ import pytest
 from akv.v1 import agent_pb2, fleet_pb2
 from rich.console import Console, RenderableType
 
-from clustercli import progress, render_fleet
+from clustercli import progress
 from clustercli.call import CallError
-from clustercli.commands import fleet_engines
+from clustercli.commands import engines
 from clustercli.model_file import ModelFileError, read_model
-from clustercli.plain import plain
+from clustercli.output import to_document
+from clustercli.render import fleet as render_fleet
 from clustercli.session import Output, Session
 from clustercli.target import Target
 from tests.support.manual_clock import ManualClock
@@ -51,8 +52,8 @@ def printed(table: RenderableType) -> str:
     return console.file.getvalue()
 
 
-def test_a_document_has_every_field_numbers_as_numbers_and_enums_as_words() -> None:
-    document = json.loads(json.dumps(plain(NODE)))
+def test_document_has_all_fields_with_native_types() -> None:
+    document = json.loads(json.dumps(to_document(NODE)))
     assert document["state"] == "suspect"
     assert document["memory_total_bytes"] == 1 << 40
     assert (document["connected"], document["shards"]) == (False, 0)
@@ -60,33 +61,33 @@ def test_a_document_has_every_field_numbers_as_numbers_and_enums_as_words() -> N
     assert set(document) == {field.name for field in fleet_pb2.NodeSummary.DESCRIPTOR.fields}
 
 
-def test_what_may_be_absent_is_null_and_later_enum_values_stay_numbers() -> None:
-    document = plain(fleet_pb2.Shard(state=77))  # type: ignore[arg-type]
+def test_unset_fields_are_null_and_unknown_enums_numeric() -> None:
+    document = to_document(fleet_pb2.Shard(state=77))  # type: ignore[arg-type]
     assert (document["progress"], document["exit_code"], document["state"]) == (None, None, "77")
-    assert plain(fleet_pb2.Shard(exit_code=0))["exit_code"] == 0
+    assert to_document(fleet_pb2.Shard(exit_code=0))["exit_code"] == 0
 
 
-def test_tables_show_what_an_operator_needs() -> None:
-    nodes = plain(fleet_pb2.ListNodesResponse(leader="host-1", nodes=[NODE], waiting="waits for gpu-2"))
+def test_node_and_shard_tables() -> None:
+    nodes = to_document(fleet_pb2.ListNodesResponse(leader="host-1", nodes=[NODE], waiting="waits for gpu-2"))
     text = printed(render_fleet.nodes_table(nodes))
-    words = ["gpu-1", "suspect, draining, no stream", "8 (1 unhealthy)", "1024 GiB", "xid 79", "waits for"]
-    assert [word for word in words if word not in text] == []
-    shards = plain(
+    expected = ["gpu-1", "suspect, draining, no stream", "8 (1 unhealthy)", "1024 GiB", "xid 79", "waits for"]
+    assert [word for word in expected if word not in text] == []
+    shards = to_document(
         fleet_pb2.ListShardsResponse(
             shards=[SHARD], unplaced=[fleet_pb2.Unplaced(replica_id="m/1", reason="no room")]
         )
     )
     text = printed(render_fleet.shards_table(shards))
-    words = ["m-0-0", "m (p)", "starting", "weights 25 % of 100 bytes", "m/1 has no place: no room"]
-    assert [word for word in words if word not in text] == []
+    expected = ["m-0-0", "m (p)", "starting", "weights 25 % of 100 bytes", "m/1 is unplaced: no room"]
+    assert [word for word in expected if word not in text] == []
 
 
-def test_a_node_that_was_not_heard_yet_can_be_shown() -> None:
-    text = printed(render_fleet.node_table(plain(fleet_pb2.GetNodeResponse(summary=NODE))))
+def test_node_table_without_inventory() -> None:
+    text = printed(render_fleet.node_table(to_document(fleet_pb2.GetNodeResponse(summary=NODE))))
     assert "gpu-1" in text
 
 
-def test_all_of_a_node_is_shown() -> None:
+def test_node_table_with_full_inventory() -> None:
     node = agent_pb2.Register(
         hostname="gpu-1.test",
         cpu=agent_pb2.Cpu(count=64, model="EPYC"),
@@ -94,7 +95,7 @@ def test_all_of_a_node_is_shown() -> None:
         ib_ports=agent_pb2.IbPortsReport(ports=[agent_pb2.IbPort(hca="mlx5_0", port=1, state="ACTIVE")]),
         storage=agent_pb2.StorageReport(file_systems=[agent_pb2.Storage(path="/data", free_bytes=5)]),
     )
-    answer = fleet_pb2.GetNodeResponse(
+    response = fleet_pb2.GetNodeResponse(
         summary=NODE,
         node=node,
         load=agent_pb2.NodeLoad(load1=1.5),
@@ -102,9 +103,9 @@ def test_all_of_a_node_is_shown() -> None:
         shards=[SHARD],
         events=[fleet_pb2.NodeEvent(at=1000, kind="fabrics", before="ib0", after="")],
     )
-    text = printed(render_fleet.node_table(plain(answer)))
-    words = ["64 cores of EPYC", "GPU-a", "mlx5_0/1", "2.0 GB/s", "/data", "load 1.50", "m-0-0", "fabrics"]
-    assert [word for word in words if word not in text] == []
+    text = printed(render_fleet.node_table(to_document(response)))
+    expected = ["64 cores of EPYC", "GPU-a", "mlx5_0/1", "2.0 GB/s", "/data", "load 1.50", "m-0-0", "fabrics"]
+    assert [word for word in expected if word not in text] == []
 
 
 MODEL = """
@@ -119,7 +120,7 @@ profiles:
 """
 
 
-def test_a_model_file_is_read(tmp_path: Path) -> None:
+def test_read_model(tmp_path: Path) -> None:
     file = tmp_path / "model.yaml"
     file.write_text(MODEL)
     model = read_model(file)
@@ -127,24 +128,23 @@ def test_a_model_file_is_read(tmp_path: Path) -> None:
     assert model.profiles[0].HasField("drain_seconds")
 
 
-def test_a_model_that_was_shown_can_be_written_again(tmp_path: Path) -> None:
-    """The JSON of `models get` is YAML too, but for the revision."""
+def test_models_get_output_is_a_valid_model_file(tmp_path: Path) -> None:
     file = tmp_path / "model.yaml"
     file.write_text(MODEL)
     model = read_model(file)
-    document = plain(model)
+    document = to_document(model)
     del document["revision"]
     file.write_text(json.dumps(document))
     assert read_model(file) == model
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
-        ("name: m\nreplica: 2\n", "replica is no key of a model: there are name, replicas, profiles"),
-        ("name: m\nrevision: 2\n", "counted by the service"),
-        ("name: m\nreplicas: many\n", "replicas is 'many', not a whole number"),
-        ("name: m\nreplicas: true\n", "replicas is True, not a whole number"),
+        ("name: m\nreplica: 2\n", "replica is not a key of a model: valid keys are name, replicas, profiles"),
+        ("name: m\nrevision: 2\n", "assigned by the service"),
+        ("name: m\nreplicas: many\n", "replicas is 'many', not an integer"),
+        ("name: m\nreplicas: true\n", "replicas is True, not an integer"),
         ("name: m\nreplicas: -1\n", "replicas"),
         ("name: 3\n", "name is 3, not text"),
         ("- a\n", "not lines of KEY: VALUE"),
@@ -152,33 +152,33 @@ def test_a_model_that_was_shown_can_be_written_again(tmp_path: Path) -> None:
         ("name: m\nprofiles: [p]\n", r"profiles\[0\] is 'p', not a mapping"),
         (
             "name: m\nprofiles:\n  - nam: p\n",
-            r"profiles\[0\].nam is no key of a profile: there are name, engine, engine_version, ",
+            r"profiles\[0\].nam is not a key of a profile: valid keys are name, engine, engine_version, ",
         ),
-        ("name: m\nprofiles: [{enginVersion: p}]\n", "enginVersion is no key"),
+        ("name: m\nprofiles: [{enginVersion: p}]\n", "enginVersion is not a key"),
         ("name: m\nprofiles: [{arguments: [--port, 80]}]\n", r"arguments\[1\] is 80, not text"),
         ("name: m\nprofiles: [{gateway: 1}]\n", "gateway is 1, not true or false"),
         ("name: m\nprofiles: [{start_seconds: soon}]\n", "start_seconds is 'soon', not a number"),
-        ("name: m\nprofiles: [{environment: {A: 1}}]\n", "numbers stand in quotes"),
+        ("name: m\nprofiles: [{environment: {A: 1}}]\n", "quote numeric values"),
     ],
 )
-def test_a_wrong_model_file_is_told_with_its_name_and_field(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_model_error_names_file_and_field(tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "model.yaml"
     file.write_text(text)
-    with pytest.raises(ModelFileError, match=why) as caught:
+    with pytest.raises(ModelFileError, match=message) as caught:
         read_model(file)
     assert str(file) in str(caught.value)
 
 
-def test_waiting_tells_each_change_once_and_ends(
+def test_follow_prints_each_change_once(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(progress, "PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(progress, "POLL_SECONDS", 0.0)
     running = fleet_pb2.Shard()
     running.CopyFrom(SHARD)
     running.state = agent_pb2.SHARD_STATE_RUNNING
     running.ClearField("progress")
-    answers: list[list[fleet_pb2.Shard]] = [[], [SHARD], [SHARD], [running], []]
-    documents = iter([plain(fleet_pb2.ListShardsResponse(shards=shards)) for shards in answers])
+    responses: list[list[fleet_pb2.Shard]] = [[], [SHARD], [SHARD], [running], []]
+    documents = iter([to_document(fleet_pb2.ListShardsResponse(shards=shards)) for shards in responses])
     seen: list[Any] = []
 
     def done(document: dict[str, Any]) -> bool:
@@ -193,63 +193,72 @@ def test_waiting_tells_each_change_once_and_ends(
     ]
 
 
-def test_waiting_ends_after_its_time() -> None:
-    empty = plain(fleet_pb2.ListShardsResponse())
+def test_follow_times_out() -> None:
+    empty = to_document(fleet_pb2.ListShardsResponse())
     with pytest.raises(CallError, match="not done within 0 s"):
         progress.follow(lambda: empty, lambda _: False, "start of m", 0.0)
 
 
-def test_waiting_endures_a_host_that_is_away_and_nothing_that_stays(
+def test_follow_retries_only_transient_errors(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(progress, "PAUSE_SECONDS", 0.0)
-    away = CallError("shards failed on host-2: no host leads", 1, passing=True)
-    answers: Iterator[CallError | None] = iter([None, away, away, None, away, CallError("no model m", 1)])
+    monkeypatch.setattr(progress, "POLL_SECONDS", 0.0)
+    no_leader = CallError("shards failed on host-2: no host leads", 1, transient=True)
+    responses: Iterator[CallError | None] = iter(
+        [None, no_leader, no_leader, None, no_leader, CallError("no model m", 1)]
+    )
 
-    def ask() -> dict[str, Any]:
-        if error := next(answers):
+    def fetch() -> dict[str, Any]:
+        if error := next(responses):
             raise error
-        return plain(fleet_pb2.ListShardsResponse())
+        return to_document(fleet_pb2.ListShardsResponse())
 
     with pytest.raises(CallError, match="no model m"):
-        progress.follow(ask, lambda _: False, "start of m", 60.0)
+        progress.follow(fetch, lambda _: False, "start of m", 60.0)
     assert capsys.readouterr().err.splitlines() == ["clustercli: shards failed on host-2: no host leads"] * 2
 
 
-def engines(state: str, version: str = "2") -> dict[str, Any]:
-    """What `provision` asks, of one node that is connected, one that is not, and one that can't."""
+def provision_state(state: str, version: str = "2") -> dict[str, Any]:
+    """Build a state with a connected node, a disconnected one and one that cannot install vLLM."""
     install = agent_pb2.EngineInstall(engine="vllm", version=version, state=state, detail="")
     nodes = [
         fleet_pb2.NodeProvision(node_id="a", engines=[install]),
-        fleet_pb2.NodeProvision(node_id="away"),
-        fleet_pb2.NodeProvision(node_id="can't", not_installable=["vllm"]),
+        fleet_pb2.NodeProvision(node_id="offline"),
+        fleet_pb2.NodeProvision(node_id="incapable", not_installable=["vllm"]),
     ]
-    wanted = [agent_pb2.EngineWant(engine="vllm", version="2")]
-    return {**plain(fleet_pb2.SetEnginesResponse(engines=wanted, nodes=nodes)), "connected": {"a", "can't"}}
+    wanted = [agent_pb2.DesiredEngine(engine="vllm", version="2")]
+    return {
+        **to_document(fleet_pb2.SetEnginesResponse(engines=wanted, nodes=nodes)),
+        "connected": {"a", "incapable"},
+    }
 
 
-@pytest.mark.parametrize(("state", "waited"), [("installed", 4), ("unsupported", 4), ("failed", 5)])
-def test_provisioning_is_waited_for_on_nodes_that_can_tell(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, state: str, waited: int
+@pytest.mark.parametrize(("state", "polls"), [("installed", 4), ("unsupported", 4), ("failed", 5)])
+def test_provision_waits_for_connected_nodes_and_ignores_stale_failures(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, state: str, polls: int
 ) -> None:
-    """A failure of before counts no more: it counts once the node had the time to begin anew."""
     clock = ManualClock()
     times = SimpleNamespace(monotonic=clock, sleep=lambda seconds: None)
-    for module in (progress, fleet_engines):
+    for module in (progress, engines):
         monkeypatch.setattr(module, "time", times)
-    seen = [engines("installed", "1"), engines("wanted"), engines("downloading"), *[engines(state)] * 3]
-    asked = iter(seen)
+    seen = [
+        provision_state("installed", "1"),
+        provision_state("wanted"),
+        provision_state("downloading"),
+        *[provision_state(state)] * 3,
+    ]
+    pending = iter(seen)
 
-    def ask(session: Session) -> dict[str, Any]:
+    def fetch(session: Session) -> dict[str, Any]:
         clock.now += 3.0
-        return next(asked)
+        return next(pending)
 
-    monkeypatch.setattr(fleet_engines, "_ask", ask)
+    monkeypatch.setattr(engines, "_fetch", fetch)
     session = Session(Target("127.0.0.1:1"), Output.TABLE, None)
-    document = fleet_engines._follow(session, 600.0)
-    assert len(seen) - len(list(asked)) == waited
-    lacking = [] if state == "installed" else [f"vllm is {state} on a"]
-    assert fleet_engines._lacking(document, document["connected"]) == lacking
-    assert fleet_engines._lacking(document, {"can't"}) == ["no connected node can install vllm"]
-    told = ["a: vllm 1 installed", "a: vllm 2 wanted", "a: vllm 2 downloading", f"a: vllm 2 {state}"]
-    assert capsys.readouterr().err.splitlines() == told
+    document = engines._follow(session, 600.0)
+    assert len(seen) - len(list(pending)) == polls
+    failures = [] if state == "installed" else [f"vllm is {state} on a"]
+    assert engines._install_failures(document, document["connected"]) == failures
+    assert engines._install_failures(document, {"incapable"}) == ["no connected node can install vllm"]
+    expected = ["a: vllm 1 installed", "a: vllm 2 wanted", "a: vllm 2 downloading", f"a: vllm 2 {state}"]
+    assert capsys.readouterr().err.splitlines() == expected

@@ -1,22 +1,20 @@
-"""Nodes, shards and models as tables. Their JSON documents are the API's messages (docs/fleet.md)."""
+"""Output of the node, shard, model and engine commands."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
-from rich.box import SIMPLE_HEAD
 from rich.console import Group, RenderableType
 from rich.filesize import decimal
 from rich.table import Table
 
-from clustercli.render import time_text
+from clustercli.render.common import new_table, time_text
 
 GIB = 1 << 30
 
 
 def nodes_table(document: dict[str, Any]) -> RenderableType:
-    """Every node in a line."""
     headings = (
         "node",
         "state",
@@ -29,7 +27,7 @@ def nodes_table(document: dict[str, Any]) -> RenderableType:
         "shards",
         "problems",
     )
-    table = _table("nodes", headings)
+    table = new_table("nodes", headings)
     for node in document["nodes"]:
         table.add_row(
             node["node_id"],
@@ -48,14 +46,14 @@ def nodes_table(document: dict[str, Any]) -> RenderableType:
 
 
 def node_table(document: dict[str, Any]) -> RenderableType:
-    """One node: what it is, what it has, what runs there and what happened to it."""
+    """Render one node's summary, hardware, shards and events."""
     summary, node = document["summary"], document["node"]
     parts: list[RenderableType] = [nodes_table({"nodes": [summary], "leader": "", "waiting": ""})]
     if node is not None:
         parts += _node_parts(node, document)
     if document["shards"]:
         parts.append(shards_table({"shards": document["shards"], "unplaced": [], "waiting": ""}))
-    events = _table("events", ("time", "kind", "subject", "before", "after"))
+    events = new_table("events", ("time", "kind", "subject", "before", "after"))
     for event in document["events"]:
         events.add_row(
             time_text(event["at"]), event["kind"], event["subject"], event["before"], event["after"]
@@ -69,7 +67,7 @@ def _node_parts(node: dict[str, Any], document: dict[str, Any]) -> list[Renderab
     )
     parts: list[RenderableType] = [machine]
     if node["gpus"]:
-        gpus = _table("GPUs", ("index", "model", "uuid", "memory used", "NUMA", "NVLink", "problems"))
+        gpus = new_table("GPUs", ("index", "model", "uuid", "memory used", "NUMA", "NVLink", "problems"))
         for gpu in node["gpus"]:
             fabric = gpu["fabric"] or {}
             used = f"{gpu['memory_used_bytes'] / GIB:.1f} of {gpu['memory_total_bytes'] / GIB:.0f} GiB"
@@ -104,7 +102,7 @@ def _ports(node: dict[str, Any], rates: Iterable[dict[str, Any]]) -> list[Render
     if not ports:
         return []
     by_port = {(rate["hca"], rate["port"]): rate for rate in rates}
-    table = _table("ports", ("port", "state", "rate", "link", "out", "in", "subnet manager"))
+    table = new_table("ports", ("port", "state", "rate", "link", "out", "in", "subnet manager"))
     for port in ports:
         rate = by_port.get((port["hca"], port["port"]), {})
         table.add_row(
@@ -123,17 +121,22 @@ def _storage(node: dict[str, Any]) -> list[RenderableType]:
     file_systems = (node["storage"] or {"file_systems": []})["file_systems"]
     if not file_systems:
         return []
-    table = _table("storage", ("path", "free", "of", "shared"))
-    for place in file_systems:
-        shared = "yes" if place["shared"] else "no"
-        table.add_row(place["path"], decimal(place["free_bytes"]), decimal(place["total_bytes"]), shared)
+    table = new_table("storage", ("path", "free", "total", "shared"))
+    for file_system in file_systems:
+        shared = "yes" if file_system["shared"] else "no"
+        table.add_row(
+            file_system["path"],
+            decimal(file_system["free_bytes"]),
+            decimal(file_system["total_bytes"]),
+            shared,
+        )
     return [table]
 
 
 def shards_table(document: dict[str, Any]) -> RenderableType:
-    """Shards, and below them what has no room."""
+    """Render the shards, followed by replicas that could not be placed."""
     headings = ("shard", "model", "node", "GPUs", "state", "since", "address", "progress", "reason")
-    table = _table("shards", headings)
+    table = new_table("shards", headings)
     for shard in document["shards"]:
         table.add_row(
             shard["shard_id"],
@@ -146,12 +149,14 @@ def shards_table(document: dict[str, Any]) -> RenderableType:
             progress_text(shard["progress"]),
             shard["reason"],
         )
-    without = [f"{u['replica_id']} has no place: {u['reason']}" for u in document["unplaced"]]
-    return _with_remarks(table, *without, document["waiting"])
+    unplaced = [
+        f"{replica['replica_id']} is unplaced: {replica['reason']}" for replica in document["unplaced"]
+    ]
+    return _with_remarks(table, *unplaced, document["waiting"])
 
 
 def shard_state(shard: dict[str, Any]) -> str:
-    """A shard's state, with its failures in a row and its next start."""
+    """Format the state with the consecutive failure count and the time to the next retry."""
     state = "waiting" if shard["state"] == "unspecified" else str(shard["state"])
     failures = f", {shard['failures']} failures" if shard["failures"] else ""
     retry = f", again in {shard['retry_in_seconds']:.0f} s" if shard["retry_in_seconds"] > 0 else ""
@@ -159,7 +164,7 @@ def shard_state(shard: dict[str, Any]) -> str:
 
 
 def progress_text(progress: dict[str, Any] | None) -> str:
-    """How far a start is."""
+    """Format the download progress of a starting shard."""
     if progress is None:
         return ""
     done, total = progress["bytes_done"], progress["bytes_total"]
@@ -169,8 +174,7 @@ def progress_text(progress: dict[str, Any] | None) -> str:
 
 
 def models_table(document: dict[str, Any]) -> RenderableType:
-    """The catalogue."""
-    table = _table(
+    table = new_table(
         "models", ("model", "replicas", "profile", "engine", "GPUs", "nodes", "fabric", "arguments")
     )
     for model in document["models"]:
@@ -191,9 +195,9 @@ def models_table(document: dict[str, Any]) -> RenderableType:
 
 
 def provision_table(document: dict[str, Any]) -> RenderableType:
-    """What is wanted, and how far each node is."""
-    wanted = ", ".join(f"{e['engine']} {e['version']}".rstrip() for e in document["engines"]) or "nothing"
-    table = _table(f"wanted on every node: {wanted}", ("node", "engine", "version", "state", "detail"))
+    """Render the desired engines and their installation state on each node."""
+    desired = ", ".join(f"{e['engine']} {e['version']}".rstrip() for e in document["engines"]) or "nothing"
+    table = new_table(f"desired on every node: {desired}", ("node", "engine", "version", "state", "detail"))
     for node in document["nodes"]:
         name = node["node_id"]
         for engine in node["engines"]:
@@ -206,15 +210,13 @@ def provision_table(document: dict[str, Any]) -> RenderableType:
 
 
 def weights_table(document: dict[str, Any]) -> RenderableType:
-    """The weights on a node, the largest first."""
-    table = _table(f"weights on {document['node_id']}", ("path", "size", "shared"))
+    table = new_table(f"weights on {document['node_id']}", ("path", "size", "shared"))
     for entry in sorted(document["weights"], key=lambda entry: -entry["size_bytes"]):
         table.add_row(entry["path"], decimal(entry["size_bytes"]), "yes" if entry["shared"] else "no")
     return table
 
 
 def removed_text(document: dict[str, Any]) -> RenderableType:
-    """What was removed, and why the rest is kept."""
     lines = [f"removed {path}" for path in document["removed"]]
     lines += [f"kept {kept['path']}: {kept['reason']}" for kept in document["kept"]]
     return "\n".join([*lines, f"{decimal(document['freed_bytes'])} freed on {document['node_id']}"])
@@ -222,9 +224,9 @@ def removed_text(document: dict[str, Any]) -> RenderableType:
 
 def _node_state(node: dict[str, Any]) -> str:
     remarks = [
-        word
-        for word, holds in (("draining", node["draining"]), ("no stream", not node["connected"]))
-        if holds
+        label
+        for label, applies in (("draining", node["draining"]), ("no stream", not node["connected"]))
+        if applies
     ]
     return ", ".join([str(node["state"]), *remarks])
 
@@ -236,13 +238,6 @@ def _gpus(node: dict[str, Any]) -> str:
 
 def _engines(engines: dict[str, str]) -> str:
     return ", ".join(f"{name} {version}".rstrip() for name, version in engines.items())
-
-
-def _table(title: str, headings: Iterable[str]) -> Table:
-    table = Table(title=title, title_justify="left", box=SIMPLE_HEAD)
-    for heading in headings:
-        table.add_column(heading)
-    return table
 
 
 def _with_remarks(table: Table, *remarks: str) -> RenderableType:

@@ -1,20 +1,21 @@
-"""What `--output json` gives is what docs/clustercli.md promises: the same keys, of the same types."""
+"""`--output json` matches the schema in docs/operate/clustercli.md."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 from akv.v1 import cluster_pb2 as pb
 from akv.v1 import pki_pb2
 
-from clustercli import render, render_cards, render_diagnosis
 from clustercli.commands.pki import pki_document
+from clustercli.output import to_document
+from clustercli.render import cluster as render_cluster
+from tests.support.paths import REPO_ROOT
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "clustercli.md"
-# Words of the page's rows that are values or commands, not keys.
+PAGE = REPO_ROOT / "docs/operate/clustercli.md"
+# Backticked words in the page's table that are values rather than keys.
 VALUES = frozenset(
     {
         *("running", "stopped", "mismatch", "duplicate", "ok", "warning", "failed", "skipped"),
@@ -23,22 +24,22 @@ VALUES = frozenset(
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
 DOCUMENTS: dict[str, dict[str, Any]] = {
-    "get_cluster": render.cluster_document(pb.GetClusterResponse(hosts=[HOST], card_problems=["p"])),
-    "get_members": render.members_document(
+    "get_cluster": render_cluster.cluster_document(pb.GetClusterResponse(hosts=[HOST], card_problems=["p"])),
+    "get_members": render_cluster.members_document(
         pb.GetMembersResponse(members=[pb.Member(client_urls=["u"], peer_urls=["p"])])
     ),
-    "cards": render_cards.cards_document(
+    "cards": to_document(
         pb.ListCardsResponse(cards=[pb.RegisteredCard(places=[pb.CardPlace(addresses=["a"])])])
     ),
-    "cards forget": render_cards.forgotten_document(pb.ForgetCardResponse(moved_serials=["s"])),
-    "plan": render_cards.plan_document(pb.ShowPlanResponse(slots=[pb.PlanSlot()], surplus_serials=["s"])),
-    "events": render_diagnosis.events_document(pb.ListEventsResponse(events=[pb.ClusterEvent()])),
-    "doctor": render_diagnosis.doctor_document(pb.CheckHostResponse(checks=[pb.HostCheck()])),
+    "cards forget": to_document(pb.ForgetCardResponse(moved_serials=["s"])),
+    "plan": to_document(pb.ShowPlanResponse(slots=[pb.PlanSlot()], surplus_serials=["s"])),
+    "events": to_document(pb.ListEventsResponse(events=[pb.ClusterEvent()])),
+    "doctor": render_cluster.doctor_document(pb.CheckHostResponse(checks=[pb.HostCheck()])),
     "pki show": pki_document(
         pki_pb2.GetPkiResponse(certificates=[pki_pb2.IssuedCertificate()], tokens=[pki_pb2.OpenToken()])
     ),
 }
-# The type of each key, wherever it stands; a list is told by what is in it.
+# Expected type of each key.
 TYPES = {
     **dict.fromkeys(
         ("cluster_uuid", "name", "cluster_name", "leader", "fingerprint", "host", "device"), "str"
@@ -61,8 +62,8 @@ TYPES = {
     **dict.fromkeys(("hosts", "cards", "places", "slots", "events", "checks"), "list of object"),
     **dict.fromkeys(("certificates", "tokens"), "list of object"),
 }
-# Keys that stand for different things in different places.
-BY_PLACE = {
+# Keys whose type depends on their position.
+TYPES_BY_PATH = {
     "get_cluster.hosts.addresses": "object",
     "get_cluster.hosts.cards.addresses": "list of str",
     "get_members.members": "list of object",
@@ -70,25 +71,23 @@ BY_PLACE = {
 }
 
 
-def kind(value: Any) -> str:
-    """A value's type in the words of TYPES."""
+def type_name(value: Any) -> str:
     if isinstance(value, list):
-        return f"list of {kind(value[0])}"
+        return f"list of {type_name(value[0])}"
     return "object" if isinstance(value, dict) else type(value).__name__
 
 
 def entries(value: Any, path: str) -> list[tuple[str, str, Any]]:
-    """Path, key and value of every key below `value`; what hosts call their addresses is left out."""
+    """Return (path, key, value) for every nested key, except the free-form map of host addresses."""
     if isinstance(value, list):
         return [found for item in value for found in entries(item, path)]
     if not isinstance(value, dict) or path == "get_cluster.hosts.addresses":
         return []
-    here = [(f"{path}.{key}", key, item) for key, item in value.items()]
-    return here + [found for place, _, item in here for found in entries(item, place)]
+    children = [(f"{path}.{key}", key, item) for key, item in value.items()]
+    return children + [found for child_path, _, item in children for found in entries(item, child_path)]
 
 
-def promised() -> dict[str, set[str]]:
-    """The words of each command's row on the page."""
+def documented_keys() -> dict[str, set[str]]:
     table = PAGE.read_text(encoding="utf-8").partition("## JSON")[2]
     rows = re.findall(r"^\| (`[^|]*`) \| (.*) \|$", table, re.MULTILINE)
     return {
@@ -99,20 +98,20 @@ def promised() -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("command", DOCUMENTS)
-def test_the_page_has_every_key_and_no_other(command: str) -> None:
+def test_documented_keys_match_output(command: str) -> None:
     keys = {key for _, key, _ in entries(DOCUMENTS[command], command)}
-    words = promised()[command]
-    assert keys <= words, "keys that the page does not tell of"
+    words = documented_keys()[command]
+    assert keys <= words, "undocumented keys"
     assert words - keys <= VALUES, "keys that are gone or were renamed"
 
 
 @pytest.mark.parametrize("command", DOCUMENTS)
-def test_no_key_changes_its_type(command: str) -> None:
-    found = {path: kind(value) for path, _, value in entries(DOCUMENTS[command], command)}
-    assert found == {path: BY_PLACE.get(path) or TYPES[path.rpartition(".")[2]] for path in found}
+def test_key_types_are_stable(command: str) -> None:
+    found = {path: type_name(value) for path, _, value in entries(DOCUMENTS[command], command)}
+    assert found == {path: TYPES_BY_PATH.get(path) or TYPES[path.rpartition(".")[2]] for path in found}
 
 
-def test_every_command_with_a_document_is_on_the_page() -> None:
+def test_every_command_is_documented() -> None:
     commands = {
         "create_cluster",
         "add_node",
@@ -122,4 +121,4 @@ def test_every_command_with_a_document_is_on_the_page() -> None:
         "pki revoke",
         "pki token",
     }
-    assert commands | set(DOCUMENTS) == set(promised())
+    assert commands | set(DOCUMENTS) == set(documented_keys())

@@ -1,4 +1,4 @@
-"""clustercli: documents in the manual's shape, tables, option order."""
+"""JSON documents, tables and option order of the cluster commands."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import pytest
 from akv.v1 import cluster_pb2
 from rich.console import Console, RenderableType
 
-from clustercli import render, render_cards, render_diagnosis
-from clustercli.main import hoist
+from clustercli.main import hoist_global_options
+from clustercli.output import to_document
+from clustercli.render import cluster as render_cluster
 
 CLUSTER = cluster_pb2.GetClusterResponse(
     cluster_uuid="u-1",
@@ -57,8 +58,8 @@ def printed(table: RenderableType) -> str:
     return console.file.getvalue()
 
 
-def test_the_quorum_has_the_manuals_two_keys_and_zeros_are_shown() -> None:
-    document = json.loads(json.dumps(render.cluster_document(CLUSTER)))
+def test_cluster_document_quorum_keys_and_zero_values() -> None:
+    document = json.loads(json.dumps(render_cluster.cluster_document(CLUSTER)))
     assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
     assert document["etcd_learners"] == 1
     first, second = document["hosts"]
@@ -67,8 +68,8 @@ def test_the_quorum_has_the_manuals_two_keys_and_zeros_are_shown() -> None:
     assert (card["xdp_serial"], card["health_xdp"], card["slot"]) == ("L0P0", 1, 3)
 
 
-def test_tables_show_what_an_operator_needs() -> None:
-    text = printed(render.cluster_table(render.cluster_document(CLUSTER)))
+def test_cluster_and_member_tables() -> None:
+    text = printed(render_cluster.cluster_table(render_cluster.cluster_document(CLUSTER)))
     for word in (
         "storage-1",
         "witness-1 (witness)",
@@ -78,13 +79,13 @@ def test_tables_show_what_an_operator_needs() -> None:
         "1 learning",
     ):
         assert word in text
-    text = printed(render.members_table(render.members_document(MEMBERS)))
+    text = printed(render_cluster.members_table(render_cluster.members_document(MEMBERS)))
     for word in ("storage-1 (leader)", "voter", "learner", "not started", "http://[::1]:2379"):
         assert word in text
 
 
 @pytest.mark.parametrize(
-    ("given", "wanted"),
+    ("given", "expected"),
     [
         (["get_cluster", "--output", "json"], ["--output", "json", "get_cluster"]),
         (["add_node", "--host=h", "-n", "x"], ["--host=h", "add_node", "-n", "x"]),
@@ -92,11 +93,11 @@ def test_tables_show_what_an_operator_needs() -> None:
         ([], []),
     ],
 )
-def test_global_options_may_stand_on_either_side(given: list[str], wanted: list[str]) -> None:
-    assert hoist(given) == wanted
+def test_global_options_before_or_after_command(given: list[str], expected: list[str]) -> None:
+    assert hoist_global_options(given) == expected
 
 
-def test_cards_plan_and_the_doctors_report_say_what_needs_someone() -> None:
+def test_card_plan_and_doctor_tables_show_problems() -> None:
     bad = cluster_pb2.CardPlace(host="h1", device="xdp1", check="mismatch", check_text="set AWC_XDP_SERIALS")
     good = cluster_pb2.CardPlace(host="h1", device="xdp0", check="checked", in_use=True, state="running")
     cards = [
@@ -104,16 +105,16 @@ def test_cards_plan_and_the_doctors_report_say_what_needs_someone() -> None:
         cluster_pb2.RegisteredCard(xdp_serial="LONELY", join_seq=2, slot=-1),
         cluster_pb2.RegisteredCard(xdp_serial="HW1", slot=-1, places=[bad]),
     ]
-    document = render_cards.cards_document(cluster_pb2.ListCardsResponse(cluster_name="kv", cards=cards))
-    text = printed(render_cards.cards_table(document))
+    document = to_document(cluster_pb2.ListCardsResponse(cluster_name="kv", cards=cards))
+    text = printed(render_cluster.cards_table(document))
     for word in ("xdp1 (not used)", "HW1: mismatch: set AWC_XDP_SERIALS", "no host lists it", "0 healthy"):
         assert word in text
     slot = cluster_pb2.PlanSlot(slot=3, xdp_serial="L0P0", health_xdp=1, reason="it is sick")
     plan = cluster_pb2.ShowPlanResponse(cluster_name="kv", slots=[slot], surplus_serials=["NINTH"])
-    text = printed(render_cards.plan_table(render_cards.plan_document(plan)))
+    text = printed(render_cluster.plan_table(to_document(plan)))
     for word in ("1 sick", "it is sick", "NINTH"):
         assert word in text
-    check = cluster_pb2.HostCheck(name="card-cli", result="failed", text="it hangs", remedy="mend it")
-    report = render_diagnosis.doctor_document(cluster_pb2.CheckHostResponse(host="h1", checks=[check]))
+    check = cluster_pb2.HostCheck(name="card-cli", result="failed", text="it hangs", remedy="restart it")
+    report = render_cluster.doctor_document(cluster_pb2.CheckHostResponse(host="h1", checks=[check]))
     assert (report["failed"], report["warnings"]) == (1, 0)
-    assert "not ready; failed: 1" in printed(render_diagnosis.doctor_table(report))
+    assert "not ready; failed: 1" in printed(render_cluster.doctor_table(report))

@@ -25,17 +25,17 @@ FAST = ("--interval", "0.2", "--window", "4")
 
 def scrape(address: str) -> dict[tuple[str, str], float]:
     """Samples of a program by (name, destination)."""
-    with urllib.request.urlopen(f"http://{address}:{PORT}/metrics", timeout=15) as answer:
-        families = list(text_string_to_metric_families(answer.read().decode()))
+    with urllib.request.urlopen(f"http://{address}:{PORT}/metrics", timeout=15) as response:
+        families = list(text_string_to_metric_families(response.read().decode()))
     return {(s.name, s.labels.get("destination", "")): s.value for f in families for s in f.samples}
 
 
 def wait_metrics(
-    address: str, right: Callable[[dict[tuple[str, str], float]], bool]
+    address: str, predicate: Callable[[dict[tuple[str, str], float]], bool]
 ) -> dict[tuple[str, str], float]:
     def probe() -> dict[tuple[str, str], float] | None:
         metrics = scrape(address)
-        return metrics if right(metrics) else None
+        return metrics if predicate(metrics) else None
 
     return wait_until(probe, "metrics as wanted", 30.0, every=0.1)
 
@@ -56,29 +56,27 @@ def exporter(loopback_net: LoopbackNet, targets: Path) -> Iterator[Program]:
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="opens raw ICMP sockets")
-def test_loss_to_each_destination_and_targets_that_change(
+def test_loss_per_destination_and_target_reload(
     exporter: Program, targets: Path, loopback_net: LoopbackNet
 ) -> None:
-    own = loopback_net.host(1)
+    source = loopback_net.host(1)
     exporter.wait_event("targets file not usable")
     # 192.0.2.0/24 is for documentation: a datagram from a loopback source never leaves this machine.
     peers = (PingTarget("near", loopback_net.host(2)), PingTarget("far", "192.0.2.1"))
     targets.write_bytes(encode_targets(PingTargets("storage-1", peers)))
     far, near = ("ping_loss_percent", "far"), ("ping_loss_percent", "near")
-    metrics = wait_metrics(own, lambda m: m.get(far) == 100 and m.get(near, 100) == 0)
+    metrics = wait_metrics(source, lambda m: m.get(far) == 100 and m.get(near, 100) == 0)
     assert metrics["ping_round_trip_seconds", "near"] > 0
     assert metrics["ping_received_total", "far"] == 0
     assert metrics["ping_socket_up", ""] == 1
     targets.write_bytes(encode_targets(PingTargets("storage-1", peers[:1])))
-    wait_metrics(own, lambda m: ("ping_sent_total", "far") not in m and m["ping_sent_total", "near"] > 0)
+    wait_metrics(source, lambda m: ("ping_sent_total", "far") not in m and m["ping_sent_total", "near"] > 0)
     assert exporter.stop() == 0
 
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="drops a capability")
-def test_without_the_right_to_ping_it_says_so_and_reports_no_loss(
-    loopback_net: LoopbackNet, targets: Path
-) -> None:
+def test_missing_cap_net_raw_is_reported_without_loss(loopback_net: LoopbackNet, targets: Path) -> None:
     low, high = map(int, Path("/proc/sys/net/ipv4/ping_group_range").read_text().split())
     if low <= os.getegid() <= high:
         pytest.skip("this machine lets every process ping")
@@ -96,20 +94,18 @@ def test_without_the_right_to_ping_it_says_so_and_reports_no_loss(
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="opens raw ICMP sockets")
 @pytest.mark.parametrize("bound", [True, False])
-async def test_many_destinations_at_once_each_get_their_own_reply(
-    loopback_net: LoopbackNet, bound: bool
-) -> None:
+async def test_concurrent_probes_get_their_own_replies(loopback_net: LoopbackNet, bound: bool) -> None:
     probe = IcmpProbe(loopback_net.host(1) if bound else "")
     before = len(os.listdir("/proc/self/fd"))
     addresses = [loopback_net.host(number) for number in range(2, 202)]
-    answers = await asyncio.gather(*(probe(address, 15.0) for address in addresses))
-    assert None not in answers
-    # Less where something of another test was collected meanwhile.
+    round_trips = await asyncio.gather(*(probe(address, 15.0) for address in addresses))
+    assert None not in round_trips
+    # The count may drop if another test's sockets are garbage collected.
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
         (("--listen", "192.0.2.1"), "not a loopback"),
         (("--source", "here"), "not an IPv4 or IPv6"),
@@ -118,19 +114,19 @@ async def test_many_destinations_at_once_each_get_their_own_reply(
         (("--interval", "nan"), "60"),
     ],
 )
-def test_wrong_usage_is_refused(arguments: tuple[str, ...], words: str) -> None:
-    refused = run_main(main, "akv-ping-exporter", *arguments)
-    assert refused.returncode == 2
-    assert words in " ".join(refused.stderr.replace("│", " ").split())
+def test_invalid_options_are_rejected(arguments: tuple[str, ...], message: str) -> None:
+    result = run_main(main, "akv-ping-exporter", *arguments)
+    assert result.returncode == 2
+    assert message in " ".join(result.stderr.replace("│", " ").split())
 
 
-def test_a_witness_says_that_it_is_there_and_nothing_about_cards(loopback_net: LoopbackNet) -> None:
+def test_witness_exports_no_card_metrics(loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     arguments = ("--listen", f"{address}:7891", "--name", "witness-1")
     with Program(python_module("controlplane.exporters.witness", *arguments)) as program:
         program.wait_event("ready", 30.0)
-        with urllib.request.urlopen(f"http://{address}:7891/metrics", timeout=15) as answer:
-            text = answer.read().decode()
+        with urllib.request.urlopen(f"http://{address}:7891/metrics", timeout=15) as response:
+            text = response.read().decode()
         assert 'witness="witness-1"' in text
         assert "xdp_service_status" not in text
         assert program.stop() == 0

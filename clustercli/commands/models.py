@@ -1,4 +1,4 @@
-"""Models and their shards: models apply|get|delete, shards, start, stop."""
+"""Model commands: models apply|get|delete, shards, start, stop."""
 
 from __future__ import annotations
 
@@ -7,27 +7,18 @@ from typing import Annotated, Any
 
 import typer
 from akv.v1 import fleet_pb2
-from akv.v1.fleet_pb2_grpc import FleetServiceStub
 
-from clustercli import progress, render_fleet
-from clustercli.commands.fleet import Wait, WaitSeconds
+from clustercli import progress
+from clustercli.commands.nodes import Wait, WaitSeconds
 from clustercli.model_file import ModelFileError, read_model
-from clustercli.plain import plain
-from clustercli.session import (
-    CHANGE_SECONDS,
-    READ_SECONDS,
-    Session,
-    Watch,
-    WatchEvery,
-    WatchFlag,
-    session_of,
-)
+from clustercli.output import to_document
+from clustercli.render import fleet as render_fleet
+from clustercli.session import WRITE_SECONDS, Session, Watch, WatchEvery, WatchFlag, session_of
 
-Model = Annotated[str, typer.Argument(help="Name of the model.")]
+ModelName = Annotated[str, typer.Argument(help="Name of the model.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     group = typer.Typer(rich_markup_mode=None, no_args_is_help=True, help="The catalogue of models.")
     group.command("apply")(apply)
     group.command("get")(get)
@@ -40,62 +31,58 @@ def register(app: typer.Typer) -> None:
 
 def apply(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(help="YAML file of one model (docs/fleet.md).")],
+    file: Annotated[Path, typer.Argument(help="YAML file of one model (docs/operate/fleet.md).")],
     wait: Wait = False,
     seconds: WaitSeconds = 1800.0,
 ) -> None:
-    """Write a model into the catalogue; what has changed is placed anew."""
+    """Create or update a model. Replicas whose definition changed are rescheduled."""
     session = session_of(context)
     try:
         model = read_model(file)
     except ModelFileError as error:
         raise typer.BadParameter(str(error)) from None
     request = fleet_pb2.ApplyModelRequest(model=model)
-    answer = session.call(
-        "models apply", lambda stub: stub.ApplyModel, request, CHANGE_SECONDS, FleetServiceStub
-    )
+    response = session.call("models apply", request, WRITE_SECONDS)
     if wait:
-        _follow_start(session, answer.model.name, answer.model.replicas, seconds)
-    session.show(plain(answer), _applied)
+        _wait_running(session, response.model.name, response.model.replicas, seconds)
+    session.show(to_document(response), _apply_summary)
 
 
-def _applied(document: dict[str, Any]) -> str:
+def _apply_summary(document: dict[str, Any]) -> str:
     model = document["model"]
     change = "is written" if document["changed"] else "is unchanged"
     return f"Model {model['name']} {change}: revision {model['revision']}, {model['replicas']} replicas"
 
 
 def get(
-    context: typer.Context, name: Annotated[str, typer.Argument(help="Name of the model; none = all.")] = ""
+    context: typer.Context, name: Annotated[str, typer.Argument(help="Name of the model. Default: all.")] = ""
 ) -> None:
     """Show the catalogue."""
     session = session_of(context)
-    session.show(plain(_models(session, "models get", name)), render_fleet.models_table)
+    session.show(to_document(_fetch_models(session, "models get", name)), render_fleet.models_table)
 
 
-def _models(session: Session, action: str, name: str) -> fleet_pb2.GetModelsResponse:
+def _fetch_models(session: Session, action: str, name: str) -> fleet_pb2.GetModelsResponse:
     request = fleet_pb2.GetModelsRequest(name=name)
-    answer: fleet_pb2.GetModelsResponse = session.call(
-        action, lambda stub: stub.GetModels, request, READ_SECONDS, FleetServiceStub
-    )
-    return answer
+    response: fleet_pb2.GetModelsResponse = session.call(action, request)
+    return response
 
 
-def delete(context: typer.Context, name: Model) -> None:
-    """Take a model out of the catalogue; its shards are drained and stopped."""
+def delete(context: typer.Context, name: ModelName) -> None:
+    """Delete a model, draining and stopping its shards."""
     session = session_of(context)
     request = fleet_pb2.DeleteModelRequest(name=name)
-    session.call("models delete", lambda stub: stub.DeleteModel, request, CHANGE_SECONDS, FleetServiceStub)
+    session.call("models delete", request, WRITE_SECONDS)
     session.show({"name": name}, lambda d: f"Model {d['name']} is deleted; its shards are being stopped")
 
 
 def shards(
     context: typer.Context,
-    model: Annotated[str, typer.Option("--model", help="Only those of this model.")] = "",
+    model: Annotated[str, typer.Option("--model", help="Only shards of this model.")] = "",
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
 ) -> None:
-    """Show the shards and what has no room."""
+    """List shards, and replicas that could not be placed."""
     session = session_of(context)
     session.present(
         lambda: progress.list_shards(session, model), render_fleet.shards_table, Watch(watch, every)
@@ -104,30 +91,30 @@ def shards(
 
 def start(
     context: typer.Context,
-    name: Model,
+    name: ModelName,
     replicas: Annotated[
         int | None,
-        typer.Option("--replicas", min=1, max=1000, help="How many of them; as many as are wanted, or 1."),
+        typer.Option("--replicas", min=1, max=1000, help="Default: the current count, or 1."),
     ] = None,
     wait: Wait = True,
     seconds: WaitSeconds = 1800.0,
 ) -> None:
-    """Run a model of the catalogue with so many replicas."""
+    """Start or scale a model."""
     session = session_of(context)
     if not name:
         raise typer.BadParameter("the name is empty: name a model of the catalogue", param_hint="NAME")
     if replicas is None:
-        replicas = max(1, _models(session, "start", name).models[0].replicas)
+        replicas = max(1, _fetch_models(session, "start", name).models[0].replicas)
     _scale(session, "start", name, replicas)
     if wait:
-        _follow_start(session, name, replicas, seconds)
-    state = "running" if wait else "wanted"
+        _wait_running(session, name, replicas, seconds)
+    state = "running" if wait else "requested"
     session.show(
         {"name": name, "replicas": replicas}, lambda d: f"Model {d['name']}: {d['replicas']} replicas {state}"
     )
 
 
-def stop(context: typer.Context, name: Model, wait: Wait = True, seconds: WaitSeconds = 1800.0) -> None:
+def stop(context: typer.Context, name: ModelName, wait: Wait = True, seconds: WaitSeconds = 1800.0) -> None:
     """Drain and stop every replica of a model; it stays in the catalogue."""
     session = session_of(context)
     _scale(session, "stop", name, 0)
@@ -140,15 +127,15 @@ def stop(context: typer.Context, name: Model, wait: Wait = True, seconds: WaitSe
 
 def _scale(session: Session, action: str, name: str, replicas: int) -> None:
     request = fleet_pb2.ScaleModelRequest(name=name, replicas=replicas)
-    session.call(action, lambda stub: stub.ScaleModel, request, CHANGE_SECONDS, FleetServiceStub)
+    session.call(action, request, WRITE_SECONDS)
 
 
-def _follow_start(session: Session, name: str, replicas: int, seconds: float) -> None:
-    """Until so many replicas run, and no other is left."""
+def _wait_running(session: Session, name: str, replicas: int, seconds: float) -> None:
+    """Wait until exactly `replicas` replicas exist and all their shards are running."""
 
     def done(document: dict[str, Any]) -> bool:
-        there = document["shards"]
-        found = {shard["replica_id"] for shard in there}
-        return len(found) == replicas and all(shard["state"] == "running" for shard in there)
+        current = document["shards"]
+        replica_ids = {shard["replica_id"] for shard in current}
+        return len(replica_ids) == replicas and all(shard["state"] == "running" for shard in current)
 
     progress.follow(lambda: progress.list_shards(session, name), done, f"start of {name}", seconds)

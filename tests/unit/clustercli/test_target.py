@@ -1,4 +1,4 @@
-"""Whom clustercli calls: what its options ask for, and combinations that make no sense."""
+"""Connection options and argument validation."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from clustercli.main import hoist
+from clustercli.main import hoist_global_options
 from clustercli.target import Target, TargetError, read_target
-from controlplane.base.credentials import CredentialFiles
-from controlplane.base.pki import Role
+from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.pki import Role
 from tests.support.cli import run_cli
 from tests.support.pki import TestAuthority
 
@@ -20,13 +20,15 @@ def files(tmp_path: Path) -> CredentialFiles:
     return TestAuthority(tmp_path).issue(Role.ADMIN, "alice")
 
 
-def target_of(host: str | None, files: CredentialFiles | None, at: Path = Path("/nowhere")) -> Target:
+def target_of(
+    host: str | None, files: CredentialFiles | None, admin_socket: Path = Path("/nowhere")
+) -> Target:
     if files is None:
-        return read_target(host, None, None, None, at)
-    return read_target(host, files.ca, files.certificate, files.key, at)
+        return read_target(host, None, None, None, admin_socket)
+    return read_target(host, files.ca, files.certificate, files.key, admin_socket)
 
 
-def test_this_hosts_socket_is_asked_where_there_is_one(tmp_path: Path, files: CredentialFiles) -> None:
+def test_default_target_prefers_admin_socket(tmp_path: Path, files: CredentialFiles) -> None:
     path = tmp_path / "s"
     assert target_of(None, None, path).address == "127.0.0.1:5000"
     with socket.socket(socket.AF_UNIX) as listener:
@@ -36,7 +38,7 @@ def test_this_hosts_socket_is_asked_where_there_is_one(tmp_path: Path, files: Cr
         assert target_of(None, files, path).address == "127.0.0.1:5000"
 
 
-def test_a_certificate_lets_any_host_be_asked(files: CredentialFiles) -> None:
+def test_certificate_allows_remote_host(files: CredentialFiles) -> None:
     target = target_of("storage-1", files)
     assert target.address == "storage-1:5000"
     assert target.credentials is not None
@@ -45,19 +47,19 @@ def test_a_certificate_lets_any_host_be_asked(files: CredentialFiles) -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "words"),
+    ("host", "message"),
     [
         ("192.0.2.7", "not a loopback address: give --ca, --cert and --key"),
         ("[2001:db8::1]:5000", "not a loopback address"),
         ("storage-1:99999", "--host: port"),
     ],
 )
-def test_nothing_goes_unencrypted_over_a_network(host: str, words: str) -> None:
-    with pytest.raises(TargetError, match=words):
+def test_invalid_or_unencrypted_remote_host_is_rejected(host: str, message: str) -> None:
+    with pytest.raises(TargetError, match=message):
         target_of(host, None)
 
 
-def test_options_that_do_not_go_together(files: CredentialFiles) -> None:
+def test_conflicting_options_are_rejected(files: CredentialFiles) -> None:
     with pytest.raises(TargetError, match=r"--cert, --key is missing: --ca, --cert and --key go together"):
         read_target("storage-1", files.ca, None, None)
     with pytest.raises(TargetError, match="takes no certificate"):
@@ -67,30 +69,29 @@ def test_options_that_do_not_go_together(files: CredentialFiles) -> None:
         target_of("storage-1", files)
 
 
-def test_the_options_may_stand_behind_the_command() -> None:
-    assert hoist(["get_cluster", "--ca", "a", "--cert=b", "--key", "c"]) == [
+def test_tls_options_after_command() -> None:
+    assert hoist_global_options(["get_cluster", "--ca", "a", "--cert=b", "--key", "c"]) == [
         "--ca", "a", "--cert=b", "--key", "c", "get_cluster",
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("value", ["nan", "-nan", "inf", "1e400", "0", "-1", "ten", ""])
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ["--timeout", "{}", "get_members"],
         ["get_members", "--watch", "--every", "{}"],
         ["stop", "m", "--for", "{}"],
     ],
 )
-def test_seconds_that_are_none_are_refused(words: list[str], value: str) -> None:
-    """Before anyone is asked."""
-    outcome = run_cli("--host", "127.0.0.1:1", *(word.format(value) for word in words))
+def test_invalid_durations_are_rejected(arguments: list[str], value: str) -> None:
+    outcome = run_cli("--host", "127.0.0.1:1", *(word.format(value) for word in arguments))
     assert outcome.returncode == 2, outcome
     assert "Traceback" not in outcome.stderr
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ["plan", "--num-dbs", "99999999999"],
         ["events", "--limit", "99999999999"],
@@ -101,7 +102,7 @@ def test_seconds_that_are_none_are_refused(words: list[str], value: str) -> None
         ["create_cluster", "--name", "\udcff\udcfe"],
     ],
 )
-def test_what_no_host_can_be_sent_is_refused(words: list[str]) -> None:
-    outcome = run_cli("--host", "127.0.0.1:1", *words)
+def test_unencodable_arguments_are_rejected(arguments: list[str]) -> None:
+    outcome = run_cli("--host", "127.0.0.1:1", *arguments)
     assert outcome.returncode == 2, outcome
     assert "Traceback" not in outcome.stderr

@@ -1,4 +1,4 @@
-"""clustercli against nothing, and against a service that does not answer: exit code 3 and one sentence."""
+"""clustercli exits with code 3 and a one-line error when the host is down or hung."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ import time
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli, run_program
 
-# What a call that reads may take unless --timeout says otherwise.
+# Default deadline of read calls.
 DEFAULT_SECONDS = 10.0
 
 
-def test_no_service_at_the_address(loopback_net: LoopbackNet) -> None:
+def test_connection_refused(loopback_net: LoopbackNet) -> None:
     outcome = run_program("--host", f"{loopback_net.host(1)}:5000", "get_cluster")
     assert outcome.returncode == 3
-    assert "no cluster service answers" in outcome.stderr
+    assert "cannot connect to" in outcome.stderr
     assert outcome.stderr.count("\n") == 1
 
 
-def test_a_service_that_hangs_costs_the_timeout_only(loopback_net: LoopbackNet) -> None:
+def test_hung_service_times_out(loopback_net: LoopbackNet) -> None:
     with socket.create_server((loopback_net.host(1), 0)) as server:
         target = f"{loopback_net.host(1)}:{server.getsockname()[1]}"
         began = time.monotonic()

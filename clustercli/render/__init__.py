@@ -1,0 +1,1 @@
+"""Human-readable output of each command."""

@@ -1,0 +1,56 @@
+"""Terminal escaping and log tailing."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+
+from clustercli.commands import nodes
+from clustercli.output import escape_controls, escape_document, escape_log_line
+from clustercli.session import Output, Session
+from clustercli.target import Target
+
+
+@pytest.mark.parametrize(
+    ("text", "escaped"),
+    [
+        ("plain\ttext\nü 汉", "plain\ttext\nü 汉"),
+        ("\x1b]0;title\x07", "\\x1b]0;title\\x07"),
+        ("a\rb\x08\x7f\x9b2J", "a\\rb\\x08\\x7f\\x9b2J"),
+        ("evil\u202etxt", "evil\\u202etxt"),
+        ("\x1b[31mred", "\\x1b[31mred"),
+    ],
+)
+def test_control_characters_are_escaped(text: str, escaped: str) -> None:
+    assert escape_controls(text) == escaped
+    assert escape_document({"a": [text, 1, None, {"b": text}]}) == {"a": [escaped, 1, None, {"b": escaped}]}
+
+
+def test_log_lines_keep_only_colours() -> None:
+    line = "\x1b[1;32mINFO\x1b[0m ready \x1b[2J\x1b]52;c;aGk=\x07"
+    assert escape_log_line(line) == "\x1b[1;32mINFO\x1b[0m ready \\x1b[2J\\x1b]52;c;aGk=\\x07\x1b[0m"
+    assert escape_log_line("INFO") == "INFO"
+
+
+def test_log_follow_skips_pause_while_backlogged(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    responses = iter([["x" * 1000] * 250, ["y" * 1000] * 250, ["the end"]])
+    pauses: list[float] = []
+
+    def response(*_: Any) -> dict[str, Any]:
+        return {"lines": next(responses), "cursor": "1", "sources": []}
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 4:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(nodes, "_logs", response)
+    monkeypatch.setattr(time, "sleep", pause)
+    with pytest.raises(KeyboardInterrupt):
+        nodes._follow(Session(Target("h"), Output.TABLE, None), "gpu-1", "agent", "0")
+    assert pauses == [1.0, 0.0, 0.0, 1.0]
+    assert capsys.readouterr().out.splitlines()[-1] == "the end"
