@@ -90,7 +90,7 @@ lab: ## A real engine under the agent; the initiator against Linux nvmet in a vi
 
 soak: setup ## Random faults on network namespaces, as root (FAULTS=200 SEED=N)
 	@AKV_FAULT_FULL=1 AKV_FAULTS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
-	  $(BIN)/python -m pytest -q -s tests/fault/test_table_random.py
+	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_random.py
 
 lock: setup ## Regenerate requirements*.lock from pyproject.toml
 	@tools/lock

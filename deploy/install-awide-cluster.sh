@@ -362,8 +362,18 @@ install_completion() {
   rm -f "$temporary"
 }
 
+# awide-cluster finds etcd in its virtual environment. With --root nothing outside that directory is changed.
+install_etcd() {
+  [ -z "$root" ] || return 0
+  if grep -Eqs "^[[:space:]]*(export )?AWC_ETCD_(BINARY=[\"']?/|RUNNER=[\"']?docker)" "$config/awide-cluster.env"; then
+    return 0 # the settings select another etcd
+  fi
+  "$here/install-etcd.sh" --check "$venv/bin" || act "install etcd into $venv/bin" "$here/install-etcd.sh" "$venv/bin"
+}
+
 install_all() {
   install_program
+  install_etcd
   local name
   for name in "${commands[@]}"; do link "$name" "$venv"; done
   install_user
@@ -409,7 +419,6 @@ uninstall_all() {
     for name in "$config" "$agent_config/agent.yaml" "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}"; do
       remove "$name"
     done
-    remove /var/cache/awide
   elif [ -d "$root$config" ]; then
     say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes them)"
   fi

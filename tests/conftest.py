@@ -15,19 +15,17 @@ from xdist.scheduler import LoadFileScheduling
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdCluster, run_etcd
 
-# The same examples in every run, so that a change is refused for what it does only; `make properties` looks
-# for new ones. How long an example takes says more about the machine's load than about the code.
+# Fixed examples keep CI deterministic; `make properties` searches for new ones. No deadline, because timing
+# depends on machine load.
 settings.register_profile("repeatable", deadline=None, derandomize=True)
 settings.register_profile("search", deadline=None, max_examples=300)
 settings.load_profile("repeatable")
 
-# Containers often forbid Python to keep what it compiled. The tests start hundreds of programs, and to
-# compile a program's modules anew is a quarter of its start.
+# Containers often disable bytecode caching, which slows each of the hundreds of processes that tests start.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# A shell starts what it puts into the background with SIGINT ignored, and every process of a test would
-# inherit that: interrupts are tests' subjects.
+# Background shell jobs ignore SIGINT. Child processes would inherit that and break the interrupt tests.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -60,7 +58,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def loopback_net() -> LoopbackNet:
-    """A random 127.x.y.0/24 of this test's own."""
+    """A random 127.x.y.0/24 for this test."""
     return LoopbackNet.pick()
 
 
@@ -90,13 +88,13 @@ def shared_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluste
 
 @pytest.fixture
 def etcd(shared_etcd: EtcdCluster) -> EtcdCluster:
-    """A one-member etcd with no keys. Don't harm it: it is shared."""
+    """A one-member etcd with no keys. It is shared, so do not inject faults."""
     shared_etcd.wipe()
     return shared_etcd
 
 
 @pytest.fixture
 def etcd_cluster(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[EtcdCluster]:
-    """A fresh cluster of three members for this test alone, to be harmed at will."""
+    """A fresh cluster of three members for fault injection."""
     with run_etcd(tmp_path / "etcd", 3, loopback_net) as cluster:
         yield cluster

@@ -1,13 +1,13 @@
-"""What deploy/Containerfile says: its instructions, and the sources that it builds from."""
+"""Minimal parser of deploy/Containerfile."""
 
 from __future__ import annotations
 
 import shutil
 from pathlib import Path
 
-from tests.support.procs import ROOT
+from tests.support.paths import REPO_ROOT
 
-PATH = ROOT / "deploy" / "Containerfile"
+PATH = REPO_ROOT / "deploy" / "Containerfile"
 
 
 def instructions() -> list[tuple[str, str]]:
@@ -15,22 +15,31 @@ def instructions() -> list[tuple[str, str]]:
     text = PATH.read_text(encoding="utf-8")
     body = "\n".join(line for line in text.splitlines() if not line.startswith("#"))
     lines = body.replace("\\\n", " ").splitlines()
-    return [(word, rest.strip()) for word, _, rest in (line.partition(" ") for line in lines if line.strip())]
+    return [
+        (instruction, rest.strip())
+        for instruction, _, rest in (line.partition(" ") for line in lines if line.strip())
+    ]
 
 
 def copies() -> list[tuple[list[str], str]]:
-    """Sources and target of each COPY out of this tree."""
-    found = [rest.split() for word, rest in instructions() if word == "COPY" and "--from" not in rest]
+    """Return the sources and destination of each COPY from the build context."""
+    found = [
+        rest.split() for instruction, rest in instructions() if instruction == "COPY" and "--from" not in rest
+    ]
     return [(words[:-1], words[-1]) for words in found]
 
 
 def copy_sources(target: Path) -> None:
-    """Do to `target` what the COPY instructions do to the folder that the image is built in."""
+    """Apply the COPY instructions to `target`, skipping build outputs as .dockerignore does."""
     for sources, name in copies():
         for source in sources:
-            place = target / name
-            if (ROOT / source).is_dir():
-                shutil.copytree(ROOT / source, place, ignore=shutil.ignore_patterns("__pycache__"))
+            destination = target / name
+            if (REPO_ROOT / source).is_dir():
+                shutil.copytree(
+                    REPO_ROOT / source,
+                    destination,
+                    ignore=shutil.ignore_patterns("__pycache__", "*.so", "*.egg-info", "build"),
+                )
             else:
-                place.mkdir(parents=True, exist_ok=True)
-                shutil.copy(ROOT / source, place)
+                destination.mkdir(parents=True, exist_ok=True)
+                shutil.copy(REPO_ROOT / source, destination)

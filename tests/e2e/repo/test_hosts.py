@@ -1,4 +1,4 @@
-"""The hosts of the tests themselves: who reaches whom, and that a killed run leaves nothing for ever."""
+"""Partitions and cleanup of the network-namespace test hosts."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.hosts import HostNetwork, NetHost, host_network
+from tests.support.netns_cluster.fixture import REQUIRES_NETNS
 from tests.support.procs import Program, python_environment, wait_until
-from tests.support.scene.marks import NEEDS_HOSTS
 
-pytestmark = list(NEEDS_HOSTS)
+pytestmark = list(REQUIRES_NETNS)
 
 PORT, CONTROL_PORT = 4420, 2379
-# Says who connected to whom, so that a one-way cut can't be taken for a refused connection.
 _LISTEN = """
 import socket, sys
 server = socket.create_server((sys.argv[1], int(sys.argv[2])))
@@ -40,8 +39,8 @@ time.sleep(600)
 
 @pytest.fixture
 def network() -> Iterator[HostNetwork]:
-    with host_network() as made:
-        yield made
+    with host_network() as created:
+        yield created
 
 
 def listen(host: NetHost, port: int) -> Program:
@@ -56,11 +55,11 @@ def reaches(source: NetHost, target: NetHost, port: int = PORT) -> bool:
 
 
 def wait_reaches(source: NetHost, target: NetHost, port: int = PORT) -> None:
-    """Half a second may be too short on a busy machine; who is cut off is never reached."""
+    """Retry, because one connection attempt can time out on a loaded machine."""
     wait_until(lambda: reaches(source, target, port), f"{source.name} reaches {target.name}")
 
 
-def test_hosts_reach_each_other_until_they_are_cut(network: HostNetwork) -> None:
+def test_partitions_block_traffic_until_healed(network: HostNetwork) -> None:
     a, b, c = (network.add(name) for name in "abc")
     with listen(b, PORT), listen(b, CONTROL_PORT), listen(c, PORT):
         wait_reaches(a, b)
@@ -73,21 +72,21 @@ def test_hosts_reach_each_other_until_they_are_cut(network: HostNetwork) -> None
         wait_reaches(c, b)
         network.heal()
         wait_reaches(a, b, CONTROL_PORT)
-        network.cut_one_way(b, a)  # the way there is open, the answer is lost
+        network.cut_one_way(b, a)  # only the replies are dropped
         assert not reaches(a, b)
         network.heal()
         network.isolate(b)
         assert not reaches(c, b)
 
 
-def test_the_machine_itself_does_not_reach_them(network: HostNetwork) -> None:
+def test_hosts_are_unreachable_from_root_namespace(network: HostNetwork) -> None:
     host = network.add("a")
     with listen(host, PORT):
         command = [sys.executable, "-c", _CONNECT, host.address, str(PORT)]
         assert subprocess.run(command, capture_output=True, timeout=20, check=False).returncode != 0
 
 
-def test_what_a_killed_run_left_is_removed_by_the_next(tmp_path: Path) -> None:
+def test_next_run_cleans_up_after_killed_run(tmp_path: Path) -> None:
     owner = Program([sys.executable, "-c", _OWNER], env=python_environment())
     namespace = owner.wait_line("namespace ").split()[1]
     sleeper = int(owner.wait_line("sleeper ").split()[1])
@@ -95,10 +94,10 @@ def test_what_a_killed_run_left_is_removed_by_the_next(tmp_path: Path) -> None:
     assert Path("/run/netns", namespace).exists()
     with host_network():
         assert not Path("/run/netns", namespace).exists()
-        wait_until(lambda: not _runs(sleeper), "its process has ended")
+        wait_until(lambda: not _is_running(sleeper), "its process has ended")
 
 
-def test_a_network_that_ends_leaves_no_process(network: HostNetwork) -> None:
+def test_close_kills_all_processes(network: HostNetwork) -> None:
     host = network.add("a")
     program = Program(host.command(["sh", "-c", "echo here; exec sleep 600"]))
     program.wait_line("here")
@@ -107,7 +106,7 @@ def test_a_network_that_ends_leaves_no_process(network: HostNetwork) -> None:
     assert not Path("/run/netns", host.namespace).exists()
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] not in "ZX"
     except OSError:

@@ -1,4 +1,4 @@
-"""The import table breaks on what it forbids, on the project's own rows."""
+"""The import contracts in pyproject.toml reject forbidden imports."""
 
 import subprocess
 import sys
@@ -8,13 +8,12 @@ from pathlib import Path
 import grimp
 import pytest
 
+from tests.support.paths import REPO_ROOT
 from tools.import_table import Table, broken_imports, parse_rows
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def contracts() -> list[dict[str, object]]:
-    config = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    config = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
     found: list[dict[str, object]] = config["tool"]["importlinter"]["contracts"]
     return found
 
@@ -25,8 +24,8 @@ def project_table() -> Table:
     return parse_rows(rows)
 
 
-def broken(importer: str, imported: str) -> list[str]:
-    """What the project's table says of a graph with this one import."""
+def violations(importer: str, imported: str) -> list[str]:
+    """Check a graph with one import against the project's table."""
     graph = grimp.ImportGraph()
     for module in (importer, imported):
         graph.add_module(module)
@@ -54,8 +53,8 @@ def broken(importer: str, imported: str) -> list[str]:
         ("bench.replay", "controlplane.apps.akv"),
     ],
 )
-def test_an_import_outside_its_row_is_named(importer: str, imported: str) -> None:
-    lines = broken(importer, imported)
+def test_forbidden_import_is_reported(importer: str, imported: str) -> None:
+    lines = violations(importer, imported)
     assert len(lines) == 1
     assert f"{importer} imports {imported}" in lines[0]
 
@@ -66,52 +65,43 @@ def test_an_import_outside_its_row_is_named(importer: str, imported: str) -> Non
         ("controlplane.cluster.leader", "controlplane.model.health"),
         ("controlplane.gateway.poll", "akv.v1.dataplane_pb2"),
         ("controlplane.apps.awide_cluster", "controlplane.cluster.service"),
-        ("dataplane.config", "controlplane.base.gateway_config"),
+        ("dataplane.config", "controlplane.base.config.gateway"),
         ("dataplane.servicer", "dataplane._native"),
         ("clustercli.main", "akv.v1.cluster_pb2"),
     ],
 )
-def test_an_import_in_its_row_is_allowed(importer: str, imported: str) -> None:
-    assert broken(importer, imported) == []
+def test_allowed_import_passes(importer: str, imported: str) -> None:
+    assert violations(importer, imported) == []
 
 
-def test_a_package_without_a_row_is_named() -> None:
+def test_package_without_row_is_reported() -> None:
     graph = grimp.ImportGraph()
     graph.add_module("novelty.main")
     assert list(broken_imports(graph, project_table())) == ["novelty.main has no row in the import table"]
 
 
-def test_a_row_without_an_arrow_is_refused() -> None:
+def test_row_without_arrow_is_rejected() -> None:
     with pytest.raises(ValueError, match="has no '->'"):
         parse_rows(["controlplane.model"])
 
 
-def test_a_controlplane_package_has_a_row_of_its_own() -> None:
-    packages = {f"controlplane.{path.parent.name}" for path in ROOT.glob("controlplane/*/__init__.py")}
+def test_every_controlplane_package_has_a_row() -> None:
+    packages = {f"controlplane.{path.parent.name}" for path in REPO_ROOT.glob("controlplane/*/__init__.py")}
     assert packages <= set(project_table())
 
 
-def test_the_linter_fails_on_a_clock_in_the_model(tmp_path: Path) -> None:
-    """The real program, over a copy of the configuration and a model that reads the clock."""
-    packages = (
-        "akv",
-        "controlplane",
-        "controlplane/model",
-        "clustercli",
-        "integration",
-        "dataplane",
-        "bench",
-    )
-    for package in packages:
+def test_linter_rejects_clock_in_model(tmp_path: Path) -> None:
+    config = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
+    for package in (*config["root_packages"], "controlplane/model"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").touch()
     (tmp_path / "controlplane/model/debounce.py").write_text("import time\n\nNOW = time.monotonic()\n")
-    (tmp_path / "tools").symlink_to(ROOT / "tools")
-    (tmp_path / "pyproject.toml").symlink_to(ROOT / "pyproject.toml")
-    # -S and an own path: the editable install would lead to this project's packages.
+    (tmp_path / "tools").symlink_to(REPO_ROOT / "tools")
+    (tmp_path / "pyproject.toml").symlink_to(REPO_ROOT / "pyproject.toml")
+    # -S skips the editable install, which would resolve to the real packages.
     script = (
         "import sys; sys.path[:0] = sys.argv[1:]; from importlinter.cli import lint_imports; "
-        "sys.exit(lint_imports(no_cache=True))"
+        "sys.exit(lint_imports(no_cache=True, limit_to_contracts=('pure-model',)))"
     )
     site_packages = [path for path in sys.path if path.endswith("site-packages")]
     result = subprocess.run(

@@ -1,4 +1,4 @@
-"""A wheel of this tree, installed by pip into a fresh virtual environment, gives working commands."""
+"""Both distributions install into a fresh virtual environment and work without the source tree."""
 
 import os
 import shutil
@@ -11,22 +11,26 @@ from pathlib import Path
 import pytest
 
 from tests.support.containerfile import copy_sources
+from tests.support.paths import REPO_ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme", "akv-initiator"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(900)]
 
 
 def clean_environment() -> dict[str, str]:
-    """The environment without anything that could lead to this tree or to its virtual environment."""
+    """Return the environment without references to this tree or its virtual environment."""
     dropped = {"PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV"}
     kept = {name: value for name, value in os.environ.items() if name not in dropped}
-    path = [part for part in kept["PATH"].split(os.pathsep) if not Path(part).is_relative_to(ROOT)]
-    # A build folder of the same depth and the same warnings as the editable build's: ccache has the objects.
-    same_build = {"SKBUILD_BUILD_DIR": "build/wheel", "SKBUILD_CMAKE_DEFINE": "AKV_WERROR=ON"}
+    path = [part for part in kept["PATH"].split(os.pathsep) if not Path(part).is_relative_to(REPO_ROOT)]
+    # Match the compiler, flags and folder depth of the development build, so that ccache hits.
+    same_build = {
+        "SKBUILD_BUILD_DIR": "build/wheel",
+        "SKBUILD_CMAKE_DEFINE": "AKV_WERROR=ON",
+        "CXX": kept.get("CXX", "c++"),
+    }
     return {**kept, **same_build, "PATH": os.pathsep.join(path)}
 
 
@@ -37,60 +41,57 @@ def run(command: list[str | Path], folder: Path) -> subprocess.CompletedProcess[
 
 
 def pip(environment: Path, folder: Path, *arguments: str | Path) -> None:
-    """Run pip for the programs of a virtual environment that has none of its own."""
+    """Run this interpreter's pip against another virtual environment."""
     command: list[str | Path] = [sys.executable, "-m", "pip", "--python", environment / "bin/python"]
     result = run([*command, "--disable-pip-version-check", *arguments], folder)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def wheel_of(sources: Path) -> Path:
-    """A wheel, made as `pip install .` makes it: with just what [build-system] names, in a place of its own.
+def build_wheel(sources: Path) -> Path:
+    """Build the akv wheel with only the [build-system] requirements installed.
 
-    Not in pip's place for it, whose name is another each time: the compiler's cache knows nanobind where
-    tools/setup has it.
+    The build environment is .venv rather than pip's random directory, which would defeat ccache.
     """
-    builder, made = sources / ".venv", sources / "build/dist"
+    builder, dist = sources / ".venv", sources / "build/dist"
     venv.create(builder)
     pip(builder, sources, "install", "-q", *PYPROJECT["build-system"]["requires"])
-    pip(builder, sources, "wheel", "-q", "--no-build-isolation", "--no-deps", "-w", made, ".")
-    [wheel] = made.iterdir()
+    pip(builder, sources, "wheel", "-q", "--no-build-isolation", "--no-deps", "-w", dist, ".")
+    [wheel] = dist.iterdir()
     return wheel
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The bin folder of a virtual environment that pip filled from what deploy/Containerfile copies."""
+    """The bin folder of an installation built from the files that deploy/Containerfile copies."""
     home = tmp_path_factory.mktemp("install")
     sources = home / "sources"
     copy_sources(sources)
     venv.create(home / "venv")
-    # Only what the commands import is compiled, and by them.
-    pip(home / "venv", home, "install", "-q", "--no-compile", wheel_of(sources))
+    pip(home / "venv", home, "install", "-q", "--no-compile", build_wheel(sources), sources / "integration")
     shutil.rmtree(sources)
     return home / "venv/bin"
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_command_helps_and_tells_its_version(installed: Path, name: str) -> None:
-    shown = run([installed / name, "--help"], installed.parent)
-    assert shown.returncode == 0, shown.stderr
-    assert "usage" in shown.stdout.lower()
-    assert len(shown.stdout.splitlines()) > 3
+def test_command_has_help_and_version(installed: Path, name: str) -> None:
+    usage = run([installed / name, "--help"], installed.parent)
+    assert usage.returncode == 0, usage.stderr
+    assert "usage" in usage.stdout.lower()
+    assert len(usage.stdout.splitlines()) > 3
     version = run([installed / name, "--version"], installed.parent)
     assert version.returncode == 0, version.stderr
     assert PROJECT["version"] in version.stdout
 
 
-def test_the_installed_distribution_brings_its_native_module_and_protos(installed: Path) -> None:
+def test_wheel_contains_native_module_and_protos(installed: Path) -> None:
     script = "import dataplane._native, akv.v1.plan_pb2, akv.etcd.etcd_pb2; print(dataplane._native.__file__)"
     result = run([installed / "python", "-c", script], installed.parent)
     assert result.returncode == 0, result.stderr
     assert str(installed.parent) in result.stdout
 
 
-def test_the_client_imports_without_the_other_programs_libraries(installed: Path) -> None:
-    """What an engine's environment gets with `pip install --no-deps`: nothing else may be loaded."""
-    script = "import sys, integration.client; print(*sys.modules)"
+def test_client_imports_no_server_dependencies(installed: Path) -> None:
+    script = "import sys, akv_client; print(*sys.modules)"
     result = run([installed / "python", "-c", script], installed.parent)
     assert (result.returncode, result.stderr) == (0, "")
     loaded = {name.split(".")[0] for name in result.stdout.split()}
@@ -99,8 +100,16 @@ def test_the_client_imports_without_the_other_programs_libraries(installed: Path
     )
 
 
-def test_nothing_but_the_packages_is_installed(installed: Path) -> None:
+def test_wheel_contains_only_product_packages(installed: Path) -> None:
     script = "import importlib.metadata as m; print(*(f for f in m.files('akv') if '..' not in f.parts))"
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
-    assert folders == {"akv", "bench", "clustercli", "controlplane", "dataplane", "integration"}
+    assert folders == {"akv", "clustercli", "controlplane", "dataplane"}
+    assert not (installed / "akv-bench").exists()
+
+
+def test_distributions_do_not_depend_on_each_other(installed: Path) -> None:
+    script = "import importlib.metadata as m; print(m.requires('akv-client') or []); print(m.requires('akv'))"
+    client, server = run([installed / "python", "-c", script], installed.parent).stdout.splitlines()
+    assert client == "[]"
+    assert "akv" not in server, "pip would resolve akv-client from an index"

@@ -1,4 +1,4 @@
-"""deploy/install-awide-cluster.sh into a directory: twice, dry, changed, for a witness, and taken off."""
+"""Installing, upgrading and uninstalling with deploy/install-awide-cluster.sh."""
 
 from __future__ import annotations
 
@@ -12,17 +12,14 @@ import pytest
 import yaml
 
 from controlplane.agent.settings import AgentConfig
-from tests.support.procs import ROOT
+from tests.support.paths import REPO_ROOT
 
-SCRIPT = ROOT / "deploy" / "install-awide-cluster.sh"
-UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
+SCRIPT = REPO_ROOT / "deploy" / "install-awide-cluster.sh"
+UNITS = sorted((REPO_ROOT / "deploy" / "systemd").glob("*.service"))
 CONFIG = "etc/adp/awide-cluster"
-# A dataplane pins, maps hugepages and uses devices; an agent's engines do that too, and run as root.
+# Exposure limits of `systemd-analyze security` for units that need root or devices.
 THRESHOLDS = {"akv-dataplane@": "70", "akv-agent": "70", "akv-shards": "45"}
-# The virtual environment of the tests: it has all programs.
 VENV = Path(sys.prefix)
-
-pytestmark = pytest.mark.slow
 
 
 def run(*arguments: str | Path, script: Path = SCRIPT) -> subprocess.CompletedProcess[str]:
@@ -31,10 +28,10 @@ def run(*arguments: str | Path, script: Path = SCRIPT) -> subprocess.CompletedPr
 
 
 def install(root: Path, *arguments: str, script: Path = SCRIPT) -> list[str]:
-    """Install below `root`; the script's lines."""
-    done = run("--root", root, "--venv", VENV, "--insecure-loopback", *arguments, script=script)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
+    """Install under `root` and return the output lines."""
+    result = run("--root", root, "--venv", VENV, "--insecure-loopback", *arguments, script=script)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.splitlines()
 
 
 def files(root: Path) -> set[str]:
@@ -49,15 +46,15 @@ def root(tmp_path: Path) -> Path:
     return tmp_path / "root"
 
 
-def test_a_dry_run_tells_all_and_changes_nothing(root: Path) -> None:
+def test_dry_run_lists_every_file_and_changes_nothing(root: Path) -> None:
     lines = install(root, "--dry-run")
     assert not root.exists()
-    told = {line.split()[2] for line in lines if line.startswith("would ")}
+    planned = {line.split()[2] for line in lines if line.startswith("would ")}
     install(root)
-    assert {f"/{name}" for name in files(root)} <= told
+    assert {f"/{name}" for name in files(root)} <= planned
 
 
-def test_what_is_installed_works_and_a_second_run_does_nothing(root: Path) -> None:
+def test_install_works_and_is_idempotent(root: Path) -> None:
     install(root, "--host", "storage-1")
     before = {name: (root / name).lstat().st_mtime_ns for name in files(root)}
     checked = subprocess.run(
@@ -69,35 +66,35 @@ def test_what_is_installed_works_and_a_second_run_does_nothing(root: Path) -> No
     )
     assert checked.stdout == "awide-cluster: the settings of host storage-1 are valid\n", checked.stderr
     assert (root / CONFIG / "awide-cluster.env").stat().st_mode & 0o777 == 0o640
-    assert completed(root, "get_") == ["get_cluster", "get_members"]
-    assert "--forget-cards" in completed(root, "remove_node", "--")
+    assert completions(root, "get_") == ["get_cluster", "get_members"]
+    assert "--forget-cards" in completions(root, "remove_node", "--")
 
     assert install(root, "--host", "storage-1")[-1] == "nothing to do: the installation is complete"
     assert {name: (root / name).lstat().st_mtime_ns for name in files(root)} == before
 
 
-def completed(root: Path, *words: str) -> list[str]:
-    """What bash offers for these words behind `clustercli`, by the completion that was installed."""
+def completions(root: Path, *words: str) -> list[str]:
+    """Return the installed bash completions for `clustercli WORDS`."""
     script = root / "usr/share/bash-completion/completions/clustercli"
-    ask = (
+    shell_code = (
         f'. {script}; COMP_WORDS=(clustercli "$@"); COMP_CWORD=$#; '
         "$(complete -p clustercli | sed 's/.* -F \\([^ ]*\\) .*/\\1/') clustercli; "
         "printf '%s\\n' \"${COMPREPLY[@]}\""
     )
     environment = {**os.environ, "PATH": f"{root / 'usr/local/bin'}:{os.environ['PATH']}"}
-    done = subprocess.run(
-        ["bash", "-c", ask, "bash", *words],
+    result = subprocess.run(
+        ["bash", "-c", shell_code, "bash", *words],
         capture_output=True,
         text=True,
         env=environment,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.split()
+    assert result.returncode == 0, result.stderr
+    return result.stdout.split()
 
 
-def test_settings_are_the_operators_and_units_are_ours(root: Path) -> None:
+def test_reinstall_keeps_settings_and_replaces_units(root: Path) -> None:
     install(root)
     settings, unit = root / CONFIG / "awide-cluster.env", root / "etc/systemd/system/awide-cluster.service"
     settings.write_text("AWC_HOST=mine\n")
@@ -109,7 +106,7 @@ def test_settings_are_the_operators_and_units_are_ours(root: Path) -> None:
     assert "User=awide" in unit.read_text()
 
 
-def test_the_agents_settings_are_filled_in_and_kept(root: Path) -> None:
+def test_agent_settings_are_generated_once(root: Path) -> None:
     install(root, "--host", "storage-1")
     settings = root / "etc/akv/agent.yaml"
     config = AgentConfig.model_validate(yaml.safe_load(settings.read_text()))
@@ -120,9 +117,9 @@ def test_the_agents_settings_are_filled_in_and_kept(root: Path) -> None:
     assert (root / "usr/local/bin/akv-agent").is_symlink()
 
 
-def test_a_witness_and_an_address_beyond_loopback(root: Path) -> None:
-    done = run("--root", root, "--venv", VENV, "--witness", "--address", "192.0.2.12")
-    assert done.returncode == 0, done.stderr
+def test_witness_with_non_loopback_address(root: Path) -> None:
+    result = run("--root", root, "--venv", VENV, "--witness", "--address", "192.0.2.12")
+    assert result.returncode == 0, result.stderr
     settings = (root / CONFIG / "awide-cluster.env").read_text().splitlines()
     assert {"AWC_WITNESS=1", "AWC_ADDRESS=192.0.2.12"} <= set(settings)
     assert not any(line.startswith("AWC_SECURITY") for line in settings)
@@ -131,7 +128,7 @@ def test_a_witness_and_an_address_beyond_loopback(root: Path) -> None:
     assert "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-cluster/pki" in flags
 
 
-def test_uninstall_keeps_settings_and_data_unless_it_is_to_purge(root: Path) -> None:
+def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
     install(root)
     (root / "var/lib/etcd/member").mkdir()
     (root / "var/lib/etcd/member/db").write_text("data")
@@ -140,11 +137,11 @@ def test_uninstall_keeps_settings_and_data_unless_it_is_to_purge(root: Path) -> 
     (weights / "a.safetensors").write_text("weights")
     (root / "var/lib/akv/agent").mkdir()
     (root / "var/lib/akv/agent/incarnation").write_text("1")
-    stranger = root / "usr/local/bin/other"
-    stranger.write_text("")
+    unrelated = root / "usr/local/bin/other"
+    unrelated.write_text("")
     assert run("uninstall", "--root", root, "--dry-run").returncode == 0
-    done = run("uninstall", "--root", root)
-    assert done.returncode == 0, done.stderr
+    result = run("uninstall", "--root", root)
+    assert result.returncode == 0, result.stderr
     left = files(root)
     assert {f"{CONFIG}/awide-cluster.env", "var/lib/etcd/member/db", "usr/local/bin/other"} <= left
     assert not any("systemd" in name or name.startswith("usr/share") for name in left)
@@ -154,9 +151,8 @@ def test_uninstall_keeps_settings_and_data_unless_it_is_to_purge(root: Path) -> 
     assert run("uninstall", "--root", root).stdout == "nothing to do: it is not installed\n"
 
 
-# Runs the installer as on a machine with systemd: its directories are copies, in a mount namespace of its
-# own.
-PLAYED = r"""
+# Runs the installer in a mount namespace where the system directories are private copies.
+SANDBOX_SCRIPT = r"""
 set -eu
 for place in /etc /opt /usr/local/bin /usr/lib/sysusers.d /usr/share/bash-completion /var/lib /var/log /srv \
   /run; do
@@ -171,7 +167,7 @@ shift 2
 PATH=$work/bin:$PATH "$script" "$@"
 """
 SYSTEMCTL = r"""#!/bin/bash
-# is-enabled and is-active answer from the list of enabled units; the rest is noted.
+# Fake systemctl: tracks enabled units and records every call that changes something.
 state=$0.enabled
 touch "$state"
 args=()
@@ -187,7 +183,7 @@ echo "$*" >>"$0.calls"
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Path:
-    """The directories of a machine with a systemctl that is played."""
+    """A sandbox directory with a fake systemctl."""
     work = tmp_path / "machine"
     (work / "bin").mkdir(parents=True)
     program = work / "bin" / "systemctl"
@@ -197,13 +193,23 @@ def machine(tmp_path: Path) -> Path:
 
 
 def on_machine(machine: Path, *arguments: str) -> tuple[list[str], list[str]]:
-    """The script's lines, and what it asked of systemctl."""
+    """Run the installer in the sandbox. Returns its output lines and its systemctl calls."""
     calls = machine / "bin" / "systemctl.calls"
     calls.unlink(missing_ok=True)
-    command = ["unshare", "--mount", "bash", "-c", PLAYED, "played", str(machine), str(SCRIPT), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines(), calls.read_text().splitlines() if calls.exists() else []
+    command = [
+        "unshare",
+        "--mount",
+        "bash",
+        "-c",
+        SANDBOX_SCRIPT,
+        "sandbox",
+        str(machine),
+        str(SCRIPT),
+        *arguments,
+    ]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.splitlines(), calls.read_text().splitlines() if calls.exists() else []
 
 
 def enabled(machine: Path) -> set[str]:
@@ -211,8 +217,7 @@ def enabled(machine: Path) -> set[str]:
 
 
 @pytest.mark.root
-def test_a_witness_stays_one_when_the_installer_is_run_again(machine: Path) -> None:
-    """Without --witness too: both exporters want the same port."""
+def test_reinstall_keeps_witness_role(machine: Path) -> None:
     always = {"awide-cluster.service", "akv-ping-exporter.service"}
     venv = ("--venv", str(VENV))
     on_machine(machine, *venv, "--witness")
@@ -229,7 +234,7 @@ def test_a_witness_stays_one_when_the_installer_is_run_again(machine: Path) -> N
 
 
 @pytest.mark.root
-def test_uninstall_stops_all_units_and_every_instance_of_a_template(machine: Path) -> None:
+def test_uninstall_stops_all_units_and_template_instances(machine: Path) -> None:
     on_machine(machine, "--venv", str(VENV))
     _, calls = on_machine(machine, "uninstall")
     stopped = [call.removeprefix("stop ") for call in calls if call.startswith("stop ")]
@@ -241,46 +246,46 @@ def test_uninstall_stops_all_units_and_every_instance_of_a_template(machine: Pat
     assert not list((machine / "etc/systemd/system").glob("akv-*"))
 
 
-def test_a_program_of_someone_else_is_not_replaced(root: Path) -> None:
+def test_foreign_program_is_not_overwritten(root: Path) -> None:
     other = root / "usr/local/bin/clustercli"
     other.parent.mkdir(parents=True)
     other.write_text("theirs")
-    done = run("--root", root, "--venv", VENV, "--insecure-loopback")
-    assert done.returncode == 1
-    assert "move it away first" in done.stderr
+    result = run("--root", root, "--venv", VENV, "--insecure-loopback")
+    assert result.returncode == 1
+    assert "remove or rename it first" in result.stderr
     assert other.read_text() == "theirs"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "message"),
     [
-        (["--frobnicate"], 2, "is not an option"),
+        (["--frobnicate"], 2, "unknown option"),
         (["--root"], 2, "needs a value"),
         (["--root", "relative"], 2, "not an absolute path"),
-        (["--root", "/tmp/x"], 2, "--venv too"),
+        (["--root", "/tmp/x"], 2, "requires --venv"),
         (["--root", "/tmp/x", "--venv", "/nowhere"], 1, "has no program awide-cluster"),
         (["--address", "storage-1"], 2, "not a literal"),
         (["--address", "192.0.2.1", "--insecure-loopback"], 2, "loopback addresses only"),
         (["--host", "a/b"], 2, "not a host name"),
-        (["--purge"], 2, "uninstall only"),
-        (["--venv", "/v", "--from", "/f"], 2, "one of them"),
+        (["--purge"], 2, "requires uninstall"),
+        (["--venv", "/v", "--from", "/f"], 2, "mutually exclusive"),
     ],
 )
-def test_wrong_usage_is_one_sentence(arguments: list[str], code: int, words: str) -> None:
-    done = run(*arguments)
-    assert (done.returncode, done.stdout) == (code, "")
-    assert words in done.stderr
-    assert done.stderr.count("\n") == 1
+def test_usage_errors_are_one_line(arguments: list[str], code: int, message: str) -> None:
+    result = run(*arguments)
+    assert (result.returncode, result.stdout) == (code, "")
+    assert message in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_units_are_well_formed_and_hardened(unit: Path) -> None:
-    done = subprocess.run(
+def test_units_are_valid_and_hardened(unit: Path) -> None:
+    result = subprocess.run(
         ["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60, check=False
     )
-    # Only that the programs are not installed on this machine may be said.
-    others = [line for line in done.stderr.splitlines() if "is not executable" not in line]
+    # The programs are not installed on the test machine; any other warning is a failure.
+    others = [line for line in result.stderr.splitlines() if "is not executable" not in line]
     assert others == []
     threshold = THRESHOLDS.get(unit.stem, "25")
     hardened = subprocess.run(
@@ -294,6 +299,6 @@ def test_units_are_well_formed_and_hardened(unit: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("shellcheck") is None, reason="needs shellcheck")
-def test_the_script_is_clean() -> None:
-    done = subprocess.run(["shellcheck", SCRIPT], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stdout
+def test_shellcheck_passes() -> None:
+    result = subprocess.run(["shellcheck", SCRIPT], capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stdout
