@@ -1,6 +1,6 @@
 """awide-cluster: the cluster service of a storage or witness host.
 
-Exit codes: 0 stopped on request, 1 failed while running, 2 settings or state that can't be used.
+Exit codes: 0 stopped by a signal, 1 runtime failure, 2 invalid settings, state or etcd binary.
 """
 
 from __future__ import annotations
@@ -15,35 +15,34 @@ from typing import Annotated, NoReturn
 import grpc
 import typer
 
-from controlplane.base.credentials import CredentialsError
 from controlplane.base.logging import configure_logging
 from controlplane.base.request_errors import RequestError, Unavailable
+from controlplane.base.security.credentials import CredentialsError
 from controlplane.base.version import program_version
-from controlplane.cluster.envfile import SettingsError
-from controlplane.cluster.membership_file import MembershipFileError
-from controlplane.cluster.service import ClusterService
-from controlplane.cluster.settings import ClusterSettings, load_settings
-from controlplane.cluster.single import AlreadyRunsError, only_service
-from controlplane.cluster.trust import Trust
-from controlplane.fleet.fleet import Fleet
-from controlplane.fleet.liveness import Limits
+from controlplane.cluster.etcd.binary import EtcdBinaryError, install_hint
+from controlplane.cluster.etcd.member_file import MembershipFileError
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.service import AlreadyRunningError, ClusterService, lock_state_dir
+from controlplane.cluster.settings import ClusterSettings, SettingsError, load_settings
+from controlplane.fleet.inventory.nodes import FleetTimeouts
+from controlplane.fleet.service import Fleet
 
 PROGRAM = "awide-cluster"
-FAILED, UNUSABLE = 1, 2
+EXIT_FAILURE, EXIT_BAD_CONFIG = 1, 2
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
 
 
-def _show_version(wanted: bool) -> None:
-    if wanted:
+def _show_version(requested: bool) -> None:
+    if requested:
         typer.echo(program_version(PROGRAM))
         raise typer.Exit
 
 
-def _channel(trust: Trust, target: str) -> grpc.aio.Channel:
-    """A channel for the fleet, whose callers know its own refusals only."""
+def _channel(host_credentials: HostCredentials, target: str) -> grpc.aio.Channel:
+    """Open a channel for the fleet service, which expects failures as Unavailable."""
     try:
-        return trust.channel(target)
+        return host_credentials.channel(target)
     except RequestError as error:
         raise Unavailable(str(error)) from error
 
@@ -53,14 +52,14 @@ async def _serve(settings: ClusterSettings) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    trust = Trust(settings)
+    host_credentials = HostCredentials(settings)
     fleet = Fleet(
         settings.host,
-        require_identity=trust.secure,
-        channel=partial(_channel, trust),
-        limits=Limits(write=settings.agent_write_seconds),
+        require_identity=host_credentials.secure,
+        channel=partial(_channel, host_credentials),
+        timeouts=FleetTimeouts(write=settings.agent_write_seconds),
     )
-    await ClusterService(settings, trust, companions=[fleet]).run(stop)
+    await ClusterService(settings, host_credentials, plugins=[fleet]).run(stop)
 
 
 @app.command(help=__doc__)
@@ -79,38 +78,39 @@ def run(
     try:
         settings = load_settings(config_dir, os.environ)
     except SettingsError as error:
-        _refuse(str(error), UNUSABLE)
+        _exit_with_error(str(error), EXIT_BAD_CONFIG)
     if validate_config:
         typer.echo(f"{PROGRAM}: the settings of host {settings.host} are valid")
         return
     configure_logging(PROGRAM)
     try:
-        # Not uvloop: it forks children with gRPC's fork handlers on, and such a child can crash before its
-        # exec (seen: SIGSEGV). asyncio starts children by vfork, which runs no handlers.
-        with only_service(settings.state_dir):
+        # uvloop is avoided: it forks with gRPC's fork handlers active, which can crash a child before exec.
+        # asyncio uses vfork, which runs no handlers.
+        with lock_state_dir(settings.state_dir):
             asyncio.run(_serve(settings))
     except (MembershipFileError, CredentialsError) as error:
-        _refuse(str(error), UNUSABLE)
-    except AlreadyRunsError as error:
-        _refuse(str(error), FAILED)
+        _exit_with_error(str(error), EXIT_BAD_CONFIG)
+    except EtcdBinaryError as error:
+        _exit_with_error(f"{error}; {install_hint()}", EXIT_BAD_CONFIG)
+    except AlreadyRunningError as error:
+        _exit_with_error(str(error), EXIT_FAILURE)
     except OSError as error:
-        _refuse(f"{error}: {_remedy(error)}", FAILED)
+        _exit_with_error(f"{error}: {_remedy(error)}", EXIT_FAILURE)
 
 
 def _remedy(error: OSError) -> str:
-    """What to do about an address, or a file, that can't be had."""
+    """Suggest a fix for a file error or a bind error."""
     if error.filename is not None:
-        return "let the user of this service write there, or correct the setting that names it"
+        return "make the path writable for the service's user, or correct the setting"
     return "free the address, or change AWC_ADDRESS, AWC_API_PORT or AWC_ENROLL_PORT"
 
 
-def _refuse(sentence: str, code: int) -> NoReturn:
-    typer.echo(f"{PROGRAM}: {sentence}", err=True)
+def _exit_with_error(message: str, code: int) -> NoReturn:
+    typer.echo(f"{PROGRAM}: {message}", err=True)
     raise typer.Exit(code)
 
 
 def main() -> None:
-    """Entry point of awide-cluster."""
     app(prog_name=PROGRAM)
 
 

@@ -1,30 +1,28 @@
-"""The leader: elected by a lease, it writes health and moves the quorum, one step and one sentence a cycle.
+"""Leader election and the leader's cycle: update card health, then make at most one membership change.
 
-Every write carries the lease's fence. Hosts that don't lead only look, more often than the leader's
-cycle, whether the place is free.
+Leadership is an etcd lease, which fences every write. Followers poll for a vacancy.
 """
 
 from __future__ import annotations
 
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
-from controlplane.cluster.cycles import OnChange
-from controlplane.cluster.event_log import EventSink
-from controlplane.cluster.health_round import HealthRound
-from controlplane.cluster.link import EtcdLink
-from controlplane.cluster.quorum_mover import QuorumMover
+from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.events import EventSink
+from controlplane.cluster.health.updater import HealthUpdater
+from controlplane.cluster.membership.reconciler import MembershipReconciler
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.periodic import ChangeDetector
+from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.cluster.supervisor import MemberSupervisor
-from controlplane.cluster.trust import Trust
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.store.codec import RecordError
-from controlplane.store.election import Leadership, LeadershipLost, Standing, campaign, read_leader
+from controlplane.store.election import ElectionState, Leadership, LeadershipLost, campaign, read_leader
 from controlplane.store.errors import StoreError
 from controlplane.store.lease import Lease
 from controlplane.store.membership import list_members
 
-# A membership call (2 s) and its margin must fit into what is left between two renewals (every third of
-# this).
+# The lease is renewed every third of this. The remainder must cover a membership call (2 s) and its margin.
 LEASE_SECONDS = 5
 FOLLOWER_POLL_SECONDS = 1.0
 
@@ -32,38 +30,38 @@ log = get_logger("leader")
 
 
 class Leader:
-    """One host's part in the election and the leader's work."""
+    """Takes part in the election and runs the leader's tasks while elected."""
 
     def __init__(
         self,
         settings: ClusterSettings,
         supervisor: MemberSupervisor,
-        link: EtcdLink,
-        health: HealthRound,
+        connection: EtcdConnection,
+        health: HealthUpdater,
         events: EventSink,
-        trust: Trust,
+        host_credentials: HostCredentials,
     ) -> None:
         self._settings = settings
         self._supervisor = supervisor
-        self._link = link
+        self._connection = connection
         self._health = health
         self._events = events
-        self._trust = trust
+        self._credentials = host_credentials
         self._leadership: Leadership | None = None
-        self._followed = ""
+        self._leader_host = ""
         self._apis: dict[str, str] = {}
         self._cycles_led = 0
-        self._told: list[str] = []
-        self._mover = QuorumMover(settings, link, events, trust)
-        self._said = OnChange()
+        self._progress: list[str] = []
+        self._reconciler = MembershipReconciler(settings, connection, events, host_credentials)
+        self._log_dedup = ChangeDetector()
 
     @property
-    def standing(self) -> Standing:
-        """What this host knows of the election."""
+    def election_state(self) -> ElectionState:
+        """This host's current view of the election."""
         if self._leadership is None:
-            return Standing(None, None, self._followed, self._apis.get(self._followed, ""))
+            return ElectionState(None, None, self._leader_host, self._apis.get(self._leader_host, ""))
         host = self._settings.host
-        return Standing(self._link.client, self._leadership, host, self._settings.api_endpoint)
+        return ElectionState(self._connection.client, self._leadership, host, self._settings.api_endpoint)
 
     @property
     def interval(self) -> float:
@@ -72,23 +70,24 @@ class Leader:
         return cycle if self._leadership is not None else min(cycle, FOLLOWER_POLL_SECONDS)
 
     async def cycle(self) -> None:
-        """Run one cycle and log its sentence: each one of a leader, a follower's when it changes.
+        """Run one cycle and log its summary.
 
-        In an outage the details change in every cycle, with the member that is asked: its kind counts.
+        A leader logs every cycle, and a follower only on change. Errors are compared by type, because their
+        text varies during an outage.
         """
-        self._told = []
+        self._progress = []
         try:
-            kind = sentence = await self._cycle()
+            kind = summary = await self._cycle()
         except (StoreError, RequestError, RecordError) as error:
             await self._check_lease(error)
-            done = "; ".join(self._told)
-            sentence = f"{done}; broken off: {error}" if done else f"nothing done: {error}"
+            done = "; ".join(self._progress)
+            summary = f"{done}; aborted: {error}" if done else f"skipped: {error}"
             kind = type(error).__name__
-        if self._leadership is not None or self._said.changed(kind):
-            log.info("cycle", says=sentence)
+        if self._leadership is not None or self._log_dedup.changed(kind):
+            log.info("cycle", summary=summary)
 
     async def resign(self) -> None:
-        """Give the leadership back, so that another host need not wait for the lease to end."""
+        """Release the lease so that another host can take over without waiting for it to expire."""
         leadership, self._leadership = self._leadership, None
         if leadership is not None:
             await leadership.lease.close()
@@ -107,22 +106,22 @@ class Leader:
             return "not leading: this host has no etcd member"
         if membership.phase == "creating":
             return "not leading: the cluster is being created"
-        picture = await self._link.snapshot(membership)
-        self._apis = {record.host: record.addresses.get("api", "") for record in picture.hosts}
-        if self._settings.host not in {record.host for record in picture.hosts if record.enabled}:
+        snapshot = await self._connection.snapshot(membership)
+        self._apis = {record.host: record.addresses.get("api", "") for record in snapshot.hosts}
+        if self._settings.host not in {record.host for record in snapshot.hosts if record.enabled}:
             await self.resign()
             return "not leading: this host is disabled"
-        leadership = await self._lead()
+        leadership = await self._acquire_leadership()
         if leadership is None:
             return await self._follow()
-        return await self._work(leadership, picture)
+        return await self._run_leader_tasks(leadership, snapshot)
 
-    async def _lead(self) -> Leadership | None:
-        """Return our leadership, won in this cycle or before."""
+    async def _acquire_leadership(self) -> Leadership | None:
+        """Campaign if there is no leader. Return this host's leadership, if it holds it."""
         if self._leadership is not None and self._leadership.lease.lost:
-            log.warning("leadership lost", reason="its lease ended")
+            log.warning("leadership lost", reason="lease expired")
             await self.resign()
-        client = self._link.client
+        client = self._connection.client
         if self._leadership is None and await read_leader(client) is None:
             lease = await Lease.grant(client, LEASE_SECONDS)
             won = None
@@ -133,24 +132,26 @@ class Leader:
                     await lease.close()
             if won is not None:
                 self._leadership, self._cycles_led = won, 0
-                self._mover = QuorumMover(self._settings, self._link, self._events, self._trust)
+                self._reconciler = MembershipReconciler(
+                    self._settings, self._connection, self._events, self._credentials
+                )
                 self._health.begin_term()
                 log.info("leadership won", term=won.term)
-                self._events.note("leader", self._settings.host, f"leads (term {won.term})")
+                self._events.note("leader", self._settings.host, f"became leader (term {won.term})")
         return self._leadership
 
     async def _follow(self) -> str:
-        self._link.note_members(await list_members(self._link.client))
-        leader = await read_leader(self._link.client)
-        self._followed = leader.name if leader is not None else ""
-        return f"following {leader.name}" if leader is not None else "following: no one leads yet"
+        self._connection.update_endpoints(await list_members(self._connection.client))
+        leader = await read_leader(self._connection.client)
+        self._leader_host = leader.name if leader is not None else ""
+        return f"following {leader.name}" if leader is not None else "following: no leader yet"
 
-    async def _work(self, leadership: Leadership, picture: ClusterSnapshot) -> str:
+    async def _run_leader_tasks(self, leadership: Leadership, snapshot: ClusterSnapshot) -> str:
         warming_up = self._cycles_led < self._settings.warmup_cycles
         self._cycles_led += 1
-        warm = " (warming up)" if warming_up else ""
-        self._told.append(f"leading{warm}")
-        health = await self._health.run(self._link.client, leadership, picture, warming_up)
-        self._told = [f"leading{warm}: {health}"]
-        self._told.append(await self._mover.move(leadership, picture, warming_up))
-        return "; ".join(self._told)
+        suffix = " (warming up)" if warming_up else ""
+        self._progress.append(f"leading{suffix}")
+        health = await self._health.run(self._connection.client, leadership, snapshot, warming_up)
+        self._progress = [f"leading{suffix}: {health}"]
+        self._progress.append(await self._reconciler.reconcile(leadership, snapshot, warming_up))
+        return "; ".join(self._progress)

@@ -1,154 +1,206 @@
-"""The cluster service of one host: all its parts, started in order and stopped in reverse."""
+"""Wire up the parts of the cluster service, run their periodic tasks and shut them down."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+import os
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
+from typing import Protocol
 
 import grpc
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli
 from controlplane.base.card_identify import CardIdentify
-from controlplane.base.credentials import CredentialFiles
-from controlplane.base.http_tls import HttpTls
+from controlplane.base.files import try_lock
 from controlplane.base.logging import get_logger
-from controlplane.cluster.administration import Administration
-from controlplane.cluster.api import ClusterServer
-from controlplane.cluster.authorization import Gatekeeper
-from controlplane.cluster.card_checker import CardChecker
-from controlplane.cluster.cards_admin import CardsAdmin
-from controlplane.cluster.companion import Companion
-from controlplane.cluster.cycles import run_cycles
-from controlplane.cluster.discovery import Discovery
-from controlplane.cluster.doctor import HostDoctor
-from controlplane.cluster.doctor_peers import look_at_newcomer
-from controlplane.cluster.enrollment import EnrollServer
-from controlplane.cluster.etcd_binary import find_etcd
-from controlplane.cluster.etcd_child import ChildEtcd
-from controlplane.cluster.etcd_runner import EtcdRunner
-from controlplane.cluster.etcd_space import SpaceKeeper
-from controlplane.cluster.event_log import EventLog
-from controlplane.cluster.event_queries import EventQueries
-from controlplane.cluster.health_round import HealthRound
-from controlplane.cluster.hosts_admin import HostsAdmin
-from controlplane.cluster.issuer import Issuer
-from controlplane.cluster.keeper import Keeper
+from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.http_tls import HttpTls
+from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
+from controlplane.cluster.api.queries import ClusterQueries
+from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
+from controlplane.cluster.cards.admin import CardsAdmin
+from controlplane.cluster.cards.discovery import CardDiscovery
+from controlplane.cluster.cards.serial_check import SerialChecker
+from controlplane.cluster.doctor.host_doctor import HostDoctor
+from controlplane.cluster.doctor.peer_checks import run_preflight
+from controlplane.cluster.etcd.binary import find_etcd
+from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.etcd.member_file import MembershipFile
+from controlplane.cluster.etcd.nospace import NospaceRecovery
+from controlplane.cluster.etcd.runner import EtcdRunner, ProcessRunner
+from controlplane.cluster.events import EventLog
+from controlplane.cluster.health.updater import HealthUpdater
+from controlplane.cluster.health.verdict import LossLimits
 from controlplane.cluster.leader import Leader
-from controlplane.cluster.link import EtcdLink
-from controlplane.cluster.listeners import Listeners
-from controlplane.cluster.membership_file import MembershipFile
-from controlplane.cluster.metric_source import ExporterSource, MetricSource
-from controlplane.cluster.monitoring import Monitoring
-from controlplane.cluster.operator_api import OperatorParts, operator_service
-from controlplane.cluster.packet_loss import LossLimits
-from controlplane.cluster.pki_api import PkiServicer
-from controlplane.cluster.prometheus_source import PrometheusSource
-from controlplane.cluster.queries import Queries
-from controlplane.cluster.revocations import Revocations
+from controlplane.cluster.membership.admin import HostsAdmin
+from controlplane.cluster.membership.bootstrap import ClusterBootstrapper, ClusterJoiner
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.monitoring.metric_sources import ExporterSource, MetricSource, PrometheusSource
+from controlplane.cluster.monitoring.scrape_config import ScrapeConfigWriter
+from controlplane.cluster.periodic import run_periodically
+from controlplane.cluster.security.authorization import Authorizer
+from controlplane.cluster.security.enrollment import EnrollServer
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.security.issuer import Issuer, Revocations
 from controlplane.cluster.settings import DOCKER, MTLS, ClusterSettings
-from controlplane.cluster.supervisor import MemberSupervisor
-from controlplane.cluster.trust import Trust
-from controlplane.store.election import Standing
+from controlplane.store.election import ElectionState
 
-KEEPER_SECONDS = 1.0
+LOCK_FILE = "lock"
+
+BOOTSTRAP_SECONDS = 1.0
 METRICS_SECONDS = 2.0
 EVENTS_SECONDS = 5.0
-# A metric that was not scraped this many times in a row is stale.
-SCRAPES_KEPT = 3
+# A sample older than this many scrape intervals is stale.
+STALE_AFTER_SCRAPES = 3
 
 log = get_logger("service")
 
 
-class HostOperations:
-    """The API's operations, each given to the part that does it."""
+class ServicePlugin(Protocol):
+    """An extra service, such as the fleet service, that shares the gRPC server and the election."""
 
-    def __init__(self, queries: Queries, administration: Administration, hosts: HostsAdmin) -> None:
+    @property
+    def registrations(self) -> Sequence[Registration]:
+        """The services to add to the host's server."""
+
+    async def run(self, election_state: Callable[[], ElectionState]) -> None:
+        """Run until cancelled. `election_state` returns the host's current view of the election."""
+
+
+class AlreadyRunningError(Exception):
+    """Another awide-cluster process holds the state directory."""
+
+
+@contextlib.contextmanager
+def lock_state_dir(state_dir: Path) -> Iterator[None]:
+    """Lock the state directory, so that a second instance cannot take over the socket or etcd's data.
+
+    Raises:
+        AlreadyRunningError: The directory is locked.
+        OSError: The lock file cannot be created.
+    """
+    state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    lock = try_lock(state_dir / LOCK_FILE)
+    if lock is None:
+        raise AlreadyRunningError(
+            f"another awide-cluster is using {state_dir}: stop it first, or choose another AWC_STATE_DIR"
+        )
+    try:
+        yield
+    finally:
+        os.close(lock)
+
+
+class HostOperations:
+    """Implements `api.handlers.Operations` by delegation."""
+
+    def __init__(self, queries: ClusterQueries, joiner: ClusterJoiner, hosts: HostsAdmin) -> None:
         self.get_members = queries.get_members
         self.get_cluster = queries.get_cluster
-        self.create_cluster = administration.create_cluster
-        self.add_node = administration.add_node
+        self.create_cluster = joiner.create_cluster
+        self.add_node = joiner.add_node
         self.join_cluster = hosts.join_cluster
         self.remove_node = hosts.remove_node
 
 
 class ClusterService:
-    """Everything one host runs. Raises MembershipFileError when what the host knew can't be read."""
+    """The cluster service of one host.
+
+    Raises:
+        MembershipFileError: member.json is invalid.
+        EtcdBinaryError: etcd is missing or too old.
+    """
 
     def __init__(
         self,
         settings: ClusterSettings,
-        trust: Trust,
-        runner: EtcdRunner | None = None,
-        companions: Sequence[Companion] = (),
+        host_credentials: HostCredentials,
+        plugins: Sequence[ServicePlugin] = (),
     ) -> None:
         self._settings = settings
-        self._companions = companions
-        self._trust = trust
-        self._link = EtcdLink(settings.client_url, self._trust.etcd_credentials())
+        self._plugins = plugins
+        self._credentials = host_credentials
+        self._connection = EtcdConnection(settings.client_url, self._credentials.etcd_credentials())
         self._metrics = _metric_source(settings)
-        chosen = runner or _runner(settings)
+        etcd_runner = _runner(settings)
         self._supervisor = MemberSupervisor(
-            settings, chosen, MembershipFile(settings.state_dir), self._link.probe_own, self._trust
+            settings,
+            etcd_runner,
+            MembershipFile(settings.state_dir),
+            self._connection.probe_local_member,
+            self._credentials,
         )
-        self._issuer = Issuer(settings, self._trust, self._link)
-        self._keeper = Keeper(settings, self._supervisor, self._link, self._issuer.secure_cluster)
-        self._events = EventLog(settings.host, self._link)
-        self._space = SpaceKeeper(settings, self._link, self._events)
+        self._issuer = Issuer(settings, self._credentials, self._connection)
+        self._bootstrapper = ClusterBootstrapper(
+            settings, self._supervisor, self._connection, self._issuer.secure_cluster
+        )
+        self._events = EventLog(settings.host, self._connection)
+        self._nospace = NospaceRecovery(settings, self._connection, self._events)
         limits = LossLimits(settings.ping_loss_percent, settings.ping_loss_percent / 2)
-        health = HealthRound(self._metrics, limits, self._events)
-        self._leader = Leader(settings, self._supervisor, self._link, health, self._events, self._trust)
-        self._monitoring = Monitoring(settings, self._supervisor, self._link)
+        health = HealthUpdater(self._metrics, limits, self._events)
+        self._leader = Leader(
+            settings, self._supervisor, self._connection, health, self._events, self._credentials
+        )
+        self._monitoring = ScrapeConfigWriter(settings, self._supervisor, self._connection)
         cli = CardCli(settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)))
-        self._checker = CardChecker(CardIdentify(settings.card_check))
-        self._discovery = Discovery(settings, self._supervisor, self._link, cli, self._checker, self._events)
-        self._administration = Administration(settings, self._supervisor, self._trust, self._issuer)
-        queries = Queries(self._supervisor, self._link)
+        self._checker = SerialChecker(CardIdentify(settings.card_check))
+        self._discovery = CardDiscovery(
+            settings, self._supervisor, self._connection, cli, self._checker, self._events
+        )
+        self._joiner = ClusterJoiner(settings, self._supervisor, self._credentials, self._issuer)
+        queries = ClusterQueries(self._supervisor, self._connection)
         self._operations = HostOperations(
             queries,
-            self._administration,
-            HostsAdmin(self._supervisor, self._link, self._events, secure=self._trust.secure),
+            self._joiner,
+            HostsAdmin(self._supervisor, self._connection, self._events, secure=self._credentials.secure),
         )
-        operator = OperatorParts(
-            CardsAdmin(self._supervisor, self._link, self._events),
-            EventQueries(self._supervisor, self._link),
-            HostDoctor(settings, self._supervisor, cli, self._trust),
+        operator = OperatorServicer(
+            settings.host,
+            CardsAdmin(self._supervisor, self._connection, self._events),
+            queries,
+            HostDoctor(settings, self._supervisor, cli, self._credentials),
         )
-        self._others = (
-            *(register for companion in companions for register in companion.registrations),
-            operator_service(settings.host, operator),
+        self._registrations = (
+            *(register for plugin in plugins for register in plugin.registrations),
+            operator.register,
             PkiServicer(settings.host, self._issuer).register,
         )
-        self._revocations = Revocations(self._link)
-        self._gatekeeper = Gatekeeper(settings.host, self._revocations, secure=self._trust.secure)
+        self._revocations = Revocations(self._connection)
+        self._authorizer = Authorizer(settings.host, self._revocations, secure=self._credentials.secure)
         endpoint = HostPort(settings.address, settings.enroll_port)
-        look = partial(look_at_newcomer, self._trust, queries.get_cluster)
-        enrollment = EnrollServer(endpoint, self._trust, self._issuer, look)
-        self._listeners = Listeners(settings, self._trust, self._make_server, enrollment)
+        preflight = partial(run_preflight, self._credentials, queries.get_cluster)
+        enrollment = EnrollServer(endpoint, self._credentials, self._issuer, preflight)
+        self._listeners = Listeners(settings, self._credentials, self._make_server, enrollment)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set.
 
-        Raises OSError when the API's address is taken, CredentialsError for certificates that can't be used.
+        Raises:
+            OSError: A listen address cannot be bound.
+            CredentialsError: The certificate files are invalid.
         """
-        async with self._parts():
+        async with self._serving():
             tasks = self._start_tasks()
             stopped = asyncio.create_task(stop.wait(), name="stop")
             try:
                 await asyncio.wait({stopped, *tasks}, return_when=asyncio.FIRST_COMPLETED)
                 log.info("stopping")
             finally:
-                await self._end(tasks, stopped)
+                await self._shut_down(tasks, stopped)
 
     def _make_server(self, endpoint: str, credentials: grpc.ServerCredentials | None) -> ClusterServer:
         host = self._settings.host
-        return ClusterServer(endpoint, host, self._operations, self._gatekeeper, self._others, credentials)
+        return ClusterServer(
+            endpoint, host, self._operations, self._authorizer, self._registrations, credentials
+        )
 
     @contextlib.asynccontextmanager
-    async def _parts(self) -> AsyncIterator[None]:
+    async def _serving(self) -> AsyncIterator[None]:
         await self._listeners.start()
         settings = self._settings
         log.info("ready", host=settings.host, api=settings.api_endpoint, security=settings.security)
@@ -157,14 +209,14 @@ class ClusterService:
         finally:
             await self._listeners.stop()
             await self._checker.close()
-            await self._link.close()
+            await self._connection.close()
             await self._metrics.close()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         cycle = self._settings.cycle_seconds
         cycles = {
-            "keeper": (self._keeper.cycle, lambda: min(cycle, KEEPER_SECONDS)),
-            "space": (self._space.cycle, lambda: cycle),
+            "bootstrap": (self._bootstrapper.cycle, lambda: min(cycle, BOOTSTRAP_SECONDS)),
+            "nospace": (self._nospace.cycle, lambda: cycle),
             "leader": (self._leader.cycle, lambda: self._leader.interval),
             "discovery": (self._discovery.cycle, lambda: cycle),
             "monitoring": (self._monitoring.cycle, lambda: cycle),
@@ -172,31 +224,35 @@ class ClusterService:
         tasks = [
             asyncio.create_task(self._supervisor.run(), name="supervisor"),
             asyncio.create_task(
-                run_cycles("events", self._events.cycle, lambda: EVENTS_SECONDS, self._events.wake),
+                run_periodically("events", self._events.cycle, lambda: EVENTS_SECONDS, self._events.wake),
                 name="events",
             ),
         ]
         for name, (work, interval) in cycles.items():
             wake = asyncio.Event()
             self._supervisor.listeners.append(wake)
-            tasks.append(asyncio.create_task(run_cycles(name, work, interval, wake), name=name))
-        for companion in self._companions:
-            work_beside = companion.run(self._standing)
-            tasks.append(asyncio.create_task(work_beside, name="companion"))
-        if self._trust.secure:
-            looking = run_cycles("revocations", self._revocations.cycle, lambda: cycle, asyncio.Event())
-            tasks.append(asyncio.create_task(looking, name="revocations"))
-        listening = run_cycles("listeners", self._listeners.cycle, lambda: cycle, self._trust.changed)
+            tasks.append(asyncio.create_task(run_periodically(name, work, interval, wake), name=name))
+        for plugin in self._plugins:
+            plugin_run = plugin.run(self._election_state)
+            tasks.append(asyncio.create_task(plugin_run, name="plugin"))
+        if self._credentials.secure:
+            refreshing = run_periodically(
+                "revocations", self._revocations.cycle, lambda: cycle, asyncio.Event()
+            )
+            tasks.append(asyncio.create_task(refreshing, name="revocations"))
+        listening = run_periodically(
+            "listeners", self._listeners.cycle, lambda: cycle, self._credentials.changed
+        )
         tasks.append(asyncio.create_task(listening, name="listeners"))
         return tasks
 
-    def _standing(self) -> Standing:
-        return replace(self._leader.standing, revoked=self._revocations.names)
+    def _election_state(self) -> ElectionState:
+        return replace(self._leader.election_state, revoked=self._revocations.names)
 
-    async def _end(self, tasks: list[asyncio.Task[None]], stopped: asyncio.Task[bool]) -> None:
-        """Stop the work, give back the leadership while etcd still runs, then end the member."""
+    async def _shut_down(self, tasks: list[asyncio.Task[None]], stopped: asyncio.Task[bool]) -> None:
+        """Cancel the tasks, resign while etcd is still running, then stop etcd."""
         supervisor, *cycles = tasks
-        await self._administration.close()
+        await self._joiner.close()
         stopped.cancel()
         await _cancel(cycles)
         await self._leader.resign()
@@ -211,17 +267,18 @@ def _metric_source(settings: ClusterSettings) -> MetricSource:
         files = CredentialFiles.in_directory(settings.pki_dir)
         tls = HttpTls(files, server=False) if settings.security == MTLS else None
         return ExporterSource(METRICS_SECONDS, tls)
-    max_age = settings.scrape_seconds * SCRAPES_KEPT
+    max_age = settings.scrape_seconds * STALE_AFTER_SCRAPES
     return PrometheusSource(settings.prometheus_url, METRICS_SECONDS, max_age)
 
 
 def _runner(settings: ClusterSettings) -> EtcdRunner:
     if settings.etcd_runner == DOCKER:
-        from controlplane.cluster.etcd_docker import DockerEtcd  # noqa: PLC0415 - a large SDK
+        from controlplane.cluster.etcd.docker_runner import DockerRunner  # noqa: PLC0415 - slow import
 
         owner = f"{settings.host} {settings.data_dir}"
-        return DockerEtcd(settings.docker_socket, settings.etcd_image, settings.etcd_container, owner)
-    return ChildEtcd(lambda: find_etcd(settings.etcd_binary).path)
+        return DockerRunner(settings.docker_socket, settings.etcd_image, settings.etcd_container, owner)
+    find_etcd(settings.etcd_binary)  # fail at startup rather than at the first create_cluster or add_node
+    return ProcessRunner(lambda: find_etcd(settings.etcd_binary).path)
 
 
 async def _cancel(tasks: list[asyncio.Task[None]]) -> None:

@@ -16,10 +16,11 @@ from typing import Any
 from akv.v1 import cluster_pb2
 from akv.v1.cluster_pb2_grpc import ClusterServiceStub, OperatorServiceStub
 
-from clustercli import render, render_cards, render_diagnosis
 from clustercli.call import CallError, call_cluster
+from clustercli.output import to_document
+from clustercli.render import cluster as render_cluster
 from clustercli.target import Target
-from controlplane.cluster.etcd_binary import find_etcd
+from controlplane.cluster.etcd.binary import find_etcd
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import Outcome, run_cli
 from tests.support.etcd import EtcdMember
@@ -214,28 +215,28 @@ def cli_json(host: ClusterHost, *arguments: str, run: Callable[..., Outcome] = r
 
 def ask_cluster(host: ClusterHost) -> dict[str, Any]:
     """get_cluster's document, without a process of its own: for polls. Raises CallError."""
-    answer = _call(host, "get_cluster", lambda stub: stub.GetCluster, cluster_pb2.GetClusterRequest())
-    return render.cluster_document(answer)
+    response = _call(host, "get_cluster", lambda stub: stub.GetCluster, cluster_pb2.GetClusterRequest())
+    return render_cluster.cluster_document(response)
 
 
 def ask_cards(host: ClusterHost) -> dict[str, Any]:
     """cards' document, as `ask_cluster`."""
     request = cluster_pb2.ListCardsRequest()
-    answer = _call(host, "cards", lambda stub: stub.ListCards, request, OperatorServiceStub)
-    return render_cards.cards_document(answer)
+    response = _call(host, "cards", lambda stub: stub.ListCards, request, OperatorServiceStub)
+    return to_document(response)
 
 
 def ask_events(host: ClusterHost) -> dict[str, Any]:
     """All events, as `ask_cluster`."""
     request = cluster_pb2.ListEventsRequest()
-    answer = _call(host, "events", lambda stub: stub.ListEvents, request, OperatorServiceStub)
-    return render_diagnosis.events_document(answer)
+    response = _call(host, "events", lambda stub: stub.ListEvents, request, OperatorServiceStub)
+    return to_document(response)
 
 
 def ask_members(host: ClusterHost) -> dict[str, Any]:
     """get_members' document, as `ask_cluster`."""
-    answer = _call(host, "get_members", lambda stub: stub.GetMembers, cluster_pb2.GetMembersRequest())
-    return render.members_document(answer)
+    response = _call(host, "get_members", lambda stub: stub.GetMembers, cluster_pb2.GetMembersRequest())
+    return render_cluster.members_document(response)
 
 
 def _call(
@@ -294,8 +295,8 @@ def wait_voters(host: ClusterHost, voters: int, seconds: float = 60.0) -> dict[s
         except CallError:
             return None
         members = document["members"]
-        right = sum(not member["learner"] for member in members) == voters
-        return document if right and all(member["started"] for member in members) else None
+        matches = sum(not member["learner"] for member in members) == voters
+        return document if matches and all(member["started"] for member in members) else None
 
     return wait_until(settled, f"{voters} voters", seconds, every=0.1)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import base64
 from dataclasses import dataclass, field, replace
 
+from controlplane.base.nvme import CardPath
 from controlplane.model.cards import (
-    CardPath,
     CardRecord,
     ClusterConfig,
     Health,
@@ -48,23 +48,23 @@ class ClusterRecords:
 
     def create(self) -> None:
         """`/cluster/config`."""
-        self.put(schema.CONFIG_KEY, codec.encode_config(ClusterConfig("test", 0.0, self.uuid)))
+        self.put(schema.CONFIG_KEY, codec.CONFIG.encode(ClusterConfig("test", 0.0, self.uuid)))
 
     def join(self, serial: str) -> TestCard:
         """Register a new card and list it as healthy."""
         card = TestCard(serial, len(self.cards) + 1)
         entry = RegistryEntry(serial, card.nqn, "", card.join_seq)
-        self.put(schema.node_key(card.host), codec.encode_host(HostRecord(card.host, True, False)))
+        self.put(schema.node_key(card.host), codec.HOST.encode(HostRecord(card.host, True, False)))
         self.health(card, Health.HEALTHY)
         self.list(card)
-        self.put(schema.registry_key(serial), codec.encode_registry(entry))
+        self.put(schema.registry_key(serial), codec.REGISTRY.encode(entry))
         return card
 
     def list(self, card: TestCard) -> None:
         """`/targets/<host>/cards/<device>`."""
         path = CardPath("tcp", "127.0.0.9", str(card.port))
         record = CardRecord(card.host, card.device, card.serial, card.nqn, "", (path,))
-        self.put(schema.card_key(card.host, card.device), codec.encode_card(record))
+        self.put(schema.card_key(card.host, card.device), codec.CARD.encode(record))
         self.cards[card.serial] = card
 
     def unlist(self, card: TestCard) -> None:
@@ -82,7 +82,7 @@ class ClusterRecords:
     def health(self, card: TestCard, health: Health) -> None:
         """`/targets/<host>/health/<device>`."""
         record = HealthRecord(card.host, card.device, card.serial, health, Health.HEALTHY, 0.0, "test")
-        self.put(schema.health_key(card.host, card.device), codec.encode_health(record))
+        self.put(schema.health_key(card.host, card.device), codec.HEALTH.encode(record))
 
     def put(self, key: bytes, value: bytes) -> None:
         """Write one key."""

@@ -101,7 +101,7 @@ class Engine:
         assert container.process is not None
         return 200, {"StatusCode": _status(container.process.wait(30)), "Error": None}
 
-    def answer(self, method: str, path: str, query: dict[str, list[str]], body: Any) -> tuple[int, Any]:
+    def respond(self, method: str, path: str, query: dict[str, list[str]], body: Any) -> tuple[int, Any]:
         """The engine's answer to one request; bytes are sent as a stream of the container's output."""
         if path == "/version":
             return 200, {"ApiVersion": API, "MinAPIVersion": "1.24", "Version": "27.0.0"}
@@ -160,9 +160,9 @@ def _handler(engine: Engine) -> type[BaseHTTPRequestHandler]:
             body = json.loads(self.rfile.read(length)) if length else None
             parts = urlsplit(self.path)
             path = re.sub(r"^/v[0-9.]+", "", parts.path)
-            status, answer = engine.answer(self.command, path, parse_qs(parts.query), body)
-            stream = isinstance(answer, bytes)
-            data = answer if stream else b"" if answer is None else json.dumps(answer).encode()
+            status, response = engine.respond(self.command, path, parse_qs(parts.query), body)
+            stream = isinstance(response, bytes)
+            data = response if stream else b"" if response is None else json.dumps(response).encode()
             self.send_response(HTTPStatus(status))
             kind = "application/vnd.docker.multiplexed-stream" if stream else "application/json"
             self.send_header("Content-Type", kind)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
+import os
 import shutil
+import subprocess
+import tempfile
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
-from controlplane.base.backoff import Deadline
-from controlplane.cluster.debian_package import DebianPackages, default_cache_dir, run, unpacked
 from tests.support.procs import Program
 
 PORT = 9090
@@ -31,13 +32,30 @@ def promtool() -> Path:
 
 
 def _unpacked() -> Path:
-    wanted = DebianPackages(
-        name="prometheus",
-        packages=("prometheus",),
-        suites=("bookworm",),
-        check=lambda root: run([str(root / _SERVER), "--version"], Deadline(20.0)),
-    )
-    return unpacked(wanted, default_cache_dir("prometheus"), Deadline(300.0))
+    """Extract Debian's package into the user's cache directory, unless it is already there."""
+    root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "akv" / "prometheus"
+    if (root / _SERVER).exists():
+        return root
+    root.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=root.parent) as work:
+        run = functools.partial(subprocess.run, cwd=work, timeout=300, check=True)
+        Path(work, "lists/partial").mkdir(parents=True)
+        apt = [
+            "apt-get",
+            "-qq",
+            f"-oDir::State::lists={work}/lists",
+            f"-oDir::Cache={work}",
+            "-oAPT::Sandbox::User=root",
+        ]
+        run([*apt, "update"])
+        run([*apt, "download", "prometheus"])
+        run(["dpkg-deb", "-x", *Path(work).glob("*.deb"), "root"])
+        try:
+            Path(work, "root").rename(root)
+        except OSError:
+            if not (root / _SERVER).exists():  # a parallel test run may have finished first
+                raise
+    return root
 
 
 def start_prometheus(
@@ -55,7 +73,7 @@ def start_prometheus(
 def is_ready(address: str) -> bool:
     """Whether the Prometheus at this address serves."""
     try:
-        with urllib.request.urlopen(f"http://{address}:{PORT}/-/ready", timeout=2) as answer:
-            return int(answer.status) == 200
+        with urllib.request.urlopen(f"http://{address}:{PORT}/-/ready", timeout=2) as response:
+            return int(response.status) == 200
     except OSError:
         return False

@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.base.credentials import CredentialFiles
-from controlplane.base.pki import Role
-from controlplane.base.tls import channel_credentials
-from controlplane.cluster.etcd_binary import find_etcd
-from controlplane.cluster.etcd_runner import EtcdStart, etcd_arguments
-from controlplane.cluster.trust import etcd_tls_flags
+from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.pki import Role
+from controlplane.base.security.tls import channel_credentials
+from controlplane.cluster.etcd.binary import find_etcd
+from controlplane.cluster.etcd.runner import EtcdConfig, etcd_arguments
+from controlplane.cluster.security.host_credentials import etcd_tls_flags
 from controlplane.store.client import EtcdClient
 from tests.support.addresses import LoopbackNet
 from tests.support.pki import TestAuthority
@@ -54,7 +54,7 @@ def run_tls_member(
     """One member that is about to serve; with `others` (NAME=URL) it was added to their cluster before."""
     files = authority.issue(Role.HOST, name, addresses=[address])
     client_url, peer_url = f"https://{address}:2379", f"https://{address}:2380"
-    start = EtcdStart(
+    start = EtcdConfig(
         name=name,
         client_url=client_url,
         peer_url=peer_url,

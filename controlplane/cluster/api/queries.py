@@ -1,0 +1,192 @@
+"""Read-only RPCs: GetMembers, GetCluster and ListEvents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from akv.v1 import cluster_pb2
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.backoff import Deadline
+from controlplane.base.request_errors import InvalidRequest, Unavailable
+from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
+from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
+from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.membership.planner import tolerated_failures
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
+from controlplane.model.events import ClusterEvent
+from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
+from controlplane.store.client import EtcdClient
+from controlplane.store.cluster_records import read_checks
+from controlplane.store.election import read_leader
+from controlplane.store.errors import StoreError
+from controlplane.store.events import read_events
+from controlplane.store.membership import Member, list_members
+
+# Long enough to outlast an etcd leader election.
+READ_SECONDS = 3.0
+ETCD_UNAVAILABLE = "etcd is unavailable (quorum may be lost)"
+
+WAIT_LIMIT_SECONDS = 30.0
+POLL_SECONDS = 0.5
+
+
+class ClusterQueries:
+    """Serves queries from etcd on any host, leader or not."""
+
+    def __init__(self, supervisor: MemberSupervisor, connection: EtcdConnection) -> None:
+        self._supervisor = supervisor
+        self._connection = connection
+        self._cached_members: cluster_pb2.GetMembersResponse | None = None
+
+    async def get_members(self) -> cluster_pb2.GetMembersResponse:
+        """List the members. Without quorum, return the last known list, since gateways only need addresses."""
+        membership = require_cluster(self._supervisor.membership)
+        try:
+            response = await self._read_members(membership)
+            response.current = True
+        except (StoreError, Unavailable):
+            if self._cached_members is None or self._cached_members.cluster_uuid != membership.cluster_uuid:
+                self._cached_members = await self._local_members(membership)
+            return self._cached_members
+        self._cached_members = cluster_pb2.GetMembersResponse()
+        self._cached_members.CopyFrom(response)
+        self._cached_members.current = False
+        return response
+
+    async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
+        """Return the current cluster state. Raises Unavailable rather than serving cached data."""
+        membership = require_cluster(self._supervisor.membership)
+        try:
+            snapshot = await self._connection.snapshot(membership, READ_SECONDS)
+            members = await list_members(self._connection.client, seconds=READ_SECONDS)
+            leader = await read_leader(self._connection.client, seconds=READ_SECONDS)
+            checks = await read_checks(self._connection.client, seconds=READ_SECONDS)
+        except StoreError as error:
+            raise Unavailable(f"{ETCD_UNAVAILABLE}: {error}; check the members with get_members") from error
+        response = cluster_response(membership, snapshot, members, leader.name if leader is not None else "")
+        response.card_problems.extend(card_problems(snapshot, checks))
+        return response
+
+    async def list_events(self, request: cluster_pb2.ListEventsRequest) -> cluster_pb2.ListEventsResponse:
+        """Return the newest events after `request.after`, long-polling for up to `request.wait_seconds`."""
+        if not 0 <= request.wait_seconds <= WAIT_LIMIT_SECONDS:
+            raise InvalidRequest(f"wait_seconds {request.wait_seconds:g} is not in 0..{WAIT_LIMIT_SECONDS:g}")
+        membership = require_cluster(self._supervisor.membership)
+        deadline = Deadline(request.wait_seconds)
+        while True:
+            try:
+                events = await read_events(self._connection.client, seconds=READ_SECONDS)
+            except StoreError as error:
+                raise Unavailable(f"cannot read events from etcd: {error}") from error
+            new_events = [event for event in events if event.number > request.after]
+            if new_events or deadline.expired:
+                break
+            await asyncio.sleep(min(POLL_SECONDS, deadline.remaining()))
+        newest = new_events[-request.limit :] if request.limit else new_events
+        return cluster_pb2.ListEventsResponse(
+            cluster_uuid=membership.cluster_uuid, events=map(_event, newest)
+        )
+
+    async def _read_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:
+        client = self._connection.client
+        snapshot = await self._connection.snapshot(membership)
+        members = await list_members(client)
+        leader = await read_leader(client)
+        hosts = {record.addresses.get("etcd_peer", ""): record.host for record in snapshot.hosts}
+        return members_response(membership, members, hosts, leader.name if leader is not None else "")
+
+    async def _local_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:
+        """List the members with a serializable read, which works without quorum."""
+        client: EtcdClient = self._connection.client
+        try:
+            members = await list_members(client, linearizable=False)
+        except StoreError as error:
+            problem = self._supervisor.problem
+            raise Unavailable(f"{ETCD_UNAVAILABLE}: {error}" + (f"; {problem}" if problem else "")) from error
+        return members_response(membership, members, {}, "")
+
+
+def members_response(
+    membership: Membership, members: Iterable[Member], hosts: dict[str, str], leader: str
+) -> cluster_pb2.GetMembersResponse:
+    """List voters, then learners. `hosts` maps peer URLs to names, which unstarted members lack."""
+    listed = [
+        cluster_pb2.Member(
+            host=hosts.get(member.peer_urls[0] if member.peer_urls else "", member.name),
+            member_id=f"{member.id:016x}",
+            client_urls=member.client_urls,
+            peer_urls=member.peer_urls,
+            learner=member.learner,
+            started=member.started,
+        )
+        for member in sorted(members, key=lambda m: (m.learner, m.name, m.id))
+    ]
+    return cluster_pb2.GetMembersResponse(
+        cluster_uuid=membership.cluster_uuid,
+        cluster_name=membership.cluster_name,
+        members=listed,
+        leader=leader,
+    )
+
+
+def cluster_response(
+    membership: Membership, snapshot: ClusterSnapshot, members: list[Member], leader: str
+) -> cluster_pb2.GetClusterResponse:
+    plan = plan_slots(snapshot.registry)
+    voters = sum(not member.learner for member in members)
+    return cluster_pb2.GetClusterResponse(
+        cluster_uuid=membership.cluster_uuid,
+        name=membership.cluster_name,
+        leader=leader,
+        hosts=[
+            _host(record, snapshot, plan) for record in sorted(snapshot.hosts, key=lambda record: record.host)
+        ],
+        etcd_quorum=cluster_pb2.EtcdQuorum(
+            members=voters,
+            tolerated_failures=tolerated_failures(voters),
+            learners=len(members) - voters,
+        ),
+        fingerprint=fingerprint(LAYOUT_VERSION, DEFAULT_NUM_DBS, plan.slots),
+    )
+
+
+def _host(record: HostRecord, snapshot: ClusterSnapshot, plan: SlotPlan) -> cluster_pb2.ClusterHost:
+    health = {r.device: r for r in snapshot.health if r.host == record.host}
+    cards = sorted((c for c in snapshot.cards if c.host == record.host), key=lambda card: card.device)
+    return cluster_pb2.ClusterHost(
+        host=record.host,
+        enabled=int(record.enabled),
+        witness=record.witness,
+        cards=[_card(card, health.get(card.device), plan) for card in cards],
+        addresses=record.addresses,
+    )
+
+
+def _card(card: CardRecord, health: HealthRecord | None, plan: SlotPlan) -> cluster_pb2.ClusterCard:
+    card_health = health if health is not None and health.xdp_serial == card.xdp_serial else None
+    slot = plan.slot_of(card.xdp_serial)
+    return cluster_pb2.ClusterCard(
+        device=card.device,
+        xdp_serial=card.xdp_serial,
+        nqn=card.nqn,
+        health_xdp=int(card_health.health_xdp if card_health is not None else Health.UNKNOWN),
+        reason=card_health.reason if card_health is not None else "not yet evaluated by the leader",
+        since=card_health.since if card_health is not None else 0.0,
+        addresses=[f"{path.transport}:{HostPort(path.traddr, int(path.trsvcid))}" for path in card.paths],
+        slot=slot if slot is not None else -1,
+        state=card.state,
+    )
+
+
+def _event(event: ClusterEvent) -> cluster_pb2.ClusterEvent:
+    return cluster_pb2.ClusterEvent(
+        number=event.number,
+        time=event.note.time,
+        host=event.host,
+        kind=event.note.kind,
+        subject=event.note.subject,
+        text=event.note.text,
+    )

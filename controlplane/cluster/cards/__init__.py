@@ -1,0 +1,1 @@
+"""Discover this host's cards, verify their serials, and administer the card registry."""

@@ -1,0 +1,373 @@
+"""Publish this host's cards and addresses to etcd.
+
+`plan_cards` computes the changes without I/O, and `CardDiscovery` applies them every cycle. If the card CLI
+hangs, fails or prints invalid output, no card is written or removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Literal, cast
+
+from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
+from controlplane.base.logging import get_logger
+from controlplane.base.nvme import CardPath
+from controlplane.base.request_errors import RequestError
+from controlplane.cluster.cards.serial_check import SerialChecker
+from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.etcd.member_file import Membership, PeerHost
+from controlplane.cluster.events import EventLog
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.periodic import ChangeDetector
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.card_check import (
+    CardCheck,
+    IdentifyResult,
+    SerialVerdict,
+    find_serial_conflict,
+    verify_serial,
+)
+from controlplane.model.cards import CardRecord, ClusterSnapshot, HostRecord, RegistryEntry
+from controlplane.store.cluster_records import IdentityConflict, register_card, update_host, write_checks
+from controlplane.store.codec import RecordError
+from controlplane.store.errors import StoreError
+from controlplane.store.writes import delete_card, write_card
+
+# Maximum time a cycle waits for pending serial checks.
+CHECK_SECONDS = 1.0
+REMOVAL_REASON = "no longer listed by the card CLI, or it reports a different serial"
+
+log = get_logger("discovery")
+
+
+@dataclass(frozen=True, slots=True)
+class CardChanges:
+    """Result of `plan_cards`.
+
+    Attributes:
+        put: Card records to write.
+        delete: Device names whose records to delete.
+        register: Cards to add to the registry.
+        errors: Problems that need an operator.
+        checks: Serial check result of each listed card.
+    """
+
+    put: tuple[CardRecord, ...]
+    delete: tuple[str, ...]
+    register: tuple[CardRecord, ...]
+    errors: tuple[str, ...]
+    checks: tuple[CardCheck, ...] = ()
+
+
+def to_record(host: str, card: ListedCard, serials: Mapping[str, str]) -> CardRecord:
+    """Return the record of a listed card; `serials` (AWC_XDP_SERIALS) overrides its serial by device."""
+    return CardRecord(
+        host=host,
+        device=card.device,
+        xdp_serial=serials.get(card.device, card.serial),
+        nqn=card.nqn,
+        uuid=card.uuid,
+        paths=tuple(_path(path.transport, path.traddr, path.trsvcid) for path in card.paths),
+        state=card.state,
+    )
+
+
+def _path(transport: str, traddr: str, trsvcid: str) -> CardPath:
+    return CardPath(cast(Literal["tcp", "rdma"], transport), traddr, trsvcid)
+
+
+def plan_cards(
+    host: str,
+    listed: Iterable[CardRecord],
+    stored: Iterable[CardRecord],
+    registry: Iterable[RegistryEntry],
+    unreadable_devices: frozenset[str] = frozenset(),
+    verify: Callable[[CardRecord], SerialVerdict] | None = None,
+    may_register: Callable[[CardRecord], bool] = lambda _: True,
+) -> CardChanges:
+    """Compute the writes that bring etcd in line with the card CLI's list.
+
+    A card whose serial or NQN conflicts with another card is reported and skipped, so the existing card stays
+    in use. A record whose serial differs from the card's own is deleted.
+
+    Args:
+        host: This host's name.
+        listed: The complete list from the card CLI. Devices missing from it are deleted.
+        stored: Card records now in etcd.
+        registry: Registry entries now in etcd.
+        unreadable_devices: Devices with a corrupt record, which is rewritten or deleted.
+        verify: Returns the result of a card's serial check.
+        may_register: Returns True if a new card may be registered without a successful check.
+    """
+    plan = _ChangeBuilder(
+        stored={record.device: record for record in stored if record.host == host},
+        by_serial={entry.serial: entry for entry in registry},
+        verify=verify or (lambda record: verify_serial(record, {})),
+        may_register=may_register,
+    )
+    for record in sorted(listed, key=lambda card: (card.state != "running", card.device)):
+        plan.add(record)
+    delete = (plan.stored.keys() | unreadable_devices) - plan.present | plan.withdrawn
+    return CardChanges(
+        tuple(plan.put),
+        tuple(sorted(delete)),
+        tuple(plan.register),
+        tuple(sorted(plan.errors)),
+        tuple(sorted(plan.checks, key=lambda check: check.device)),
+    )
+
+
+@dataclass(slots=True)
+class _ChangeBuilder:
+    """Accumulates the changes for `plan_cards`, one card at a time."""
+
+    stored: dict[str, CardRecord]
+    by_serial: dict[str, RegistryEntry]
+    verify: Callable[[CardRecord], SerialVerdict]
+    may_register: Callable[[CardRecord], bool]
+    put: list[CardRecord] = field(default_factory=list)
+    register: list[CardRecord] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    checks: list[CardCheck] = field(default_factory=list)
+    owner: dict[str, str] = field(default_factory=dict)
+    present: set[str] = field(default_factory=set)
+    withdrawn: set[str] = field(default_factory=set)
+
+    def add(self, record: CardRecord) -> None:
+        self.present.add(record.device)
+        verdict = self.verify(record)
+        problem = self._duplicate_error(record)
+        if problem:
+            self.errors.append(problem)
+            self.checks.append(replace(verdict.check, state="duplicate", text=problem))
+            return
+        self.checks.append(verdict.check)
+        if verdict.check.state in {"mismatch", "duplicate"}:
+            self.errors.append(f"{record.device}: {verdict.check.text}")
+        if verdict.check.state == "duplicate" and not self._is_written(record):
+            return  # the card that was written first stays in use
+        if verdict.check.state == "mismatch" and not verdict.usable:
+            self._withdraw(record)
+            return
+        registered = record.xdp_serial in self.by_serial
+        if not registered and verdict.check.state != "checked" and not self.may_register(record):
+            return
+        self._write(replace(record, paths=verdict.usable), registered)
+
+    def _write(self, record: CardRecord, registered: bool) -> None:
+        self.owner[record.xdp_serial] = record.device
+        if not registered:
+            self.register.append(record)
+            self.by_serial[record.xdp_serial] = RegistryEntry(record.xdp_serial, record.nqn, record.uuid, 0)
+        if self.stored.get(record.device) != record:
+            self.put.append(record)
+
+    def _withdraw(self, record: CardRecord) -> None:
+        """Delete the device's stored record if it has the same wrong serial."""
+        if self._is_written(record):
+            self.withdrawn.add(record.device)
+
+    def _is_written(self, record: CardRecord) -> bool:
+        current = self.stored.get(record.device)
+        return current is not None and current.xdp_serial == record.xdp_serial
+
+    def _duplicate_error(self, record: CardRecord) -> str | None:
+        serial = record.xdp_serial
+        if serial in self.owner:
+            device = self.owner[serial]
+            return f"{record.device} and {device} both have serial {serial}; {record.device} is not used"
+        entry = self.by_serial.get(serial)
+        if entry is not None and entry.nqn != record.nqn:
+            return (
+                f"{record.device} has the registered serial {serial} but another NQN ({record.nqn}, "
+                f"expected {entry.nqn}) and is not used: correct AWC_XDP_SERIALS, or run clustercli cards "
+                f"forget {serial}"
+            )
+        other = next(
+            (registered for registered in self.by_serial.values() if registered.nqn == record.nqn), None
+        )
+        if other is not None and other.serial != serial:
+            return (
+                f"{record.device} has the registered NQN {record.nqn} but another serial ({serial}, "
+                f"expected {other.serial}) and is not used: correct AWC_XDP_SERIALS, or run clustercli "
+                f"cards forget {other.serial}"
+            )
+        return None
+
+
+class CardDiscovery:
+    """Keeps this host's card and host records up to date."""
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        supervisor: MemberSupervisor,
+        connection: EtcdConnection,
+        cli: CardCli,
+        checker: SerialChecker,
+        events: EventLog,
+    ) -> None:
+        self._settings = settings
+        self._supervisor = supervisor
+        self._connection = connection
+        self._cli = cli
+        self._checker = checker
+        self._events = events
+        self._cli_state = ChangeDetector()
+        self._etcd_state = ChangeDetector()
+        self._card_errors = ChangeDetector()
+        self._checks: tuple[CardCheck, ...] | None = None
+
+    async def cycle(self) -> None:
+        """Run the card CLI and update etcd. Errors are logged and retried in the next cycle."""
+        membership = self._supervisor.membership
+        if membership is None or membership.phase != "member":
+            return
+        cards = await self._list_cards()
+        try:
+            await self._report(membership, cards)
+        except (StoreError, RequestError, RecordError) as error:
+            if self._etcd_state.changed(type(error).__name__):
+                log.warning("card update failed", reason=str(error))
+            return
+        if self._etcd_state.reset():
+            log.info("card update recovered")
+
+    async def _list_cards(self) -> tuple[ListedCard, ...] | None:
+        try:
+            cards = await self._cli.list_cards()
+        except CardCliError as error:
+            if self._cli_state.changed(str(error)):
+                log.warning("card CLI failed", reason=str(error), effect="card records are left unchanged")
+            return None
+        if self._cli_state.reset():
+            log.info("card CLI recovered")
+        return cards
+
+    async def _report(self, membership: Membership, cards: tuple[ListedCard, ...] | None) -> None:
+        snapshot = await self._connection.snapshot(membership)
+        own = next((record for record in snapshot.hosts if record.host == self._settings.host), None)
+        self._supervisor.update_peers(peer_hosts(snapshot, self._settings.host))
+        if own is None or not own.enabled:
+            return
+        if own != self._own_record(own):
+            await update_host(self._connection.client, own.host, self._own_record)
+        if cards is not None:
+            listed = [to_record(own.host, card, self._settings.xdp_serials) for card in cards]
+            duplicates = remote_duplicates(listed, snapshot)
+            self._checker.schedule([*listed, *duplicates.values()])
+            await self._checker.wait_pending(min(CHECK_SECONDS, self._settings.cycle_seconds))
+            await self._write(self._plan(snapshot, listed, duplicates))
+
+    def _own_record(self, current: HostRecord | None) -> HostRecord | None:
+        """Return the host record with current addresses, or None if the host has been removed."""
+        if current is None or not current.enabled:
+            return None
+        return replace(current, witness=self._settings.witness, addresses=self._settings.addresses)
+
+    def _plan(
+        self, snapshot: ClusterSnapshot, listed: list[CardRecord], duplicates: Mapping[str, CardRecord]
+    ) -> CardChanges:
+        host = self._settings.host
+        unreadable = {r.name for r in snapshot.unreadable if r.kind == "card" and r.host == host}
+        return plan_cards(
+            host,
+            listed,
+            snapshot.cards,
+            snapshot.registry,
+            frozenset(unreadable),
+            lambda record: self._verify(record, duplicates.get(record.xdp_serial)),
+            self._may_register,
+        )
+
+    def _verify(self, record: CardRecord, duplicate: CardRecord | None) -> SerialVerdict:
+        results = self._checker.results(record)
+        verdict = verify_serial(record, results)
+        if duplicate is None:
+            return verdict
+        remote_results = self._checker.results(duplicate)
+        conflict = find_serial_conflict(
+            record, _first_identified(results), duplicate, _first_identified(remote_results)
+        )
+        return (
+            replace(verdict, check=replace(verdict.check, state="duplicate", text=conflict))
+            if conflict
+            else verdict
+        )
+
+    def _may_register(self, record: CardRecord) -> bool:
+        """Allow a running card to be registered unverified after AWC_CARD_CHECK_SECONDS."""
+        grace_seconds = self._settings.card_check_seconds
+        return grace_seconds == 0 or (
+            record.state == "running" and self._checker.pending_seconds(record) >= grace_seconds
+        )
+
+    async def _write(self, changes: CardChanges) -> None:
+        client = self._connection.client
+        errors = list(changes.errors)
+        refused: set[str] = set()
+        for card in changes.register:
+            try:
+                entry = await register_card(client, card.xdp_serial, card.nqn, card.uuid)
+            except IdentityConflict as error:
+                errors.append(str(error))
+                refused.add(card.xdp_serial)
+                continue
+            log.info("card registered", xdp=card.device, serial=entry.serial, join_seq=entry.join_seq)
+            self._events.note("card", entry.serial, f"joined as {card.device} of {card.host}")
+        for card in changes.put:
+            if card.xdp_serial not in refused and await write_card(client, card):
+                log.info("card written", xdp=card.device, serial=card.xdp_serial, state=card.state)
+        for device in changes.delete:
+            if await delete_card(client, self._settings.host, device):
+                log.warning("card removed", xdp=device, reason=REMOVAL_REASON)
+                self._events.note(
+                    "card", device, f"{device} of {self._settings.host} was removed: {REMOVAL_REASON}"
+                )
+        if self._card_errors.changed("; ".join(errors)) and errors:
+            log.error("cards with errors", reason="; ".join(errors))
+        await self._write_checks(changes.checks)
+
+    async def _write_checks(self, checks: tuple[CardCheck, ...]) -> None:
+        """Store the serial check results and record an event for each change."""
+        if checks == self._checks:
+            return
+        for check in await write_checks(self._connection.client, self._settings.host, checks):
+            alarming = check.state in {"mismatch", "duplicate"}
+            log_method = log.error if alarming else log.info
+            log_method(
+                "card check", xdp=check.device, serial=check.xdp_serial, state=check.state, reason=check.text
+            )
+            outcome = f"a {check.state}" if alarming else check.state
+            detail = f": {check.text}" if check.text else ""
+            text = f"{check.device} of {check.host} is {outcome}{detail}"
+            self._events.note("alarm" if alarming else "card", check.xdp_serial, text)
+        self._checks = checks
+
+
+def peer_hosts(snapshot: ClusterSnapshot, own_host: str) -> tuple[PeerHost, ...]:
+    """Return the other enabled hosts, for saving in member.json."""
+    return tuple(
+        PeerHost(record.host, record.addresses["api"], record.addresses.get("etcd_client", ""))
+        for record in snapshot.hosts
+        if record.enabled and record.host != own_host and "api" in record.addresses
+    )
+
+
+def remote_duplicates(listed: Iterable[CardRecord], snapshot: ClusterSnapshot) -> dict[str, CardRecord]:
+    """Find running cards on other enabled hosts with the same serial and NQN, keyed by serial."""
+    enabled = {record.host for record in snapshot.hosts if record.enabled}
+    own = {(record.xdp_serial, record.nqn): record.host for record in listed if record.state == "running"}
+    return {
+        card.xdp_serial: card
+        for card in snapshot.cards
+        if card.state == "running"
+        and card.host in enabled
+        and own.get((card.xdp_serial, card.nqn), card.host) != card.host
+    }
+
+
+def _first_identified(results: Mapping[CardPath, IdentifyResult]) -> IdentifyResult | None:
+    """Return the first result that contains a serial."""
+    return next((result for _, result in sorted(results.items()) if result.serial), None)

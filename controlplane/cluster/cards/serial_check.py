@@ -1,0 +1,115 @@
+"""Verify card serials with NVMe Identify, in the background.
+
+A verified card is checked again only after it stops or its NQN or addresses change. Failed checks and
+mismatches are retried with backoff.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from typing import Protocol
+
+from controlplane.base.backoff import Backoff, Clock
+from controlplane.base.card_identify import Identified, IdentifyError
+from controlplane.base.nvme import CardPath
+from controlplane.model.card_check import IdentifyResult
+from controlplane.model.cards import CardRecord
+
+MIN_BACKOFF, MAX_BACKOFF = 5.0, 60.0
+MAX_CONCURRENT_CHECKS = 4
+
+# NQN and paths. The device name is left out because renaming a device needs no new check.
+Key = tuple[str, tuple[CardPath, ...]]
+
+
+class Identifier(Protocol):
+    """Sends NVMe Identify to a subsystem."""
+
+    async def ask(self, path: CardPath, nqn: str) -> Identified:
+        """Identify the subsystem `nqn` at `path`. Raises IdentifyError."""
+
+
+class _CheckState:
+    def __init__(self, now: float) -> None:
+        self.first_attempt_at = now
+        self.results: dict[CardPath, IdentifyResult] = {}
+        self.backoff = Backoff(MIN_BACKOFF, MAX_BACKOFF)
+        self.next_at = now
+        self.task: asyncio.Task[None] | None = None
+
+
+class SerialChecker:
+    """Schedules serial checks and caches their results."""
+
+    def __init__(self, identifier: Identifier, clock: Clock = time.monotonic) -> None:
+        self._identifier = identifier
+        self._clock = clock
+        self._states: dict[Key, _CheckState] = {}
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
+
+    def schedule(self, records: Iterable[CardRecord]) -> None:
+        """Start the checks that are due, and drop the state of cards that are unlisted or stopped."""
+        running = {_key(record): record.xdp_serial for record in records if record.state == "running"}
+        for key in self._states.keys() - running.keys():
+            state = self._states.pop(key)
+            if state.task is not None:
+                state.task.cancel()
+        now = self._clock()
+        for key, serial in running.items():
+            state = self._states.setdefault(key, _CheckState(now))
+            if state.task is None and now >= state.next_at and not _is_verified(state, serial):
+                state.task = asyncio.create_task(self._check(key, state), name="card-check")
+
+    async def wait_pending(self, seconds: float) -> None:
+        """Wait up to `seconds` for running checks. Most cards respond immediately."""
+        tasks = [state.task for state in self._states.values() if state.task is not None]
+        if tasks:
+            await asyncio.wait(tasks, timeout=seconds)
+
+    def results(self, record: CardRecord) -> dict[CardPath, IdentifyResult]:
+        """Return the latest result for each path that has been checked."""
+        state = self._states.get(_key(record))
+        return dict(state.results) if state is not None else {}
+
+    def pending_seconds(self, record: CardRecord) -> float:
+        """Return the time since the card's first check, or 0 if it has none."""
+        state = self._states.get(_key(record))
+        return self._clock() - state.first_attempt_at if state is not None else 0.0
+
+    async def close(self) -> None:
+        """Cancel all running checks."""
+        tasks = [state.task for state in self._states.values() if state.task is not None]
+        self._states.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _check(self, key: Key, state: _CheckState) -> None:
+        nqn, paths = key
+        try:
+            for path in paths:
+                state.results[path] = await self._identify(path, nqn)
+        finally:
+            state.next_at = self._clock() + state.backoff.next()
+            state.task = None
+
+    async def _identify(self, path: CardPath, nqn: str) -> IdentifyResult:
+        async with self._semaphore:
+            try:
+                identity = await self._identifier.ask(
+                    CardPath(path.transport, path.traddr, path.trsvcid), nqn
+                )
+            except IdentifyError as error:
+                return IdentifyResult(error=str(error))
+        return IdentifyResult(identity.serial, identity.multi_controller, identity.namespaces)
+
+
+def _key(record: CardRecord) -> Key:
+    return record.nqn, record.paths
+
+
+def _is_verified(state: _CheckState, serial: str) -> bool:
+    """Return True if every checked path reported `serial`."""
+    return bool(state.results) and all(result.serial == serial for result in state.results.values())

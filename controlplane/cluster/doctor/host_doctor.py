@@ -1,0 +1,121 @@
+"""Run the checks for `clustercli doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import urlsplit
+
+from akv.v1 import cluster_pb2 as pb
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.card_cli import CardCli, ListedCard
+from controlplane.base.join_token import JoinToken, JoinTokenError, parse_join_token
+from controlplane.base.request_errors import InvalidRequest
+from controlplane.cluster.doctor.findings import Finding, skipped
+from controlplane.cluster.doctor.local_checks import (
+    check_cards,
+    check_disk,
+    check_listening,
+    check_port,
+    check_runner,
+)
+from controlplane.cluster.doctor.peer_checks import check_before_joining, check_cluster
+from controlplane.cluster.membership import peer_client
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.settings import ClusterSettings
+
+
+class HostDoctor:
+    """Checks this host and its connectivity to a cluster."""
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        supervisor: MemberSupervisor,
+        cli: CardCli,
+        host_credentials: HostCredentials,
+    ) -> None:
+        self._settings = settings
+        self._supervisor = supervisor
+        self._cli = cli
+        self._credentials = host_credentials
+
+    async def check(self, via_host: str, token: str = "") -> pb.CheckHostResponse:
+        """Run all checks.
+
+        Args:
+            via_host: Any host of the cluster. If empty, a member uses one of its known peers.
+            token: Join token, for a host without a certificate. It is not consumed.
+
+        Raises:
+            InvalidRequest: An argument is malformed.
+        """
+        via = ""
+        if via_host:
+            via = str(peer_client.parse_via(via_host, default_port=5000, secure=self._credentials.secure))
+        join_token = self._read_token(token, via)
+        settings, membership = self._settings, self._supervisor.membership
+        findings = self._ports(membership is not None)
+        findings += await self._monitoring()
+        findings.append(await asyncio.to_thread(check_runner, settings))
+        findings += await asyncio.to_thread(check_disk, settings.data_dir)
+        card_findings, cards = await check_cards(settings, self._cli)
+        findings += card_findings
+        if membership is not None and not via:
+            via = next((peer.api for peer in membership.peers), "")
+        findings += await self._check_cluster(via, join_token, cards, is_member=membership is not None)
+        return pb.CheckHostResponse(host=settings.host, checks=map(_to_proto, findings))
+
+    async def _check_cluster(
+        self, via: str, token: JoinToken | None, cards: list[ListedCard], *, is_member: bool
+    ) -> list[Finding]:
+        if not via:
+            text = "run doctor -n HOST to check connectivity to a cluster"
+            return [skipped("cluster", text)]
+        if not self._credentials.ready:
+            return await check_before_joining(self._settings, via, token, cards)
+        return await check_cluster(self._settings, self._credentials, via, cards, is_member)
+
+    def _read_token(self, text: str, via: str) -> JoinToken | None:
+        """Parse the token, if given. Raises InvalidRequest."""
+        if not text:
+            return None
+        if not self._credentials.secure or not via:
+            raise InvalidRequest("--token requires -n HOST and AWC_SECURITY=mtls")
+        try:
+            return parse_join_token(text)
+        except JoinTokenError as error:
+            raise InvalidRequest(str(error)) from None
+
+    async def _monitoring(self) -> list[Finding]:
+        """Check that the exporter and, if configured, Prometheus are listening."""
+        settings = self._settings
+        services = [
+            (
+                "exporter",
+                settings.exporter_endpoint,
+                "card or witness exporter",
+                "start akv-card-exporter (akv-witness-exporter on a witness); card health is unknown "
+                "without it",
+            )
+        ]
+        if settings.metrics == "prometheus":
+            remedy = "start Prometheus with AWC_MONITORING_DIR/prometheus.yml: without it health is unknown"
+            endpoint = urlsplit(settings.prometheus_url).netloc
+            services.append(("prometheus", endpoint, "Prometheus", remedy))
+        return list(await asyncio.gather(*(check_listening(*service) for service in services)))
+
+    def _ports(self, is_member: bool) -> list[Finding]:
+        settings = self._settings
+        if is_member:
+            return [skipped("etcd-ports", "in use by this host's etcd member")]
+        ports = {"etcd clients": settings.etcd_client_port, "etcd peers": settings.etcd_peer_port}
+        return [
+            check_port(f"port-{port}", HostPort(settings.address, port), purpose)
+            for purpose, port in ports.items()
+        ]
+
+
+def _to_proto(finding: Finding) -> pb.HostCheck:
+    return pb.HostCheck(name=finding.name, result=finding.result, text=finding.text, remedy=finding.remedy)

@@ -1,0 +1,1 @@
+"""Run the local etcd process and connect to the cluster's etcd."""

@@ -1,0 +1,130 @@
+"""The service's etcd client, which exists while the host belongs to a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from controlplane.base.request_errors import RequestError, Unavailable
+from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.etcd.wal import MemberIds
+from controlplane.model.cards import ClusterSnapshot
+from controlplane.store.client import EtcdClient
+from controlplane.store.endpoints import CredentialsSource, canonical_endpoint
+from controlplane.store.errors import StoreError
+from controlplane.store.membership import Member, MemberStatus, member_status
+from controlplane.store.snapshot import read_snapshot
+
+CALL_SECONDS = 1.0
+PROBE_SECONDS = 0.5
+NO_CLUSTER = (
+    "this host is not in a cluster: run clustercli create_cluster on the first host, add_node on the others"
+)
+
+
+class EtcdConnection:
+    """Owns the etcd client. Prefers the local member and fails over to the others."""
+
+    def __init__(self, local_url: str, credentials: CredentialsSource | None = None) -> None:
+        self._local_url = local_url
+        self._credentials = credentials
+        self._client: EtcdClient | None = None
+        self._local_client: EtcdClient | None = None
+        self._uuid = ""
+
+    @property
+    def client(self) -> EtcdClient:
+        """The etcd client. Raises RequestError while the host is not in a cluster."""
+        if self._client is None:
+            raise RequestError(NO_CLUSTER)
+        return self._client
+
+    async def sync_membership(self, membership: Membership | None) -> None:
+        """Reconnect if the host's cluster has changed. None disconnects."""
+        uuid = membership.cluster_uuid if membership is not None else ""
+        if uuid == self._uuid:
+            return
+        await self._disconnect()
+        if membership is not None:
+            peers = [peer.client_url for peer in membership.peers if peer.client_url]
+            self._client = EtcdClient(
+                [self._local_url, *peers], call_seconds=CALL_SECONDS, credentials=self._credentials
+            )
+        self._uuid = uuid
+
+    def update_endpoints(self, members: Iterable[Member]) -> None:
+        """Replace the client's endpoints with those of `members` and the local member."""
+        urls = [url for member in members for url in member.client_urls[:1]]
+        endpoints = list(dict.fromkeys(canonical_endpoint(url) for url in [self._local_url, *urls]))
+        if self._client is not None and set(endpoints) != set(self._client.endpoints):
+            self._client.set_endpoints(endpoints)
+
+    async def snapshot(self, membership: Membership, seconds: float | None = None) -> ClusterSnapshot:
+        """Read the cluster's records at one revision.
+
+        Raises:
+            Unavailable: etcd holds no cluster, or a different one from `membership`.
+            StoreError: The read failed.
+        """
+        snapshot = await read_snapshot(self.client, seconds=seconds)
+        config = snapshot.config
+        if config is None or config.uuid != membership.cluster_uuid:
+            found = "no cluster configuration" if config is None else f"cluster {config.uuid}"
+            raise Unavailable(
+                f"etcd holds {found} instead of cluster {membership.cluster_uuid}; refusing to write to it"
+            )
+        return snapshot
+
+    async def is_raft_leader(self) -> bool:
+        """Return True if the local member is the Raft leader.
+
+        A host outside a cluster skips the probe, because under mTLS it has no certificate.
+        """
+        if self._client is None:
+            return False
+        status = await self._local_status()
+        return status is not None and status.leader_id == status.member_id
+
+    async def probe_local_member(self) -> MemberIds | None:
+        """Return the local member's IDs, or None if it is unresponsive or has no leader."""
+        status = await self._local_status()
+        return None if status is None else MemberIds(status.member_id, status.cluster_id)
+
+    async def _local_status(self) -> MemberStatus | None:
+        if self._local_client is None:
+            self._local_client = EtcdClient([self._local_url], credentials=self._credentials)
+        try:
+            return await member_status(
+                self._local_client, self._local_client.endpoints[0], seconds=PROBE_SECONDS
+            )
+        except StoreError:
+            return None
+
+    async def close(self) -> None:
+        await self._disconnect()
+        if self._local_client is not None:
+            await self._local_client.close()
+            self._local_client = None
+
+    async def _disconnect(self) -> None:
+        client, self._client, self._uuid = self._client, None, ""
+        if client is not None:
+            await client.close()
+
+
+async def probe_member(client: EtcdClient, member: Member) -> MemberStatus | None:
+    """Return a member's status, or None if it is unresponsive or has no leader."""
+    for url in member.client_urls[:1]:
+        try:
+            status = await member_status(client, url, seconds=PROBE_SECONDS)
+        except (StoreError, KeyError):
+            return None
+        # A different server at this address, or a partitioned member, counts as unresponsive.
+        return status if status.member_id == member.id and status.leader_id else None
+    return None
+
+
+def require_cluster(membership: Membership | None) -> Membership:
+    """Return `membership`, or raise RequestError if the host is not in a cluster."""
+    if membership is None:
+        raise RequestError(NO_CLUSTER)
+    return membership

@@ -1,0 +1,1 @@
+"""Add, promote, replace and remove etcd members."""

@@ -1,0 +1,299 @@
+"""Bring this host into a cluster: `create_cluster` and `add_node`."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+
+from akv.v1 import cluster_pb2
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.backoff import Deadline
+from controlplane.base.join_token import JoinToken, JoinTokenError, parse_join_token
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
+from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.etcd.member_file import Membership, PeerHost
+from controlplane.cluster.membership import peer_client
+from controlplane.cluster.membership.replacement import membership_from_join
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.periodic import ChangeDetector
+from controlplane.cluster.security.enrollment import enroll
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.security.issuer import Issuer
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.cards import ClusterConfig, HostRecord
+from controlplane.store.client import EtcdClient
+from controlplane.store.cluster_records import update_host
+from controlplane.store.codec import RecordError
+from controlplane.store.errors import StoreError
+from controlplane.store.writes import create_cluster
+
+JOIN_SECONDS = 240.0
+JOIN_POLL_SECONDS = 0.5
+
+_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62})", re.ASCII)
+log = get_logger("administration")
+
+
+class ClusterJoiner:
+    """Creates a cluster on this host, or joins this host to an existing one."""
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        supervisor: MemberSupervisor,
+        host_credentials: HostCredentials,
+        issuer: Issuer,
+    ) -> None:
+        self._settings = settings
+        self._supervisor = supervisor
+        self._credentials = host_credentials
+        self._issuer = issuer
+        self._joining: asyncio.Task[cluster_pb2.AddNodeResponse] | None = None
+        self._progress = ""
+
+    async def create_cluster(self, name: str, seconds: float) -> cluster_pb2.CreateClusterResponse:
+        """Create a cluster with this host as its first member. Idempotent for the same name.
+
+        Args:
+            name: Cluster name.
+            seconds: Maximum time to wait for etcd to start.
+
+        Returns:
+            The cluster's UUID and, under mTLS on the first call, a join token.
+
+        Raises:
+            RequestError: The name is invalid, the host is in another cluster, or the wait timed out.
+        """
+        if not _NAME.fullmatch(name):
+            raise InvalidRequest(
+                f"invalid cluster name {name[:80]!r}: use 1 to 63 letters, digits, '.', '-' and '_'"
+            )
+        if self._joining is not None:
+            raise RequestError(f"{self._settings.host} is joining a cluster: wait for add_node to finish")
+        current = self._supervisor.membership
+        if current is not None and current.cluster_name != name:
+            raise RequestError(
+                f"{self._settings.host} is in cluster {current.cluster_name} ({current.cluster_uuid}): run "
+                "remove_node first"
+            )
+        if current is None:
+            initial = self._initial_membership(name)
+            if self._credentials.secure:
+                self._credentials.create_authority(name, initial.cluster_uuid)
+            self._start_member(initial)
+        membership = await self._wait_for_member(seconds)
+        response = cluster_pb2.CreateClusterResponse(cluster_uuid=membership.cluster_uuid)
+        if current is None and self._credentials.secure:
+            response.join_token = (await self._issuer.create_token(0)).token
+        return response
+
+    async def add_node(self, via_host: str, token: str, seconds: float) -> cluster_pb2.AddNodeResponse:
+        """Join this host to an existing cluster. Idempotent.
+
+        Args:
+            via_host: HOST[:PORT] of any host in that cluster.
+            token: Join token. Required under mTLS unless this host already has a certificate.
+            seconds: Maximum time to wait. The join continues in the background afterwards.
+
+        Raises:
+            RequestError: The join was rejected, or the wait timed out.
+        """
+        via = peer_client.parse_via(via_host, default_port=5000, secure=self._credentials.secure)
+        join_token = self._read_token(token)
+        if self._joining is None:
+            self._joining = asyncio.create_task(self._enroll_and_join(via, join_token), name="add-node")
+            self._joining.add_done_callback(self._on_join_done)
+        try:
+            async with asyncio.timeout(seconds):
+                return await asyncio.shield(self._joining)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"{self._settings.host} has not joined yet ({self._progress or 'just started'}); the join "
+                "continues, repeat add_node to keep waiting"
+            ) from None
+
+    async def close(self) -> None:
+        """Cancel a join in progress."""
+        if self._joining is not None:
+            self._joining.cancel()
+            await asyncio.gather(self._joining, return_exceptions=True)
+
+    def _on_join_done(self, task: asyncio.Task[cluster_pb2.AddNodeResponse]) -> None:
+        self._joining = None
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.warning("add_node failed", reason=str(error))
+
+    def _read_token(self, text: str) -> JoinToken | None:
+        """Parse the token. Raises InvalidRequest if it is malformed, missing or not applicable."""
+        if not self._credentials.secure:
+            if text:
+                raise InvalidRequest(
+                    "--token requires AWC_SECURITY=mtls: set that on every host, or omit the token"
+                )
+            return None
+        if text:
+            try:
+                return parse_join_token(text)
+            except JoinTokenError as error:
+                raise InvalidRequest(str(error)) from None
+        if not self._credentials.ready:
+            raise InvalidRequest(
+                f"{self._settings.host} has no certificate: pass --token to add_node (create one with "
+                "clustercli pki token on a host of the cluster)"
+            )
+        return None
+
+    async def _enroll_and_join(self, via: HostPort, token: JoinToken | None) -> cluster_pb2.AddNodeResponse:
+        """Exchange the token for a certificate, unless already a member, and then join."""
+        if token is not None and self._supervisor.membership is None:
+            enrolled = await enroll(via.host, token, self._settings.host, self._settings.address)
+            self._credentials.install(
+                enrolled.ca_pem, enrolled.certificate_pem, enrolled.key_pem, enrolled.ca_key_pem
+            )
+        return await self._join(str(via))
+
+    async def _join(self, via: str) -> cluster_pb2.AddNodeResponse:
+        deadline = Deadline(JOIN_SECONDS)
+        cluster = await peer_client.cluster_of(self._credentials, via)
+        if self._is_member_of(cluster):
+            await self._wait_for_member(deadline.remaining())
+            return cluster_pb2.AddNodeResponse(cluster_uuid=cluster.cluster_uuid, cluster_name=cluster.name)
+        await self._wait_until_left(cluster.name, deadline)
+        peers = tuple(
+            PeerHost(host.host, host.addresses["api"], host.addresses.get("etcd_client", ""))
+            for host in cluster.hosts
+            if host.enabled and host.host != self._settings.host and "api" in host.addresses
+        )
+        response = await self._request_until_accepted([via, *(peer.api for peer in peers)], deadline)
+        self._start_member(membership_from_join(self._settings, response, peers))
+        self._progress = "its etcd member is starting"
+        await self._wait_for_member(deadline.remaining())
+        return cluster_pb2.AddNodeResponse(
+            cluster_uuid=response.cluster_uuid, cluster_name=response.cluster_name
+        )
+
+    def _initial_membership(self, name: str) -> Membership:
+        host, peer_url = self._settings.host, self._settings.peer_url
+        return Membership("creating", host, peer_url, str(uuid.uuid4()), name, f"{host}={peer_url}")
+
+    def _start_member(self, initial: Membership) -> None:
+        try:
+            self._supervisor.start_fresh(initial)
+        except OSError as error:
+            raise RequestError(
+                f"{self._settings.host} cannot write member.json: {error}; check {self._settings.state_dir} "
+                "and try again"
+            ) from error
+
+    def _is_member_of(self, cluster: cluster_pb2.GetClusterResponse) -> bool:
+        """Return True if this host is enabled in `cluster`. Raises RequestError if it is in another cluster."""
+        current = self._supervisor.membership
+        if current is None:
+            return False
+        host = self._settings.host
+        if current.cluster_uuid != cluster.cluster_uuid:
+            raise RequestError(
+                f"{host} is in cluster {current.cluster_name} ({current.cluster_uuid}), not in "
+                f"{cluster.name} ({cluster.cluster_uuid}): run remove_node first"
+            )
+        return any(record.host == host and record.enabled for record in cluster.hosts)
+
+    async def _wait_until_left(self, cluster_name: str, deadline: Deadline) -> None:
+        """Wait for the supervisor to notice an earlier remove_node of this host."""
+        while self._supervisor.membership is not None:
+            self._progress = f"it is being removed from {cluster_name}"
+            if deadline.expired:
+                raise DeadlineExceeded(
+                    f"{self._settings.host} is still being removed from {cluster_name} after "
+                    f"{JOIN_SECONDS:g} s: check its log and repeat remove_node"
+                )
+            await asyncio.sleep(min(JOIN_POLL_SECONDS, self._settings.cycle_seconds))
+
+    async def _request_until_accepted(self, hosts: list[str], deadline: Deadline) -> peer_client.JoinResponse:
+        """Repeat JoinCluster until it is accepted, failing over to the next host if one is unavailable."""
+        request = peer_client.join_request(self._settings)
+        log_dedup = ChangeDetector()
+        candidates = itertools.cycle(dict.fromkeys(hosts))
+        target = next(candidates)
+        while True:
+            try:
+                response = await peer_client.join(self._credentials, target, request)
+                self._progress = response.reason
+            except Unavailable as error:
+                response, self._progress = None, str(error)
+                target = next(candidates)
+            if response is not None and response.accepted:
+                return response
+            if log_dedup.changed(self._progress):
+                log.info("add_node waiting", reason=self._progress)
+            if deadline.expired:
+                raise DeadlineExceeded(
+                    f"{self._settings.host} was not admitted within {JOIN_SECONDS:g} s: {self._progress}"
+                )
+            await asyncio.sleep(min(JOIN_POLL_SECONDS, self._settings.cycle_seconds))
+
+    async def _wait_for_member(self, seconds: float) -> Membership:
+        try:
+            return await self._supervisor.wait_member(seconds)
+        except TimeoutError:
+            problem = self._supervisor.problem or "no response so far"
+            raise DeadlineExceeded(
+                f"etcd on {self._settings.host} is not running yet: {problem}; see "
+                f"{self._settings.log_dir / 'etcd.log'}"
+            ) from None
+
+
+class ClusterBootstrapper:
+    """Connects to the host's cluster and writes the initial records of a new cluster.
+
+    Args:
+        secure_cluster: Enables etcd access control. Must be idempotent.
+        wall_clock: Returns Unix seconds.
+    """
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        supervisor: MemberSupervisor,
+        connection: EtcdConnection,
+        secure_cluster: Callable[[EtcdClient], Awaitable[None]],
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._settings = settings
+        self._supervisor = supervisor
+        self._connection = connection
+        self._secure_cluster = secure_cluster
+        self._wall_clock = wall_clock
+        self._log_dedup = ChangeDetector()
+
+    async def cycle(self) -> None:
+        """Update the connection and finish a pending creation, which also resumes after a restart."""
+        membership = self._supervisor.membership
+        await self._connection.sync_membership(membership)
+        if membership is None or membership.phase != "creating" or not membership.has_run:
+            return
+        try:
+            await self._create(membership)
+        except (StoreError, RecordError, OSError) as error:
+            if self._log_dedup.changed(str(error)):
+                log.warning("cluster not created yet", reason=str(error))
+
+    async def _create(self, membership: Membership) -> None:
+        config = ClusterConfig(membership.cluster_name, self._wall_clock(), membership.cluster_uuid)
+        current = await create_cluster(self._connection.client, config)
+        if current.uuid != config.uuid:
+            raise RecordError(f"etcd already holds cluster {current.uuid} ({current.name})")
+        await update_host(self._connection.client, self._settings.host, self._first_host)
+        await self._secure_cluster(self._connection.client)
+        log.info("cluster created", name=config.name, uuid=config.uuid)
+        self._supervisor.creation_complete()
+
+    def _first_host(self, current: HostRecord | None) -> HostRecord | None:
+        settings = self._settings
+        return current or HostRecord(settings.host, True, settings.witness, settings.addresses)

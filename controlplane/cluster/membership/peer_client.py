@@ -1,0 +1,131 @@
+"""gRPC calls to the cluster service on other hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import grpc
+from akv.v1 import cluster_pb2, cluster_pb2_grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
+from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
+from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.settings import ClusterSettings
+
+T = TypeVar("T")
+JoinResponse = cluster_pb2.JoinClusterResponse
+CALL_SECONDS = 5.0
+HEALTH_CHECK_SECONDS = 1.0
+_PERMANENT_ERRORS = frozenset(
+    {
+        grpc.StatusCode.FAILED_PRECONDITION,
+        grpc.StatusCode.INVALID_ARGUMENT,
+        grpc.StatusCode.PERMISSION_DENIED,
+        grpc.StatusCode.UNAUTHENTICATED,
+    }
+)
+
+
+def parse_via(text: str, default_port: int, *, secure: bool) -> HostPort:
+    """Parse the HOST[:PORT] argument of `add_node -n`. Raises InvalidRequest."""
+    try:
+        via = parse_host_port(text, default_port)
+    except AddressError as error:
+        raise InvalidRequest(f"{error}; specify a host of the cluster as HOST or HOST:PORT") from None
+    if secure:
+        return via
+    literal = via.host.replace(".", "").isdigit() or ":" in via.host
+    if literal and not is_loopback(via.host):
+        raise InvalidRequest(
+            f"{via.host} is not a loopback address, which AWC_SECURITY=insecure-loopback requires"
+        )
+    return via
+
+
+def join_request(
+    settings: ClusterSettings, *, replaces: Membership | None = None
+) -> cluster_pb2.JoinClusterRequest:
+    """Build this host's join request. `replaces` is its previous membership when it rejoins."""
+    return cluster_pb2.JoinClusterRequest(
+        host=settings.host,
+        client_url=settings.client_url,
+        peer_url=settings.peer_url,
+        witness=settings.witness,
+        addresses=settings.addresses,
+        rejoin=replaces is not None,
+        cluster_uuid=replaces.cluster_uuid if replaces is not None else "",
+        lost_member_id=f"{replaces.member_id:016x}" if replaces is not None else "",
+    )
+
+
+async def join(
+    host_credentials: HostCredentials, target: str, request: cluster_pb2.JoinClusterRequest
+) -> JoinResponse:
+    """Call JoinCluster on `target` once.
+
+    Raises:
+        Unavailable: No response. Retry, possibly on another host.
+        NotFound: This host was removed and must not rejoin automatically.
+        RequestError: The request was rejected.
+    """
+    return await _call(host_credentials, target, lambda stub: stub.JoinCluster(request, timeout=CALL_SECONDS))
+
+
+async def members_of(host_credentials: HostCredentials, target: str) -> cluster_pb2.GetMembersResponse:
+    """Call GetMembers on `target`. Raises RequestError."""
+    request = cluster_pb2.GetMembersRequest()
+    return await _call(host_credentials, target, lambda stub: stub.GetMembers(request, timeout=CALL_SECONDS))
+
+
+async def cluster_of(host_credentials: HostCredentials, target: str) -> cluster_pb2.GetClusterResponse:
+    """Call GetCluster on `target`. Raises RequestError."""
+    request = cluster_pb2.GetClusterRequest()
+    return await _call(host_credentials, target, lambda stub: stub.GetCluster(request, timeout=CALL_SECONDS))
+
+
+async def check_peer(
+    host_credentials: HostCredentials, target: str, request: cluster_pb2.CheckPeerRequest
+) -> cluster_pb2.CheckPeerResponse:
+    """Call CheckPeer on `target`. Raises RequestError."""
+    async with host_credentials.channel(target) as channel:
+        stub: cluster_pb2_grpc.OperatorServiceAsyncStub = cluster_pb2_grpc.OperatorServiceStub(channel)
+        try:
+            return await stub.CheckPeer(request, timeout=CALL_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            raise _as_cluster_error(target, error) from None
+
+
+async def is_up(host_credentials: HostCredentials, target: str) -> bool:
+    """Return True if `target` passes a gRPC health check."""
+    request = health_pb2.HealthCheckRequest()
+    try:
+        async with host_credentials.channel(target) as channel:
+            response = await health_pb2_grpc.HealthStub(channel).Check(request, timeout=HEALTH_CHECK_SECONDS)
+    except (RequestError, grpc.aio.AioRpcError):
+        return False
+    return bool(response.status == health_pb2.HealthCheckResponse.SERVING)
+
+
+async def _call(
+    host_credentials: HostCredentials,
+    target: str,
+    call: Callable[[cluster_pb2_grpc.ClusterServiceAsyncStub], Awaitable[T]],
+) -> T:
+    async with host_credentials.channel(target) as channel:
+        stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
+        try:
+            return await call(stub)
+        except grpc.aio.AioRpcError as error:
+            raise _as_cluster_error(target, error) from None
+
+
+def _as_cluster_error(target: str, error: grpc.aio.AioRpcError) -> RequestError:
+    details = error.details() or error.code().name
+    if error.code() is grpc.StatusCode.NOT_FOUND:
+        return NotFound(details)
+    if error.code() in _PERMANENT_ERRORS:
+        return RequestError(details)
+    return Unavailable(f"{target} is unavailable ({details})")

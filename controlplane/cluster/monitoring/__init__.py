@@ -1,0 +1,1 @@
+"""Configure Prometheus and read the card and ping metrics."""

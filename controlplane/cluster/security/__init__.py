@@ -1,0 +1,1 @@
+"""Certificates, host enrollment, authorization and the audit log."""

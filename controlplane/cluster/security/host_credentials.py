@@ -1,0 +1,188 @@
+"""This host's TLS credentials: creation, renewal, and use for gRPC and etcd.
+
+AWC_PKI_DIR holds `ca.pem`, `cert.pem`, `key.pem` and `ca.key`. Every host has the CA key and can sign.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import datetime
+
+import grpc
+
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import RequestError
+from controlplane.base.security import pki
+from controlplane.base.security.credentials import (
+    CredentialFiles,
+    Credentials,
+    CredentialsError,
+    read_private,
+    write_credentials,
+    write_file,
+)
+from controlplane.base.security.tls import TLS_OPTIONS, ReloadingCredentials, channel_credentials
+from controlplane.cluster.periodic import ChangeDetector
+from controlplane.cluster.settings import MTLS, ClusterSettings
+from controlplane.store.endpoints import CredentialsSource
+
+CA_KEY_FILE = "ca.key"
+NO_CERTIFICATE = (
+    "this host has no certificate yet: run clustercli create_cluster on the first host, and clustercli "
+    "add_node -n HOST --token TOKEN on the others"
+)
+_CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_retries", 0),
+)
+
+log = get_logger("trust")
+
+
+class HostCredentials:
+    """The host's security mode and certificate files.
+
+    Attributes:
+        secure: True under mTLS, False in insecure-loopback mode.
+        changed: Set whenever a new certificate is written.
+        generation: Incremented whenever a new certificate is written.
+    """
+
+    def __init__(self, settings: ClusterSettings, now: Callable[[], datetime] = pki.utc_now) -> None:
+        self.secure = settings.security == MTLS
+        self.files = CredentialFiles.in_directory(settings.pki_dir)
+        self.changed = asyncio.Event()
+        self.generation = 0
+        self._host = settings.host
+        self._address = settings.address
+        self._ca_key = settings.pki_dir / CA_KEY_FILE
+        self._now = now
+        self._reloading = ReloadingCredentials(self.files)
+        self._log_dedup = ChangeDetector()
+
+    @property
+    def ready(self) -> bool:
+        """True if the host has a certificate or does not need one."""
+        return not self.secure or self.files.exist()
+
+    def load(self) -> Credentials:
+        """Load and validate the host's credentials. Raises RequestError."""
+        if not self.files.exist():
+            raise RequestError(NO_CERTIFICATE)
+        try:
+            return self.files.load(self._now)
+        except CredentialsError as error:
+            raise RequestError(str(error)) from error
+
+    def load_authority(self) -> pki.Authority:
+        """Load the CA certificate and key. Raises RequestError."""
+        try:
+            key = read_private(self._ca_key)
+            ca_pem = self.files.load(self._now, expired_too=True).ca_pem
+            return pki.load_authority(ca_pem, key, self._now())
+        except (CredentialsError, pki.PkiError) as error:
+            raise RequestError(
+                f"{self._host} cannot sign: {self._ca_key}: {error}; use another host of the cluster"
+            ) from error
+
+    def channel(self, target: str) -> grpc.aio.Channel:
+        """Open a channel to another host's API. Raises RequestError if the credentials are unusable."""
+        if not self.secure:
+            return grpc.aio.insecure_channel(target, options=_CHANNEL_OPTIONS)
+        credentials = channel_credentials(self.load())
+        return grpc.aio.secure_channel(target, credentials, options=(*_CHANNEL_OPTIONS, *TLS_OPTIONS))
+
+    def etcd_credentials(self) -> CredentialsSource | None:
+        """Return reloading credentials for the etcd client, or None without TLS."""
+        return self._reloading if self.secure else None
+
+    def etcd_flags(self) -> dict[str, str]:
+        """Return etcd's TLS flags, which are empty in insecure-loopback mode."""
+        if not self.secure:
+            return {}
+        return etcd_tls_flags(self.files)
+
+    def create_authority(self, cluster_name: str, cluster_uuid: str) -> None:
+        """Create a new cluster's CA and this host's certificate. Raises RequestError."""
+        try:
+            authority = pki.create_authority(cluster_name, cluster_uuid, self._now())
+            key = pki.new_key()
+            certificate = self.sign_host(authority, key.public_key(), self._host, self._address)
+        except pki.PkiError as error:
+            raise RequestError(str(error)) from error
+        self.install(
+            authority.certificate_pem, pki.to_pem(certificate), pki.key_pem(key), pki.key_pem(authority.key)
+        )
+        log.info("cluster CA created", fingerprint=pki.fingerprint(authority.certificate))
+
+    def sign_host(
+        self, authority: pki.Authority, key: pki.PublicKey, host: str, address: str
+    ) -> pki.Certificate:
+        """Sign a host certificate. Raises PkiError."""
+        identity = pki.Identity(pki.Role.HOST, host)
+        return pki.issue(authority, key, identity, self._now(), addresses=[address])
+
+    def install(self, ca_pem: bytes, certificate_pem: bytes, key_pem: bytes, ca_key_pem: bytes) -> None:
+        """Write new credentials and start using them. Raises OSError."""
+        write_file(self._ca_key, ca_key_pem, private=True)
+        write_credentials(self.files, ca_pem, certificate_pem, key_pem)
+        self._notify()
+
+    def renew_when_due(self) -> None:
+        """Re-sign this host's certificate if needed. Failures are logged.
+
+        Renewal is due from the last third of the validity period, after an address change, and if the
+        certificate is not yet valid because the clock was ahead at signing. The key is reused, so readers
+        never see a mismatched certificate and key.
+        """
+        if not self.secure or not self.files.exist():
+            return
+        try:
+            current = self.files.load(self._now, expired_too=True)
+            if not self._is_due(current):
+                self._log_dedup.reset()
+                return
+            authority, key = self.load_authority(), pki.load_key(current.key_pem)
+            fresh = self.sign_host(authority, key.public_key(), self._host, self._address)
+            write_file(self.files.certificate, pki.to_pem(fresh), private=False)
+        except (CredentialsError, RequestError, pki.PkiError, OSError) as error:
+            if self._log_dedup.changed(str(error)):
+                log.warning("certificate renewal failed", reason=str(error))
+            return
+        self._notify()
+        log.info("certificate renewed", expires=f"{fresh.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
+
+    def _is_due(self, current: Credentials) -> bool:
+        now, certificate = self._now(), current.certificate
+        moved = self._address not in pki.addresses_of(certificate)
+        return moved or now < certificate.not_valid_before_utc or current.renewal_due(now)
+
+    def _notify(self) -> None:
+        self.generation += 1
+        self.changed.set()
+
+
+def etcd_tls_flags(files: CredentialFiles) -> dict[str, str]:
+    """Return etcd flags that admit only hosts as peers, and only hosts and gateways as clients.
+
+    Peer source addresses are not verified, because a multi-homed host may connect from any of them. The JSON
+    gateway is disabled, because it would call etcd with the member's own certificate.
+    """
+    ca, certificate, key = (str(path) for path in (files.ca, files.certificate, files.key))
+    return {
+        "client-cert-auth": "true",
+        "client-cert-allowed-hostname": f"{pki.HOST_DNS_NAME},{pki.GATEWAY_DNS_NAME}",
+        "trusted-ca-file": ca,
+        "cert-file": certificate,
+        "key-file": key,
+        "peer-client-cert-auth": "true",
+        "peer-trusted-ca-file": ca,
+        "peer-cert-file": certificate,
+        "peer-key-file": key,
+        "peer-cert-allowed-hostname": pki.HOST_DNS_NAME,
+        "experimental-peer-skip-client-san-verification": "true",
+        "enable-grpc-gateway": "false",
+        "tls-min-version": "TLS1.2",
+    }

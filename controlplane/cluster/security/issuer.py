@@ -1,0 +1,337 @@
+"""Issue and revoke certificates, and manage join tokens and etcd users."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import datetime
+
+from akv.v1 import pki_pb2
+
+from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.join_token import JoinToken
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import (
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    RequestError,
+    Unavailable,
+)
+from controlplane.base.security import pki
+from controlplane.base.security.pki import Identity, PkiError, Role
+from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.store import pki_records
+from controlplane.store.access import GATEWAY_ROLE, ROOT_ROLE, add_user, enable_access_control, remove_user
+from controlplane.store.client import EtcdClient
+from controlplane.store.cluster_records import read_host, update_host
+from controlplane.store.errors import StoreError
+from controlplane.store.pki_records import NameRecord, TokenRecord, read_names
+
+TOKEN_SECONDS = 24 * 3600
+MAX_TOKEN_SECONDS = 30 * 24 * 3600
+MAX_OPEN_TOKENS = 64
+
+_ETCD_ROLES = {Role.HOST: ROOT_ROLE, Role.GATEWAY: GATEWAY_ROLE}
+NOT_SECURE = "this cluster has no certificates: its hosts run with AWC_SECURITY=insecure-loopback"
+
+log = get_logger("pki")
+
+
+class Issuer:
+    """The cluster CA's operations, available on every host. `now` is the wall clock."""
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        host_credentials: HostCredentials,
+        connection: EtcdConnection,
+        now: Callable[[], datetime] = pki.utc_now,
+    ) -> None:
+        self._settings = settings
+        self._credentials = host_credentials
+        self._connection = connection
+        self._now = now
+
+    async def secure_cluster(self, client: EtcdClient) -> None:
+        """Enable etcd access control and register this host's name. Idempotent. Raises StoreError."""
+        if not self._credentials.secure:
+            return
+        host = self._settings.host
+        await enable_access_control(client, host)
+        own = self._credentials.load()
+        await pki_records.claim_name(client, self._name(own.identity, own.certificate))
+
+    async def issue(
+        self, role: str, name: str, request_pem: str, days: int
+    ) -> pki_pb2.IssueCertificateResponse:
+        """Issue a client certificate.
+
+        Args:
+            role: `admin`, `gateway` or `agent`.
+            name: Subject name, which is bound to this role permanently.
+            request_pem: PKCS #10 request. Only its public key is used.
+            days: Validity period, or 0 for the default.
+
+        Raises:
+            RequestError: An argument is invalid, the name is revoked or has another role, or etcd is
+                unavailable.
+        """
+        if role not in set(Role) or role == Role.HOST:
+            raise InvalidRequest(
+                f"invalid role {role[:40]!r}: choose admin, gateway or agent (hosts enroll with add_node "
+                "--token)"
+            )
+        certificate = await self._sign(Identity(Role(role), name), request_pem, days or pki.CERTIFICATE_DAYS)
+        return pki_pb2.IssueCertificateResponse(
+            certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
+        )
+
+    async def renew(self, identity: Identity, request_pem: str) -> pki_pb2.RenewCertificateResponse:
+        """Issue a new certificate for the caller's existing identity. Raises RequestError."""
+        if identity.role is Role.HOST:
+            raise InvalidRequest("host certificates are renewed automatically")
+        certificate = await self._sign(identity, request_pem, pki.CERTIFICATE_DAYS)
+        return pki_pb2.RenewCertificateResponse(
+            certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
+        )
+
+    async def revoke(self, name: str) -> pki_pb2.RevokeNameResponse:
+        """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError."""
+        self._require_mtls()
+        client = self._connection.client
+        try:
+            holder = await pki_records.read_name(client, name)
+            if holder is None:
+                raise NotFound(f"no certificate was issued to {name[:80]!r}: see clustercli pki show")
+            if holder.role == Role.HOST:
+                await _require_removed(client, name)
+            revoked = await pki_records.revoke_name(client, name) or holder
+            await remove_user(client, name)
+            if revoked.role == Role.HOST:  # it may have joined again since the check
+                await update_host(client, name, lambda record: record and replace(record, enabled=False))
+        except StoreError as error:
+            raise Unavailable(f"cannot revoke {name[:80]}: etcd: {error}; try again") from error
+        log.info("name revoked", name=name, role=revoked.role)
+        return pki_pb2.RevokeNameResponse(role=revoked.role)
+
+    async def create_token(self, ttl_seconds: int) -> pki_pb2.CreateTokenResponse:
+        """Create a join token and delete expired ones. A TTL of 0 means one day. Raises RequestError."""
+        ttl = ttl_seconds or TOKEN_SECONDS
+        if not 60 <= ttl <= MAX_TOKEN_SECONDS:
+            raise InvalidRequest(f"invalid token TTL of {ttl} s: choose 60 s to {MAX_TOKEN_SECONDS} s")
+        self._require_mtls()
+        fingerprint = pki.fingerprint(self._credentials.load_authority().certificate)
+        token = JoinToken.new(self._settings.enroll_port, fingerprint)
+        now = self._now().timestamp()
+        record = TokenRecord(token.token_id, pki_records.hash_of(token.secret), now + ttl)
+        try:
+            tokens = await pki_records.read_tokens(self._connection.client)
+            expired = [old for old in tokens if old.expires <= now]
+            if len(tokens) - len(expired) >= MAX_OPEN_TOKENS:
+                raise RequestError(
+                    f"{MAX_OPEN_TOKENS} unused join tokens already exist: use one, or wait for them to expire"
+                )
+            await pki_records.add_token(self._connection.client, record, expired)
+        except StoreError as error:
+            raise Unavailable(f"cannot create a token: etcd: {error}; try again") from error
+        log.info("join token created", id=token.token_id, ttl_seconds=ttl)
+        return pki_pb2.CreateTokenResponse(token=token.text(), expires=record.expires)
+
+    async def enroll(
+        self, token_id: str, secret: str, host: str, address: str, request_pem: str
+    ) -> tuple[str, str]:
+        """Consume a join token and issue a host certificate. An invalid request does not consume it.
+
+        Args:
+            token_id: The token's public ID.
+            secret: The token's secret, in base64.
+            host: The new host's name.
+            address: The new host's IP address.
+            request_pem: PKCS #10 request.
+
+        Returns:
+            The host certificate and the CA key, both in PEM.
+
+        Raises:
+            RequestError: The token or request is invalid, or etcd is unavailable.
+        """
+        self._require_mtls()
+        key, authority, identity = (
+            self._key_of(request_pem),
+            self._credentials.load_authority(),
+            Identity(Role.HOST, host),
+        )
+        try:
+            pki.checked_name(host)
+            literal = canonical_address(address)
+        except (PkiError, AddressError) as error:
+            raise InvalidRequest(str(error)) from error
+        try:
+            await self._consume_token(token_id, _decode_secret(secret), identity)
+        except StoreError as error:
+            raise Unavailable(
+                f"cannot consume join token {token_id[:12]}: etcd: {error}; try again"
+            ) from error
+        certificate = pki.issue(authority, key, identity, self._now(), addresses=[literal])
+        await self._register(identity, certificate)
+        log.info("host enrolled", host=host, address=literal, by=token_id)
+        return pki.to_pem(certificate).decode(), pki.key_pem(authority.key).decode()
+
+    async def verify_token(self, token_id: str, secret: str) -> None:
+        """Check a token without consuming it. Raises RequestError if it is not valid."""
+        self._require_mtls()
+        try:
+            await self._find_valid_token(token_id, _decode_secret(secret))
+        except StoreError as error:
+            raise Unavailable(f"cannot read join token {token_id[:12]}: etcd: {error}; try again") from error
+
+    async def overview(self) -> pki_pb2.GetPkiResponse:
+        """Return the CA, the issued certificates and the unused tokens. Raises RequestError."""
+        self._require_mtls()
+        ca_pem = self._credentials.load().ca_pem
+        authority = pki.load_certificate(ca_pem)
+        now = self._now().timestamp()
+        try:
+            names = await pki_records.read_names(self._connection.client)
+            tokens = await pki_records.read_tokens(self._connection.client)
+        except StoreError as error:
+            raise Unavailable(f"etcd is unavailable: {error}") from error
+        return pki_pb2.GetPkiResponse(
+            ca_pem=ca_pem.decode(),
+            ca_fingerprint=pki.fingerprint(authority),
+            ca_expires=authority.not_valid_after_utc.timestamp(),
+            certificates=[
+                pki_pb2.IssuedCertificate(
+                    role=n.role,
+                    name=n.name,
+                    serial=n.serial,
+                    expires=n.expires,
+                    issued_by=n.issued_by,
+                    revoked=n.revoked,
+                )
+                for n in names
+            ],
+            tokens=[
+                pki_pb2.OpenToken(token_id=token.token_id, expires=token.expires)
+                for token in tokens
+                if token.expires > now
+            ],
+        )
+
+    def _require_mtls(self) -> None:
+        if not self._credentials.secure:
+            raise RequestError(NOT_SECURE)
+
+    def _key_of(self, request_pem: str) -> pki.PublicKey:
+        try:
+            return pki.requested_key(request_pem.encode())
+        except PkiError as error:
+            raise InvalidRequest(str(error)) from error
+
+    async def _sign(self, identity: Identity, request_pem: str, days: int) -> pki.Certificate:
+        self._require_mtls()
+        key, authority = self._key_of(request_pem), self._credentials.load_authority()
+        try:
+            certificate = pki.issue(authority, key, identity, self._now(), days)
+        except PkiError as error:
+            raise InvalidRequest(str(error)) from error
+        await self._register(identity, certificate)
+        log.info("certificate issued", role=str(identity.role), name=identity.name, days=days)
+        return certificate
+
+    async def _register(self, identity: Identity, certificate: pki.Certificate) -> None:
+        """Record the certificate, and create an etcd user if the role needs one."""
+        record = self._name(identity, certificate)
+        try:
+            holder = await pki_records.claim_name(self._connection.client, record)
+            if holder == record and identity.role in _ETCD_ROLES:
+                await add_user(self._connection.client, identity.name, _ETCD_ROLES[identity.role])
+        except StoreError as error:
+            raise Unavailable(
+                f"cannot issue a certificate for {identity}: etcd: {error}; try again"
+            ) from error
+        _check_role(holder, identity)
+
+    async def _consume_token(self, token_id: str, secret: bytes, identity: Identity) -> None:
+        """Delete the token if it is valid and the name is available. Raises RequestError or StoreError."""
+        client = self._connection.client
+        token = await self._find_valid_token(token_id, secret)
+        holder = await pki_records.read_name(client, identity.name)
+        if holder is not None:
+            _check_role(holder, identity)
+        if not await pki_records.take_token(client, token):
+            raise PermissionDenied(
+                "the join token was just used by another host: create another with clustercli pki token"
+            )
+
+    async def _find_valid_token(self, token_id: str, secret: bytes) -> TokenRecord:
+        """Look up an unexpired token with this secret. Raises RequestError or StoreError."""
+        token = await pki_records.find_token(self._connection.client, token_id, secret)
+        if token is None:
+            raise PermissionDenied(
+                "unknown join token: it was already used or was copied incorrectly; create another with "
+                "clustercli pki token"
+            )
+        if token.expires <= self._now().timestamp():
+            raise PermissionDenied("the join token has expired: create another with clustercli pki token")
+        return token
+
+    def _name(self, identity: Identity, certificate: pki.Certificate) -> NameRecord:
+        return NameRecord(
+            identity.name,
+            identity.role.value,
+            f"{certificate.serial_number:x}",
+            certificate.not_valid_after_utc.timestamp(),
+            self._settings.host,
+        )
+
+
+async def _require_removed(client: EtcdClient, host: str) -> None:
+    """Raise InvalidRequest if the host is still enabled."""
+    record = await read_host(client, host)
+    if record is not None and record.enabled:
+        raise InvalidRequest(f"{host} is still in the cluster: run remove_node -n {host} first")
+
+
+def _check_role(holder: NameRecord, identity: Identity) -> None:
+    if holder.revoked:
+        raise RequestError(f"the name {identity.name} was revoked: choose another name")
+    if holder.role != identity.role:
+        raise RequestError(
+            f"the name {identity.name} belongs to a certificate of role {holder.role}, and names must be "
+            f"unique across roles: choose another name for this {identity.role}"
+        )
+
+
+def _decode_secret(secret: str) -> bytes:
+    try:
+        return base64.b64decode(secret, validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise InvalidRequest("the secret of the join token is not base64") from error
+
+
+class Revocations:
+    """Cached set of revoked names. Keeps its last value while etcd is unavailable."""
+
+    def __init__(self, connection: EtcdConnection) -> None:
+        self._connection = connection
+        self.names: frozenset[str] = frozenset()
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.names
+
+    async def cycle(self) -> None:
+        """Refresh the set from etcd."""
+        try:
+            records = await read_names(self._connection.client)
+        except (StoreError, RequestError):
+            return
+        names = frozenset(record.name for record in records if record.revoked)
+        if names != self.names:
+            log.info("revoked names", names=sorted(names))
+        self.names = names

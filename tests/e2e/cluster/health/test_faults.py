@@ -1,0 +1,249 @@
+"""Health through exporters and Prometheus: what is evidence makes a card sick, what is missing never does.
+
+Two storage hosts with a card each and a witness, in network namespaces, each with its own real Prometheus;
+and a gateway that uses the cards.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.netns_cluster.console import cards_of
+from tests.support.netns_cluster.fixture import FAST, REQUIRES_NETNS, ClusterFixture, empty_cluster
+from tests.support.netns_cluster.host import CardSpec
+from tests.support.netns_cluster.monitored_host import MonitoredHost
+from tests.support.procs import Program
+
+pytestmark = list(REQUIRES_NETNS)
+HEALTHY, SICK, UNKNOWN = 0, 1, 2
+VICTIM, OTHER = "L0P0", "L1P0"
+ALL_HEALTHY = {VICTIM: HEALTHY, OTHER: HEALTHY}
+
+
+class MonitoredCluster:
+    """The scene, and its hosts by what they are to the tests."""
+
+    def __init__(self, scene: ClusterFixture) -> None:
+        self.scene = scene
+        self.storage = self._add("storage-1", CardSpec("L0P0"))
+        self.second = self._add("storage-2", CardSpec("L1P0"))
+        self.witness = self._add("witness-1")
+        scene.start_hosts(self.hosts)
+        self._seen: dict[Program, int] = {}
+
+    @property
+    def hosts(self) -> list[MonitoredHost]:
+        return [self.storage, self.second, self.witness]
+
+    def form(self) -> None:
+        first, *others = self.hosts
+        self.scene.create_cluster(first)
+        for host in others:
+            self.scene.join(host)
+        self.scene.add_gateway("gpu-1")
+        self.heal()
+
+    def heal(self) -> None:
+        """Undo what a test did, and wait until both cards are healthy."""
+        self.scene.network.heal()
+        for host in self.hosts:
+            host.resume()
+            host.allow_pings()
+            host.restore_card_cli()
+        self.scene.start_hosts(self.hosts)
+        for host in self.hosts:
+            host.start_prometheus()
+        self.scene.wait_health(ALL_HEALTHY)
+        self.scene.wait_in_use({VICTIM, OTHER})
+        self._seen = {host.running: len(host.running.events()) for host in self.hosts}
+
+    def leader(self) -> MonitoredHost:
+        found = self.scene.leader()
+        assert isinstance(found, MonitoredHost)
+        return found
+
+    def follower(self) -> MonitoredHost:
+        """A storage host that does not lead."""
+        leader = self.leader()
+        return next(host for host in (self.storage, self.second) if host is not leader)
+
+    def events(self, event: str) -> list[dict[str, Any]]:
+        """What the hosts logged under that name since the test began."""
+        logs = [host.running.events()[self._seen.get(host.running, 0) :] for host in self.hosts]
+        return [found for log in logs for found in log if found.get("event") == event]
+
+    def marked_sick(self) -> set[str]:
+        """Serials of the cards that a leader wrote as sick since the test began.
+
+        Unknown may come at any time on a loaded machine, when two scrapes in a row take too long.
+        """
+        return {event["serial"] for event in self.events("health") if event["health_xdp"] == "sick"}
+
+    def wait_event(self, event: str, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Until a host has logged such an event."""
+        return self.scene.wait(lambda: next(filter(predicate, self.events(event)), None), f"event {event}")
+
+    def wait_cycles(self, count: int) -> None:
+        """Until the host that leads has led that many more cycles."""
+        leader = self.leader().running
+        before = len(leader.events("cycle"))
+        self.scene.wait(lambda: len(leader.events("cycle")) >= before + count, f"{count} cycles")
+
+    def _add(self, name: str, *specs: CardSpec) -> MonitoredHost:
+        net = self.scene.network.add(name)
+        host = MonitoredHost.of(net, self.scene.directory / name, *specs, witness=not specs)
+        assert isinstance(host, MonitoredHost)
+        self.scene.hosts[name] = host
+        host.configure(**FAST.settings())
+        return host
+
+
+@pytest.fixture(scope="module")
+def shared_monitored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
+    with empty_cluster(tmp_path_factory.mktemp("health")) as scene:
+        monitored = MonitoredCluster(scene)
+        monitored.form()
+        yield monitored
+
+
+@pytest.fixture
+def monitored(shared_monitored: MonitoredCluster) -> MonitoredCluster:
+    shared_monitored.heal()
+    return shared_monitored
+
+
+def read_json(path: Path) -> Any:
+    return json.loads(path.read_text())
+
+
+def watches(host: MonitoredHost, names: list[str]) -> bool:
+    """Its Prometheus is told to ask the exporters for cards and for pings of just these hosts."""
+    files = [host.monitoring_dir / "targets" / f"{name}.json" for name in ("cards", "ping")]
+    return all([group["labels"]["host"] for group in read_json(file)] == names for file in files)
+
+
+def test_every_host_watches_all_hosts_and_pings_the_others(monitored: MonitoredCluster) -> None:
+    names = [host.name for host in monitored.hosts]
+    for host in monitored.hosts:
+        monitored.scene.wait(partial(watches, host, names), f"{host.name} watches all hosts")
+        pings = read_json(host.monitoring_dir / "ping-targets.json")
+        assert pings["source"] == host.name
+        assert {target["host"] for target in pings["targets"]} == {*names} - {host.name}
+    cycle = monitored.wait_event("cycle", lambda e: "2 cards: 2 healthy, none changed" in e["summary"])
+    assert cycle["summary"].startswith("leading")
+
+
+def test_a_card_that_is_killed_is_sick_and_healthy_when_it_is_back(monitored: MonitoredCluster) -> None:
+    monitored.storage.cards[VICTIM].kill()
+    document = monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
+    assert "xdp_service_status 0" in cards_of(document)[VICTIM]["reason"]
+    monitored.storage.start_all()
+    monitored.scene.wait_health(ALL_HEALTHY)
+    assert monitored.marked_sick() == {VICTIM}
+
+
+def test_a_suspended_prometheus_makes_no_card_sick_though_one_dies_meanwhile(
+    monitored: MonitoredCluster,
+) -> None:
+    leader = monitored.leader()
+    assert leader.prometheus is not None
+    leader.suspend(leader.prometheus.pid)
+    monitored.storage.cards[VICTIM].kill()
+    document = monitored.scene.wait_health({VICTIM: UNKNOWN, OTHER: UNKNOWN})
+    assert OTHER in monitored.scene.gateways[0].active_cards()
+    assert "gave no answer" in cards_of(document)[VICTIM]["reason"]
+    monitored.wait_cycles(3)
+    assert monitored.marked_sick() == set()
+    assert len(monitored.events("metrics unavailable")) == 1
+    leader.resume()
+    monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
+
+
+@pytest.mark.parametrize("how", ["killed", "suspended"])
+def test_an_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredCluster, how: str) -> None:
+    exporter = monitored.storage.exporter
+    assert exporter is not None
+    if how == "killed":
+        exporter.kill()
+    else:
+        monitored.storage.suspend(exporter.pid)
+    document = monitored.scene.wait_health({VICTIM: UNKNOWN, OTHER: HEALTHY})
+    assert "does not answer Prometheus" in cards_of(document)[VICTIM]["reason"]
+    monitored.wait_cycles(3)
+    assert monitored.marked_sick() == set()
+    assert monitored.scene.all_gateways_use({VICTIM, OTHER})
+
+
+def test_loss_that_two_hosts_see_makes_a_card_sick(monitored: MonitoredCluster) -> None:
+    monitored.storage.drop_pings(monitored.second.net, monitored.witness.net)
+    document = monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
+    assert "storage-2, witness-1 don't reach" in cards_of(document)[VICTIM]["reason"]
+    monitored.scene.wait_in_use({OTHER})
+    monitored.storage.allow_pings()
+    monitored.scene.wait_health(ALL_HEALTHY)
+    monitored.scene.wait_in_use({VICTIM, OTHER})
+
+
+def test_loss_that_one_host_sees_is_told_and_not_acted_on(monitored: MonitoredCluster) -> None:
+    monitored.storage.drop_pings(monitored.second.net)
+    logged = monitored.wait_event("packet loss unconfirmed", lambda e: e["subject"] == VICTIM)
+    assert "storage-2" in logged["reason"]
+    monitored.wait_cycles(4)
+    assert monitored.marked_sick() == set()
+
+
+def test_a_host_that_is_cut_off_makes_nobodys_card_sick_but_its_own(monitored: MonitoredCluster) -> None:
+    cut = monitored.follower()
+    (serial,) = cut.specs
+    (other,) = {VICTIM, OTHER} - {serial}
+    monitored.scene.network.isolate(cut.net)
+    document = monitored.scene.wait_health({serial: SICK, other: HEALTHY})
+    monitored.wait_cycles(4)
+    assert monitored.marked_sick() == {serial}
+    assert cards_of(document)[serial]["reason"].startswith("packet loss")
+
+
+def test_a_witness_that_is_silent_is_told_once_and_changes_no_card(monitored: MonitoredCluster) -> None:
+    assert monitored.witness.exporter is not None
+    monitored.witness.exporter.kill()
+    logged = monitored.wait_event("witness unreachable", lambda e: e["subject"] == "witness-1")
+    assert "does not answer Prometheus" in logged["reason"]
+    monitored.wait_cycles(3)
+    assert len(monitored.events("witness unreachable")) == 1
+    assert monitored.marked_sick() == set()
+    monitored.witness.start_all()
+    monitored.wait_event("witness unreachable: resolved", lambda e: e["subject"] == "witness-1")
+
+
+def test_every_part_of_the_monitoring_is_restarted_in_turn(monitored: MonitoredCluster) -> None:
+    for host in monitored.hosts:
+        for program in (host.ping, host.exporter, host.prometheus):
+            assert program is not None
+            program.stop()
+        monitored.wait_cycles(1)
+        host.start_all()
+        host.start_prometheus()
+    monitored.scene.wait_health(ALL_HEALTHY)
+    assert monitored.marked_sick() == set()
+    assert monitored.scene.all_gateways_use({VICTIM, OTHER})
+
+
+def test_a_new_leader_without_metrics_makes_no_card_sick(monitored: MonitoredCluster) -> None:
+    leader, victim = monitored.leader(), monitored.follower()
+    (serial,) = victim.specs
+    for host in monitored.hosts:
+        assert host.prometheus is not None
+        host.prometheus.kill()
+    victim.cards[serial].kill()
+    assert leader.service is not None
+    leader.service.stop()
+    monitored.scene.wait(lambda: monitored.leader() is not leader, "another leader")
+    monitored.wait_cycles(FAST.warmup_cycles + 4)
+    assert monitored.marked_sick() == set()
+    monitored.scene.wait_health({serial: UNKNOWN})

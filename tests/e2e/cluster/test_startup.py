@@ -1,0 +1,146 @@
+"""awide-cluster as a program: its settings are checked, and refusals are one line and an exit code."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from controlplane.apps.awide_cluster import main
+from controlplane.cluster.etcd.member_file import Membership, MembershipFile
+from tests.support.addresses import LoopbackNet
+from tests.support.cli import run_cli, run_main
+from tests.support.cluster_hosts import API_PORT, ClusterHost
+from tests.support.procs import Program, python_module
+
+
+def run_service(*arguments: str) -> tuple[int, str]:
+    with Program(python_module("controlplane.apps.awide_cluster", *arguments)) as program:
+        return program.wait_exit(), program.tail()
+
+
+def configured(tmp_path: Path, net: LoopbackNet, **settings: str) -> ClusterHost:
+    host = ClusterHost("storage-1", net.host(1), tmp_path)
+    host.set_cards()
+    host.configure(**settings)
+    return host
+
+
+def test_valid_settings_are_said_to_be_so(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    configured(tmp_path, loopback_net)
+    code, text = run_service("--config-dir", str(tmp_path / "config"), "--validate-config")
+    assert (code, "host storage-1 are valid" in text) == (0, True)
+
+
+def test_insecure_mode_must_be_asked_for_by_name(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    """Without a word, every connection needs a certificate; other words are refused in one line."""
+    host = configured(tmp_path, loopback_net, AWC_SECURITY="")
+    host.start()
+    try:
+        assert host.running.wait_event("ready")["security"] == "mtls"
+        with pytest.raises(OSError, match="refused"):
+            socket.create_connection((host.address, API_PORT), timeout=5)
+    finally:
+        host.stop()
+    configured(tmp_path, loopback_net, AWC_SECURITY="insecure")
+    code, text = run_service("--config-dir", str(tmp_path / "config"), "--validate-config")
+    assert code == 2
+    assert "AWC_SECURITY=insecure-loopback" in text
+    assert text.count("\n") == 0
+
+
+def test_a_public_address_is_refused(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    configured(tmp_path, loopback_net, AWC_ADDRESS="192.0.2.1")
+    code, text = run_service("--config-dir", str(tmp_path / "config"))
+    assert (code, "not a loopback address" in text) == (2, True)
+
+
+def test_a_taken_port_is_a_clear_refusal(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    host = configured(tmp_path, loopback_net)
+    with socket.create_server((host.address, API_PORT)):
+        code, text = run_service("--config-dir", str(tmp_path / "config"))
+    assert code == 1
+    assert f"{host.address}:{API_PORT} can't be bound" in text
+
+
+def test_a_second_service_is_refused_and_takes_nothing_from_the_first(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    """Started by hand beside systemd's, it would replace its socket and start an etcd on its data."""
+    host = configured(tmp_path, loopback_net, AWC_SECURITY="mtls")
+    host.secure = True
+    host.start()
+    try:
+        code, text = run_service("--config-dir", str(tmp_path / "config"))
+        assert (code, "stop that one first" in text) == (1, True), text
+        assert run_cli("--host", host.asked_at, "--output", "json", "get_members").returncode == 1
+    finally:
+        host.stop()
+
+
+@pytest.mark.parametrize("setting", ["AWC_STATE_DIR", "AWC_ADMIN_SOCKET"])
+def test_a_place_that_can_not_be_written_is_told_as_such(
+    tmp_path: Path, loopback_net: LoopbackNet, setting: str
+) -> None:
+    (tmp_path / "file").write_text("")
+    configured(tmp_path, loopback_net, AWC_SECURITY="mtls", **{setting: str(tmp_path / "file" / "x" / "y")})
+    code, text = run_service("--config-dir", str(tmp_path / "config"))
+    assert code == 1
+    assert "correct the setting that names it" in text
+
+
+def test_help_and_version() -> None:
+    code, text = run_service("--help")
+    assert (code, "--config-dir" in text) == (0, True)
+    assert run_service("--version")[1].startswith("awide-cluster ")
+
+
+@pytest.fixture
+def host(tmp_path: Path, loopback_net: LoopbackNet) -> ClusterHost:
+    """A host that was a member, with its file as the service wrote it."""
+    host = ClusterHost("host-1", loopback_net.host(1), tmp_path / "host-1")
+    host.set_cards()
+    host.configure()
+    peer = f"http://{host.address}:2380"
+    membership = Membership("member", "host-1", peer, "uuid", "kv-cache", f"host-1={peer}", 7, 8)
+    MembershipFile(host.member_file.parent).save(membership)
+    return host
+
+
+@pytest.mark.parametrize(
+    "tear",
+    [
+        lambda whole: b"",
+        lambda whole: whole[: len(whole) // 2],
+        lambda whole: whole[: len(whole) // 2].ljust(len(whole), b"\0"),
+        lambda whole: whole.replace(b'"member_id": 7', b'"member_id": 9'),
+        lambda whole: b"\xff" * len(whole),
+    ],
+    ids=["empty", "half", "zeros", "another id", "garbage"],
+)
+def test_a_torn_membership_file_starts_nothing(host: ClusterHost, tear: Callable[[bytes], bytes]) -> None:
+    host.member_file.write_bytes(tear(host.member_file.read_bytes()))
+    outcome = run_main(main, "awide-cluster", "--config-dir", str(host.directory / "config"))
+    assert outcome.returncode == 2, outcome.stdout
+    lines = [line for line in outcome.stderr.splitlines() if "member.json" in line]
+    assert len(lines) == 1
+    assert "member.json is invalid" in lines[0]
+    assert "restore it, or remove it and run clustercli add_node" in lines[0]
+    assert not (host.directory / "log" / "etcd.out").exists(), "etcd was not started"
+
+
+@pytest.mark.parametrize(("version", "expected"), [(None, "cannot run"), ("3.4.23", "too old")])
+def test_missing_or_old_etcd_fails_at_startup(
+    tmp_path: Path, loopback_net: LoopbackNet, version: str | None, expected: str
+) -> None:
+    binary = tmp_path / "other-etcd"
+    if version is not None:
+        binary.write_text(f"#!/bin/sh\necho 'etcd Version: {version}'\n")
+        binary.chmod(0o755)
+    configured(tmp_path, loopback_net, AWC_ETCD_BINARY=str(binary))
+    code, text = run_service("--config-dir", str(tmp_path / "config"))
+    assert code == 2
+    assert expected in text
+    assert "install-etcd.sh" in text

@@ -1,0 +1,62 @@
+"""What is wrong is told once when it begins and once when it is over."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controlplane.cluster.health.updater import AlertTracker
+
+A, B = ("loss", "L0P0"), ("witness", "w1")
+
+
+def transitions(cycles: list[set[tuple[str, str]]], resolve_after: int = 3) -> list[str]:
+    """+topic and -topic by cycle."""
+    tracker = AlertTracker(resolve_after)
+    lines = []
+    for active in cycles:
+        changes = tracker.update(dict.fromkeys(active, "why"))
+        parts = [f"+{alert[0]}" for alert in sorted(changes.raised)] + [
+            f"-{alert[0]}" for alert in changes.resolved
+        ]
+        lines.append("".join(parts))
+    return lines
+
+
+def test_a_topic_is_told_when_it_begins_and_when_it_has_been_quiet() -> None:
+    assert transitions([{A}, {A}, set(), set(), set(), set(), {A}]) == [
+        "+loss",
+        "",
+        "",
+        "",
+        "-loss",
+        "",
+        "+loss",
+    ]
+
+
+def test_one_that_comes_and_goes_is_told_once() -> None:
+    assert transitions([{A}, set(), {A}, set(), set(), {A}, set()]) == ["+loss", *[""] * 6]
+
+
+def test_a_cycle_that_could_not_look_ends_nothing() -> None:
+    tracker = AlertTracker(1)
+    assert tracker.update({A: "why"}).raised
+    assert not tracker.update({B: "no metrics"}, incomplete=True).resolved
+    assert set(tracker.update({}).resolved) == {A, B}
+
+
+def test_topics_do_not_disturb_each_other() -> None:
+    assert transitions([{A, B}, {B}, {B}, {B}]) == ["+loss+witness", "", "", "-loss"]
+
+
+@given(st.lists(st.sets(st.sampled_from([A, B])), max_size=60), st.integers(1, 5))
+def test_begin_and_over_alternate(cycles: list[set[tuple[str, str]]], resolve_after: int) -> None:
+    tracker = AlertTracker(resolve_after)
+    raised: set[tuple[str, str]] = set()
+    for active in cycles:
+        changes = tracker.update(dict.fromkeys(active, "why"))
+        assert not raised & set(changes.raised)
+        assert set(changes.resolved) <= raised - active
+        raised = (raised | set(changes.raised)) - set(changes.resolved)
+        assert active <= raised

@@ -1,0 +1,163 @@
+"""What a host does with its certificate: it makes the CA, and signs itself anew in time."""
+
+from __future__ import annotations
+
+import stat
+from datetime import datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from controlplane.base.request_errors import RequestError
+from controlplane.base.security import pki
+from controlplane.base.security.pki import Identity, Role
+from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
+from controlplane.cluster.settings import load_settings
+
+START = pki.utc_now()
+
+
+class Clock:
+    """A wall clock that the test sets."""
+
+    def __init__(self) -> None:
+        self.now = START
+
+    def __call__(self) -> datetime:
+        return self.now
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+@pytest.fixture
+def host_credentials(tmp_path: Path, clock: Clock) -> HostCredentials:
+    settings = load_settings(tmp_path, {"AWC_HOST": "storage-1", "AWC_ADDRESS": "192.0.2.7"})
+    return HostCredentials(settings, clock)
+
+
+async def test_a_new_host_has_no_certificate_and_says_how_to_get_one(
+    host_credentials: HostCredentials,
+) -> None:
+    assert not host_credentials.ready
+    with pytest.raises(RequestError, match=r"create_cluster on the first host.*add_node -n HOST --token"):
+        host_credentials.load()
+    with pytest.raises(RequestError):
+        host_credentials.channel("192.0.2.8:5000")
+
+
+async def test_the_first_host_makes_the_authority(host_credentials: HostCredentials) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    assert host_credentials.ready
+    assert host_credentials.generation == 1
+    assert host_credentials.load().identity == Identity(Role.HOST, "storage-1")
+    assert host_credentials.load_authority().certificate_pem == host_credentials.load().ca_pem
+    private = [host_credentials.files.key, host_credentials.files.key.with_name(CA_KEY_FILE)]
+    assert [stat.S_IMODE(path.stat().st_mode) for path in private] == [0o600, 0o600]
+    assert stat.S_IMODE(host_credentials.files.key.parent.stat().st_mode) == 0o700
+
+
+async def test_a_certificate_is_renewed_in_its_last_third(
+    host_credentials: HostCredentials, clock: Clock
+) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    first = host_credentials.load()
+    clock.now = START + timedelta(days=200)
+    host_credentials.renew_when_due()
+    assert host_credentials.load().certificate == first.certificate
+    clock.now = START + timedelta(days=300)
+    host_credentials.renew_when_due()
+    renewed = host_credentials.load()
+    assert renewed.certificate.not_valid_after_utc > first.certificate.not_valid_after_utc
+    assert (renewed.identity, renewed.key_pem) == (first.identity, first.key_pem)
+    assert host_credentials.generation == 2
+
+
+async def test_a_host_that_moved_signs_itself_for_its_new_address(
+    host_credentials: HostCredentials, clock: Clock, tmp_path: Path
+) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    assert pki.addresses_of(host_credentials.load().certificate) == {"192.0.2.7"}
+    settings = load_settings(tmp_path, {"AWC_HOST": "storage-1", "AWC_ADDRESS": "2001:DB8:0::9"})
+    moved = HostCredentials(settings, clock)
+    moved.renew_when_due()
+    assert pki.addresses_of(moved.load().certificate) == {"2001:db8::9"}
+    assert moved.load().identity == host_credentials.load().identity
+    assert moved.generation == 1
+    moved.renew_when_due()
+    assert moved.generation == 1, "once is enough"
+
+
+async def test_without_the_authoritys_key_the_host_keeps_what_it_has(
+    host_credentials: HostCredentials, clock: Clock
+) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    host_credentials.files.key.with_name(CA_KEY_FILE).unlink()
+    clock.now = START + timedelta(days=300)
+    host_credentials.renew_when_due()
+    assert host_credentials.load().identity.name == "storage-1"
+    with pytest.raises(RequestError, match=r"storage-1 can't sign: .*ca\.key.*ask another host"):
+        host_credentials.load_authority()
+
+
+async def test_an_expired_certificate_is_told(host_credentials: HostCredentials, clock: Clock) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    clock.now = START + timedelta(days=400)
+    with pytest.raises(RequestError, match=r"cert\.pem: expired at"):
+        host_credentials.load()
+
+
+async def test_a_host_that_was_off_for_long_signs_itself_anew(
+    host_credentials: HostCredentials, clock: Clock
+) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    clock.now = START + timedelta(days=400)
+    host_credentials.renew_when_due()
+    assert host_credentials.load().identity == Identity(Role.HOST, "storage-1")
+
+
+async def test_a_certificate_that_was_signed_while_the_clock_was_ahead_is_signed_anew(
+    host_credentials: HostCredentials, clock: Clock
+) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    clock.now = START + timedelta(days=400)
+    host_credentials.renew_when_due()
+    clock.now = START + timedelta(days=1)
+    with pytest.raises(RequestError, match="is the clock of this machine right"):
+        host_credentials.load()
+    host_credentials.renew_when_due()
+    assert host_credentials.load().certificate.not_valid_before_utc < clock.now
+    generation = host_credentials.generation
+    host_credentials.renew_when_due()
+    assert host_credentials.generation == generation
+
+
+async def test_a_clock_before_the_authoritys_time_is_told_once(
+    host_credentials: HostCredentials, clock: Clock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    capsys.readouterr()
+    clock.now = START - timedelta(days=3)
+    for _ in range(3):
+        host_credentials.renew_when_due()
+    captured = capsys.readouterr()
+    assert (captured.out + captured.err).count("certificate renewal failed") == 1
+
+
+async def test_etcds_peers_are_hosts_only(host_credentials: HostCredentials) -> None:
+    flags = host_credentials.etcd_flags()
+    assert flags["client-cert-auth"] == flags["peer-client-cert-auth"] == "true"
+    assert flags["peer-cert-allowed-hostname"] == pki.HOST_DNS_NAME
+    assert flags["enable-grpc-gateway"] == "false"
+
+
+async def test_insecure_loopback_has_none_of_it(tmp_path: Path) -> None:
+    host_credentials = HostCredentials(
+        load_settings(tmp_path, {"AWC_HOST": "h", "AWC_SECURITY": "insecure-loopback"})
+    )
+    assert host_credentials.ready
+    assert host_credentials.etcd_flags() == {}
+    assert host_credentials.etcd_credentials() is None
+    host_credentials.renew_when_due()
