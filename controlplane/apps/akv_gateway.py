@@ -10,41 +10,40 @@ from pathlib import Path
 
 import uvloop
 
-from controlplane.base.config_program import EXIT_CONFIG, GATEWAY_EPILOG_END, parse_config_arguments
-from controlplane.base.gateway_checks import CONTROL_CHECKS, check_machine
-from controlplane.base.gateway_config import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.base.config.cli import EXIT_CONFIG, GATEWAY_EPILOG_END, parse_config_arguments
+from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine
 from controlplane.base.logging import configure_logging, get_logger
 from controlplane.gateway.control import ControlProcess
 from controlplane.gateway.state import StateDir, StateError
-from controlplane.gateway.status_writer import MetricsAddressError
+from controlplane.gateway.status import MetricsAddressError
 
 PROGRAM = "akv-gateway"
 EXIT_STATE = 3
 
 _DESCRIPTION = (
-    "Keeps a gateway's dataplane on the cards of its cluster: reads the card set and its health from etcd, "
-    "pushes slot plans, and writes the status file."
+    "Gateway control process. Reads cards and their health from etcd, pushes slot plans to the dataplane, "
+    "and writes the status file."
 )
 _EXIT_CODES = """\
 exit codes:
   0  stopped by SIGTERM or SIGINT, or the configuration is valid
-  1  an unexpected error; it is in the log
-  2  the command line or the configuration can't be used
-  3  state_dir can't be used, or another akv-gateway runs with it
+  1  unexpected error; see the log
+  2  invalid command line or configuration
+  3  state_dir is unusable or locked by another akv-gateway
 """
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the program; exits with the codes of `--help`."""
-    asked = parse_config_arguments(PROGRAM, _DESCRIPTION, _EXIT_CODES + GATEWAY_EPILOG_END, arguments)
-    sys.exit(_validate(asked.path) if asked.only_validate else _run(asked.path))
+    invocation = parse_config_arguments(PROGRAM, _DESCRIPTION, _EXIT_CODES + GATEWAY_EPILOG_END, arguments)
+    sys.exit(_validate(invocation.path) if invocation.only_validate else _run(invocation.path))
 
 
 def _validate(path: Path) -> int:
-    """Check everything that either program of the pod would refuse."""
+    """Run the startup checks of both the control process and the dataplane."""
     try:
         config = load_gateway_config(path)
-        _require(path, check_machine(config))
+        _raise_on_problems(path, check_machine(config))
     except ConfigError as error:
         print(error, file=sys.stderr)
         return EXIT_CONFIG
@@ -55,7 +54,7 @@ def _validate(path: Path) -> int:
 def _run(path: Path) -> int:
     try:
         config = load_gateway_config(path)
-        _require(path, check_machine(config, CONTROL_CHECKS))
+        _raise_on_problems(path, check_machine(config, CONTROL_CHECKS))
     except ConfigError as error:
         print(error, file=sys.stderr)
         return EXIT_CONFIG
@@ -72,7 +71,7 @@ def _run(path: Path) -> int:
     return 0
 
 
-def _require(path: Path, problems: Sequence[str]) -> None:
+def _raise_on_problems(path: Path, problems: Sequence[str]) -> None:
     if problems:
         raise ConfigError(path.name, problems)
 

@@ -1,1 +1,1 @@
-"""Settings, logging, backoff and addresses, shared by every program."""
+"""Configuration, security and small utilities shared by all programs."""

@@ -1,7 +1,7 @@
-"""Addresses in one canonical spelling, so that two spellings of one address compare equal.
+"""Parsing and normalisation of network addresses, so that equal addresses compare equal.
 
-IPv6 is lower case and compressed, an IPv4-mapped IPv6 address is the IPv4 address, a zone id (`%eth0`) stays,
-and a host name is lower case without its trailing dot.
+IPv6 addresses are lower-cased and compressed, and keep their zone ID. IPv4-mapped addresses become IPv4. Host
+names are lower-cased and lose a trailing dot. All parsers raise `AddressError` on invalid input.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _NUMERIC_TLD = re.compile(r"(0x[0-9a-f]*|[0-9]+)", re.ASCII)
 
 
 class AddressError(ValueError):
-    """Text that is not an address; the message says what is wrong and what is right."""
+    """An address, host name or port is malformed."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -30,12 +30,11 @@ class HostPort:
         return f"{bracketed(self.host)}:{self.port}"
 
     def url(self, scheme: str) -> str:
-        """`scheme://host:port`."""
         return f"{scheme}://{self}"
 
 
 def canonical_address(text: str) -> str:
-    """The one spelling of a literal IP address, with or without brackets. Raises AddressError."""
+    """Normalise an IP address, with or without brackets."""
     bare = _without_brackets(text)
     try:
         address = ipaddress.ip_address(bare)
@@ -46,7 +45,7 @@ def canonical_address(text: str) -> str:
 
 
 def canonical_host(text: str) -> str:
-    """The one spelling of a literal address or a host name. Raises AddressError."""
+    """Normalise an IP address or host name."""
     bare = _without_brackets(text)
     try:
         return canonical_address(bare)
@@ -61,9 +60,11 @@ def canonical_host(text: str) -> str:
 
 
 def parse_host_port(text: str, default_port: int | None = None) -> HostPort:
-    """Read `host:port`, `[v6]:port`, or, with a default port, also `host`, `[v6]` and a bare IPv6 literal.
+    """Parse `host:port` or `[ipv6]:port`.
 
-    Raises AddressError with what to write instead.
+    Args:
+        text: The address.
+        default_port: If given, the port may be omitted, and so may the brackets of an IPv6 address.
     """
     stripped = text.strip()
     host, port = _split(stripped)
@@ -74,28 +75,28 @@ def parse_host_port(text: str, default_port: int | None = None) -> HostPort:
     return HostPort(canonical_host(host), parse_port(port, text))
 
 
-def parse_port(port: str, where: str | None = None) -> int:
-    """A TCP port, 0 to 65535 (0 = any free one). `where` is the whole text for the message."""
+def parse_port(port: str, context: str | None = None) -> int:
+    """Parse a listening port from 0 to 65535. `context` is the surrounding text, for error messages."""
     if not _DECIMAL_PORT.fullmatch(port) or int(port) > 65535:
-        raise AddressError(f"port {port!r} in {where or port!r} is not a number from 0 to 65535")
+        raise AddressError(f"port {port!r} in {context or port!r} is not a number from 0 to 65535")
     return int(port)
 
 
 def canonical_port(text: str) -> str:
-    """The one spelling of a TCP port at which something is reached, 1 to 65535. Raises AddressError."""
+    """Normalise a destination port from 1 to 65535."""
     port = parse_port(text)
     if port == 0:
-        raise AddressError("port 0 reaches nothing: write a number from 1 to 65535")
+        raise AddressError("port 0 is not a valid destination: write a number from 1 to 65535")
     return str(port)
 
 
 def bracketed(host: str) -> str:
-    """`host` as it goes into a URL or before a port."""
+    """Enclose an IPv6 address in brackets. Other hosts are returned unchanged."""
     return f"[{host}]" if ":" in host else host
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` is a loopback literal or `localhost`; other names are not, whatever they resolve to."""
+    """Return True for a loopback IP address or `localhost`. Names are not resolved."""
     try:
         return ipaddress.ip_address(canonical_address(host)).is_loopback
     except AddressError:
@@ -112,7 +113,7 @@ def _without_brackets(text: str) -> str:
 
 
 def _split(text: str) -> tuple[str, str | None]:
-    """Host and port text; the port is None where there is none."""
+    """Split into host and optional port."""
     if text.startswith("["):
         head, closing, tail = text.partition("]")
         if not closing or (tail and not tail.startswith(":")):
@@ -125,7 +126,6 @@ def _split(text: str) -> tuple[str, str | None]:
 
 
 def _bare_ipv6(text: str) -> str:
-    """`text` when it is an IPv6 literal without brackets, which can carry no port."""
     try:
         return canonical_address(text)
     except AddressError:

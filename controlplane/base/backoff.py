@@ -12,10 +12,13 @@ Random = Callable[[], float]
 
 
 class Backoff:
-    """Delays for successive retries: `first`, doubled each time up to `cap` seconds, each less up to a half.
+    """Exponential retry delays, each reduced by up to half so that clients do not retry in lockstep.
 
-    The jitter keeps many processes that lost one server from coming back at the same moment. `uniform` gives
-    numbers in [0, 1) and is injected by tests.
+    Args:
+        first: Upper bound of the first delay, in seconds.
+        cap: Upper bound of any delay, in seconds.
+        factor: Growth per retry.
+        uniform: Source of random numbers in [0, 1).
     """
 
     def __init__(
@@ -30,44 +33,43 @@ class Backoff:
         self._ceiling = first
 
     def next(self) -> float:
-        """Seconds to wait before the next try, in (ceiling / 2, ceiling]."""
+        """Return the next delay in seconds."""
         ceiling = self._ceiling
         self._ceiling = min(self._cap, ceiling * self._factor)
         return ceiling * (1.0 - self._uniform() / 2.0)
 
     def reset(self) -> None:
-        """Start over: the last try went well."""
+        """Return to the initial delay."""
         self._ceiling = self._first
 
 
-class Tries:
-    """0 to `count` - 1, with a pause before each but the first: `async for _ in Tries(4)`.
+class Attempts:
+    """Async iterator over `range(count)` that backs off between iterations.
 
-    For what others may undo or overtake, such as a transaction with compares: who lost tries again after a
-    time of its own, so that of many that write at once each gets its turn.
+    Use it for compare-and-swap loops: `async for _ in Attempts(4)`.
     """
 
     def __init__(
         self, count: int, first: float = 0.01, cap: float = 0.2, *, uniform: Random = random.random
     ) -> None:
         self._count = count
-        self._made = 0
-        self._pause = Backoff(first, cap, uniform=uniform)
+        self._started = 0
+        self._backoff = Backoff(first, cap, uniform=uniform)
 
     def __aiter__(self) -> AsyncIterator[int]:
         return self
 
     async def __anext__(self) -> int:
-        if self._made == self._count:
+        if self._started == self._count:
             raise StopAsyncIteration
-        if self._made:
-            await asyncio.sleep(self._pause.next())
-        self._made += 1
-        return self._made - 1
+        if self._started:
+            await asyncio.sleep(self._backoff.next())
+        self._started += 1
+        return self._started - 1
 
 
 class Deadline:
-    """A point in time on a monotonic clock that one operation and all its steps share."""
+    """A time budget shared by all steps of an operation."""
 
     def __init__(self, seconds: float, clock: Clock = time.monotonic) -> None:
         self._clock = clock
@@ -79,5 +81,4 @@ class Deadline:
 
     @property
     def expired(self) -> bool:
-        """Whether nothing is left."""
         return self._clock() >= self._end

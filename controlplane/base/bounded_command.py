@@ -1,4 +1,4 @@
-"""Runs another program: with a deadline, bounded output, and no process left behind."""
+"""Subprocesses with a timeout, bounded output and cleanup of their process group."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
-# For the end of a killed command's pipes.
+# Time to wait for a killed command's pipes to close.
 REAP_SECONDS = 2.0
-# Of a longer line only a part is read, and of each line so many characters are told.
+# Limits per output line: bytes buffered, and characters passed to the caller.
 MAX_LINE = 1 << 20
-TOLD_CHARACTERS = 2000
-_BLOCK = 65536
+MAX_REPORTED_CHARS = 2000
+_READ_BYTES = 65536
 
 
 class CommandError(Exception):
-    """The program can't be run, takes too long or prints too much. The text names it and says why."""
+    """A command failed to start, timed out or exceeded its output limit."""
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
-    """How the program ended."""
+class CommandResult:
+    """Exit code, stdout and stderr of a command."""
 
     code: int
     output: bytes
@@ -41,11 +41,18 @@ async def bounded_process(
     inherit: Sequence[int] = (),
     shown: str = "",
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Start a command in a session of its own; at the end of the block the whole session is killed.
+    """Start a command in a new session and kill its process group when the block exits.
 
-    The block has `seconds` in all. Its output and errors are pipes, with `merged` one. Without `environment`
-    it gets ours. It has the descriptors `inherit` too. `shown` names it in errors where its first word does
-    not. Raises CommandError.
+    Args:
+        command: Program and arguments.
+        seconds: Timeout for the whole `async with` block.
+        merged: Redirect stderr into the stdout pipe.
+        environment: Replaces the inherited environment.
+        inherit: File descriptors to pass to the child.
+        display_name: Name in error messages. Defaults to the program.
+
+    Raises:
+        CommandError: The command could not start or timed out.
     """
     name = shown or command[0]
     try:
@@ -67,23 +74,27 @@ async def bounded_process(
     except TimeoutError:
         raise CommandError(f"{name} gave no answer within {seconds:g} s") from None
     finally:
-        await _end(process)
+        await _kill_and_reap(process)
 
 
-async def run_bounded(command: Sequence[str], seconds: float, max_bytes: int) -> Finished:
-    """Run a command to its end within `seconds`; at most `max_bytes` of each output. Raises CommandError."""
+async def run_bounded(command: Sequence[str], seconds: float, max_bytes: int) -> CommandResult:
+    """Run a command to completion and capture its output.
+
+    Raises:
+        CommandError: It could not start, outlasted `seconds`, or wrote more than `max_bytes` to one stream.
+    """
     async with bounded_process(command, seconds) as process:
         try:
             return await _communicate(process, max_bytes)
-        except _TooMuchError:
+        except _OutputLimitError:
             raise CommandError(f"{command[0]} printed more than {max_bytes} bytes") from None
 
 
 async def last_output(process: asyncio.subprocess.Process, max_bytes: int) -> bytes:
-    """Read a process' output to its end; the last `max_bytes` of it."""
+    """Read stdout until EOF and return the last `max_bytes`."""
     assert process.stdout is not None
     output = bytearray()
-    while data := await process.stdout.read(_BLOCK):
+    while data := await process.stdout.read(_READ_BYTES):
         output += data
         del output[:-max_bytes]
     return bytes(output)
@@ -92,63 +103,62 @@ async def last_output(process: asyncio.subprocess.Process, max_bytes: int) -> by
 async def last_lines(
     process: asyncio.subprocess.Process, count: int, progress: Callable[[str], None]
 ) -> list[str]:
-    """Read a process' output to its end, calling `progress` with each line; the last `count` of them."""
+    """Pass each non-empty stdout line to `progress`, and return the last `count` lines at EOF."""
     assert process.stdout is not None
     lines: deque[str] = deque(maxlen=count)
     while True:
         try:
             data = await process.stdout.readline()
-        except ValueError:  # over the limit
+        except ValueError:  # line exceeds MAX_LINE
             continue
         if not data:
             return list(lines)
-        line = data.decode("utf-8", "replace").strip()[:TOLD_CHARACTERS]
+        line = data.decode("utf-8", "replace").strip()[:MAX_REPORTED_CHARS]
         if line:
             lines.append(line)
             progress(line)
 
 
-async def _communicate(process: asyncio.subprocess.Process, max_bytes: int) -> Finished:
+async def _communicate(process: asyncio.subprocess.Process, max_bytes: int) -> CommandResult:
     assert process.stdout is not None
     assert process.stderr is not None
     try:
         async with asyncio.TaskGroup() as group:
             output = group.create_task(_read(process.stdout, max_bytes))
             errors = group.create_task(_read(process.stderr, max_bytes))
-    except ExceptionGroup as failures:  # of either reader; what one raises stands for both
+    except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
-    return Finished(await process.wait(), output.result(), errors.result())
+    return CommandResult(await process.wait(), output.result(), errors.result())
 
 
-class _TooMuchError(Exception):
+class _OutputLimitError(Exception):
     pass
 
 
 async def _read(stream: asyncio.StreamReader, max_bytes: int) -> bytes:
     output = bytearray()
-    while chunk := await stream.read(_BLOCK):
+    while chunk := await stream.read(_READ_BYTES):
         output += chunk
         if len(output) > max_bytes:
-            raise _TooMuchError
+            raise _OutputLimitError
     return bytes(output)
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
-    """Kill the command's whole session, since a shell script's children may hold the pipe, and reap it.
+async def _kill_and_reap(process: asyncio.subprocess.Process) -> None:
+    """Kill the process group, whose other members may hold the pipes, and reap the child.
 
-    asyncio reaps a child only when its pipes are at their end, so what is left in them is read away.
+    The pipes are drained because asyncio reports the exit only after they reach EOF.
     """
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     try:
         async with asyncio.timeout(REAP_SECONDS):
             for stream in (process.stdout, process.stderr):
-                while stream is not None and await stream.read(_BLOCK):
+                while stream is not None and await stream.read(_READ_BYTES):
                     pass
             await process.wait()
     except TimeoutError:
-        pass  # a process that left the session holds the pipe, and its end is not ours to wait for
+        pass  # a descendant outside the process group still holds a pipe
     finally:
-        # Also when a second cancellation ends the wait: without this the pipes of what did not end yet would
-        # stay open until the collector finds them, perhaps when the loop is gone.
+        # Close the pipes even after a second cancellation. Garbage collection may come after the loop closes.
         process._transport.close()  # type: ignore[attr-defined]

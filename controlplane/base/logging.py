@@ -1,7 +1,7 @@
-"""Structured logging: one event a line on stderr, as JSON or as key=value, under stable event names.
+"""Structured logging to stderr, one event per line, as JSON or key=value.
 
-The event text is the name that operators search for; everything variable is a field beside it. Records of the
-standard library's `logging` (grpc, asyncio, aiohttp) come out in the same form.
+Event names are constant so that operators can search for them; variable data goes in fields. Output of the
+standard `logging` module is formatted the same way.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ _HIDDEN = "<hidden>"
 def configure_logging(
     program: str, *, fmt: LogFormat = "json", level: LogLevel = "info", stream: TextIO | None = None
 ) -> None:
-    """Set up logging of the whole process. Call it once, first thing in `main`.
+    """Configure process-wide logging. Call it once at the start of `main`.
 
-    Raises ValueError when `fmt` or `level` is not one of the allowed words.
+    Raises:
+        ValueError: `fmt` or `level` is unknown.
     """
     _check("log format", fmt, get_args(LogFormat))
     _check("log level", level, get_args(LogLevel))
@@ -50,12 +51,12 @@ def configure_logging(
 
 
 def get_logger(component: str) -> Any:
-    """A logger whose lines carry `component`. Safe at module level: it follows `configure_logging`."""
+    """Return a logger tagged with `component`. It may be created before `configure_logging` runs."""
     return structlog.get_logger(component=component)
 
 
 def hide_secrets(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Processor: the values of fields whose name tells of a secret are never written."""
+    """Redact fields whose names suggest a secret (a structlog processor)."""
     for name in event:
         if any(word in name.lower() for word in _SECRET_WORDS):
             event[name] = _HIDDEN
@@ -75,9 +76,9 @@ class _ProgramName:
         return event
 
 
-def _check(what: str, value: str, allowed: tuple[str, ...]) -> None:
+def _check(label: str, value: str, allowed: tuple[str, ...]) -> None:
     if value not in allowed:
-        raise ValueError(f"{what} {value!r} is unknown: choose one of {', '.join(allowed)}")
+        raise ValueError(f"{label} {value!r} is unknown: choose one of {', '.join(allowed)}")
 
 
 def _renderer(fmt: LogFormat) -> Processor:

@@ -21,12 +21,12 @@ _HOST = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?", re.ASCII
 
 
 class PingTargetsError(ValueError):
-    """A targets file that can't be used; the message says what is wrong."""
+    """The targets file is malformed or has too many targets."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class PingTarget:
-    """A data address of another host; `address` is a literal in canonical spelling."""
+    """Another host and its canonical data-network IP address."""
 
     host: str
     address: str
@@ -34,14 +34,18 @@ class PingTarget:
 
 @dataclass(frozen=True, slots=True)
 class PingTargets:
-    """Whom the host `source` pings."""
+    """The targets that host `source` pings."""
 
     source: str
     targets: tuple[PingTarget, ...]
 
 
 def ping_targets(source: str, targets: Iterable[PingTarget]) -> PingTargets:
-    """Targets in one order, each once, at most MAX_TARGETS. Raises PingTargetsError."""
+    """Sort and deduplicate targets.
+
+    Raises:
+        PingTargetsError: There are more than `MAX_TARGETS`.
+    """
     unique = tuple(sorted(set(targets)))
     if len(unique) > MAX_TARGETS:
         raise PingTargetsError(f"{len(unique)} targets; at most {MAX_TARGETS} are pinged")
@@ -49,14 +53,18 @@ def ping_targets(source: str, targets: Iterable[PingTarget]) -> PingTargets:
 
 
 def encode_targets(targets: PingTargets) -> bytes:
-    """The file's content; equal targets are equal bytes."""
+    """Serialize targets deterministically."""
     listed = [{"host": target.host, "address": target.address} for target in targets.targets]
     document = {"version": VERSION, "source": targets.source, "targets": listed}
     return (json.dumps(document, indent=1, sort_keys=True) + "\n").encode()
 
 
 def parse_targets(content: bytes) -> PingTargets:
-    """Inverse of `encode_targets`; the whole file counts or none of it. Raises PingTargetsError."""
+    """Parse a targets file.
+
+    Raises:
+        PingTargetsError: Any part of the file is invalid.
+    """
     try:
         document = json.loads(content)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""Requests that are refused or failed: one sentence for the caller and the gRPC status that carries it."""
+"""Exceptions that API handlers raise, each mapped to a gRPC status code."""
 
 from __future__ import annotations
 
@@ -6,48 +6,48 @@ import grpc
 
 
 class RequestError(Exception):
-    """A request that is refused or failed: what happened, to what, what to do."""
+    """A request failed. The message is sent to the caller and should name the cause and the fix."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
 
 class InvalidRequest(RequestError):
-    """An argument that can't be right."""
+    """An argument is invalid."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class NotFound(RequestError):
-    """A name that is not known."""
+    """The named object does not exist."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
 class Unavailable(RequestError):
-    """Something that is needed is away; the same request may work later, or at another host."""
+    """A dependency is unavailable. The request may succeed later or on another host."""
 
     code = grpc.StatusCode.UNAVAILABLE
 
 
-class Denied(RequestError):
-    """The caller has not shown what it takes."""
+class PermissionDenied(RequestError):
+    """The caller is not authorized for this request."""
 
     code = grpc.StatusCode.PERMISSION_DENIED
 
 
 class Unauthenticated(RequestError):
-    """Nobody knows who asks."""
+    """The caller presented no valid identity."""
 
     code = grpc.StatusCode.UNAUTHENTICATED
 
 
-class TookTooLong(RequestError):
-    """Begun, and not finished within the deadline; the sentence says what is still awaited."""
+class DeadlineExceeded(RequestError):
+    """The operation started but did not finish in time."""
 
     code = grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-class Overrun(RequestError):
-    """Commands come faster than they are taken."""
+class ResourceExhausted(RequestError):
+    """A queue is full or a rate limit was exceeded."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED

@@ -8,7 +8,7 @@ DISTRIBUTION = "akv"
 
 
 def program_version(program: str) -> str:
-    """`PROGRAM VERSION`; run from a source tree without an installation, it says so."""
+    """Return the line that `--version` prints."""
     try:
         return f"{program} {version(DISTRIBUTION)}"
     except PackageNotFoundError:

@@ -1,1 +1,1 @@
-"""The per-pod control process: card set to slot plan to dataplane, and the status file."""
+"""The gateway's control process: turns the cluster's card set into slot plans for the dataplane."""

@@ -1,4 +1,4 @@
-"""The control process of a gateway pod: reads the cluster, decides, keeps the dataplane on the plan."""
+"""Main loop of `akv-gateway`: reads the cluster, computes plans and pushes them to the dataplane."""
 
 from __future__ import annotations
 
@@ -14,35 +14,34 @@ from akv.v1 import dataplane_pb2
 
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff
-from controlplane.base.gateway_config import GatewayConfig
+from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
-from controlplane.base.tls import NewestCredentials
+from controlplane.base.nvme import CardPath
+from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.members import MemberSource
 from controlplane.gateway.pusher import PlanPusher
 from controlplane.gateway.reader import ClusterReader
 from controlplane.gateway.state import StateDir, StateError
-from controlplane.gateway.status import Picture
-from controlplane.gateway.status_writer import StatusWriter, unix_now
-from controlplane.model.cards import CardPath, RegistryEntry
+from controlplane.gateway.status import GatewayStatus, StatusWriter
+from controlplane.model.cards import RegistryEntry
 from controlplane.model.debounce import PollLimits
-from controlplane.model.plan import FIXED_LIST, GatewayPlan, fixed_plan
-from controlplane.model.plan_events import Event
+from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan, fixed_plan
 from controlplane.model.view import Decision, GatewayView
 
 log = get_logger("gateway")
 
-# How long a start waits for the dataplane's plan, which is this gateway's history.
+# Time to wait at startup for the dataplane's current plan.
 ADOPT_SECONDS = 2.0
-# Least time between two reads, so that a storm of changes is read a few times and not a thousand times.
-BETWEEN_READS = 0.02
+# Minimum seconds between reads, which coalesces bursts of watch events.
+MIN_READ_INTERVAL = 0.02
 
 Clock = Callable[[], float]
 
 
 @dataclass
 class ControlProcess:
-    """Everything that runs; `run` ends when `stop` is set and leaves nothing behind."""
+    """Owns the cluster reader, plan pusher and status writer of one gateway."""
 
     config: GatewayConfig
     state: StateDir
@@ -60,9 +59,9 @@ class ControlProcess:
             self._plan_changed,
         )
         self._status = StatusWriter(
-            Path(config.status_file), self._dataplane, self._paint, self._pusher.heard
+            Path(config.status_file), self._dataplane, self._build_status, self._pusher.on_status
         )
-        # An explicitly accepted cluster comes before the one that was pinned.
+        # `accept_cluster_uuid` overrides the pinned cluster.
         self._view = GatewayView(_limits(config), config.num_dbs, config.accept_cluster_uuid or self._pinned)
         self._fixed: GatewayPlan | None = None
         self._last_answer: float | None = None
@@ -70,7 +69,11 @@ class ControlProcess:
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
-        """Run until `stop`. Raises MetricsAddressError."""
+        """Run until `stop` is set.
+
+        Raises:
+            MetricsAddressError: The `metrics` address cannot be bound.
+        """
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._dataplane.close)
             if self.config.metrics is not None:
@@ -87,28 +90,28 @@ class ControlProcess:
             await self._until_stopped(work)
 
     async def _adopt(self) -> None:
-        """Continue from what the dataplane serves, where it serves something already."""
+        """Resume from the dataplane's current plan, if it has one."""
         try:
             served = await self._dataplane.get_plan(ADOPT_SECONDS)
         except DataplaneError as error:
-            log.info("Dataplane is not there yet", error=str(error))
+            log.info("Dataplane not ready yet", error=str(error))
             return
         if served.plan is None or served.plan.cluster_uuid == FIXED_LIST or not self.config.cluster_hostname:
             return
         self._view.adopt(served.plan)
         log.info("Plan continued", fingerprint=served.plan.fingerprint, sequence=served.sequence)
-        self._offer(self._view.plan)
+        self._publish(self._view.plan)
 
     def _cluster_work(self, stack: AsyncExitStack) -> list[Coroutine[Any, Any, None]]:
         config = self.config
         log.info("Using cluster mode", hosts=[str(host) for host in config.cluster_hosts()])
         seconds = config.cluster_etcd_timeout_ms / 1000
         files = config.cluster_credentials()
-        credentials = NewestCredentials(files) if files is not None else None
+        credentials = ReloadingCredentials(files) if files is not None else None
         source = MemberSource(config.cluster_hosts(), seconds, credentials)
         reader = ClusterReader(source, self._view, seconds, self._wake)
         stack.push_async_callback(reader.close)
-        return [self._poll(reader), reader.keep_members(config.cluster_poll_ms / 1000)]
+        return [self._poll(reader), reader.run_member_refresh(config.cluster_poll_ms / 1000)]
 
     def _use_fixed_list(self) -> None:
         devices = self.config.storage_devices or []
@@ -121,10 +124,10 @@ class ControlProcess:
         ]
         self._fixed = fixed_plan(cards, self.config.num_dbs)
         log.info("Using a fixed list of cards", cards=len(cards), fingerprint=self._fixed.fingerprint)
-        self._offer(self._fixed)
+        self._publish(self._fixed)
 
     async def _poll(self, reader: ClusterReader) -> None:
-        """Read once an interval, and in between when the watch saw a change."""
+        """Read once per interval, and early when the watch reports a change."""
         interval = self.config.cluster_poll_ms / 1000
         next_poll = self.clock()
         while True:
@@ -133,26 +136,25 @@ class ControlProcess:
             if is_poll:
                 next_poll = start + interval
             self._wake.clear()
-            self._act(await reader.read(start, is_poll))
-            await asyncio.sleep(BETWEEN_READS)
+            self._apply_decision(await reader.read(start, is_poll))
+            await asyncio.sleep(MIN_READ_INTERVAL)
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, next_poll - self.clock())):
                     await self._wake.wait()
 
-    def _act(self, decision: Decision) -> None:
-        """Carry out what the view decided: pin, log, push, and show."""
+    def _apply_decision(self, decision: Decision) -> None:
         for event in decision.events:
             _log(event)
         if decision.stale is None:
-            self._last_answer = unix_now()
+            self._last_answer = time.time()
             self._pin()
         if decision.changed:
-            self._offer(self._view.plan)
+            self._publish(self._view.plan)
         if decision.events:
             self._status.touch()
 
     def _pin(self) -> None:
-        """Write down the cluster that answered; until that works it is tried with each answer."""
+        """Persist the cluster UUID. A failed write is retried after the next successful read."""
         uuid = self._view.cluster_uuid
         if uuid is None or uuid == self._pinned:
             return
@@ -169,17 +171,17 @@ class ControlProcess:
             self._pin_error = error
             log.error("Cluster can't be pinned", error=error)
 
-    def _offer(self, plan: GatewayPlan | None) -> None:
+    def _publish(self, plan: GatewayPlan | None) -> None:
         if plan is not None:
-            self._pusher.want(plan)
+            self._pusher.set_plan(plan)
         self._status.touch()
 
     def _plan_changed(self) -> None:
         self._status.touch()
 
-    def _paint(self, dataplane: dataplane_pb2.GetStatusResponse | None) -> Picture:
+    def _build_status(self, dataplane: dataplane_pb2.GetStatusResponse | None) -> GatewayStatus:
         view = self._view
-        return Picture(
+        return GatewayStatus(
             plan=self._fixed or view.plan,
             cluster_mode=self.config.cluster_hostname is not None,
             stale=view.stale is not None or self._last_answer is None,
@@ -189,11 +191,11 @@ class ControlProcess:
             problems=len(view.problems),
             plan_in_sync=self._pusher.in_sync,
             dataplane=dataplane,
-            written=unix_now(),
+            written=time.time(),
         )
 
     async def _until_stopped(self, work: list[Coroutine[Any, Any, None]]) -> None:
-        """Run all until `stop`; a task that ends by itself is a defect and ends the process with it."""
+        """Run the tasks until `stop` is set or one of them exits, propagating its exception."""
         tasks = [asyncio.create_task(coroutine) for coroutine in work]
         stopped = asyncio.create_task(self.stop.wait())
         try:

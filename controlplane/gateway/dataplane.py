@@ -1,14 +1,14 @@
-"""The dataplane as the control process sees it: one gRPC channel over its Unix socket."""
+"""gRPC client for the dataplane, and conversion between plans and their protobuf messages."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 import grpc
-from akv.v1 import dataplane_pb2, dataplane_pb2_grpc
+from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
-from controlplane.gateway.messages import PlanError, plan_from_message, plan_to_message
-from controlplane.model.plan import GatewayPlan
+from controlplane.base.nvme import CardPath
+from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
 CALL_SECONDS = 2.0
 
@@ -23,8 +23,58 @@ _OPTIONS = (
 )
 
 
+class PlanError(ValueError):
+    """The dataplane returned a plan that this version cannot represent."""
+
+
+def plan_to_message(plan: GatewayPlan, sequence: int) -> plan_pb2.Plan:
+    return plan_pb2.Plan(
+        cluster_uuid=plan.cluster_uuid,
+        sequence=sequence,
+        layout_version=plan.layout_version,
+        num_dbs=plan.num_dbs,
+        fingerprint=plan.fingerprint,
+        slots=[_slot_to_message(card) for card in plan.cards],
+    )
+
+
+def _slot_to_message(card: PlannedCard) -> plan_pb2.SlotAssignment:
+    paths = [
+        plan_pb2.CardPath(transport=path.transport, traddr=path.traddr, trsvcid=path.trsvcid)
+        for path in card.paths
+    ]
+    target = plan_pb2.CardTarget(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
+    return plan_pb2.SlotAssignment(slot=card.slot, card=target, routable=card.routable, reason=card.reason)
+
+
+def plan_from_message(message: plan_pb2.Plan) -> GatewayPlan:
+    """Convert a message to a plan, dropping its sequence number.
+
+    Raises:
+        PlanError: A path has an unknown transport.
+    """
+    cards = tuple(_slot_from_message(slot) for slot in message.slots)
+    return GatewayPlan(message.cluster_uuid, message.num_dbs, cards, message.layout_version)
+
+
+def _slot_from_message(slot: plan_pb2.SlotAssignment) -> PlannedCard:
+    card = slot.card
+    paths = tuple(_path_from_message(path) for path in card.paths)
+    # An unknown reason maps to ABSENT, which clears as soon as the card is seen in etcd.
+    reason = next((known for known in UnroutableReason if known == slot.reason), UnroutableReason.ABSENT)
+    return PlannedCard(slot.slot, card.serial, card.nqn, card.uuid, paths, None if slot.routable else reason)
+
+
+def _path_from_message(path: plan_pb2.CardPath) -> CardPath:
+    if path.transport == "tcp":
+        return CardPath("tcp", path.traddr, path.trsvcid)
+    if path.transport == "rdma":
+        return CardPath("rdma", path.traddr, path.trsvcid)
+    raise PlanError(f"the dataplane's plan has a path with the transport {path.transport!r}")
+
+
 class DataplaneError(Exception):
-    """The dataplane did not answer, or refused. `refused` tells the second from the first."""
+    """A call failed. `refused` is True if the dataplane rejected it, and False if it was unreachable."""
 
     def __init__(self, text: str, *, refused: bool = False) -> None:
         super().__init__(text)
@@ -32,10 +82,13 @@ class DataplaneError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
-    """The plan that the dataplane serves and its sequence number; no plan and 0 when it was just started.
+class ServedPlan:
+    """The dataplane's current plan.
 
-    Not `settled`: the dataplane may as well serve the one before.
+    Attributes:
+        plan: None if no plan has been applied.
+        sequence: 0 if no plan has been applied.
+        settled: False if the previous plan may still be in effect.
     """
 
     plan: GatewayPlan | None
@@ -44,7 +97,7 @@ class Served:
 
 
 class DataplaneClient:
-    """Calls of DataplaneService, each with a deadline. Raises DataplaneError."""
+    """Client of DataplaneService. Every RPC has a deadline and raises `DataplaneError` on failure."""
 
     def __init__(self, socket_path: str) -> None:
         self._channel = grpc.aio.insecure_channel(f"unix:{socket_path}", options=_OPTIONS)
@@ -53,26 +106,25 @@ class DataplaneClient:
         )
 
     async def close(self) -> None:
-        """Close the channel; calls under way end."""
         await self._channel.close()
 
-    async def get_plan(self, seconds: float = CALL_SECONDS) -> Served:
-        """The plan that is served; waits up to `seconds` for a dataplane that is not there yet."""
+    async def get_plan(self, seconds: float = CALL_SECONDS) -> ServedPlan:
+        """Return the current plan, waiting up to `seconds` for the dataplane to come up."""
         try:
-            answer = await self._stub.GetPlan(
+            response = await self._stub.GetPlan(
                 dataplane_pb2.GetPlanRequest(), timeout=seconds, wait_for_ready=True
             )
-            if not answer.HasField("plan"):
-                return Served(None, 0)
-            plan = plan_from_message(answer.plan)
-            return Served(plan, answer.plan.sequence, settled=not answer.unsettled)
+            if not response.HasField("plan"):
+                return ServedPlan(None, 0)
+            plan = plan_from_message(response.plan)
+            return ServedPlan(plan, response.plan.sequence, settled=not response.unsettled)
         except grpc.aio.AioRpcError as error:
             raise _failure("GetPlan", error) from error
         except PlanError as error:
             raise DataplaneError(str(error), refused=True) from error
 
     async def apply_plan(self, plan: GatewayPlan, sequence: int, allow_cluster_change: bool) -> None:
-        """Give the dataplane a plan; returning means that it serves it."""
+        """Send a plan and return once it is in effect."""
         request = dataplane_pb2.ApplyPlanRequest(
             plan=plan_to_message(plan, sequence), allow_cluster_change=allow_cluster_change
         )
@@ -82,19 +134,19 @@ class DataplaneClient:
             raise _failure("ApplyPlan", error) from error
 
     async def get_status(self) -> dataplane_pb2.GetStatusResponse:
-        """The dataplane's own view of its cards."""
+        """Return card states and data path counters."""
         try:
             return await self._stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=CALL_SECONDS)
         except grpc.aio.AioRpcError as error:
             raise _failure("GetStatus", error) from error
 
     async def disconnected(self) -> None:
-        """Return when the connection is lost; a dataplane that is started again has no plan."""
+        """Wait until the connection is lost."""
         while (state := self._channel.get_state()) is grpc.ChannelConnectivity.READY:
             await self._channel.wait_for_state_change(state)
 
 
-_NOT_THERE = frozenset(
+_UNREACHABLE_CODES = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}
 )
 
@@ -102,4 +154,4 @@ _NOT_THERE = frozenset(
 def _failure(call: str, error: grpc.aio.AioRpcError) -> DataplaneError:
     code = error.code()
     text = f"{call}: {code.name.lower()}: {error.details()}"
-    return DataplaneError(text, refused=code not in _NOT_THERE)
+    return DataplaneError(text, refused=code not in _UNREACHABLE_CODES)

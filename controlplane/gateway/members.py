@@ -1,4 +1,4 @@
-"""Who are the etcd members? Asked of the cluster hosts, in gateway.yaml's order, by GetMembers."""
+"""Discovers the etcd members by calling GetMembers on the configured cluster hosts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
 from controlplane.base.logging import get_logger
-from controlplane.base.tls import TLS_OPTIONS
+from controlplane.base.security.tls import TLS_OPTIONS
 from controlplane.store.endpoints import CredentialsSource
 
 log = get_logger("members")
@@ -26,16 +26,16 @@ _OPTIONS = (
     ("grpc.max_receive_message_length", 1 << 20),
 )
 
-RefusesUuid = Callable[[str], str | None]
+UuidCheck = Callable[[str], str | None]
 
 
 class MembersError(Exception):
-    """A host (or every host) gave no members that can be used; the message says why."""
+    """No usable member list could be obtained."""
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The answer of one host: its cluster and the client addresses (`host:port`) of the etcd members."""
+    """One host's response: its cluster UUID and the etcd client endpoints (`host:port`)."""
 
     host: HostPort
     cluster_uuid: str
@@ -43,17 +43,20 @@ class Members:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """The members to use, and for each host that was refused since the last search, why."""
+class DiscoveryResult:
+    """The members to use, and a message for each host newly rejected for its cluster UUID."""
 
     members: Members
     refused: tuple[str, ...]
 
 
 class MemberSource:
-    """Finds a host of our cluster. The host that answered last is asked first, then the others in order.
+    """Queries cluster hosts for members, starting with the last host that succeeded.
 
-    `credentials` are for the hosts and for etcd; without them both must be on loopback addresses.
+    Args:
+        hosts: API addresses in order of preference.
+        seconds: Timeout of each name lookup and call.
+        credentials: TLS credentials for hosts and etcd. Without them, only loopback addresses are allowed.
     """
 
     def __init__(
@@ -64,54 +67,62 @@ class MemberSource:
         self._seconds = seconds
         self._current: HostPort | None = None
         self._failures: dict[HostPort, str] = {}
-        self._set_aside: set[HostPort] = set()
+        self._deprioritized: set[HostPort] = set()
 
     def __len__(self) -> int:
         return len(self._hosts)
 
-    def set_aside(self, members: Members) -> None:
-        """Ask this host last from now on: the etcd that it named is not our cluster's."""
-        self._set_aside.add(members.host)
+    def deprioritize(self, members: Members) -> None:
+        """Try this host last, because the etcd members it listed returned stale data."""
+        self._deprioritized.add(members.host)
 
-    async def find(self, refuses: RefusesUuid) -> Found:
-        """Members from the first host that answers and belongs to our cluster. Raises MembersError."""
+    async def find(self, check_uuid: UuidCheck) -> DiscoveryResult:
+        """Return the members from the first responding host whose cluster passes `check_uuid`.
+
+        Raises:
+            MembersError: Every host failed or was rejected.
+        """
         refused: list[str] = []
         for host in self._order():
             try:
-                members = await ask_members(host, self._seconds, self.credentials)
+                members = await fetch_members(host, self._seconds, self.credentials)
             except MembersError as error:
-                self._note(host, str(error))
+                self._record_failure(host, str(error))
                 continue
-            why = refuses(members.cluster_uuid)
-            if why is None:
-                self._settle(host)
-                return Found(members, tuple(refused))
-            if self._note(host, why):
-                refused.append(f"{host}: {why}")
+            reason = check_uuid(members.cluster_uuid)
+            if reason is None:
+                self._record_success(host)
+                return DiscoveryResult(members, tuple(refused))
+            if self._record_failure(host, reason):
+                refused.append(f"{host}: {reason}")
         raise MembersError("; ".join(f"{host}: {self._failures[host]}" for host in self._hosts))
 
     def _order(self) -> list[HostPort]:
-        return sorted(self._hosts, key=lambda host: (host in self._set_aside, host != self._current))
+        return sorted(self._hosts, key=lambda host: (host in self._deprioritized, host != self._current))
 
-    def _note(self, host: HostPort, why: str) -> bool:
-        """Remember why `host` can't be used; True, and a line in the log, when that is news."""
-        if self._failures.get(host) == why:
+    def _record_failure(self, host: HostPort, reason: str) -> bool:
+        """Record a host's failure. Logs it and returns True if the reason is new."""
+        if self._failures.get(host) == reason:
             return False
-        self._failures[host] = why
-        log.warning("Cluster host gives no members", host=str(host), why=why)
+        self._failures[host] = reason
+        log.warning("Member discovery failed", host=str(host), reason=reason)
         return True
 
-    def _settle(self, host: HostPort) -> None:
+    def _record_success(self, host: HostPort) -> None:
         self._current = host
-        self._set_aside.discard(host)
+        self._deprioritized.discard(host)
         if self._failures.pop(host, None) is not None:
-            log.info("Cluster host gives members again", host=str(host))
+            log.info("Member discovery recovered", host=str(host))
 
 
-async def ask_members(
+async def fetch_members(
     host: HostPort, seconds: float, credentials: CredentialsSource | None = None
 ) -> Members:
-    """Ask one host; without credentials over loopback only (insecure-loopback). Raises MembersError."""
+    """Query one host for the etcd members.
+
+    Raises:
+        MembersError: The call failed, or the response has no usable endpoint.
+    """
     secure = credentials is not None
     try:
         async with asyncio.timeout(seconds):
@@ -121,10 +132,10 @@ async def ask_members(
     async with _channel(str(address), credentials) as channel:
         stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
         try:
-            answer = await stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=seconds)
+            response = await stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=seconds)
         except grpc.aio.AioRpcError as error:
             raise MembersError(_describe(error, seconds)) from error
-    return Members(host, answer.cluster_uuid, _endpoints(answer, secure=secure))
+    return Members(host, response.cluster_uuid, _endpoints(response, secure=secure))
 
 
 def _channel(target: str, credentials: CredentialsSource | None) -> grpc.aio.Channel:
@@ -134,7 +145,7 @@ def _channel(target: str, credentials: CredentialsSource | None) -> grpc.aio.Cha
 
 
 def _describe(error: grpc.aio.AioRpcError, seconds: float) -> str:
-    """One stable line: gRPC's own details carry changing addresses and times."""
+    """Describe an error without gRPC's varying details, so that repeats can be recognised."""
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"no answer within {seconds:g} s"
     if error.code() is grpc.StatusCode.UNAVAILABLE:
@@ -144,48 +155,48 @@ def _describe(error: grpc.aio.AioRpcError, seconds: float) -> str:
 
 def _describe_unavailable(details: str) -> str:
     if "verif" in details or "handshake" in details:
-        return "it shows no certificate of a host of our cluster; compare cluster_ca"
+        return "host certificate verification failed; check cluster_ca"
     if "connect" in details and "closed" not in details:
         return "no connection"
-    return "the connection was ended; with TLS: does it take our certificate?"
+    return "connection closed by the host; check that it accepts cluster_cert"
 
 
 async def _resolve(host: HostPort, *, secure: bool) -> HostPort:
-    """The host's address, which must be on this machine as long as nothing protects the connection."""
+    """Resolve a host. Without TLS, all its addresses must be loopback."""
     try:
         infos = await asyncio.get_running_loop().getaddrinfo(host.host, host.port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise MembersError(f"its name can't be resolved: {error.strerror}") from error
     addresses = [str(info[4][0]) for info in infos]
-    foreign = [address for address in addresses if not is_loopback(address)]
-    if foreign and not secure:
-        raise MembersError(f"{foreign[0]} is not a loopback address, as insecure-loopback demands")
+    remote = [address for address in addresses if not is_loopback(address)]
+    if remote and not secure:
+        raise MembersError(f"{remote[0]} is not a loopback address, as insecure-loopback demands")
     return HostPort(addresses[0], host.port)
 
 
-def _endpoints(answer: cluster_pb2.GetMembersResponse, *, secure: bool) -> tuple[str, ...]:
-    """Client addresses of the started members, voters alone where there are any."""
-    if len(answer.members) > MAX_MEMBERS:
-        raise MembersError(f"it names {len(answer.members)} members; at most {MAX_MEMBERS} are possible")
-    started = [member for member in answer.members if member.started and member.client_urls]
+def _endpoints(response: cluster_pb2.GetMembersResponse, *, secure: bool) -> tuple[str, ...]:
+    """Return the client endpoints of started voters, or of learners if there are no voters."""
+    if len(response.members) > MAX_MEMBERS:
+        raise MembersError(f"it lists {len(response.members)} members; at most {MAX_MEMBERS} are possible")
+    started = [member for member in response.members if member.started and member.client_urls]
     usable = [member for member in started if not member.learner] or started
     endpoints = [_endpoint(url, secure=secure) for member in usable for url in member.client_urls]
     if not endpoints:
-        raise MembersError("it names no etcd member that was started")
+        raise MembersError("it lists no started etcd member")
     return tuple(dict.fromkeys(endpoints))
 
 
 def _endpoint(url: str, *, secure: bool) -> str:
-    scheme, found, rest = url.partition("://")
-    wanted = "https" if secure else "http"
-    if not found or scheme != wanted:
+    scheme, separator, rest = url.partition("://")
+    expected = "https" if secure else "http"
+    if not separator or scheme != expected:
         raise MembersError(
-            f"it names the etcd address {url!r}, which must begin with {wanted}://; see cluster_security"
+            f"it lists the etcd address {url!r}, which must begin with {expected}://; see cluster_security"
         )
     try:
         address = parse_host_port(rest.rstrip("/"))
     except AddressError as error:
-        raise MembersError(f"it names an etcd address that is none: {error}") from error
+        raise MembersError(f"it lists an invalid etcd address: {error}") from error
     if not secure and not is_loopback(address.host):
-        raise MembersError(f"it names etcd at {address}, which is no loopback address (insecure-loopback)")
+        raise MembersError(f"it lists etcd at {address}, which is not a loopback address (insecure-loopback)")
     return str(address)

@@ -1,15 +1,19 @@
-"""Serves the text of the status file over HTTP. Apart: only those who ask for it load an HTTP server."""
+"""HTTP endpoint for the status file. A separate module, so that aiohttp is imported only when needed."""
 
 from __future__ import annotations
 
 from aiohttp import web
 
 from controlplane.base.addresses import HostPort
-from controlplane.gateway.status_writer import MetricsAddressError, StatusWriter
+from controlplane.gateway.status import MetricsAddressError, StatusWriter
 
 
 async def serve_metrics(address: HostPort, writer: StatusWriter) -> web.AppRunner:
-    """Serve the status text at /metrics until the runner is cleaned up. Raises MetricsAddressError."""
+    """Serve `/metrics` until the returned runner is cleaned up.
+
+    Raises:
+        MetricsAddressError: The address cannot be bound.
+    """
 
     async def metrics(_: web.Request) -> web.Response:
         return web.Response(text=writer.text, content_type="text/plain")

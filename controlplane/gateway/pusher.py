@@ -1,4 +1,4 @@
-"""Keeps the dataplane on the newest plan, whichever of the two processes was restarted."""
+"""Keeps the dataplane on the latest plan across restarts of either process."""
 
 from __future__ import annotations
 
@@ -9,19 +9,23 @@ from akv.v1 import dataplane_pb2
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
-from controlplane.gateway.dataplane import DataplaneClient, DataplaneError, Served
+from controlplane.gateway.dataplane import DataplaneClient, DataplaneError, ServedPlan
 from controlplane.model.plan import FIXED_LIST, GatewayPlan
 
 log = get_logger("plan-push")
 
 
 class PlanPusher:
-    """Pushes the wanted plan until the dataplane has it, and again to a dataplane that was started anew.
+    """Reconciles the dataplane's plan with the desired plan.
 
-    What the dataplane serves is always read before it is compared, and a plan counts as served only after the
-    dataplane has taken it. Sequence numbers go on from the dataplane's own. The status that is asked for all
-    the time says whether that is still so (`heard`): a suspended process keeps its connection, but serves
-    nothing. `changed` is called when `in_sync` has changed for longer than such a look takes.
+    After each connection the pusher reads the dataplane's plan and continues from its sequence number. A
+    suspended dataplane keeps its connection open, so status responses are used to detect it.
+
+    Args:
+        dataplane: Client to push through.
+        backoff: Delays between failed attempts.
+        accepted_uuid: A cluster whose plan may replace that of another cluster.
+        changed: Called when `in_sync` changes, except during a recheck that succeeds.
     """
 
     def __init__(
@@ -34,90 +38,89 @@ class PlanPusher:
         self._dataplane = dataplane
         self._backoff = backoff
         self._accepted_uuid = accepted_uuid
-        self._tell_changed = changed
-        self._wanted: GatewayPlan | None = None
-        self._served: Served | None = None
+        self._on_sync_change = changed
+        self._desired: GatewayPlan | None = None
+        self._served: ServedPlan | None = None
         self._sequence = 0
         self._changed = asyncio.Event()
-        self._doubt = False
-        self._silent = False
-        self._told_in_sync = False
+        self._needs_recheck = False
+        self._unresponsive = False
+        self._notified_in_sync = False
         self._last_error: str | None = None
 
     @property
     def in_sync(self) -> bool:
-        """The dataplane is connected and serves the wanted plan."""
-        return self._served is not None and not self._silent and self._serves_wanted(self._served)
+        """True if the dataplane is responsive and serves the desired plan."""
+        return self._served is not None and not self._unresponsive and self._serves_desired(self._served)
 
-    def want(self, plan: GatewayPlan) -> None:
-        """Make `plan` the one to be served; returns at once."""
-        self._wanted = plan
+    def set_plan(self, plan: GatewayPlan) -> None:
+        """Set the desired plan without waiting for it to be applied."""
+        self._desired = plan
         self._changed.set()
 
-    def heard(self, answer: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
-        """Take an answer to GetStatus, or why there was none.
+    def on_status(self, response: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
+        """Handle a GetStatus result.
 
-        One that does not tell of the plan served so far is no fault by itself (it may be from before the last
-        push), but makes the pusher read the plan again.
+        An error or an unexpected sequence number only triggers a recheck, since it may predate the last push.
         """
         if self._served is None:
             return
-        self._silent = isinstance(answer, DataplaneError)
-        if isinstance(answer, DataplaneError) or answer.plan_sequence != self._served.sequence:
-            self._doubt = True
+        self._unresponsive = isinstance(response, DataplaneError)
+        if isinstance(response, DataplaneError) or response.plan_sequence != self._served.sequence:
+            self._needs_recheck = True
             self._changed.set()
 
     async def run(self) -> None:
-        """Push for ever; ends by cancellation."""
+        """Reconcile until cancelled."""
         while True:
             try:
-                await self._follow()
+                await self._sync_connection()
             except DataplaneError as error:
                 self._report(error)
                 await asyncio.sleep(self._backoff.next())
 
-    async def _follow(self) -> None:
-        """One connection: read what is served, then push each plan that differs, until it is lost."""
+    async def _sync_connection(self) -> None:
+        """Push plan changes until the connection is lost."""
         self._served = await self._read()
         lost = asyncio.create_task(self._dataplane.disconnected())
         lost.add_done_callback(lambda _: self._changed.set())
         try:
             while not lost.done():
                 self._changed.clear()
-                if self._doubt:
+                if self._needs_recheck:
                     self._served = await self._read()
-                if self._wanted is not None and not self._serves_wanted(self._served):
-                    await self._push(self._wanted, self._served)
+                if self._desired is not None and not self._serves_desired(self._served):
+                    await self._push(self._desired, self._served)
                 self._recovered()
-                self._tell()
+                self._notify()
                 await self._changed.wait()
         finally:
             self._served = None
-            self._tell()
+            self._notify()
             lost.cancel()
             await asyncio.gather(lost, return_exceptions=True)
         log.warning("Dataplane connection lost")
 
-    def _serves_wanted(self, served: Served) -> bool:
-        return served.settled and served.plan == self._wanted
+    def _serves_desired(self, served: ServedPlan) -> bool:
+        return served.settled and served.plan == self._desired
 
-    async def _read(self) -> Served:
-        self._doubt = False  # one that comes up while the answer is under way is asked about anew
+    async def _read(self) -> ServedPlan:
+        self._needs_recheck = False  # cleared first, so that a request made during the call is not lost
         served = await self._dataplane.get_plan()
-        self._silent = False
+        self._unresponsive = False
         self._sequence = max(self._sequence, served.sequence)
         return served
 
-    def _tell(self) -> None:
-        # Whoever is told asks for a status: one that fails or tells of no plan must not lead to the next.
-        if self.in_sync != self._told_in_sync:
-            self._told_in_sync = self.in_sync
-            self._tell_changed()
+    def _notify(self) -> None:
+        # The callback triggers a status call, so notifying without a change could loop forever.
+        if self.in_sync != self._notified_in_sync:
+            self._notified_in_sync = self.in_sync
+            self._on_sync_change()
 
-    async def _push(self, plan: GatewayPlan, served: Served) -> None:
+    async def _push(self, plan: GatewayPlan, served: ServedPlan) -> None:
         self._sequence += 1
         await self._dataplane.apply_plan(plan, self._sequence, self._may_change_cluster(plan, served))
-        self._served = Served(plan, self._sequence)
+        self._served = ServedPlan(plan, self._sequence)
         log.info(
             "Plan applied",
             fingerprint=plan.fingerprint,
@@ -126,25 +129,25 @@ class PlanPusher:
             routable=len(plan.routable),
         )
 
-    def _may_change_cluster(self, plan: GatewayPlan, served: Served) -> bool:
-        """Another cluster needs an explicit setting; a fixed list in gateway.yaml, now or before, is one."""
+    def _may_change_cluster(self, plan: GatewayPlan, served: ServedPlan) -> bool:
+        """Allow a switch to `accept_cluster_uuid`, or to or from a fixed card list."""
         if plan.cluster_uuid == self._accepted_uuid:
             return True
         return FIXED_LIST in (plan.cluster_uuid, served.plan.cluster_uuid if served.plan else FIXED_LIST)
 
     def _report(self, error: DataplaneError) -> None:
-        """Each failure once, however often it comes back."""
+        """Log a failure unless it repeats the previous one."""
         if str(error) == self._last_error:
             return
         self._last_error = str(error)
-        fingerprint = self._wanted.fingerprint if self._wanted else None
+        fingerprint = self._desired.fingerprint if self._desired else None
         if error.refused:
-            log.error("Dataplane refuses", error=str(error), fingerprint=fingerprint)
+            log.error("Dataplane rejected the plan", error=str(error), fingerprint=fingerprint)
         else:
-            log.warning("Dataplane does not answer", error=str(error), fingerprint=fingerprint)
+            log.warning("Dataplane unreachable", error=str(error), fingerprint=fingerprint)
 
     def _recovered(self) -> None:
         self._backoff.reset()
         if self._last_error is not None:
             self._last_error = None
-            log.info("Dataplane answers again")
+            log.info("Dataplane recovered")

@@ -1,24 +1,104 @@
-"""Reads the cluster for the view: finds members, reads a snapshot, goes on to the next host if it must."""
+"""Reads cluster snapshots from etcd, failing over between members and hosts."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
+from controlplane.base.backoff import Backoff
+from controlplane.base.logging import get_logger
 from controlplane.gateway.members import Members, MembersError, MemberSource
-from controlplane.gateway.session import EtcdSession
+from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.view import Decision, GatewayView
+from controlplane.store import schema
+from controlplane.store.client import EtcdClient
+from controlplane.store.endpoints import CredentialsSource
 from controlplane.store.errors import StoreError
+from controlplane.store.snapshot import read_snapshot
+from controlplane.store.watch import Watch
 
 REFRESH_SECONDS = 10.0
 
 
-class ClusterReader:
-    """One read at a time; each call of it has a deadline, and none raises.
+log = get_logger("cluster-session")
 
-    The members come from the first host of our cluster that answers, and are asked for again from time to
-    time and soon after a failure. Where an etcd answers that is not our cluster's, the next member and then
-    the next host is asked in the same read.
+
+class EtcdSession:
+    """An etcd client with a watch that sets `wake` on every change.
+
+    The watch only triggers early reads, so its failure delays a change by at most one poll interval.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        seconds: float,
+        wake: asyncio.Event,
+        credentials: CredentialsSource | None = None,
+    ) -> None:
+        self._client = EtcdClient(endpoints, call_seconds=seconds, credentials=credentials)
+        self._seconds = seconds
+        self._wake = wake
+        self._watch: asyncio.Task[None] | None = None
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        return self._client.endpoints
+
+    def use_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Switch to these members, keeping connections to those that remain."""
+        self._client.set_endpoints(endpoints)
+
+    async def read(self) -> ClusterSnapshot:
+        """Read a linearizable snapshot.
+
+        Raises:
+            StoreError: No member responded in time.
+        """
+        return await read_snapshot(self._client, seconds=self._seconds)
+
+    def watch_after(self, revision: int) -> None:
+        """Watch for everything after `revision`, unless a watch runs already."""
+        if self._watch is not None and self._watch.done():
+            log.error("Cluster watch ended", error=repr(self._watch.exception()))
+            self._watch = None
+        if self._watch is None:
+            self._watch = asyncio.create_task(self._run_watch(revision + 1), name="cluster-watch")
+
+    async def avoid_current(self) -> None:
+        """Switch away from a member that returned stale data, and stop the watch, which may use it too."""
+        self._client.avoid_current()
+        await self._stop_watch()
+
+    async def close(self) -> None:
+        await self._stop_watch()
+        await self._client.close()
+
+    async def _stop_watch(self) -> None:
+        if self._watch is not None:
+            self._watch.cancel()
+            await asyncio.gather(self._watch, return_exceptions=True)
+            self._watch = None
+
+    async def _run_watch(self, start_revision: int) -> None:
+        backoff = Backoff(1.0, 30.0)
+        while True:
+            try:
+                async with Watch(
+                    self._client, (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX), start_revision
+                ) as items:
+                    async for _ in items:
+                        self._wake.set()
+            except StoreError as error:
+                log.warning("Cluster watch refused", error=str(error))
+            await asyncio.sleep(backoff.next())
+
+
+class ClusterReader:
+    """Feeds snapshots and read failures into a `GatewayView`. Supports one read at a time.
+
+    If the view rejects a snapshot, the same read tries the other members and then the other hosts.
     """
 
     def __init__(self, source: MemberSource, view: GatewayView, seconds: float, wake: asyncio.Event) -> None:
@@ -32,30 +112,34 @@ class ClusterReader:
         self._refresh = asyncio.Event()
 
     async def close(self) -> None:
-        """Close the connections."""
         if self._session is not None:
             await self._session.close()
             self._session = None
 
     async def read(self, now: float, is_poll: bool) -> Decision:
-        """One read that began at `now`; the view's decision about what came of it."""
-        decision = Decision(stale="no host was asked")
+        """Read the cluster once. Failures are reported in the decision and never raised.
+
+        Args:
+            now: Start time in monotonic seconds.
+            is_poll: False for an early read triggered by the watch.
+        """
+        decision = Decision(stale="no cluster host is configured")
         for _ in range(len(self._source)):
             before = decision
             try:
                 session = await self._open()
-                before = _joined(before, self._tell_refused(now))
+                before = _merge(before, self._report_rejected_hosts(now))
                 decision = await self._read_members(session, now, is_poll)
             except (StoreError, MembersError) as error:
                 self._refresh.set()
-                return _joined(before, self._view.failed(str(error), now))
-            decision = _joined(before, decision)
+                return _merge(before, self._view.failed(str(error), now))
+            decision = _merge(before, decision)
             if decision.stale is None:
                 break
-            await self._leave_host()
+            await self._switch_host()
         return decision
 
-    async def keep_members(self, pause: float) -> None:
+    async def run_member_refresh(self, pause: float) -> None:
         """Refresh the members every REFRESH_SECONDS, sooner (after `pause`) when a read failed."""
         while True:
             await asyncio.sleep(pause)
@@ -66,19 +150,19 @@ class ClusterReader:
             await self.refresh_members()
 
     async def refresh_members(self) -> None:
-        """Ask for the members again; when no host answers, those that are known stay in use."""
+        """Rediscover the members, keeping the current ones if no host responds."""
         session = self._session
         if session is None:
             return
         try:
             members = await self._find()
         except MembersError:
-            return  # the source has told why
+            return  # already logged by MemberSource
         if session is self._session:
             session.use_endpoints(members.endpoints)
 
     async def _open(self) -> EtcdSession:
-        """The session; where there is none, with members that are asked for now."""
+        """Return the session, discovering members and connecting if necessary."""
         if self._session is None:
             self._members = await self._find()
             self._session = EtcdSession(
@@ -87,36 +171,36 @@ class ClusterReader:
         return self._session
 
     async def _find(self) -> Members:
-        found = await self._source.find(self._view.refuses_uuid)
-        self._refused += found.refused
-        return found.members
+        result = await self._source.find(self._view.check_uuid)
+        self._refused += result.refused
+        return result.members
 
-    def _tell_refused(self, now: float) -> Decision:
-        """Hosts that are not our cluster's are stale, although another one will answer."""
+    def _report_rejected_hosts(self, now: float) -> Decision:
+        """Report hosts from other clusters as stale, even though another host succeeded."""
         decision = Decision()
-        for why in self._refused:
-            decision = _joined(decision, self._view.failed(why, now))
+        for reason in self._refused:
+            decision = _merge(decision, self._view.failed(reason, now))
         self._refused.clear()
         return decision
 
     async def _read_members(self, session: EtcdSession, now: float, is_poll: bool) -> Decision:
-        """Read until a member answers as our cluster's, each member once."""
+        """Try each member once, until the view accepts a snapshot."""
         decision = Decision()
         for _ in session.endpoints:
             snapshot = await session.read()
-            decision = _joined(decision, self._view.observe(snapshot, now, is_poll))
+            decision = _merge(decision, self._view.observe(snapshot, now, is_poll))
             if decision.stale is None:
                 session.watch_after(snapshot.revision)
                 break
             await session.avoid_current()
         return decision
 
-    async def _leave_host(self) -> None:
+    async def _switch_host(self) -> None:
         if self._members is not None:
-            self._source.set_aside(self._members)
+            self._source.deprioritize(self._members)
         await self.close()
 
 
-def _joined(first: Decision, second: Decision) -> Decision:
-    """Both one after the other: all events, and the outcome of the second."""
+def _merge(first: Decision, second: Decision) -> Decision:
+    """Combine consecutive decisions. The second determines staleness."""
     return Decision(first.events + second.events, first.changed or second.changed, second.stale)

@@ -1,25 +1,24 @@
-"""What the control process keeps in `state_dir`: the pinned cluster, and a lock against a second process."""
+"""The gateway's `state_dir`: the pinned cluster UUID and the single-instance lock."""
 
 from __future__ import annotations
 
-import fcntl
 import os
 import uuid
 from pathlib import Path
 from typing import Self
 
-from controlplane.base.text_file import write_atomically
+from controlplane.base.files import try_lock, write_atomically
 
 PIN_FILE = "cluster_uuid"
 LOCK_FILE = "control.lock"
 
 
 class StateError(Exception):
-    """`state_dir` can't be used; the message says what is wrong and what to do."""
+    """`state_dir` is inaccessible, corrupt or locked by another process."""
 
 
 class StateDir:
-    """The open and locked directory. A context manager; the lock ends with the process, however it ends."""
+    """Context manager that holds the lock on the state directory. Failures raise `StateError`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -32,7 +31,7 @@ class StateDir:
         os.close(self._lock)
 
     def pinned_uuid(self) -> str | None:
-        """The cluster that this gateway belongs to; None before the first answer. Raises StateError."""
+        """Return the pinned cluster UUID, or None if there is none."""
         path = self._path / PIN_FILE
         try:
             text = path.read_text(encoding="ascii").strip()
@@ -47,7 +46,7 @@ class StateDir:
             ) from error
 
     def pin(self, cluster_uuid: str) -> None:
-        """Write the pinned cluster (0600) so that it is there in whole or not at all. Raises StateError."""
+        """Store the cluster UUID atomically with mode 0600."""
         path = self._path / PIN_FILE
         try:
             write_atomically(path, f"{cluster_uuid}\n", 0o600, durable=True)
@@ -58,16 +57,13 @@ class StateDir:
         path = self._path / LOCK_FILE
         try:
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            lock = try_lock(path)
         except OSError as error:
             raise StateError(
                 f"state_dir: {path} can't be opened: {error.strerror}; change state_dir"
             ) from error
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(lock)
+        if lock is None:
             raise StateError(
                 f"state_dir: another akv-gateway runs with {self._path}; stop it, or choose another state_dir"
-            ) from None
+            )
         return lock

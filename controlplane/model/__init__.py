@@ -1,1 +1,1 @@
-"""Pure domain of the card cluster: cards, health, slot plan, routing, debouncing. No I/O, no clocks."""
+"""Domain model of the card cluster: records, slot plans and debouncing. It has no I/O and no clocks."""

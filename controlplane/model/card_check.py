@@ -1,7 +1,7 @@
-"""Does a card say the serial that its host's card CLI says? Pure: from the card's answers to a verdict.
+"""Verifies the serial from the card CLI against the card's own NVMe Identify data.
 
-The serial in etcd must be that of the NVMe-oF subsystem: gateways connect by it. So a new or changed card is
-asked itself before its serial is registered, since a registered serial holds a slot for good.
+Gateways connect by serial, and a registered serial holds a slot until an operator removes it. Hosts therefore
+verify new and changed cards before registering them.
 """
 
 from __future__ import annotations
@@ -10,14 +10,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from controlplane.model.cards import CardPath, CardRecord
+from controlplane.base.nvme import CardPath
+from controlplane.model.cards import CardRecord
 
 CheckState = Literal["checked", "unchecked", "mismatch", "duplicate"]
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """What came back from one address: the subsystem's serial and namespaces, or why nothing did."""
+class IdentifyResult:
+    """Identify data from one address, or the error if the command failed."""
 
     serial: str = ""
     multi_controller: bool = False
@@ -27,7 +28,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class CardCheck:
-    """The verdict on one listed card, as the cluster shows it; `text` says why and what to do."""
+    """Operator-facing result of a serial check. `text` gives the cause and the fix."""
 
     host: str
     device: str
@@ -38,35 +39,45 @@ class CardCheck:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
-    """A verdict, and the addresses that a gateway may use: those where another serial answers are not."""
+class SerialVerdict:
+    """A check result and the paths that gateways may use."""
 
     check: CardCheck
     usable: tuple[CardPath, ...]
 
 
-def judge_serial(record: CardRecord, answers: Mapping[CardPath, Answer]) -> Judgement:
-    """Compare a listed card with what its addresses answered; one without an answer yet is unchecked."""
-    other = {path: answer for path, answer in answers.items() if answer.serial not in {"", record.xdp_serial}}
+def verify_serial(record: CardRecord, results: Mapping[CardPath, IdentifyResult]) -> SerialVerdict:
+    """Compare a card's serial with the Identify results that have arrived so far.
+
+    If any path reports another serial, only paths that confirmed the expected one remain usable.
+    """
+    other = {path: result for path, result in results.items() if result.serial not in {"", record.xdp_serial}}
     usable = tuple(path for path in record.paths if path not in other)
     if other:
-        proven = tuple(path for path in usable if path in answers and answers[path].serial)
-        return Judgement(_check(record, "mismatch", _mismatch(record, other, proven)), proven)
-    if any(answer.serial for answer in answers.values()):
-        return Judgement(_check(record, "checked", ""), usable)
-    return Judgement(_check(record, "unchecked", _silence(record, answers)), usable)
+        confirmed = tuple(path for path in usable if path in results and results[path].serial)
+        return SerialVerdict(
+            _check(record, "mismatch", _mismatch_message(record, other, confirmed)), confirmed
+        )
+    if any(result.serial for result in results.values()):
+        return SerialVerdict(_check(record, "checked", ""), usable)
+    return SerialVerdict(_check(record, "unchecked", _unchecked_message(record, results)), usable)
 
 
-def judge_twin(record: CardRecord, own: Answer | None, other: CardRecord, theirs: Answer | None) -> str:
-    """Why `other`, which has the same serial and NQN, is another card; empty when that is not proven.
+def find_serial_conflict(
+    record: CardRecord, own: IdentifyResult | None, other: CardRecord, theirs: IdentifyResult | None
+) -> str | None:
+    """Check if two records with the same serial and NQN are different cards.
 
-    Both must have answered, and be controllers of one subsystem: it says that it has several (CMIC), and
-    its namespaces are the same from both sides. A card that moved leaves a record that no one answers for.
+    They are the same card if both report a multi-controller subsystem (CMIC) with equal namespaces. A record
+    whose card does not respond proves nothing, because the card may have moved.
+
+    Returns:
+        A message if they are provably different cards, otherwise None.
     """
     if own is None or theirs is None or not own.serial or own.serial != theirs.serial:
-        return ""
+        return None
     if own.multi_controller and theirs.multi_controller and own.namespaces == theirs.namespaces:
-        return ""
+        return None
     return (
         f"serial {record.xdp_serial} is also that of {other.host} {other.device}, which is another card: "
         "give one of them a serial of its own; the first that was in use stays in use"
@@ -77,25 +88,27 @@ def _check(record: CardRecord, state: CheckState, text: str) -> CardCheck:
     return CardCheck(record.host, record.device, record.xdp_serial, record.nqn, state, text)
 
 
-def _mismatch(record: CardRecord, other: Mapping[CardPath, Answer], proven: tuple[CardPath, ...]) -> str:
-    """Beside a wrong address, only those count that gave the right serial."""
-    path, answer = min(other.items())
-    where = f"{path.transport}:{path.traddr}:{path.trsvcid}"
-    told = (
-        f"the card CLI says serial {record.xdp_serial}, the NVMe-oF subsystem at {where} says {answer.serial}"
+def _mismatch_message(
+    record: CardRecord, other: Mapping[CardPath, IdentifyResult], confirmed: tuple[CardPath, ...]
+) -> str:
+    path, result = min(other.items())
+    address = f"{path.transport}:{path.traddr}:{path.trsvcid}"
+    message = (
+        f"the card CLI says serial {record.xdp_serial}, "
+        f"the NVMe-oF subsystem at {address} says {result.serial}"
     )
-    if proven:
-        return f"{told}; that address is not used: correct the card's addresses"
+    if confirmed:
+        return f"{message}; that address is not used: correct the card's addresses"
     return (
-        f"{told}; it is not used: set AWC_XDP_SERIALS={record.device}:{answer.serial} in "
+        f"{message}; it is not used: set AWC_XDP_SERIALS={record.device}:{result.serial} in "
         "/etc/adp/awide-cluster/adpcli_compat.env and restart awide-cluster"
     )
 
 
-def _silence(record: CardRecord, answers: Mapping[CardPath, Answer]) -> str:
+def _unchecked_message(record: CardRecord, results: Mapping[CardPath, IdentifyResult]) -> str:
     if record.state != "running":
-        return "it does not run, so its serial can't be asked"
-    errors = [answer.error for _, answer in sorted(answers.items()) if answer.error]
+        return "serial not verified: the card is not running"
+    errors = [result.error for _, result in sorted(results.items()) if result.error]
     if not record.paths:
-        return "it has no address, so its serial can't be asked"
-    return f"its serial can't be asked: {errors[0]}" if errors else "its serial is being asked"
+        return "serial not verified: the card has no address"
+    return f"serial not verified: {errors[0]}" if errors else "serial check in progress"

@@ -1,10 +1,26 @@
-"""Cards, hosts and health as the cluster knows them (records of DESIGN.md, "Records in etcd")."""
+"""Records of cards, hosts and health. Field annotations define what `store.codec` accepts from etcd."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Literal
+from typing import Annotated, Literal
+
+from pydantic import Field, FiniteFloat, PlainSerializer, PlainValidator
+
+from controlplane.base.nvme import CardPath, NamespaceUuid, Nqn, Serial
+
+
+def _parse_flag(value: object) -> bool:
+    if type(value) is not int or value not in (0, 1):
+        raise ValueError("must be 0 or 1")
+    return bool(value)
+
+
+NonEmptyStr = Annotated[str, Field(min_length=1)]
+# A boolean that is stored as 0 or 1.
+NumericBool = Annotated[bool, PlainValidator(_parse_flag), PlainSerializer(int, return_type=int)]
+RecordKind = Literal["config", "registry", "node", "card", "health"]
 
 
 class Health(IntEnum):
@@ -15,57 +31,54 @@ class Health(IntEnum):
     UNKNOWN = 2
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class CardPath:
-    """One way to reach a card over NVMe-oF. `traddr` is a literal address in canonical spelling."""
-
-    transport: Literal["tcp", "rdma"]
-    traddr: str
-    trsvcid: str
-
-
 @dataclass(frozen=True, slots=True)
 class RegistryEntry:
-    """`/cluster/cards/<serial>`: created once, never overwritten with another identity."""
+    """A card's immutable identity and join order, stored at `/cluster/cards/<serial>`."""
 
-    serial: str
-    nqn: str
-    uuid: str
-    join_seq: int
+    serial: Serial
+    nqn: Nqn
+    uuid: NamespaceUuid
+    join_seq: Annotated[int, Field(ge=1, lt=2**63)]
 
 
 @dataclass(frozen=True, slots=True)
 class CardRecord:
-    """`/targets/<host>/cards/<device>`: what a host says it has. `device` (xdpN) is only an attribute."""
+    """A card as its host reports it, stored at `/targets/<host>/cards/<device>`.
+
+    The serial identifies the card. The device name (xdpN) may change.
+    """
 
     host: str
     device: str
-    xdp_serial: str
-    nqn: str
+    xdp_serial: NonEmptyStr
+    nqn: NonEmptyStr
     uuid: str
     paths: tuple[CardPath, ...]
-    state: str = "running"
+    state: NonEmptyStr = "running"
 
 
 @dataclass(frozen=True, slots=True)
 class HealthRecord:
-    """`/targets/<host>/health/<device>`: the leader's verdict; ignored when its serial is not the card's."""
+    """The leader's health verdict, stored at `/targets/<host>/health/<device>`.
+
+    It applies only if `xdp_serial` matches the card record. `since` is in Unix seconds.
+    """
 
     host: str
     device: str
-    xdp_serial: str
+    xdp_serial: NonEmptyStr
     health_xdp: Health
     last_known: Health
-    since: float
+    since: FiniteFloat
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class HostRecord:
-    """`/targets/<host>/node`."""
+    """A cluster host, stored at `/targets/<host>/node`."""
 
     host: str
-    enabled: bool
+    enabled: NumericBool
     witness: bool
     addresses: dict[str, str] = field(default_factory=dict)
 
@@ -74,30 +87,32 @@ class HostRecord:
 class ClusterConfig:
     """`/cluster/config`: the cluster's identity. `created` is Unix seconds."""
 
-    name: str
-    created: float
-    uuid: str
+    name: NonEmptyStr
+    created: FiniteFloat
+    uuid: NonEmptyStr
 
 
 @dataclass(frozen=True, slots=True)
 class UnreadableRecord:
-    """A record that is there but can't be understood, so that it is unknown and not absent.
+    """Location of a record that exists but failed validation.
 
-    `host` is empty for `config` and `registry`; `name` is the device (`card`, `health`) or the serial
-    (`registry`).
+    Attributes:
+        host: Empty for `config` and `registry` records.
+        name: The device for `card` and `health` records, or the serial for `registry` records.
     """
 
-    kind: Literal["config", "registry", "node", "card", "health"]
+    kind: RecordKind
     host: str = ""
     name: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSnapshot:
-    """Everything below `/cluster/` and `/targets/` at one etcd revision.
+    """All records under `/cluster/` and `/targets/` at one etcd revision.
 
-    `problems` holds one sentence for each record that could not be read, and `unreadable` says which these
-    are; such a record is unknown, not absent: its card keeps what it had.
+    Attributes:
+        problems: Operator-facing messages about invalid records.
+        unreadable: Records that were left out. Readers must treat them as unknown, not as deleted.
     """
 
     revision: int

@@ -1,4 +1,4 @@
-"""The catalogue of models, and where their replicas were placed. Sizes are bytes, times seconds."""
+"""The fleet's model catalogue and replica assignments. Sizes are in bytes, times in seconds."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ MAX_GPUS = 64
 MAX_NODES = 64
 MAX_TEXTS = 256
 MAX_TEXT = 4096
-# Each replica has a record with its profile, and etcd takes 1.5 MiB in a request.
+# Every assignment embeds its profile, and etcd limits a request to 1.5 MiB.
 MAX_MODEL_BYTES = 128 << 10
 
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?", re.ASCII)
 _NODE = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?", re.ASCII)
 DRAIN_SIGNALS = frozenset({"SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2"})
-# An engine that a node is to install: folders are named by these words, and pip gets the version.
+# These values end up in directory names and pip arguments.
 ENGINE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}", re.ASCII)
 ENGINE_VERSION = re.compile(r"[0-9][0-9A-Za-z.+!_-]{0,63}", re.ASCII)
 ENGINE_VARIANT = re.compile(r"[a-z0-9]{0,20}", re.ASCII)
@@ -26,7 +26,7 @@ _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}", re.ASCII)
 
 
 class CatalogueError(ValueError):
-    """A model that can't be taken: which field, what is wrong, what is right."""
+    """A model or node name is invalid. The message names the field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Profile:
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """What is wanted of one model. The first profile for which there is room is taken."""
+    """Desired state of a model. The scheduler uses the first profile that fits."""
 
     name: str
     replicas: int
@@ -65,18 +65,20 @@ class ModelSpec:
     revision: int = 0
 
     def profile(self, name: str) -> Profile | None:
-        """The profile of that name."""
         return next((profile for profile in self.profiles if profile.name == name), None)
 
     def replica_ids(self) -> Iterator[str]:
-        """The replicas that are wanted."""
+        """Yield the IDs of the desired replicas."""
         return (f"{self.name}/{number}" for number in range(self.replicas))
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """One shard on one node. `generation` is the number of its last start, 0 before the first, and `failures`
-    how often in a row it had failed there by then.
+class Placement:
+    """A shard's position on a node.
+
+    Attributes:
+        generation: Number of its latest start, or 0 before the first.
+        failures: Consecutive failures on this node before that start.
     """
 
     shard_id: str
@@ -89,21 +91,21 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """A replica that has its places. It keeps the profile as it was when it was placed.
+    """A scheduled replica, with a copy of the profile it was scheduled with.
 
-    `leaving` says why the replica has to go; empty while it stays.
+    `leaving` is the reason the replica is being removed, if it is.
     """
 
     replica_id: str
     model: str
     profile: Profile
-    places: tuple[Place, ...]
-    leaving: str = ""
+    placements: tuple[Placement, ...]
+    eviction_reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """What outlives a leader of one node: `draining` is an operator's wish, `lost` the last verdict."""
+    """Node state that survives a leader change. Operators set `draining`; the leader sets `lost`."""
 
     node_id: str
     incarnation: int
@@ -112,7 +114,7 @@ class NodeRecord:
 
 
 def check_node_name(name: str) -> str:
-    """`name`, if a node can have it. Raises CatalogueError."""
+    """Return `name` if it is a valid node name, and raise `CatalogueError` otherwise."""
     if not _NODE.fullmatch(name):
         raise CatalogueError(
             f"{name[:80]!r} is not a node name: letters, digits, '.', '-' and '_', at most 253"
@@ -121,79 +123,81 @@ def check_node_name(name: str) -> str:
 
 
 def check_model(spec: ModelSpec) -> ModelSpec:
-    """`spec`, if it makes sense. Raises CatalogueError."""
-    _name(spec.name, "name")
-    _within(spec.replicas, 0, MAX_REPLICAS, "replicas")
-    _within(len(spec.profiles), 1, MAX_PROFILES, "the number of profiles")
+    """Return `spec` if it is valid, and raise `CatalogueError` otherwise."""
+    _check_name(spec.name, "name")
+    _check_range(spec.replicas, 0, MAX_REPLICAS, "replicas")
+    _check_range(len(spec.profiles), 1, MAX_PROFILES, "the number of profiles")
     names = [profile.name for profile in spec.profiles]
     if len(set(names)) != len(names):
-        raise CatalogueError(f"profiles have one name twice: {', '.join(names)}")
+        raise CatalogueError(f"duplicate profile name: {', '.join(names)}")
     for profile in spec.profiles:
         _check_profile(profile)
-    size = sum(len(text.encode("utf-8", "replace")) for profile in spec.profiles for text in _texts(profile))
+    size = sum(
+        len(text.encode("utf-8", "replace")) for profile in spec.profiles for text in _strings(profile)
+    )
     if size > MAX_MODEL_BYTES:
         raise CatalogueError(
-            f"its texts are {size} bytes, at most {MAX_MODEL_BYTES} are taken: put long ones into a file on "
+            f"its texts are {size} bytes, at most {MAX_MODEL_BYTES} are allowed: put long ones into a file on "
             "the nodes and name that"
         )
     return spec
 
 
 def _check_profile(profile: Profile) -> None:
-    where = f"profile {profile.name[:80]!r}"
-    _name(profile.name, "the name of a profile")
-    _name(profile.engine, f"{where}: engine")
-    _within(profile.gpus, 0, MAX_GPUS, f"{where}: gpus")
-    _within(profile.nodes, 1, MAX_NODES, f"{where}: nodes")
-    _within(profile.port, 0, 65535, f"{where}: port")
-    _within(profile.memory_bytes, 0, 2**50, f"{where}: memory_bytes")
-    _within(profile.gpu_memory_bytes, 0, 2**50, f"{where}: gpu_memory_bytes")
-    _within(profile.start_seconds, 1, 86400, f"{where}: start_seconds")
-    _within(profile.drain_seconds, 0, 86400, f"{where}: drain_seconds")
-    _within(profile.stop_grace_seconds, 0, 3600, f"{where}: stop_grace_seconds")
-    _within(len(profile.arguments), 0, MAX_TEXTS, f"{where}: the number of arguments")
-    _within(len(profile.environment), 0, MAX_TEXTS, f"{where}: the number of variables")
+    context = f"profile {profile.name[:80]!r}"
+    _check_name(profile.name, "the name of a profile")
+    _check_name(profile.engine, f"{context}: engine")
+    _check_range(profile.gpus, 0, MAX_GPUS, f"{context}: gpus")
+    _check_range(profile.nodes, 1, MAX_NODES, f"{context}: nodes")
+    _check_range(profile.port, 0, 65535, f"{context}: port")
+    _check_range(profile.memory_bytes, 0, 2**50, f"{context}: memory_bytes")
+    _check_range(profile.gpu_memory_bytes, 0, 2**50, f"{context}: gpu_memory_bytes")
+    _check_range(profile.start_seconds, 1, 86400, f"{context}: start_seconds")
+    _check_range(profile.drain_seconds, 0, 86400, f"{context}: drain_seconds")
+    _check_range(profile.stop_grace_seconds, 0, 3600, f"{context}: stop_grace_seconds")
+    _check_range(len(profile.arguments), 0, MAX_TEXTS, f"{context}: the number of arguments")
+    _check_range(len(profile.environment), 0, MAX_TEXTS, f"{context}: the number of variables")
     if profile.nodes > 1 and not profile.port:
-        raise CatalogueError(f"{where}: port is 0; several nodes meet at a port of the first: choose one")
+        raise CatalogueError(f"{context}: port is 0; a multi-node profile needs a port")
     if profile.health_path and not profile.health_path.startswith("/"):
-        raise CatalogueError(f"{where}: health_path {profile.health_path[:80]!r} does not begin with '/'")
+        raise CatalogueError(f"{context}: health_path {profile.health_path[:80]!r} does not begin with '/'")
     if profile.drain_path and (profile.drain_signal or not profile.drain_path.startswith("/")):
-        raise CatalogueError(f"{where}: drain_path is to begin with '/' and to stand without drain_signal")
+        raise CatalogueError(f"{context}: drain_path must begin with '/' and excludes drain_signal")
     if profile.drain_signal and profile.drain_signal not in DRAIN_SIGNALS:
-        raise CatalogueError(f"{where}: drain_signal is not one of {', '.join(sorted(DRAIN_SIGNALS))}")
+        raise CatalogueError(f"{context}: drain_signal is not one of {', '.join(sorted(DRAIN_SIGNALS))}")
     for variable in profile.environment:
         if not _VARIABLE.fullmatch(variable):
-            raise CatalogueError(f"{where}: {variable[:80]!r} is not the name of a variable")
-    if any(len(text) > MAX_TEXT or "\0" in text for text in _texts(profile)):
-        raise CatalogueError(f"{where}: a text is longer than {MAX_TEXT} characters or has a NUL in it")
+            raise CatalogueError(f"{context}: {variable[:80]!r} is not the name of a variable")
+    if any(len(text) > MAX_TEXT or "\0" in text for text in _strings(profile)):
+        raise CatalogueError(f"{context}: a text is longer than {MAX_TEXT} characters or has a NUL in it")
 
 
-def _texts(profile: Profile) -> Iterator[str]:
-    """The texts of a profile that can be of any length."""
+def _strings(profile: Profile) -> Iterator[str]:
+    """Yield the free-form strings of a profile."""
     yield from (*profile.arguments, *profile.environment, *profile.environment.values())
     yield from (profile.engine_version, profile.gpu_model, profile.fabric, profile.weights)
     yield from (profile.health_path, profile.drain_path)
 
 
-def engine_problem(engine: str, version: str, variant: str) -> str:
-    """Why an engine can't be installed under these words on any node; empty when it can."""
+def engine_problem(engine: str, version: str, variant: str) -> str | None:
+    """Return an error message if the engine name, version or variant is invalid, otherwise None."""
     if not ENGINE_NAME.fullmatch(engine):
-        return f"{engine[:40]!r} is not an engine's name: use small letters, digits, '_' and '-', at most 40"
+        return f"{engine[:40]!r} is not an engine's name: use a-z, digits, '_' and '-', at most 40"
     if not ENGINE_VERSION.fullmatch(version):
         return f"{version[:40]!r} is not a version of {engine}: write an exact one, as 0.11.0"
     if not ENGINE_VARIANT.fullmatch(variant):
-        return f"{variant[:40]!r} is not a variant of {engine}: use small letters and digits, at most 20"
-    return ""
+        return f"{variant[:40]!r} is not a variant of {engine}: use lower-case letters and digits, at most 20"
+    return None
 
 
-def _name(name: str, what: str) -> None:
+def _check_name(name: str, label: str) -> None:
     if not _NAME.fullmatch(name):
         raise CatalogueError(
-            f"{what} is {name[:80]!r}: use small letters, digits, '.' and '-', at most 63 of them"
+            f"{label} is {name[:80]!r}: use lower-case letters, digits, '.' and '-', at most 63 of them"
         )
 
 
-def _within(value: float, low: float, high: float, what: str) -> None:
+def _check_range(value: float, low: float, high: float, label: str) -> None:
     if not low <= value <= high:
-        shown = value if isinstance(value, int) else f"{value:g}"
-        raise CatalogueError(f"{what} is {shown}, which is not in {low:g}..{high:g}")
+        formatted = value if isinstance(value, int) else f"{value:g}"
+        raise CatalogueError(f"{label} is {formatted}, which is not in {low:g}..{high:g}")

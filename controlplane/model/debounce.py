@@ -1,19 +1,21 @@
-"""Debouncing of one card's presence and health, as a pure function of what a read saw.
+"""Debouncing of card health, presence and registration.
 
-A read can make "healthy" and "joined" effective at once. Only a counting poll (at most one an interval)
-brings "sick" and "absent" nearer, and unknown keeps what the gateway had.
+Any read can put a card into service. Only counted polls, at most one per interval, advance a card towards
+sick or absent. Unknown input leaves the state unchanged.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
-from controlplane.model.cards import Health
+from controlplane.model.cards import Health, RegistryEntry
+from controlplane.model.plan import UnroutableReason
 
 
 @dataclass(frozen=True, slots=True)
 class PollLimits:
-    """Polls in a row before a verdict counts, and the poll interval in seconds."""
+    """Consecutive polls needed to take a card out of service, and the poll interval in seconds."""
 
     sick_polls: int = 3
     absent_polls: int = 3
@@ -21,11 +23,11 @@ class PollLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting:
-    """What one read says of one card.
+class Observation:
+    """A card's state in one snapshot.
 
-    `present` and `enabled` are None where the record can't be read. `health` and `last_known` are the
-    leader's verdict for exactly this card; UNKNOWN where there is none.
+    `present` and `enabled` are None if the record is unreadable. `health` and `last_known` are UNKNOWN if
+    there is no health record for this serial.
     """
 
     present: bool | None
@@ -36,7 +38,7 @@ class Sighting:
 
 @dataclass(frozen=True, slots=True)
 class CardState:
-    """What the gateway holds true of one card, and how far the counts towards the opposite are."""
+    """Debounced state of a card, with its counts of consecutive sick and absent polls."""
 
     present: bool
     enabled: bool
@@ -44,70 +46,119 @@ class CardState:
     sick_polls: int = 0
     absent_polls: int = 0
 
+    @classmethod
+    def from_reason(cls, reason: UnroutableReason | None) -> CardState:
+        """Rebuild the state of a card in an existing plan."""
+        return cls(
+            present=reason is not UnroutableReason.ABSENT,
+            enabled=reason is not UnroutableReason.HOST_DISABLED,
+            healthy=reason is not UnroutableReason.SICK,
+        )
+
     @property
-    def reason(self) -> str:
-        """Why the card is not used; empty when it is."""
+    def reason(self) -> UnroutableReason | None:
+        """The reason the card is out of service, or None if it is usable."""
         if not self.enabled:
-            return "host disabled"
+            return UnroutableReason.HOST_DISABLED
         if not self.present:
-            return "absent"
-        return "" if self.healthy else "sick"
+            return UnroutableReason.ABSENT
+        return None if self.healthy else UnroutableReason.SICK
 
 
 class PollGate:
-    """Lets the counts advance at most once in a poll interval, whatever triggers the reads."""
+    """Limits counted polls to one per interval."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
         self._last: float | None = None
 
     def counts(self, now: float, is_poll: bool) -> bool:
-        """Whether the read that began at `now` (monotonic seconds) counts."""
+        """Return True if the read that started at `now` (monotonic seconds) advances the counters."""
         if not is_poll or (self._last is not None and now < self._last + self._interval):
             return False
         self._last = now
         return True
 
 
-def first_state(seen: Sighting) -> CardState:
-    """State of a card without history: the verdict as it stands.
+def first_state(observed: Observation) -> CardState:
+    """Return the state of a card that has no history.
 
-    Unknown takes what was known last; where nothing was, the card is usable, since the initiator only serves
-    a card that identifies with its serial.
+    Unknown health falls back to the last known value, and then to healthy. That is safe because the initiator
+    verifies the card's serial.
     """
-    verdict = seen.last_known if seen.health is Health.UNKNOWN else seen.health
+    verdict = observed.last_known if observed.health is Health.UNKNOWN else observed.health
     return CardState(
-        present=bool(seen.present), enabled=seen.enabled is not False, healthy=verdict is not Health.SICK
+        present=bool(observed.present),
+        enabled=observed.enabled is not False,
+        healthy=verdict is not Health.SICK,
     )
 
 
-def next_state(state: CardState, seen: Sighting, counts: bool, limits: PollLimits) -> CardState:
-    """State after one answered read; `counts` as PollGate says."""
-    return _health(_enabled(_presence(state, seen, counts, limits), seen, counts), seen, counts, limits)
+def next_state(state: CardState, observed: Observation, counts: bool, limits: PollLimits) -> CardState:
+    """Apply one observation. `counts` is the result of `PollGate.counts` for the read."""
+    return _health(
+        _enabled(_presence(state, observed, counts, limits), observed, counts), observed, counts, limits
+    )
 
 
-def _presence(state: CardState, seen: Sighting, counts: bool, limits: PollLimits) -> CardState:
-    if seen.present is None:
+def _presence(state: CardState, observed: Observation, counts: bool, limits: PollLimits) -> CardState:
+    if observed.present is None:
         return state
-    if seen.present:
+    if observed.present:
         return replace(state, present=True, absent_polls=0)
     polls = min(state.absent_polls + counts, limits.absent_polls)
     return replace(state, present=state.present and polls < limits.absent_polls, absent_polls=polls)
 
 
-def _enabled(state: CardState, seen: Sighting, counts: bool) -> CardState:
-    """An administrator's word needs no second poll, but only a poll takes a card away."""
-    if seen.enabled is None or (not seen.enabled and not counts):
+def _enabled(state: CardState, observed: Observation, counts: bool) -> CardState:
+    """Disable on the first counted poll; enable on any read."""
+    if observed.enabled is None or (not observed.enabled and not counts):
         return state
-    return replace(state, enabled=seen.enabled)
+    return replace(state, enabled=observed.enabled)
 
 
-def _health(state: CardState, seen: Sighting, counts: bool, limits: PollLimits) -> CardState:
-    if not seen.present:
+def _health(state: CardState, observed: Observation, counts: bool, limits: PollLimits) -> CardState:
+    if not observed.present:
         return state
-    if seen.health is Health.HEALTHY:
+    if observed.health is Health.HEALTHY:
         return replace(state, healthy=True, sick_polls=0)
-    if seen.health is Health.UNKNOWN:
+    if observed.health is Health.UNKNOWN:
         return replace(state, sick_polls=0)
     polls = min(state.sick_polls + counts, limits.sick_polls)
     return replace(state, healthy=state.healthy and polls < limits.sick_polls, sick_polls=polls)
+
+
+class DebouncedRegistry:
+    """The card registry with delayed removal.
+
+    Removing an entry can move other cards, so it takes `absent_polls` consecutive counted polls. Unreadable
+    entries are kept, and new ones apply immediately.
+    """
+
+    def __init__(self, absent_polls: int) -> None:
+        self._absent_polls = absent_polls
+        self._entries: dict[str, RegistryEntry] = {}
+        self._missed: dict[str, int] = {}
+
+    def seed(self, entries: Iterable[RegistryEntry]) -> None:
+        """Add entries recovered from the dataplane's plan after a restart."""
+        self._entries |= {entry.serial: entry for entry in entries}
+
+    def update(
+        self, entries: Iterable[RegistryEntry], unreadable: Collection[str], counts: bool
+    ) -> tuple[RegistryEntry, ...]:
+        """Apply one read and return the current entries in join order."""
+        listed = {entry.serial: entry for entry in entries}
+        self._entries |= listed
+        for serial in list(self._entries):
+            if serial in listed or serial in unreadable:
+                self._missed.pop(serial, None)
+            else:
+                self._miss(serial, counts)
+        return tuple(sorted(self._entries.values(), key=lambda entry: (entry.join_seq, entry.serial)))
+
+    def _miss(self, serial: str, counts: bool) -> None:
+        missed = self._missed.get(serial, 0) + counts
+        self._missed[serial] = missed
+        if missed >= self._absent_polls:
+            del self._entries[serial], self._missed[serial]

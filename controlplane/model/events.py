@@ -1,49 +1,51 @@
-"""Cluster events: what the leader and the hosts decided, as an operator reads it later."""
+"""Entries of the cluster's event log."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal, get_args
 
+from pydantic import FiniteFloat
+
 EventKind = Literal["leader", "health", "membership", "host", "card", "alarm"]
 KINDS: tuple[EventKind, ...] = get_args(EventKind)
-# How many are kept; the oldest leave.
+# Older events are deleted.
 EVENTS_KEPT = 256
 MAX_TEXT = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
-    """One thing to tell. `subject` is a card's serial or a host's name; `time` is Unix seconds."""
+class EventDetails:
+    """Content of an event. `subject` is a card serial or host name; `time` is in Unix seconds."""
 
     kind: EventKind
     subject: str
     text: str
-    time: float
+    time: FiniteFloat
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterEvent:
-    """A note with its number, which counts over the whole cluster, and the host that made it."""
+    """A stored event with its cluster-wide sequence number and the host that reported it."""
 
     number: int
     host: str
-    note: Note
+    note: EventDetails
 
 
-class Repeats:
-    """Tells news from what was said before: the same text about the same thing is no event again."""
+class EventDeduplicator:
+    """Suppresses consecutive identical events, using bounded memory."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[EventKind, str], str] = {}
 
-    def is_news(self, note: Note) -> bool:
-        """Whether the note differs from the last one of its kind about its subject."""
-        key = (note.kind, note.subject)
-        if self._last.get(key) == note.text:
+    def is_news(self, details: EventDetails) -> bool:
+        """Record an event and return True if it differs from the last one of the same kind and subject."""
+        key = (details.kind, details.subject)
+        if self._last.get(key) == details.text:
             return False
         self._last.pop(key, None)
-        self._last[key] = note.text
+        self._last[key] = details.text
         if len(self._last) > EVENTS_KEPT:
             del self._last[next(iter(self._last))]
         return True

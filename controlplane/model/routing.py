@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from hashlib import blake2b
 
-from controlplane.model.hashing import mix64
+from controlplane.model.slots import mix64
 
 
 def slot_for_dialog(dialog: int, routable: Collection[int]) -> int | None:
@@ -18,7 +18,7 @@ def slot_for_dialog(dialog: int, routable: Collection[int]) -> int | None:
 
 
 def dialog_id(block_key: bytes) -> int:
-    """Dialog id of a request from the 32-byte key of its affinity block (docs/protocol.md, "Keys")."""
+    """Dialog id of a request from the 32-byte key of its affinity block (docs/reference/protocol.md, "Keys")."""
     if len(block_key) != 32:
         raise ValueError(f"a block key has 32 bytes, not {len(block_key)}")
     return int.from_bytes(blake2b(block_key, digest_size=16).digest()[:8], "little")

@@ -1,23 +1,57 @@
-"""The slot plan: which card of the registry holds which of the 8 slots (DESIGN.md, "Slot plan").
+"""Assignment of registered cards to the 8 slots.
 
-Cards and slots rank each other by one weight, so the stable matching is the greedy one by descending weight.
-It is a function of the set of registry entries alone: every gateway computes the same plan from the same
-registry, in whatever order it met the cards.
+Cards and slots rank each other by the same hash, so greedy matching by descending weight is stable. The
+result depends only on the set of registry entries, so every gateway computes the same plan.
+`tests/vectors/routing.json` pins the hashes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from hashlib import blake2b
+from typing import Final
 
 from controlplane.model.cards import RegistryEntry
-from controlplane.model.hashing import SLOTS, slot_weight
+
+SLOTS: Final = 8
+LAYOUT_VERSION: Final = 1
+
+_MASK: Final = (1 << 64) - 1
+_GOLDEN: Final = 0x9E3779B97F4A7C15
+
+
+def fmix(x: int) -> int:
+    """Finalize a 64-bit value (the finalizer of splitmix64): every input bit reaches every output bit."""
+    x &= _MASK
+    x ^= x >> 30
+    x = x * 0xBF58476D1CE4E5B9 & _MASK
+    x ^= x >> 27
+    x = x * 0x94D049BB133111EB & _MASK
+    return x ^ (x >> 31)
+
+
+def mix64(dialog: int, slot: int) -> int:
+    """Weight of `slot` (0..7) for a 64-bit dialog id: the rendezvous hash that routes."""
+    return fmix(dialog ^ fmix((slot + 1) * _GOLDEN & _MASK))
+
+
+@lru_cache(maxsize=1024)
+def slot_weight(serial: str, slot: int) -> int:
+    """Return the 64-bit preference between a card and a slot."""
+    digest = blake2b(b"akv-slot-1\0" + bytes([slot]) + serial.encode(), digest_size=16).digest()
+    return int.from_bytes(digest[:8], "little")
 
 
 @dataclass(frozen=True, slots=True)
 class SlotPlan:
-    """`slots`: slot (0..7) to serial, ascending. `surplus`: serials beyond the eighth, as they joined."""
+    """Result of the matching.
+
+    Attributes:
+        slots: Serial by slot (0..7), in slot order.
+        surplus: Serials of cards beyond the eighth, in join order.
+    """
 
     slots: Mapping[int, str]
     surplus: tuple[str, ...] = ()
@@ -30,33 +64,33 @@ class SlotPlan:
 def match_slots(serials: Iterable[str]) -> dict[int, str]:
     """Stable matching of at most 8 distinct serials to slots; ties: the lower slot, then the lower serial."""
     ranked = sorted((-slot_weight(serial, slot), slot, serial) for serial in serials for slot in range(SLOTS))
-    held: dict[int, str] = {}
+    assigned: dict[int, str] = {}
     placed: set[str] = set()
     for _, slot, serial in ranked:
-        if slot not in held and serial not in placed:
-            held[slot] = serial
+        if slot not in assigned and serial not in placed:
+            assigned[slot] = serial
             placed.add(serial)
-    return dict(sorted(held.items()))
+    return dict(sorted(assigned.items()))
 
 
 def plan_slots(registry: Iterable[RegistryEntry]) -> SlotPlan:
-    """Plan over the registry: the 8 lowest `join_seq` take part, the others are `surplus`."""
+    """Assign slots to the 8 cards that joined first."""
     ordered = sorted(registry, key=lambda entry: (entry.join_seq, entry.serial))
     serials = [entry.serial for entry in ordered]
     return SlotPlan(match_slots(serials[:SLOTS]), tuple(serials[SLOTS:]))
 
 
 def moved_slots(before: SlotPlan, after: SlotPlan) -> tuple[str, ...]:
-    """Serials that both plans place, in different slots: the keys under their slots are misses now."""
+    """Return the serials that are in both plans but in different slots."""
     old = {serial: slot for slot, serial in before.slots.items()}
     return tuple(serial for slot, serial in after.slots.items() if old.get(serial, slot) != slot)
 
 
 def fingerprint(layout_version: int, num_dbs: int, slots: Mapping[int, str]) -> str:
-    """16 hex digits that are equal on two gateways exactly when they place every key alike."""
-    text = bytearray(b"akv-plan-1\0")
-    text += layout_version.to_bytes(4, "little") + num_dbs.to_bytes(4, "little")
+    """Hash the key layout and slot assignment to 16 hex digits, for comparing gateways."""
+    message = bytearray(b"akv-plan-1\0")
+    message += layout_version.to_bytes(4, "little") + num_dbs.to_bytes(4, "little")
     for slot, serial in sorted(slots.items()):
         name = serial.encode()
-        text += bytes([slot]) + len(name).to_bytes(2, "little") + name
-    return blake2b(text, digest_size=16).hexdigest()[:16]
+        message += bytes([slot]) + len(name).to_bytes(2, "little") + name
+    return blake2b(message, digest_size=16).hexdigest()[:16]

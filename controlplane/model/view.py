@@ -1,29 +1,73 @@
-"""What a gateway holds true of its cluster, fed with answers and failures, giving plans and events.
+"""State machine that turns cluster snapshots and read failures into plans and log events.
 
-Pure: time is an argument and nothing is read or written. The I/O loop reads, hands over what it got, logs the
-events, and gives the plan to the dataplane.
+It does no I/O and takes the time as an argument. `controlplane.gateway` drives it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from controlplane.base.nvme import is_uuid
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
-from controlplane.model.debounce import CardState, PollGate, PollLimits, first_state, next_state
-from controlplane.model.identity import ClusterIdentity
-from controlplane.model.plan import GatewayPlan, PlannedCard
-from controlplane.model.plan_events import Event, plan_events
-from controlplane.model.registry import RegistryMemory
-from controlplane.model.sightings import InUse, SnapshotIndex
+from controlplane.model.debounce import (
+    CardState,
+    DebouncedRegistry,
+    PollGate,
+    PollLimits,
+    first_state,
+    next_state,
+)
+from controlplane.model.observations import ActiveRecord, SnapshotIndex
+from controlplane.model.plan import Event, GatewayPlan, PlannedCard, plan_events
 from controlplane.model.slots import moved_slots, plan_slots
-from controlplane.model.soundness import sound
+
+
+class ClusterIdentity:
+    """Rejects snapshots from a wiped, restored or different cluster, which would otherwise remove cards.
+
+    The first valid snapshot pins the UUID. The latest revision is kept only in memory, so restarting the
+    process makes it accept an etcd that was restored from backup.
+    """
+
+    def __init__(self, uuid: str | None) -> None:
+        self.uuid = uuid
+        self.revision = 0
+
+    def admit(self, snapshot: ClusterSnapshot) -> str | None:
+        """Accept a snapshot and return None, or return the reason for rejecting it."""
+        reason = self._check_snapshot(snapshot)
+        if reason is None and snapshot.config is not None:
+            self.uuid = snapshot.config.uuid
+            self.revision = snapshot.revision
+        return reason
+
+    def _check_snapshot(self, snapshot: ClusterSnapshot) -> str | None:
+        if snapshot.config is None or not snapshot.config.uuid:
+            return "its etcd has no readable cluster configuration (a new or a wiped host)"
+        reason = self.check_uuid(snapshot.config.uuid)
+        if reason is None and snapshot.revision < self.revision:
+            return f"its revision {snapshot.revision} is behind {self.revision}, which was seen before"
+        return reason
+
+    def check_uuid(self, uuid: str) -> str | None:
+        """Return the reason for rejecting a cluster UUID, or None if it is acceptable."""
+        if not uuid:
+            return "it belongs to no cluster"
+        if not is_uuid(uuid) or uuid != uuid.lower():
+            return f"its cluster ID {uuid[:80]!r} is not a UUID"
+        if self.uuid is not None and uuid != self.uuid:
+            return f"it belongs to cluster {uuid}, not to {self.uuid} (set accept_cluster_uuid to switch)"
+        return None
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Outcome of one read.
+    """Result of one read.
 
-    `stale` says why the answer did not count; `changed` that the plan is another one.
+    Attributes:
+        events: Entries to log.
+        changed: True if the plan changed.
+        stale: The reason the read was discarded, or None if it was applied.
     """
 
     events: tuple[Event, ...] = ()
@@ -32,11 +76,9 @@ class Decision:
 
 
 @dataclass(frozen=True, slots=True)
-class _Card:
-    """Memory of one registered card."""
-
+class _TrackedCard:
     state: CardState
-    in_use: InUse
+    in_use: ActiveRecord
 
 
 class GatewayView:
@@ -52,50 +94,59 @@ class GatewayView:
         self._num_dbs = num_dbs
         self._identity = ClusterIdentity(pinned_uuid)
         self._gate = PollGate(limits.interval)
-        self._registry = RegistryMemory(limits.absent_polls)
-        self._cards: dict[str, _Card] = {}
+        self._registry = DebouncedRegistry(limits.absent_polls)
+        self._cards: dict[str, _TrackedCard] = {}
         self._stale_since = 0.0
 
     @property
     def cluster_uuid(self) -> str | None:
-        """The pinned cluster; None until one has answered for the first time."""
+        """UUID of the pinned cluster, or None if no cluster is pinned yet."""
         return self._identity.uuid
 
-    def refuses_uuid(self, uuid: str) -> str | None:
-        """Why a host that names cluster `uuid` as its own is not asked; None when it is ours."""
-        return self._identity.refuses_uuid(uuid)
+    def check_uuid(self, uuid: str) -> str | None:
+        """Return the reason for rejecting a cluster UUID, or None if it is acceptable."""
+        return self._identity.check_uuid(uuid)
 
     def adopt(self, plan: GatewayPlan) -> None:
-        """Continue from the plan that the dataplane serves: it is this gateway's history after a restart.
+        """Restore state from the dataplane's plan after a restart.
 
-        Call it before the first read. A plan of another cluster than the pinned one is no history.
+        Call this before the first read. A plan from a cluster other than the pinned one is ignored.
         """
         if self._identity.uuid not in (None, plan.cluster_uuid):
             return
         self._identity.uuid = plan.cluster_uuid
         self.plan = plan
-        # A card of the plan took part, so it is among the lowest join_seq until the registry says its own.
+        # join_seq 0 keeps these cards in their slots until the registry supplies the real value.
         self._registry.seed(RegistryEntry(card.serial, card.nqn, card.uuid, 0) for card in plan.cards)
         self._cards = {
-            card.serial: _Card(_state_of(card.reason), InUse(None, card.paths, card.uuid))
+            card.serial: _TrackedCard(
+                CardState.from_reason(card.reason), ActiveRecord(None, card.paths, card.uuid)
+            )
             for card in plan.cards
         }
 
-    def failed(self, why: str, now: float) -> Decision:
-        """No answer that counts: everything stays as it is."""
+    def failed(self, reason: str, now: float) -> Decision:
+        """Record a failed read. The plan stays unchanged."""
         if self.stale is not None:
-            self.stale = why
-            return Decision(stale=why)
-        self.stale, self._stale_since = why, now
-        return Decision((self._signed(Event("Cluster stale", "warning", {"why": why})),), stale=why)
+            self.stale = reason
+            return Decision(stale=reason)
+        self.stale, self._stale_since = reason, now
+        return Decision(
+            (self._with_fingerprint(Event("Cluster stale", "warning", {"why": reason})),), stale=reason
+        )
 
     def observe(self, snapshot: ClusterSnapshot, now: float, is_poll: bool) -> Decision:
-        """Take one answer of a read begun at `now`; `is_poll` is false for an early read after an event."""
+        """Apply a snapshot.
+
+        Args:
+            snapshot: Validated records from `store.snapshot`.
+            now: Start time of the read.
+            is_poll: False for an early read triggered by a watch event.
+        """
         refusal = self._identity.admit(snapshot)
         if refusal is not None:
             return self.failed(refusal, now)
-        snapshot = sound(snapshot)
-        events = self._answered(now)
+        events = self._clear_stale(now)
         before = self.plan
         self.plan, problems = self._next_plan(snapshot, self._gate.counts(now, is_poll))
         if self.plan != before:
@@ -103,9 +154,9 @@ class GatewayView:
         if before is not None:
             self.slots_moved += len(moved_slots(before.slot_plan, self.plan.slot_plan))
         events += self._problem_events((*snapshot.problems, *problems))
-        return Decision(tuple(map(self._signed, events)), self.plan != before)
+        return Decision(tuple(map(self._with_fingerprint, events)), self.plan != before)
 
-    def _answered(self, now: float) -> list[Event]:
+    def _clear_stale(self, now: float) -> list[Event]:
         if self.stale is None:
             return []
         fields = {"was": self.stale, "seconds": round(now - self._stale_since, 3)}
@@ -116,10 +167,10 @@ class GatewayView:
         index = SnapshotIndex(snapshot)
         entries = self._registry.update(snapshot.registry, index.unreadable_serials, counts)
         problems: list[str] = []
-        cards: dict[str, _Card] = {}
+        cards: dict[str, _TrackedCard] = {}
         for entry in entries:
-            cards[entry.serial], found = self._next_card(entry, index, counts)
-            problems += found
+            cards[entry.serial], conflicts = self._next_card(entry, index, counts)
+            problems += conflicts
         self._cards = cards
         slots = plan_slots(entries)
         self.surplus = slots.surplus
@@ -134,42 +185,35 @@ class GatewayView:
 
     def _next_card(
         self, entry: RegistryEntry, index: SnapshotIndex, counts: bool
-    ) -> tuple[_Card, tuple[str, ...]]:
+    ) -> tuple[_TrackedCard, tuple[str, ...]]:
         known = self._cards.get(entry.serial)
-        in_use = known.in_use if known else InUse()
-        found = index.find(entry, in_use)
+        in_use = known.in_use if known else ActiveRecord()
+        lookup = index.find(entry, in_use)
         if known is None:
-            state = first_state(found.sighting)
+            state = first_state(lookup.observation)
         else:
-            state = next_state(known.state, found.sighting, counts, self._limits)
-        record = found.record
+            state = next_state(known.state, lookup.observation, counts, self._limits)
+        record = lookup.record
         if record is not None and record.paths:
-            in_use = InUse((record.host, record.device), record.paths, record.uuid)
-        return _Card(state, in_use), found.problems
+            in_use = ActiveRecord((record.host, record.device), record.paths, record.uuid)
+        return _TrackedCard(state, in_use), lookup.problems
 
     def _problem_events(self, problems: tuple[str, ...]) -> list[Event]:
-        """Each problem once when it appears and once when it is gone."""
+        """Log each problem once when it appears and once when it clears."""
         before, self.problems = self.problems, tuple(dict.fromkeys(problems))
         new = [Event("Cluster problem", "error", {"problem": p}) for p in self.problems if p not in before]
         return new + [
             Event("Cluster problem solved", fields={"problem": p}) for p in before if p not in self.problems
         ]
 
-    def _signed(self, event: Event) -> Event:
-        """The event with the fingerprint of the plan that holds."""
+    def _with_fingerprint(self, event: Event) -> Event:
         if self.plan is None:
             return event
         return replace(event, fields={**event.fields, "fingerprint": self.plan.fingerprint})
 
 
-def _planned(slot: int, entry: RegistryEntry, card: _Card) -> PlannedCard:
+def _planned(slot: int, entry: RegistryEntry, card: _TrackedCard) -> PlannedCard:
     """A sick card keeps its connection; an absent one, or one of a disabled host, is disconnected."""
-    reason = card.state.reason
     paths = card.in_use.paths if card.state.present and card.state.enabled else ()
     uuid = card.in_use.uuid if card.in_use.paths else entry.uuid
-    return PlannedCard(slot, entry.serial, entry.nqn, uuid, paths, not reason, reason)
-
-
-def _state_of(reason: str) -> CardState:
-    """The state that gave a planned card its reason (the inverse of CardState.reason)."""
-    return CardState(present=reason != "absent", enabled=reason != "host disabled", healthy=reason != "sick")
+    return PlannedCard(slot, entry.serial, entry.nqn, uuid, paths, card.state.reason)

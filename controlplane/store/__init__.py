@@ -1,1 +1,1 @@
-"""The etcd client and the record-to-key schema; the one place that knows etcd."""
+"""The etcd client and the schema of the records in etcd."""

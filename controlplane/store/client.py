@@ -1,8 +1,7 @@
-"""The etcd client: calls with a deadline that survive the loss or suspension of single members.
+"""Asynchronous etcd client with deadlines and endpoint failover.
 
-Reads are tried on one endpoint after the other within the call's deadline. Writes are never repeated once
-they may have happened: such a call ends with OutcomeUnknown, which its caller resolves by reading.
-Everything that changes a record is therefore a transaction with compares.
+Reads fail over between endpoints until their deadline. A write that may have been applied is never retried:
+it raises `OutcomeUnknown`, and the caller reads the key to learn the result.
 """
 
 from __future__ import annotations
@@ -26,43 +25,42 @@ from controlplane.store.endpoints import (
     CredentialsSource,
     Endpoint,
     EndpointPool,
-    outcome,
+    await_rpc,
 )
 from controlplane.store.errors import (
     Action,
+    ErrorPolicy,
     OutcomeUnknown,
     Refusal,
     RequestRefused,
     StoreError,
     StoreUnavailable,
-    Verdict,
-    judge,
+    classify_error,
 )
 
 CALL_SECONDS = 0.5
 ATTEMPT_SHARE = 0.4
 _SHORTEST_ATTEMPT = 0.005
-# gRPC and the event loop notice a deadline a few milliseconds late; the caller's deadline holds all the same.
-_LATENESS = 0.01
-_TAKEN_OUT = Verdict(Action.ELSEWHERE)
-# Shortly after a change of its users etcd 3.5.30 was seen to refuse who is allowed (1 of 30 runs of a
-# test): "permission denied" counts when it is repeated, with a pause after each, whether another member or
-# the same one is asked next. It is certain then that the call did nothing.
-_DENIED_TRIES = 5
+# Reserved from each deadline, because gRPC and the event loop notice timeouts slightly late.
+_DEADLINE_MARGIN = 0.01
+_ENDPOINT_REMOVED = ErrorPolicy(Action.FAILOVER)
+# etcd 3.5.30 can briefly deny an authorized user after a user change. A denied call has no effect, so it is
+# attempted this many times, with backoff, before the denial is final.
+_MAX_DENIALS = 5
 
 log = get_logger("etcd-client")
 
 
-class Answer(Protocol):
-    """What every response of etcd has."""
+class Response(Protocol):
+    """Any etcd response."""
 
     @property
     def header(self) -> pb.ResponseHeader:
-        """Who answered, at which revision."""
+        """The responding member and its revision."""
 
 
 Q = TypeVar("Q")
-R = TypeVar("R", bound=Answer)
+R = TypeVar("R", bound=Response)
 Rpc = Callable[[Endpoint], grpc.aio.UnaryUnaryMultiCallable[Q, R]]
 
 
@@ -78,23 +76,28 @@ class CallCounts:
 class _AttemptFailed(Exception):
     """One attempt on one endpoint failed."""
 
-    def __init__(self, endpoint: Endpoint, verdict: Verdict, text: str) -> None:
+    def __init__(self, endpoint: Endpoint, policy: ErrorPolicy, text: str) -> None:
         super().__init__(f"{endpoint.address}: {text}")
-        self.verdict = verdict
+        self.policy = policy
         self.text = text
 
     @property
     def denied(self) -> bool:
-        """Whether etcd said that the caller may not do this."""
-        return self.verdict.refusal is Refusal.PERMISSION_DENIED
+        return self.policy.refusal is Refusal.PERMISSION_DENIED
 
 
 class EtcdClient:
-    """A client of one etcd cluster, for one event loop. Create it inside the loop; `async with` closes it.
+    """Client of one etcd cluster. Create it inside the event loop and close it with `async with`.
 
-    `endpoints` are `host:port` (or etcd's client URLs); `call_seconds` is the default deadline of a call.
-    With `credentials` the channels use TLS: each new one asks for them. Raises ValueError for no endpoint,
-    AddressError for a bad one.
+    Args:
+        endpoints: `host:port` addresses or client URLs.
+        call_seconds: Default deadline of a call.
+        credentials: Called for each new channel to get TLS credentials. None means plaintext.
+        clock: Monotonic clock.
+        uniform: Source of jitter in [0, 1).
+
+    Raises:
+        ValueError: `endpoints` is empty or has a malformed address.
     """
 
     def __init__(
@@ -124,7 +127,7 @@ class EtcdClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close every channel. Leases and watches of this client are closed by their owners before."""
+        """Close all channels. Close this client's leases and watches first."""
         await self.pool.close()
 
     @property
@@ -133,23 +136,26 @@ class EtcdClient:
         return self.pool.addresses
 
     def set_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Use these endpoints from now on, for leases and watches too. Raises as the constructor does."""
+        """Replace the endpoints, also for leases and watches.
+
+        Raises:
+            ValueError: `endpoints` is empty or has a malformed address.
+        """
         self.pool.replace(endpoints)
         for pool in self._dedicated:
             pool.replace(endpoints)
 
     def avoid_current(self) -> None:
-        """Ask another endpoint first from now on: the caller found the answers of this one to be stale."""
+        """Prefer another endpoint, because the current one returned stale data."""
         self.pool.avoid(self.pool.candidates()[0])
 
     def open_pool(self) -> EndpointPool:
-        """A pool with channels of its own, which follows `set_endpoints`; give it back with `close_pool`."""
+        """Open a pool of separate channels that tracks `set_endpoints`. Release it with `close_pool`."""
         pool = EndpointPool(self.endpoints, self.credentials, self.uniform)
         self._dedicated.add(pool)
         return pool
 
     async def close_pool(self, pool: EndpointPool) -> None:
-        """Close a pool of `open_pool`."""
         self._dedicated.discard(pool)
         await pool.close()
 
@@ -162,17 +168,22 @@ class EtcdClient:
         revision: int = 0,
         seconds: float | None = None,
     ) -> pb.RangeResponse:
-        """A linearizable read of one key or of the keys up to `range_end`; with a limit, of the first ones.
+        """Read a key or a range of keys linearizably.
 
-        With `revision` they are read as they were then.
+        Args:
+            key: The first key.
+            range_end: Exclusive end of the range. Empty reads only `key`.
+            limit: Maximum number of keys, or 0 for all.
+            revision: Revision to read at, or 0 for the latest.
+            seconds: Overrides the default deadline.
         """
         request = pb.RangeRequest(key=key, range_end=range_end, limit=limit, revision=revision)
         return await self.read(lambda e: e.kv.Range, request, seconds)
 
     async def get(self, key: bytes, *, seconds: float | None = None) -> pb.KeyValue | None:
-        """A linearizable read of one key; None when it does not exist."""
-        answer = await self.range(key, seconds=seconds)
-        return answer.kvs[0] if answer.kvs else None
+        """Read one key linearizably. Returns None if it does not exist."""
+        response = await self.range(key, seconds=seconds)
+        return response.kvs[0] if response.kvs else None
 
     async def txn(
         self,
@@ -182,16 +193,18 @@ class EtcdClient:
         *,
         seconds: float | None = None,
     ) -> pb.TxnResponse:
-        """One transaction; a read if no operation of it writes, else a write."""
+        """Run a transaction, with the retry rules of `read` if it is read-only and of `write` otherwise."""
         request = pb.TxnRequest(compare=compare, success=success, failure=failure)
         if all(op.WhichOneof("request") == "request_range" for op in (*success, *failure)):
             return await self.read(lambda e: e.kv.Txn, request, seconds)
         return await self.write(lambda e: e.kv.Txn, request, seconds)
 
     async def read(self, rpc: Rpc[Q, R], request: Q, seconds: float | None = None) -> R:
-        """Call on one endpoint after the other until one answers or the deadline is over.
+        """Make an idempotent call, failing over between endpoints until the deadline.
 
-        Raises StoreUnavailable, or RequestRefused.
+        Raises:
+            StoreUnavailable: No endpoint responded in time.
+            RequestRefused: etcd rejected the request.
         """
         total = seconds or self.call_seconds
         return await self._call(rpc, request, total, total * ATTEMPT_SHARE, is_write=False)
@@ -199,10 +212,19 @@ class EtcdClient:
     async def write(
         self, rpc: Rpc[Q, R], request: Q, seconds: float | None = None, *, at: str | None = None
     ) -> R:
-        """Call once; again or elsewhere only when it is certain that the call before did nothing.
+        """Make a call at most once, retrying only attempts that certainly had no effect.
 
-        `at` is the one endpoint that is asked, where it matters which. Raises StoreUnavailable (nothing
-        happened), OutcomeUnknown, or RequestRefused; KeyError for an endpoint that is not the client's.
+        Args:
+            rpc: Selects the stub method on an endpoint.
+            request: The request message.
+            seconds: Overrides the default deadline.
+            at: Use only this endpoint.
+
+        Raises:
+            StoreUnavailable: The write was not applied.
+            OutcomeUnknown: The write may have been applied.
+            RequestRefused: etcd rejected the request.
+            KeyError: `at` is not one of the client's endpoints.
         """
         total = seconds or self.call_seconds
         return await self._call(rpc, request, total, total, is_write=True, at=at)
@@ -212,80 +234,77 @@ class EtcdClient:
         rpc: Rpc[Q, R],
         request: Q,
         total: float,
-        share: float,
+        attempt_seconds: float,
         *,
         is_write: bool,
         at: str | None = None,
     ) -> R:
-        """Round after round over the endpoints, each attempt at most `share` seconds long.
-
-        There is one pause after each round, and after each denial, which may be the end of a round.
-        """
+        """Cycle through the endpoints, backing off once after each denial or complete round."""
         self.counts.calls += 1
-        deadline = Deadline(max(total - _LATENESS, 0.5 * total), self.clock)
-        pause = Backoff(0.03, 0.2, uniform=self.uniform)
-        last: StoreError = StoreUnavailable(f"etcd gave no answer in {total} s; last: no attempt")
+        deadline = Deadline(max(total - _DEADLINE_MARGIN, 0.5 * total), self.clock)
+        backoff = Backoff(0.03, 0.2, uniform=self.uniform)
+        last_error: StoreError = StoreUnavailable(f"etcd gave no answer in {total} s; last: no attempt")
         denied = 0
         while True:
             paused = False
             for endpoint in [self.pool.get(at)] if at is not None else self.pool.candidates():
-                left = deadline.remaining()
-                if left < _SHORTEST_ATTEMPT:
-                    raise self._failed(last)
+                remaining = deadline.remaining()
+                if remaining < _SHORTEST_ATTEMPT:
+                    raise self._failed(last_error)
                 try:
-                    return await self._attempt(endpoint, rpc, request, min(left, share))
+                    return await self._attempt(endpoint, rpc, request, min(remaining, attempt_seconds))
                 except _AttemptFailed as failed:
                     denied += failed.denied
-                    if paused := failed.denied and denied < _DENIED_TRIES:
-                        last = RequestRefused(failed.verdict.refusal, str(failed))
-                        await asyncio.sleep(min(pause.next(), deadline.remaining()))
+                    if paused := failed.denied and denied < _MAX_DENIALS:
+                        last_error = RequestRefused(failed.policy.refusal, str(failed))
+                        await asyncio.sleep(min(backoff.next(), deadline.remaining()))
                         continue
                     self._raise_if_final(failed, is_write)
-                    last = StoreUnavailable(f"etcd gave no answer in {total} s; last: {failed}")
+                    last_error = StoreUnavailable(f"etcd gave no answer in {total} s; last: {failed}")
             if not paused:
-                await asyncio.sleep(min(pause.next(), deadline.remaining()))
+                await asyncio.sleep(min(backoff.next(), deadline.remaining()))
 
-    async def ask(self, address: str, rpc: Rpc[Q, R], request: Q, seconds: float) -> R:
-        """Call exactly one member, e.g. for its status. Raises as `read`; KeyError for another address."""
+    async def call_member(self, address: str, rpc: Rpc[Q, R], request: Q, seconds: float) -> R:
+        """Make a single attempt on one member. Raises like `read`, or `KeyError` for an unknown address."""
         endpoint = self.pool.get(address)
         self.counts.calls += 1
         try:
             return await self._attempt(endpoint, rpc, request, seconds)
         except _AttemptFailed as failed:
-            if failed.verdict.action is Action.FATAL:
-                raise self._failed(RequestRefused(failed.verdict.refusal, str(failed))) from failed
+            if failed.policy.action is Action.FATAL:
+                raise self._failed(RequestRefused(failed.policy.refusal, str(failed))) from failed
             raise self._failed(StoreUnavailable(str(failed))) from failed
 
     async def _attempt(self, endpoint: Endpoint, rpc: Rpc[Q, R], request: Q, seconds: float) -> R:
         self.counts.attempts += 1
         if endpoint.closed:
-            raise _AttemptFailed(endpoint, _TAKEN_OUT, "taken out of use")
+            raise _AttemptFailed(endpoint, _ENDPOINT_REMOVED, "endpoint was removed")
         try:
-            answer = await outcome(rpc(endpoint)(request, timeout=seconds, metadata=HAS_LEADER))
+            response = await await_rpc(rpc(endpoint)(request, timeout=seconds, metadata=HAS_LEADER))
         except CallFailed as failed:
-            verdict = judge(failed.code, failed.text)
-            if not verdict.live:
+            policy = classify_error(failed.code, failed.text)
+            if not policy.live:
                 self.pool.quarantine(endpoint)
-            raise _AttemptFailed(endpoint, verdict, failed.text) from None
+            raise _AttemptFailed(endpoint, policy, failed.text) from None
         self.pool.answered(endpoint)
-        self._note_cluster(endpoint, answer.header)
-        return answer
+        self._track_cluster_id(endpoint, response.header)
+        return response
 
     def _failed(self, error: StoreError) -> StoreError:
         self.counts.failed_calls += 1
         return error
 
     def _raise_if_final(self, failed: _AttemptFailed, is_write: bool) -> None:
-        """Raise what ends the whole call; return when another attempt is right."""
-        verdict = failed.verdict
-        if verdict.action is Action.FATAL:
-            raise self._failed(RequestRefused(verdict.refusal, str(failed))) from failed
-        if is_write and verdict.may_have_happened:
+        """Raise if the call must not be retried."""
+        policy = failed.policy
+        if policy.action is Action.FATAL:
+            raise self._failed(RequestRefused(policy.refusal, str(failed))) from failed
+        if is_write and policy.may_have_happened:
             raise self._failed(OutcomeUnknown(f"etcd write without an answer: {failed}")) from failed
-        if verdict.action is Action.OUTAGE:
+        if policy.action is Action.OUTAGE:
             raise self._failed(StoreUnavailable(str(failed))) from failed
 
-    def _note_cluster(self, endpoint: Endpoint, header: pb.ResponseHeader) -> None:
+    def _track_cluster_id(self, endpoint: Endpoint, header: pb.ResponseHeader) -> None:
         if header.cluster_id == 0:  # some maintenance calls answer with an empty header
             return
         if self.cluster_id is not None and header.cluster_id != self.cluster_id:

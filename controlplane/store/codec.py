@@ -1,19 +1,15 @@
-"""Records as JSON: written in one canonical form, read strictly.
-
-Unknown fields are ignored, so that a newer version may add some; a missing field, a wrong type or a value
-out of range is a RecordError whose text says which field and what it must be.
-"""
+"""JSON encoding and pydantic validation of etcd records."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Generic, TypeVar
 
-from controlplane.base.addresses import AddressError, canonical_address, parse_port
+from pydantic import TypeAdapter, ValidationError
+
 from controlplane.model.cards import (
-    CardPath,
     CardRecord,
     ClusterConfig,
     Health,
@@ -24,27 +20,30 @@ from controlplane.model.cards import (
 from controlplane.store.errors import StoreError
 
 T = TypeVar("T")
-TRANSPORTS: tuple[Literal["tcp"], Literal["rdma"]] = ("tcp", "rdma")
 
 
 class RecordError(StoreError):
-    """A record that can't be understood."""
+    """A record failed validation. The message names the field."""
 
 
 def encode(fields: Mapping[str, Any]) -> bytes:
-    """Canonical JSON: sorted keys, no spaces, so that equal records are equal bytes. Raises RecordError."""
+    """Serialize to canonical JSON, so that equal records have equal bytes.
+
+    Raises:
+        RecordError: A string is not valid Unicode.
+    """
     text = json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise RecordError(f"not written: {ascii(text[: error.start + 1])[-60:]} is no Unicode text") from None
+        raise RecordError(f"invalid Unicode in record: {ascii(text[: error.start + 1])[-60:]}") from None
 
 
 class Fields:
     """The fields of one JSON object, read by name and type. Every reader raises RecordError."""
 
     def __init__(self, value: bytes | Mapping[str, Any]) -> None:
-        self._values: Mapping[str, Any] = _object(value) if isinstance(value, bytes) else value
+        self._values: Mapping[str, Any] = _parse_object(value) if isinstance(value, bytes) else value
 
     def text(self, name: str, *, empty: bool = False) -> str:
         """A string, not empty unless `empty`."""
@@ -133,113 +132,6 @@ class Fields:
         return value
 
 
-def encode_config(config: ClusterConfig) -> bytes:
-    """`/cluster/config`."""
-    return encode({"name": config.name, "created": config.created, "uuid": config.uuid})
-
-
-def decode_config(value: bytes) -> ClusterConfig:
-    """Inverse of `encode_config`. Raises RecordError."""
-    fields = Fields(value)
-    return ClusterConfig(fields.text("name"), fields.number("created"), fields.text("uuid"))
-
-
-def encode_registry(entry: RegistryEntry) -> bytes:
-    """`/cluster/cards/<serial>`."""
-    return encode({"serial": entry.serial, "nqn": entry.nqn, "uuid": entry.uuid, "join_seq": entry.join_seq})
-
-
-def decode_registry(serial: str, value: bytes) -> RegistryEntry:
-    """Inverse of `encode_registry`; `serial` is the key's. Raises RecordError."""
-    fields = Fields(value)
-    if fields.text("serial") != serial:
-        raise RecordError(f"serial is {fields.text('serial')!r}, not that of its key")
-    return RegistryEntry(
-        serial, fields.text("nqn"), fields.text("uuid", empty=True), fields.integer("join_seq", 1, 2**63 - 1)
-    )
-
-
-def encode_host(record: HostRecord) -> bytes:
-    """`/targets/<host>/node`."""
-    return encode({"enabled": int(record.enabled), "witness": record.witness, "addresses": record.addresses})
-
-
-def decode_host(host: str, value: bytes) -> HostRecord:
-    """Inverse of `encode_host`. Raises RecordError."""
-    fields = Fields(value)
-    return HostRecord(
-        host, fields.integer("enabled", 0, 1) == 1, fields.flag("witness"), fields.texts("addresses")
-    )
-
-
-def encode_card(record: CardRecord) -> bytes:
-    """`/targets/<host>/cards/<device>`."""
-    paths = [{"transport": p.transport, "traddr": p.traddr, "trsvcid": p.trsvcid} for p in record.paths]
-    return encode(
-        {
-            "xdp_serial": record.xdp_serial,
-            "nqn": record.nqn,
-            "uuid": record.uuid,
-            "paths": paths,
-            "state": record.state,
-        }
-    )
-
-
-def decode_card(host: str, device: str, value: bytes) -> CardRecord:
-    """Inverse of `encode_card`; addresses come out in canonical spelling. Raises RecordError."""
-    fields = Fields(value)
-    return CardRecord(
-        host,
-        device,
-        fields.text("xdp_serial"),
-        fields.text("nqn"),
-        fields.text("uuid", empty=True),
-        tuple(map(_path, fields.objects("paths"))),
-        fields.text("state"),
-    )
-
-
-def encode_health(record: HealthRecord) -> bytes:
-    """`/targets/<host>/health/<device>`."""
-    return encode(
-        {
-            "health_xdp": int(record.health_xdp),
-            "last_known": int(record.last_known),
-            "since": record.since,
-            "reason": record.reason,
-            "xdp_serial": record.xdp_serial,
-        }
-    )
-
-
-def decode_health(host: str, device: str, value: bytes) -> HealthRecord:
-    """Inverse of `encode_health`. Raises RecordError."""
-    fields = Fields(value)
-    return HealthRecord(
-        host,
-        device,
-        fields.text("xdp_serial"),
-        fields.health("health_xdp"),
-        fields.health("last_known"),
-        fields.number("since"),
-        fields.text("reason", empty=True),
-    )
-
-
-def _path(fields: Fields) -> CardPath:
-    name = fields.text("transport")
-    transport = next((known for known in TRANSPORTS if known == name), None)
-    if transport is None:
-        raise RecordError(f"transport is {name!r}, not one of {', '.join(TRANSPORTS)}")
-    trsvcid = fields.text("trsvcid")
-    try:
-        parse_port(trsvcid)
-        return CardPath(transport, canonical_address(fields.text("traddr")), trsvcid)
-    except AddressError as error:
-        raise RecordError(str(error)) from None
-
-
 def _sendable(name: str, text: str) -> str:
     """The text itself; half a surrogate pair, which JSON can hold, is in no message and in no log."""
     try:
@@ -249,11 +141,61 @@ def _sendable(name: str, text: str) -> str:
     return text
 
 
-def _object(value: bytes) -> Mapping[str, Any]:
+def _parse_object(value: bytes) -> Mapping[str, Any]:
     try:
         parsed = json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise RecordError(f"it is not JSON: {error}") from None
+        raise RecordError(f"not JSON: {error}") from None
     if not isinstance(parsed, dict):
-        raise RecordError("it is not a JSON object")
+        raise RecordError("not a JSON object")
     return parsed
+
+
+class Codec(Generic[T]):
+    """Converts a dataclass or pydantic model to and from an etcd value.
+
+    Types are checked strictly. Unknown fields are ignored, so that newer versions can add some.
+
+    Args:
+        record_type: The record class.
+        key_fields: Fields that are part of the etcd key and are left out of the value.
+    """
+
+    def __init__(self, record_type: type[T], *key_fields: str) -> None:
+        self._adapter = TypeAdapter(record_type)
+        self._key_fields = set(key_fields)
+
+    def encode(self, record: T) -> bytes:
+        """Serialize a record to canonical JSON."""
+        return encode(self._adapter.dump_python(record, exclude=self._key_fields))
+
+    def decode(self, value: bytes, /, **from_key: object) -> T:
+        """Parse and validate an etcd value.
+
+        Args:
+            value: The stored JSON.
+            from_key: Fields parsed from the etcd key. Any that the value also stores must match.
+
+        Raises:
+            RecordError: The value is malformed or contradicts its key.
+        """
+        fields = _parse_object(value)
+        for name in from_key.keys() - self._key_fields:
+            if fields.get(name) != from_key[name]:
+                raise RecordError(f"{name}: {fields.get(name)!a:.60} does not match the key")
+        try:
+            # In strict mode, only JSON input is converted to tuples, enums and dataclasses.
+            return self._adapter.validate_json(encode({**fields, **from_key}), strict=True)
+        except RecursionError:
+            raise RecordError("JSON is nested too deeply") from None
+        except ValidationError as error:
+            first = error.errors()[0]
+            field = ".".join(map(str, first["loc"])) or "record"
+            raise RecordError(f"{field:.60}: {first['msg'].removeprefix('Value error, '):.200}") from None
+
+
+CONFIG = Codec(ClusterConfig)
+REGISTRY = Codec(RegistryEntry)
+HOST = Codec(HostRecord, "host")
+CARD = Codec(CardRecord, "host", "device")
+HEALTH = Codec(HealthRecord, "host", "device")

@@ -1,4 +1,7 @@
-"""The election: one key under a lease. Who created it leads, and each write of the leader proves it."""
+"""Leader election on one leased key, which also fences the leader's writes.
+
+Functions raise `StoreError` if etcd fails.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ from controlplane.store.lease import Lease
 
 
 class LeadershipLost(StoreError):
-    """The leader key is not ours any more; nothing was written."""
+    """This process no longer holds the leader key. Nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderInfo:
-    """Who leads, as anyone can read it. `term` (the key's create revision) grows with each new leader."""
+    """The current leader. `term` is the key's create revision, which grows with each new leader."""
 
     name: str
     term: int
@@ -26,7 +29,7 @@ class LeaderInfo:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Proof that this process leads: its lease and the create revision of the leader key."""
+    """Fencing token of the leader: its lease and the create revision of the leader key."""
 
     lease: Lease
     term: int
@@ -36,20 +39,24 @@ class Leadership:
         return [kv.created_at(schema.LEADER_KEY, self.term), kv.has_lease(schema.LEADER_KEY, self.lease.id)]
 
     def is_held_by(self, pair: pb.KeyValue) -> bool:
-        """Whether `pair` is our leader key."""
+        """Return True if `pair` is the leader key of this term."""
         return pair.create_revision == self.term and pair.lease == self.lease.id
 
     def outlives(self, seconds: float) -> bool:
-        """Whether the lease certainly holds for another `seconds`: for acts that no transaction fences."""
+        """Return True if the lease will last another `seconds`. Use it to guard non-transactional actions."""
         return self.lease.remaining() >= seconds
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """What one host knows of the election: its own leadership, or else who leads.
+class ElectionState:
+    """One host's view of the election.
 
-    `client` is there while the host is in a cluster; `leader_api` (ADDR:PORT) is empty while it is not known.
-    `revoked` are the names whose certificates are refused.
+    Attributes:
+        client: None while the host is not in a cluster.
+        leadership: Set if this host won the election.
+        leader: Name of the leader, if known.
+        leader_api: `ADDR:PORT` of the leader, if known.
+        revoked: Names whose certificates are revoked.
     """
 
     client: EtcdClient | None = None
@@ -60,18 +67,15 @@ class Standing:
 
     @property
     def leads(self) -> bool:
-        """Whether this host leads, and its lease still holds."""
+        """True if this host is the leader and its lease is valid."""
         return self.leadership is not None and not self.leadership.lease.lost
 
 
 async def campaign(client: EtcdClient, lease: Lease, name: str) -> Leadership | None:
-    """Take the leader key if it is free (or ours already); None when another process has it.
-
-    `name` is what others read, usually the host name. Raises StoreError.
-    """
+    """Try to become leader under `name`. Returns None unless this lease now holds the key."""
     value = name.encode()
     try:
-        answer = await client.txn(
+        response = await client.txn(
             [kv.absent(schema.LEADER_KEY)],
             [kv.put(schema.LEADER_KEY, value, lease.id)],
             [kv.get(schema.LEADER_KEY)],
@@ -79,22 +83,22 @@ async def campaign(client: EtcdClient, lease: Lease, name: str) -> Leadership | 
     except OutcomeUnknown:
         pair = await client.get(schema.LEADER_KEY)
     else:
-        if answer.succeeded:
-            return Leadership(lease, answer.header.revision)
-        found = answer.responses[0].response_range.kvs
-        pair = found[0] if found else None
+        if response.succeeded:
+            return Leadership(lease, response.header.revision)
+        pairs = response.responses[0].response_range.kvs
+        pair = pairs[0] if pairs else None
     if pair is None or pair.lease != lease.id:
         return None
     return Leadership(lease, pair.create_revision)
 
 
 async def resign(client: EtcdClient, leadership: Leadership) -> None:
-    """Give the leader key back at once, if it is still ours. Raises StoreError."""
+    """Delete the leader key if this process still holds it."""
     await client.txn(leadership.compares(), [kv.delete(schema.LEADER_KEY)])
 
 
 async def read_leader(client: EtcdClient, *, seconds: float | None = None) -> LeaderInfo | None:
-    """Who leads now; None when no one does. Raises StoreError."""
+    """Return the current leader, or None."""
     pair = await client.get(schema.LEADER_KEY, seconds=seconds)
     if pair is None:
         return None

@@ -1,4 +1,4 @@
-"""etcd endpoints: one channel each, quarantine for those that don't answer, probes that let them out."""
+"""Pool of etcd endpoints. Unresponsive ones are quarantined and probed in the background."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from akv.etcd import etcd_pb2, etcd_pb2_grpc
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff, Random
 from controlplane.base.logging import get_logger
-from controlplane.base.tls import TLS_OPTIONS
-from controlplane.store.errors import Refusal, judge
+from controlplane.base.security.tls import TLS_OPTIONS
+from controlplane.store.errors import Refusal, classify_error
 
 if TYPE_CHECKING:
     from akv.etcd.etcd_pb2_grpc import (
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 log = get_logger("etcd-client")
 
-# The server refuses a call at once while it knows no leader, instead of letting it wait.
+# Makes a member without a leader fail the call immediately.
 HAS_LEADER = (("hasleader", "true"),)
 PROBE_SECONDS = 0.3
 PROBES_BEFORE_NEW_CHANNEL = 4
@@ -46,7 +46,7 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 T = TypeVar("T")
-# Gives what a new channel shows and trusts; asked for each one, so that renewed certificates come into use.
+# Called for each new channel, so that rotated certificates take effect.
 CredentialsSource = Callable[[], grpc.ChannelCredentials]
 
 
@@ -59,11 +59,12 @@ class CallFailed(Exception):
         self.text = text
 
 
-async def outcome(call: Awaitable[T]) -> T:
-    """The result of a gRPC call. Raises CallFailed.
+async def await_rpc(call: Awaitable[T]) -> T:
+    """Await a gRPC call.
 
-    A channel that is closed under a call cancels it; that is a failure of the call, and not a cancellation of
-    the task that waits for it.
+    Raises:
+        CallFailed: The call failed or its channel was closed. gRPC reports the latter as a cancellation,
+            which must not be confused with cancellation of the calling task.
     """
     try:
         return await call
@@ -107,32 +108,33 @@ class Endpoint:
         await old.close()
 
     async def close(self, grace: float | None = None) -> None:
-        """Take no new calls; those under way have `grace` seconds."""
+        """Reject new calls and give pending ones `grace` seconds to finish."""
         self.closed = True
         await self.channel.close(grace)
 
     async def probe(self) -> str | None:
-        """Ask whether the member answers and knows a leader; the reason when not.
+        """Return None if the member responds and has a leader, otherwise the error text.
 
-        etcd tells its status to administrators only, but who is refused for that has passed the question for
-        a leader before (measured on 3.5.30): for a gateway, too, it is an answer.
+        Gateways may not call Status, but etcd 3.5.30 checks for a leader before it checks permissions. A
+        denial therefore counts as success.
         """
         status = self.maintenance.Status
         try:
-            await outcome(status(etcd_pb2.StatusRequest(), timeout=PROBE_SECONDS, metadata=HAS_LEADER))
+            await await_rpc(status(etcd_pb2.StatusRequest(), timeout=PROBE_SECONDS, metadata=HAS_LEADER))
         except CallFailed as failed:
             return (
-                None if judge(failed.code, failed.text).refusal is Refusal.PERMISSION_DENIED else failed.text
+                None
+                if classify_error(failed.code, failed.text).refusal is Refusal.PERMISSION_DENIED
+                else failed.text
             )
         return None
 
 
 class EndpointPool:
-    """The endpoints of one client in order of preference.
+    """The endpoints of one client, in order of preference.
 
-    The endpoint that answered last is asked first; quarantined ones come last, and are used only when no
-    other is left. A background task probes those in quarantine. Endpoints can be replaced at any time;
-    calls that are under way on a removed one end by their own deadlines.
+    The last endpoint that responded comes first, and quarantined ones last. Calls in progress on a removed
+    endpoint are allowed to finish.
     """
 
     def __init__(
@@ -156,31 +158,35 @@ class EndpointPool:
         return tuple(self._endpoints)
 
     def replace(self, addresses: Sequence[str]) -> None:
-        """Use these endpoints from now on; those that stay keep their channel. ValueError when empty."""
-        wanted = list(dict.fromkeys(canonical_endpoint(address) for address in addresses))
-        if not wanted:
+        """Replace the endpoints, keeping the channels of those that remain.
+
+        Raises:
+            ValueError: `addresses` is empty or has a malformed address.
+        """
+        desired = list(dict.fromkeys(canonical_endpoint(address) for address in addresses))
+        if not desired:
             raise ValueError("an etcd client needs at least one endpoint (host:port)")
         before = self._endpoints
-        current = self.candidates()[0].address if before else wanted[0]
+        current = self.candidates()[0].address if before else desired[0]
         self._endpoints = {
-            address: before.get(address) or Endpoint(address, self._credentials) for address in wanted
+            address: before.get(address) or Endpoint(address, self._credentials) for address in desired
         }
-        self._preferred = wanted.index(current) if current in wanted else 0
+        self._preferred = desired.index(current) if current in desired else 0
         for address in before.keys() - self._endpoints.keys():
             self._background(before[address].close(CLOSE_GRACE_SECONDS))
 
     def candidates(self) -> list[Endpoint]:
         """All endpoints, best first."""
         endpoints = list(self._endpoints.values())
-        turned = endpoints[self._preferred :] + endpoints[: self._preferred]
-        return sorted(turned, key=lambda endpoint: endpoint.quarantined)
+        rotated = endpoints[self._preferred :] + endpoints[: self._preferred]
+        return sorted(rotated, key=lambda endpoint: endpoint.quarantined)
 
     def get(self, address: str) -> Endpoint:
-        """The endpoint of one address. Raises KeyError."""
+        """Look up an endpoint, raising `KeyError` for an unknown address."""
         return self._endpoints[canonical_endpoint(address)]
 
-    def answered(self, endpoint: Endpoint) -> None:
-        """`endpoint` gave an answer: out of quarantine, and asked first from now on."""
+    def mark_healthy(self, endpoint: Endpoint) -> None:
+        """Prefer this endpoint and lift its quarantine."""
         if endpoint.quarantined:
             self._release(endpoint)
         addresses = list(self._endpoints)
@@ -188,20 +194,20 @@ class EndpointPool:
             self._preferred = addresses.index(endpoint.address)
 
     def avoid(self, endpoint: Endpoint) -> None:
-        """Ask the endpoint after this one first from now on, without a judgement of its health."""
+        """Prefer the next endpoint without quarantining this one."""
         addresses = list(self._endpoints)
         if addresses and addresses[self._preferred] == endpoint.address:
             self._preferred = (self._preferred + 1) % len(addresses)
 
     def quarantine(self, endpoint: Endpoint) -> None:
-        """`endpoint` did not answer: ask others first until a probe succeeds."""
+        """Try this endpoint last until a probe succeeds."""
         if not endpoint.quarantined:
             endpoint.quarantined = True
             self.avoid(endpoint)
         self._wake.set()
 
     async def close(self) -> None:
-        """End the probes and close every channel; calls under way are cancelled."""
+        """Stop probing and close all channels, cancelling pending calls."""
         self._prober.cancel()
         for task in self._tasks:
             task.cancel()
@@ -212,7 +218,7 @@ class EndpointPool:
         endpoint.quarantined = False
         if endpoint.failed_probes:
             endpoint.failed_probes = 0
-            log.info("etcd endpoint answers again", endpoint=endpoint.address)
+            log.info("etcd endpoint recovered", endpoint=endpoint.address)
 
     def _background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -232,7 +238,7 @@ class EndpointPool:
             await asyncio.sleep(backoff.next())
 
     async def _probe(self, endpoint: Endpoint) -> None:
-        """One probe. Only a failed one is logged: a single slow call, as in an election, is no news."""
+        """Probe once. Outages are logged here, so that one slow call during an election stays quiet."""
         if endpoint.closed:
             return
         reason = await endpoint.probe()
@@ -242,11 +248,11 @@ class EndpointPool:
             return
         endpoint.failed_probes += 1
         if endpoint.failed_probes == 1:
-            log.warning("etcd endpoint does not answer", endpoint=endpoint.address, reason=reason)
+            log.warning("etcd endpoint unreachable", endpoint=endpoint.address, reason=reason)
         if not endpoint.closed and endpoint.failed_probes % PROBES_BEFORE_NEW_CHANNEL == 0:
             await endpoint.renew()
 
 
 def canonical_endpoint(address: str) -> str:
-    """`host:port` in one spelling; an `http://` or `https://` in front, as etcd lists it, is taken off."""
+    """Normalise an address or client URL to `host:port`."""
     return str(parse_host_port(address.strip().removeprefix("http://").removeprefix("https://").rstrip("/")))

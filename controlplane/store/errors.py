@@ -1,8 +1,7 @@
-"""What can go wrong with etcd, and what each of its error codes means for a call.
+"""Store exceptions and the classification of etcd errors.
 
-Every error maps to one of three actions: retry on another endpoint, treat it as an outage, or give it to the
-caller as a refusal (fatal). What is not in the table is an outage, so that an error of a newer etcd never
-skips the outage path. Beside the action stands whether a write may have happened all the same.
+Each error is retried on another endpoint, reported as an outage, or reported as a refusal. Unknown errors
+count as outages, which is the safe choice with newer etcd versions.
 """
 
 from __future__ import annotations
@@ -16,15 +15,15 @@ ETCD_PREFIX = "etcdserver: "
 
 
 class Action(Enum):
-    """What a call does with an error."""
+    """The client's reaction to an error."""
 
-    ELSEWHERE = "retry elsewhere"
+    FAILOVER = "retry elsewhere"
     OUTAGE = "outage"
     FATAL = "fatal"
 
 
 class Refusal(StrEnum):
-    """Why etcd refused a request; callers act on these and treat OTHER as a defect of the request."""
+    """Reasons for a rejected request that callers can handle. OTHER indicates a bug or misconfiguration."""
 
     COMPACTED = "compacted"
     FUTURE_REVISION = "future revision"
@@ -45,7 +44,7 @@ class Refusal(StrEnum):
 
 
 class StoreError(Exception):
-    """Base of everything that this package raises about etcd."""
+    """Base class of etcd errors."""
 
 
 class StoreUnavailable(StoreError):
@@ -53,11 +52,11 @@ class StoreUnavailable(StoreError):
 
 
 class OutcomeUnknown(StoreError):
-    """A write was sent and its answer is missing: it may have happened. Resolve it by reading."""
+    """A write was sent but not acknowledged. Read the key to learn if it was applied."""
 
 
 class RequestRefused(StoreError):
-    """etcd understood the request and said no; repeating it as it is makes no sense."""
+    """etcd rejected the request."""
 
     def __init__(self, refusal: Refusal, text: str) -> None:
         super().__init__(text)
@@ -65,11 +64,12 @@ class RequestRefused(StoreError):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """Meaning of one error.
+class ErrorPolicy:
+    """Classification of an error.
 
-    `may_have_happened`: a write may have been carried out. `live`: the endpoint itself answered, so it is
-    not to be put in quarantine.
+    Attributes:
+        may_have_happened: A write may have been applied.
+        live: The endpoint responded, so it should not be quarantined.
     """
 
     action: Action
@@ -78,21 +78,21 @@ class Verdict:
     refusal: Refusal = Refusal.OTHER
 
 
-_RETRY = Verdict(Action.ELSEWHERE)
-_RETRY_UNSURE = Verdict(Action.ELSEWHERE, may_have_happened=True)
-_OUTAGE = Verdict(Action.OUTAGE)
-_UNMAPPED = Verdict(Action.OUTAGE, may_have_happened=True)
-_FATAL = Verdict(Action.FATAL)
-_DEAD = Verdict(Action.ELSEWHERE, live=False)
-_DEAD_UNSURE = Verdict(Action.ELSEWHERE, may_have_happened=True, live=False)
+_RETRY = ErrorPolicy(Action.FAILOVER)
+_RETRY_UNSURE = ErrorPolicy(Action.FAILOVER, may_have_happened=True)
+_OUTAGE = ErrorPolicy(Action.OUTAGE)
+_UNMAPPED = ErrorPolicy(Action.OUTAGE, may_have_happened=True)
+_FATAL = ErrorPolicy(Action.FATAL)
+_DEAD = ErrorPolicy(Action.FAILOVER, live=False)
+_DEAD_UNSURE = ErrorPolicy(Action.FAILOVER, may_have_happened=True, live=False)
 
 
-def _refused(refusal: Refusal) -> Verdict:
-    return Verdict(Action.FATAL, refusal=refusal)
+def _refused(refusal: Refusal) -> ErrorPolicy:
+    return ErrorPolicy(Action.FATAL, refusal=refusal)
 
 
-# etcd's own texts, without their prefix. The text decides, since etcd uses one gRPC code for many meanings.
-_BY_TEXT: dict[str, Verdict] = {
+# Keyed by message without the prefix, because etcd uses one gRPC code for many conditions.
+_BY_TEXT: dict[str, ErrorPolicy] = {
     # This endpoint can't serve the call now, another one may.
     "no leader": _RETRY,
     "not leader": _RETRY,
@@ -102,7 +102,7 @@ _BY_TEXT: dict[str, Verdict] = {
     "rpc not supported for learner": _RETRY,
     "revision of auth store is old": _RETRY,
     "cluster version not found during downgrade": _RETRY,
-    # As before, and a write may have been proposed already.
+    # Also retryable, but a write may already have been proposed.
     "leader changed": _RETRY_UNSURE,
     "server stopped": _RETRY_UNSURE,
     "request timed out": _RETRY_UNSURE,
@@ -112,7 +112,7 @@ _BY_TEXT: dict[str, Verdict] = {
     # The whole cluster is in this state.
     "mvcc: database space exceeded": _OUTAGE,
     "corrupt cluster": _OUTAGE,
-    # Refusals with a meaning.
+    # Refusals that callers handle.
     "mvcc: required revision has been compacted": _refused(Refusal.COMPACTED),
     "mvcc: required revision is a future revision": _refused(Refusal.FUTURE_REVISION),
     "requested lease not found": _refused(Refusal.LEASE_NOT_FOUND),
@@ -125,7 +125,7 @@ _BY_TEXT: dict[str, Verdict] = {
     "can only promote a learner member which is in sync with leader": _refused(Refusal.LEARNER_NOT_READY),
     "too many learner members in cluster": _refused(Refusal.TOO_MANY_LEARNERS),
     "permission denied": _refused(Refusal.PERMISSION_DENIED),
-    # Refusals that are a mistake in the request or in the set-up.
+    # Invalid requests and access control errors.
     "key is not provided": _FATAL,
     "key not found": _FATAL,
     "value is provided": _FATAL,
@@ -160,30 +160,30 @@ _BY_TEXT: dict[str, Verdict] = {
     "no inflight downgrade job": _FATAL,
 }
 
-# Some calls (Defragment is one) give the access control's own error as it is, with the code UNKNOWN.
-_BY_BARE_TEXT: dict[str, Verdict] = {
+# Some calls, such as Defragment, return auth errors without the prefix and with code UNKNOWN.
+_BY_BARE_TEXT: dict[str, ErrorPolicy] = {
     "auth: permission denied": _refused(Refusal.PERMISSION_DENIED),
     "auth: revision in header is old": _RETRY,
     "auth: user name is empty": _FATAL,
 }
 
-# Errors that are gRPC's own: the connection, the deadline, or something that is no etcd.
-_BY_CODE: dict[grpc.StatusCode, Verdict] = {
+# Transport errors, timeouts and servers that are not etcd.
+_BY_CODE: dict[grpc.StatusCode, ErrorPolicy] = {
     grpc.StatusCode.UNAVAILABLE: _DEAD_UNSURE,
     grpc.StatusCode.DEADLINE_EXCEEDED: _DEAD_UNSURE,
     grpc.StatusCode.CANCELLED: _DEAD_UNSURE,
     grpc.StatusCode.INTERNAL: _DEAD_UNSURE,
-    grpc.StatusCode.UNIMPLEMENTED: Verdict(Action.ELSEWHERE, live=False),
+    grpc.StatusCode.UNIMPLEMENTED: ErrorPolicy(Action.FAILOVER, live=False),
     grpc.StatusCode.UNAUTHENTICATED: _FATAL,
     grpc.StatusCode.PERMISSION_DENIED: _refused(Refusal.PERMISSION_DENIED),
 }
 
-# gRPC says so only while it has no connection, that is before it sends anything.
+# gRPC reports this only before it has sent anything.
 _NEVER_SENT = "failed to connect to all addresses"
 
 
-def judge(code: grpc.StatusCode, details: str) -> Verdict:
-    """The meaning of a gRPC status. Total: every code and text has one."""
+def classify_error(code: grpc.StatusCode, details: str) -> ErrorPolicy:
+    """Return the policy for any gRPC status."""
     if details.startswith(ETCD_PREFIX):
         return _BY_TEXT.get(details.removeprefix(ETCD_PREFIX), _UNMAPPED)
     if details in _BY_BARE_TEXT:
@@ -194,5 +194,5 @@ def judge(code: grpc.StatusCode, details: str) -> Verdict:
 
 
 def mapped_texts() -> frozenset[str]:
-    """Every etcd text that has an entry of its own."""
+    """Return the etcd messages that have an explicit policy."""
     return frozenset(_BY_TEXT)

@@ -1,56 +1,71 @@
-"""`/events/<number>`: a bounded list of cluster events. It is apart from the records that gateways poll."""
+"""Bounded event log at `/events/<number>`, outside the prefixes that gateways poll."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from controlplane.base.backoff import Tries
-from controlplane.model.events import EVENTS_KEPT, KINDS, MAX_TEXT, ClusterEvent, Note
+from controlplane.base.backoff import Attempts
+from controlplane.model.events import EVENTS_KEPT, MAX_TEXT, ClusterEvent, EventDetails
 from controlplane.store import codec, kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 
 EVENTS_PREFIX = b"/events/"
 _DIGITS = 20
-_TRIES = 8
-# etcd takes 128 operations in one transaction.
-_DROPPED_AT_ONCE = 64
+_MAX_ATTEMPTS = 8
+# etcd allows 128 operations per transaction.
+_MAX_DELETES = 64
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredEvent(EventDetails):
+    host: str
+
+
+_EVENT = codec.Codec(_StoredEvent)
 
 
 async def read_events(client: EtcdClient, *, seconds: float | None = None) -> tuple[ClusterEvent, ...]:
-    """All events that are kept, in the order of their numbers. Raises StoreError.
+    """Return the retained events, oldest first, skipping invalid ones.
 
-    One that can't be read is left out: it tells nothing, and nothing depends on it.
+    Raises:
+        StoreError: etcd is unavailable.
     """
-    answer = await client.range(EVENTS_PREFIX, kv.prefix_end(EVENTS_PREFIX), seconds=seconds)
-    decoded = (_decode(pair.key, pair.value) for pair in answer.kvs)
+    response = await client.range(EVENTS_PREFIX, kv.prefix_end(EVENTS_PREFIX), seconds=seconds)
+    decoded = (_decode(pair.key, pair.value) for pair in response.kvs)
     return tuple(event for event in decoded if event is not None)
 
 
-async def append_events(client: EtcdClient, host: str, notes: Sequence[Note]) -> None:
-    """Add the notes at the end, all or none, and drop the oldest beyond EVENTS_KEPT. Raises StoreError.
+async def append_events(client: EtcdClient, host: str, events: Sequence[EventDetails]) -> None:
+    """Append events atomically and trim the log to `EVENTS_KEPT`.
 
-    After a lost answer they may stand there twice: better than not at all.
+    Delivery is at least once: a lost response can cause duplicates.
+
+    Raises:
+        StoreError: etcd is unavailable, or every attempt conflicted.
     """
-    async for _ in Tries(_TRIES):
-        taken = await _numbers(client)
-        first = max(taken, default=0) + 1
-        operations = [kv.put(_key(first + offset), _encode(host, note)) for offset, note in enumerate(notes)]
-        last = first + len(notes) - 1
-        old = sorted(number for number in taken if number <= last - EVENTS_KEPT)
-        operations += [kv.delete(_key(number)) for number in old[:_DROPPED_AT_ONCE]]
+    async for _ in Attempts(_MAX_ATTEMPTS):
+        used = await _numbers(client)
+        first = max(used, default=0) + 1
+        operations = [
+            kv.put(_key(first + offset), _encode(host, event)) for offset, event in enumerate(events)
+        ]
+        last = first + len(events) - 1
+        old = sorted(number for number in used if number <= last - EVENTS_KEPT)
+        operations += [kv.delete(_key(number)) for number in old[:_MAX_DELETES]]
         try:
             if (await client.txn([kv.absent(_key(first))], operations)).succeeded:
                 return
         except OutcomeUnknown:
             continue
-    raise StoreUnavailable("events could not be added: others add some at each try, or answers get lost")
+    raise StoreUnavailable("cannot append events: every attempt conflicted or timed out")
 
 
 async def _numbers(client: EtcdClient) -> list[int]:
-    """The numbers that are taken, be it by an event that can't be read."""
-    answer = await client.range(EVENTS_PREFIX, kv.prefix_end(EVENTS_PREFIX))
-    return [number for pair in answer.kvs if (number := _number(pair.key)) is not None]
+    """Return the event numbers in use, including those of invalid records."""
+    response = await client.range(EVENTS_PREFIX, kv.prefix_end(EVENTS_PREFIX))
+    return [number for pair in response.kvs if (number := _number(pair.key)) is not None]
 
 
 def _number(key: bytes) -> int | None:
@@ -62,16 +77,8 @@ def _key(number: int) -> bytes:
     return EVENTS_PREFIX + f"{number:0{_DIGITS}d}".encode("ascii")
 
 
-def _encode(host: str, note: Note) -> bytes:
-    return codec.encode(
-        {
-            "host": host,
-            "kind": note.kind,
-            "subject": note.subject,
-            "text": note.text[:MAX_TEXT],
-            "time": note.time,
-        }
-    )
+def _encode(host: str, event: EventDetails) -> bytes:
+    return _EVENT.encode(_StoredEvent(event.kind, event.subject, event.text[:MAX_TEXT], event.time, host))
 
 
 def _decode(key: bytes, value: bytes) -> ClusterEvent | None:
@@ -79,11 +86,9 @@ def _decode(key: bytes, value: bytes) -> ClusterEvent | None:
     if number is None:
         return None
     try:
-        fields = codec.Fields(value)
-        kind = next((known for known in KINDS if known == fields.text("kind")), None)
-        if kind is None:
-            return None
-        note = Note(kind, fields.text("subject", empty=True), fields.text("text"), fields.number("time"))
-        return ClusterEvent(number, fields.text("host"), note)
+        stored = _EVENT.decode(value)
     except codec.RecordError:
         return None
+    return ClusterEvent(
+        number, stored.host, EventDetails(stored.kind, stored.subject, stored.text, stored.time)
+    )

@@ -1,7 +1,7 @@
-"""The fleet's records in etcd: read once by a new leader, then written by it alone.
+"""The fleet's records in etcd, with a write-through cache.
 
-While it leads nobody else writes below `/fleet/`, so what it holds in memory is the truth; every write is
-fenced by its leadership, and a leader that lost it can't write any more.
+Only the leader writes under `/fleet/`, so it reads the records once and then trusts its cache. Every write is
+fenced by the leader's lease.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from akv.etcd import etcd_pb2 as pb
 
-from controlplane.base.backoff import Tries
+from controlplane.base.backoff import Attempts
 from controlplane.model.catalogue import Assignment, ModelSpec, NodeRecord
 from controlplane.store import fleet_records as records
 from controlplane.store import kv, schema
@@ -19,16 +19,15 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.codec import RecordError
 from controlplane.store.election import Leadership, LeadershipLost
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
-from controlplane.store.fleet_records import EngineWanted, FleetRecords
+from controlplane.store.fleet_records import DesiredEngine, FleetRecords
 from controlplane.store.writes import fenced_txn
 
-# etcd takes 128 operations in a transaction; there is a compare for each key, and those of the fence. In a
-# request it takes 1.5 MiB.
-_BATCH = 100
+# etcd allows 128 operations and 1.5 MiB per transaction. Leave room for the fence's compares.
+_BATCH_KEYS = 100
 _BATCH_BYTES = 1 << 20
-# Records of one read: with the largest there can be, still less than the client takes in one answer.
-_PAGE = 64
-_TRIES = 4
+# A page of maximum-size records stays below the client's response size limit.
+_PAGE_KEYS = 64
+_ATTEMPTS = 4
 _READ_SECONDS = 5.0
 
 # A record to write, or None to delete.
@@ -37,8 +36,8 @@ Changes = Mapping[bytes, bytes | None]
 T = TypeVar("T")
 
 
-class FleetLedger:
-    """The records of one term of leadership. Methods raise LeadershipLost, or StoreError."""
+class FleetStore:
+    """Fleet records for one leadership term. Methods raise LeadershipLost or StoreError."""
 
     def __init__(self, client: EtcdClient, fence: Leadership) -> None:
         self._client = client
@@ -48,101 +47,96 @@ class FleetLedger:
 
     @property
     def term(self) -> int:
-        """Grows with each leader."""
+        """A number that increases with each leader."""
         return self._fence.term
 
     def check(self) -> None:
-        """Raise LeadershipLost once another process may lead: for commands that no write comes before."""
+        """Raise LeadershipLost if the lease expired. Guards commands that follow no fenced write."""
         if self._fence.lease.lost:
-            raise LeadershipLost("the lease of this leader has ended")
+            raise LeadershipLost("the leader's lease expired")
 
     async def load(self) -> None:
-        """Read everything. What can't be read is named in `records.problems` and left alone."""
-        found = FleetRecords()
+        """Read all records. Corrupt ones are listed in `records.problems` and left in etcd."""
+        loaded = FleetRecords()
         async for pair in self._read_all():
             self._revisions[pair.key] = pair.mod_revision
             try:
-                _take(found, pair)
+                _decode_into(loaded, pair)
             except RecordError as error:
-                found.problems.append(f"record {pair.key.decode('utf-8', 'replace')} is unreadable: {error}")
+                loaded.problems.append(f"record {pair.key.decode('utf-8', 'replace')} is unreadable: {error}")
                 kind, name = schema.parse_fleet_key(pair.key) or ("", "")
                 if kind == "models":
-                    found.unreadable_models.add(name)
-        self.records = found
+                    loaded.unreadable_models.add(name)
+        self.records = loaded
 
     async def _read_all(self) -> AsyncIterator[pb.KeyValue]:
-        """Every record as it was at one revision."""
+        """Page through all records at a single revision."""
         begin, end, revision, more = schema.FLEET_PREFIX, kv.prefix_end(schema.FLEET_PREFIX), 0, True
         while more:
-            answer = await self._client.range(
-                begin, end, limit=_PAGE, revision=revision, seconds=_READ_SECONDS
+            response = await self._client.range(
+                begin, end, limit=_PAGE_KEYS, revision=revision, seconds=_READ_SECONDS
             )
-            for pair in answer.kvs:
+            for pair in response.kvs:
                 yield pair
                 begin = pair.key + b"\0"
-            revision, more = revision or answer.header.revision, answer.more
+            revision, more = revision or response.header.revision, response.more
 
     async def put_model(self, spec: ModelSpec) -> None:
-        """Write a model."""
         await self.commit({schema.fleet_model_key(spec.name): records.encode_model(spec)})
         self.records.models[spec.name] = spec
         self.records.unreadable_models.discard(spec.name)
 
     async def delete_model(self, name: str) -> None:
-        """Remove a model."""
         await self.commit({schema.fleet_model_key(name): None})
         self.records.models.pop(name, None)
 
-    async def put_engines(self, engines: tuple[EngineWanted, ...]) -> None:
-        """Write what every node should have installed."""
+    async def put_engines(self, engines: tuple[DesiredEngine, ...]) -> None:
         await self.commit({schema.FLEET_ENGINES_KEY: records.encode_engines(engines)})
         self.records.engines = engines
 
     async def put_nodes(self, nodes: Sequence[NodeRecord]) -> None:
-        """Write nodes."""
         for batch in _batches(nodes):
             await self.commit({schema.fleet_node_key(n.node_id): records.encode_node(n) for n in batch})
             self.records.nodes.update({node.node_id: node for node in batch})
 
     async def delete_node(self, node_id: str) -> None:
-        """Forget a node."""
         await self.commit({schema.fleet_node_key(node_id): None})
         self.records.nodes.pop(node_id, None)
 
     async def put_assignments(self, assignments: Sequence[Assignment]) -> None:
-        """Write replicas' places."""
         written = [(assignment, records.encode_assignment(assignment)) for assignment in assignments]
         for batch in _batches(written, lambda record: len(record[1])):
             await self.commit({schema.fleet_assignment_key(a.replica_id): value for a, value in batch})
             self.records.assignments.update({assignment.replica_id: assignment for assignment, _ in batch})
 
     async def delete_assignments(self, replicas: Sequence[str]) -> None:
-        """Remove replicas' places."""
         for batch in _batches(replicas):
             await self.commit({schema.fleet_assignment_key(replica): None for replica in batch})
             for replica in batch:
                 self.records.assignments.pop(replica, None)
 
-    async def put_setbacks(self, setbacks: Mapping[str, Mapping[str, float]]) -> None:
-        """Write which nodes these replicas avoid, until when in Unix seconds; none removes the record."""
-        for batch in _batches(list(setbacks.items())):
+    async def put_node_exclusions(self, node_exclusions: Mapping[str, Mapping[str, float]]) -> None:
+        """Write each replica's excluded nodes with their Unix expiry time. An empty entry is deleted."""
+        for batch in _batches(list(node_exclusions.items())):
             await self.commit(
                 {
-                    schema.fleet_setbacks_key(name): records.encode_setbacks(name, nodes) if nodes else None
+                    schema.fleet_node_exclusions_key(name): records.encode_setbacks(name, nodes)
+                    if nodes
+                    else None
                     for name, nodes in batch
                 }
             )
             for name, nodes in batch:
-                self.records.setbacks.pop(name, None)
+                self.records.node_exclusions.pop(name, None)
                 if nodes:
-                    self.records.setbacks[name] = dict(nodes)
+                    self.records.node_exclusions[name] = dict(nodes)
 
     async def commit(self, changes: Changes) -> None:
-        """Make these keys hold these values, in one transaction (at most 100 keys)."""
+        """Apply up to 100 changes in one transaction, retrying if its outcome is unknown."""
         operations = [
             kv.delete(key) if value is None else kv.put(key, value) for key, value in changes.items()
         ]
-        async for _ in Tries(_TRIES):
+        async for _ in Attempts(_ATTEMPTS):
             compare = [kv.unchanged(key, self._revisions.get(key, 0)) for key in changes]
             try:
                 done = await fenced_txn(self._client, self._fence, compare, operations)
@@ -150,46 +144,46 @@ class FleetLedger:
                 done = False
             if await self._reread(changes) or done:
                 return
-        raise StoreUnavailable("the fleet's records change or answers get lost each time they are written")
+        raise StoreUnavailable("cannot write fleet records: every attempt conflicted or timed out")
 
     async def _reread(self, changes: Changes) -> bool:
-        """Learn the keys' present revisions; whether they hold what was to be written.
+        """Refresh the keys' revisions, and return True if they hold the intended values.
 
-        The next compare then makes a late arrival of an earlier try fail.
+        Writes compare these revisions, so a delayed earlier attempt cannot overwrite a newer value.
         """
         keys = list(changes)
-        answer = await self._client.txn([], [kv.get(key) for key in keys])
-        holds = True
-        for key, response in zip(keys, answer.responses, strict=True):
+        result = await self._client.txn([], [kv.get(key) for key in keys])
+        matches = True
+        for key, response in zip(keys, result.responses, strict=True):
             pair = next(iter(response.response_range.kvs), None)
             self._revisions[key] = pair.mod_revision if pair is not None else 0
-            holds = holds and changes[key] == (pair.value if pair is not None else None)
-        return holds
+            matches = matches and changes[key] == (pair.value if pair is not None else None)
+        return matches
 
 
-def _take(found: FleetRecords, pair: pb.KeyValue) -> None:
+def _decode_into(loaded: FleetRecords, pair: pb.KeyValue) -> None:
     match schema.parse_fleet_key(pair.key):
         case "models", name:
-            found.models[name] = records.decode_model(name, pair.value)
+            loaded.models[name] = records.decode_model(name, pair.value)
         case "assignments", replica:
-            found.assignments[replica] = records.decode_assignment(replica, pair.value)
+            loaded.assignments[replica] = records.decode_assignment(replica, pair.value)
         case "nodes", node:
-            found.nodes[node] = records.decode_node(node, pair.value)
-        case "setbacks", replica:
-            found.setbacks[replica] = records.decode_setbacks(replica, pair.value)
+            loaded.nodes[node] = records.decode_node(node, pair.value)
+        case "node_exclusions", replica:
+            loaded.node_exclusions[replica] = records.decode_setbacks(replica, pair.value)
         case "engines", _:
-            found.engines = records.decode_engines(pair.value)
+            loaded.engines = records.decode_engines(pair.value)
 
 
 def _batches(items: Iterable[T], size: Callable[[T], int] = lambda _: 0) -> Iterator[list[T]]:
-    """The items in rows that one transaction takes; `size` is what one is in bytes, where that matters."""
+    """Split items into batches that fit one transaction. `size` returns an item's size in bytes."""
     batch: list[T] = []
-    room = _BATCH_BYTES
+    remaining = _BATCH_BYTES
     for item in items:
-        if batch and (len(batch) == _BATCH or size(item) > room):
+        if batch and (len(batch) == _BATCH_KEYS or size(item) > remaining):
             yield batch
-            batch, room = [], _BATCH_BYTES
+            batch, remaining = [], _BATCH_BYTES
         batch.append(item)
-        room -= size(item)
+        remaining -= size(item)
     if batch:
         yield batch

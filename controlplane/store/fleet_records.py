@@ -11,7 +11,7 @@ from controlplane.model.catalogue import (
     CatalogueError,
     ModelSpec,
     NodeRecord,
-    Place,
+    Placement,
     Profile,
     check_model,
 )
@@ -21,7 +21,7 @@ _BIG = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class EngineWanted:
+class DesiredEngine:
     """An engine that every node should have; an empty variant lets the node choose."""
 
     engine: str
@@ -40,8 +40,8 @@ class FleetRecords:
     models: dict[str, ModelSpec] = field(default_factory=dict)
     assignments: dict[str, Assignment] = field(default_factory=dict)
     nodes: dict[str, NodeRecord] = field(default_factory=dict)
-    setbacks: dict[str, dict[str, float]] = field(default_factory=dict)
-    engines: tuple[EngineWanted, ...] = ()
+    node_exclusions: dict[str, dict[str, float]] = field(default_factory=dict)
+    engines: tuple[DesiredEngine, ...] = ()
     problems: list[str] = field(default_factory=list)
     unreadable_models: set[str] = field(default_factory=set)
 
@@ -73,24 +73,24 @@ def decode_model(name: str, value: bytes) -> ModelSpec:
 
 def encode_assignment(assignment: Assignment) -> bytes:
     """`/fleet/assignments/<replica>`."""
-    places = [
+    placements = [
         {
-            "shard_id": place.shard_id,
-            "node_id": place.node_id,
-            "rank": place.rank,
-            "gpu_uuids": list(place.gpu_uuids),
-            "generation": place.generation,
-            "failures": place.failures,
+            "shard_id": placement.shard_id,
+            "node_id": placement.node_id,
+            "rank": placement.rank,
+            "gpu_uuids": list(placement.gpu_uuids),
+            "generation": placement.generation,
+            "failures": placement.failures,
         }
-        for place in assignment.places
+        for placement in assignment.placements
     ]
     return encode(
         {
             "replica_id": assignment.replica_id,
             "model": assignment.model,
             "profile": _profile_fields(assignment.profile),
-            "places": places,
-            "leaving": assignment.leaving,
+            "places": placements,
+            "leaving": assignment.eviction_reason,
         }
     )
 
@@ -136,7 +136,7 @@ def decode_setbacks(replica: str, value: bytes) -> dict[str, float]:
     return {avoided.text("node_id"): avoided.number("until") for avoided in fields.objects("nodes")}
 
 
-def encode_engines(engines: tuple[EngineWanted, ...]) -> bytes:
+def encode_engines(engines: tuple[DesiredEngine, ...]) -> bytes:
     """`/fleet/engines`."""
     return encode(
         {
@@ -148,10 +148,10 @@ def encode_engines(engines: tuple[EngineWanted, ...]) -> bytes:
     )
 
 
-def decode_engines(value: bytes) -> tuple[EngineWanted, ...]:
+def decode_engines(value: bytes) -> tuple[DesiredEngine, ...]:
     """Inverse of `encode_engines`. Raises RecordError."""
     return tuple(
-        EngineWanted(
+        DesiredEngine(
             wanted.text("engine"), wanted.text("version", empty=True), wanted.text("variant", empty=True)
         )
         for wanted in Fields(value).objects("engines")
@@ -208,8 +208,8 @@ def _profile(fields: Fields) -> Profile:
     )
 
 
-def _place(fields: Fields) -> Place:
-    return Place(
+def _place(fields: Fields) -> Placement:
+    return Placement(
         fields.text("shard_id"),
         fields.text("node_id"),
         fields.integer("rank", 0, _BIG),

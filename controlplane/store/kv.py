@@ -6,7 +6,7 @@ from akv.etcd import etcd_pb2 as pb
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after all that begin with `prefix`; for an empty prefix the mark for "all keys"."""
+    """Return the exclusive `range_end` that selects all keys with `prefix`."""
     stripped = prefix.rstrip(b"\xff")
     if not stripped:
         return b"\0"
@@ -14,12 +14,11 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def get(key: bytes) -> pb.RequestOp:
-    """Read one key."""
     return pb.RequestOp(request_range=pb.RangeRequest(key=key))
 
 
 def get_prefix(prefix: bytes) -> pb.RequestOp:
-    """Read all keys that begin with `prefix`, in their order."""
+    """Read all keys with `prefix`, in key order."""
     return pb.RequestOp(request_range=pb.RangeRequest(key=prefix, range_end=prefix_end(prefix)))
 
 
@@ -29,7 +28,6 @@ def put(key: bytes, value: bytes, lease: int = 0) -> pb.RequestOp:
 
 
 def delete(key: bytes) -> pb.RequestOp:
-    """Delete one key."""
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
 
 
@@ -59,7 +57,7 @@ def not_newer(key: bytes, revision: int) -> pb.Compare:
 
 
 def has_lease(key: bytes, lease: int) -> pb.Compare:
-    """True while the key hangs on this lease."""
+    """True while the key is attached to this lease."""
     return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.LEASE, key=key, lease=lease)
 
 

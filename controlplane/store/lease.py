@@ -1,4 +1,4 @@
-"""A lease that is kept alive on channels of its own, so that nothing done to other calls can cost it."""
+"""etcd leases. Keep-alives use dedicated channels, so that other calls cannot delay them."""
 
 from __future__ import annotations
 
@@ -10,17 +10,16 @@ from akv.etcd import etcd_pb2 as pb
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.store.client import EtcdClient
-from controlplane.store.endpoints import HAS_LEADER, CallFailed, Endpoint, outcome
-from controlplane.store.errors import Action, StoreError, judge
+from controlplane.store.endpoints import HAS_LEADER, CallFailed, Endpoint, await_rpc
+from controlplane.store.errors import Action, StoreError, classify_error
 
 log = get_logger("etcd-lease")
 
 
 class Lease:
-    """A granted lease and the task that renews it every third of its time to live.
+    """A lease that is renewed in the background every third of its TTL.
 
-    `remaining()` is a lower bound by our own clock: it counts from the moment before the last answered
-    renewal was sent. When it reaches zero, or etcd says that the lease is gone, the lease is lost for good.
+    It is lost permanently once etcd reports it gone or `remaining()` reaches zero.
     """
 
     def __init__(self, client: EtcdClient, lease_id: int, ttl: float, sent: float) -> None:
@@ -30,31 +29,32 @@ class Lease:
         self._pool = client.open_pool()
         self._valid_until = sent + ttl
         self._lost = False
-        self._task = asyncio.create_task(self._keep(), name=f"etcd-lease-{lease_id:x}")
+        self._task = asyncio.create_task(self._keep_alive(), name=f"etcd-lease-{lease_id:x}")
 
     @classmethod
     async def grant(cls, client: EtcdClient, ttl: int, *, seconds: float | None = None) -> Lease:
-        """Ask for a lease of `ttl` seconds and keep it alive until `close`.
+        """Create a lease of `ttl` seconds and keep it alive until `close`.
 
-        Raises StoreError; after OutcomeUnknown a lease may exist that nobody uses and that expires by itself.
+        Raises:
+            StoreError: The grant failed. Any lease it created expires on its own.
         """
         sent = client.clock()
-        answer = await client.write(lambda e: e.lease.LeaseGrant, pb.LeaseGrantRequest(ttl=ttl), seconds)
-        return cls(client, answer.id, float(answer.ttl), sent)
+        response = await client.write(lambda e: e.lease.LeaseGrant, pb.LeaseGrantRequest(ttl=ttl), seconds)
+        return cls(client, response.id, float(response.ttl), sent)
 
     @property
     def lost(self) -> bool:
-        """Whether the lease is gone or can't be trusted any more."""
+        """True if the lease is gone or may have expired."""
         return self._lost or self.remaining() <= 0
 
     def remaining(self) -> float:
-        """Seconds for which the lease certainly still holds."""
+        """Return a lower bound on the seconds left, measured from sending the last successful renewal."""
         if self._lost:
             return 0.0
         return max(0.0, self._valid_until - self._client.clock())
 
     async def close(self, *, revoke: bool = True) -> None:
-        """Stop renewing and, unless told otherwise, revoke the lease, which deletes its keys at once."""
+        """Stop renewing. With `revoke`, also delete the lease and its keys immediately."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         await self._client.close_pool(self._pool)
@@ -64,55 +64,55 @@ class Lease:
                 await self._client.write(lambda e: e.lease.LeaseRevoke, pb.LeaseRevokeRequest(id=self.id))
         self._lost = True
 
-    async def _keep(self) -> None:
+    async def _keep_alive(self) -> None:
         while not self._lost:
             await asyncio.sleep(self.ttl / 3)
             await self._renew()
 
     async def _renew(self) -> None:
-        """Try endpoint after endpoint until one renews the lease or its time is over."""
-        pause = Backoff(0.05, 0.4, uniform=self._client.uniform)
+        """Try the endpoints in turn until one responds or the lease expires."""
+        backoff = Backoff(0.05, 0.4, uniform=self._client.uniform)
         while True:
             for endpoint in self._pool.candidates():
                 if self.remaining() <= 0:
-                    self._lose("no renewal was answered in time")
+                    self._mark_lost("no renewal was answered in time")
                     return
                 if not endpoint.closed and await self._renew_at(endpoint):
                     return
-            await asyncio.sleep(min(pause.next(), self.remaining()))
+            await asyncio.sleep(min(backoff.next(), self.remaining()))
 
     async def _renew_at(self, endpoint: Endpoint) -> bool:
-        """One renewal; True when there is an answer, be it that the lease is gone."""
+        """Attempt one renewal. Returns False if another endpoint should be tried."""
         sent = self._client.clock()
         try:
-            granted = await outcome(self._exchange(endpoint))
+            granted = await await_rpc(self._send_keep_alive(endpoint))
         except CallFailed as failed:
-            verdict = judge(failed.code, failed.text)
-            if verdict.action is Action.FATAL:
-                self._lose(failed.text)
+            policy = classify_error(failed.code, failed.text)
+            if policy.action is Action.FATAL:
+                self._mark_lost(failed.text)
                 return True
-            if not verdict.live:
+            if not policy.live:
                 self._pool.quarantine(endpoint)
             return False
-        self._pool.answered(endpoint)
+        self._pool.mark_healthy(endpoint)
         if granted <= 0:
-            self._lose("etcd does not know it any more")
+            self._mark_lost("expired or revoked in etcd")
         else:
             self._valid_until = sent + granted
         return True
 
-    async def _exchange(self, endpoint: Endpoint) -> float:
-        """Send one renewal on a stream of its own; the granted seconds, 0 when the lease is gone."""
+    async def _send_keep_alive(self, endpoint: Endpoint) -> float:
+        """Send one keep-alive and return the granted TTL, which is 0 if the lease is gone."""
         call = endpoint.lease.LeaseKeepAlive(
             iter([pb.LeaseKeepAliveRequest(id=self.id)]),
             timeout=min(0.5, self.ttl / 6),
             metadata=HAS_LEADER,
         )
-        async for answer in call:
-            return float(answer.ttl)
+        async for response in call:
+            return float(response.ttl)
         return 0.0
 
-    def _lose(self, reason: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         if not self._lost:
             log.warning("etcd lease lost", lease=f"{self.id:x}", reason=reason)
             self._lost = True

@@ -1,7 +1,8 @@
-"""etcd's members and their state, as typed calls.
+"""Typed wrappers for etcd's membership and maintenance calls.
 
-Act on member ids, never on names: a member that never started has none. A change whose answer was lost raises
-OutcomeUnknown; list the members to see what became of it.
+Members are addressed by ID, because one that never started has no name. All calls raise `StoreError` on
+failure; after `OutcomeUnknown`, list the members to learn the result. An `endpoint` argument that is not one
+of the client's endpoints raises `KeyError`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ DEFRAGMENT_SECONDS = 30.0
 
 T = TypeVar("T")
 
-# Called right before a change is sent; it raises when the change must not be made any more.
+# Runs just before each attempt to send a change, and raises to abort it.
 Guard = Callable[[], None]
 
 
@@ -37,13 +38,13 @@ class Member:
 
     @property
     def started(self) -> bool:
-        """Whether it ever started."""
+        """True if the member has started at least once."""
         return bool(self.name)
 
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """What one member says of itself. `leader_id` is 0 while it knows no leader; sizes are bytes."""
+    """A member's self-reported status. `leader_id` is 0 if it has no leader. Sizes are in bytes."""
 
     member_id: int
     cluster_id: int
@@ -70,50 +71,64 @@ class Alarm:
 async def list_members(
     client: EtcdClient, *, linearizable: bool = True, seconds: float | None = None
 ) -> list[Member]:
-    """All members; not linearizable, also while there is no quorum. Raises StoreError."""
+    """List the members. A non-linearizable call does not go through the quorum."""
     request = pb.MemberListRequest(linearizable=linearizable)
-    answer = await client.read(lambda e: e.cluster.MemberList, request, seconds)
-    return _members(answer.members)
+    response = await client.read(lambda e: e.cluster.MemberList, request, seconds)
+    return _members(response.members)
 
 
 async def add_learner(
     client: EtcdClient, peer_url: str, *, guard: Guard = lambda: None
 ) -> tuple[Member, list[Member]]:
-    """Add a learner; returns it and all members. Raises StoreError.
+    """Add a learner.
 
-    StoreUnavailable with "unhealthy cluster" comes for some seconds after a start or a reconnect: try again
-    for 10 s at least. RequestRefused: TOO_MANY_LEARNERS, PEER_URL_EXISTS, NOT_ENOUGH_STARTED.
+    Returns:
+        The new member and the full member list.
+
+    Raises:
+        StoreUnavailable: Includes "unhealthy cluster" shortly after a member connects. Retry for at least 10
+            s.
+        RequestRefused: TOO_MANY_LEARNERS, PEER_URL_EXISTS or NOT_ENOUGH_STARTED.
     """
     request = pb.MemberAddRequest(peer_urls=[peer_url], is_learner=True)
-    answer = await client.write(lambda e: _guarded(guard, e.cluster.MemberAdd), request, MEMBER_CALL_SECONDS)
-    return _member(answer.member), _members(answer.members)
+    response = await client.write(
+        lambda e: _guarded(guard, e.cluster.MemberAdd), request, MEMBER_CALL_SECONDS
+    )
+    return _member(response.member), _members(response.members)
 
 
 async def remove_member(client: EtcdClient, member_id: int, *, guard: Guard = lambda: None) -> list[Member]:
-    """Remove a member; returns those that stay. Raises StoreError (RequestRefused: MEMBER_NOT_FOUND)."""
+    """Remove a member and return the remaining ones.
+
+    Raises:
+        RequestRefused: MEMBER_NOT_FOUND.
+    """
     request = pb.MemberRemoveRequest(id=member_id)
-    answer = await client.write(
+    response = await client.write(
         lambda e: _guarded(guard, e.cluster.MemberRemove), request, MEMBER_CALL_SECONDS
     )
-    return _members(answer.members)
+    return _members(response.members)
 
 
 async def promote_member(client: EtcdClient, member_id: int, *, guard: Guard = lambda: None) -> list[Member]:
-    """Make a learner a voter; returns all members. Raises StoreError (RequestRefused: LEARNER_NOT_READY).
+    """Promote a learner to voter and return the member list.
 
-    Raft's leader is asked. Another member hands the question on to it, but without the caller's name: under
-    access control the leader then refuses, and the call ends at its deadline (measured on 3.5.30).
+    The call goes directly to the Raft leader. In etcd 3.5.30 a follower forwards it without the caller's
+    identity, and with access control it then times out.
+
+    Raises:
+        RequestRefused: LEARNER_NOT_READY.
     """
     request = pb.MemberPromoteRequest(id=member_id)
     at = await _raft_leader(client)
-    answer = await client.write(
+    response = await client.write(
         lambda e: _guarded(guard, e.cluster.MemberPromote), request, MEMBER_CALL_SECONDS, at=at
     )
-    return _members(answer.members)
+    return _members(response.members)
 
 
 async def _raft_leader(client: EtcdClient) -> str | None:
-    """The endpoint of raft's leader; None when none of the client's endpoints says to be it."""
+    """Return the Raft leader's endpoint, or None if it is not among the client's endpoints."""
 
     async def leads(endpoint: str) -> bool:
         try:
@@ -123,44 +138,43 @@ async def _raft_leader(client: EtcdClient) -> str | None:
         return status.member_id == status.leader_id
 
     endpoints = client.endpoints
-    answers = await asyncio.gather(*(leads(endpoint) for endpoint in endpoints))
-    return next((endpoint for endpoint, yes in zip(endpoints, answers, strict=True) if yes), None)
+    results = await asyncio.gather(*(leads(endpoint) for endpoint in endpoints))
+    return next((endpoint for endpoint, is_leader in zip(endpoints, results, strict=True) if is_leader), None)
 
 
 async def move_raft_leader(client: EtcdClient, endpoint: str, target_id: int) -> None:
-    """Let the voter `target_id` lead raft; asked of the present leader. Raises StoreError, or KeyError."""
+    """Transfer Raft leadership from the leader at `endpoint` to the voter `target_id`."""
     request = pb.MoveLeaderRequest(target_id=target_id)
-    await client.ask(endpoint, lambda e: e.maintenance.MoveLeader, request, MEMBER_CALL_SECONDS)
+    await client.call_member(endpoint, lambda e: e.maintenance.MoveLeader, request, MEMBER_CALL_SECONDS)
 
 
 async def member_status(client: EtcdClient, endpoint: str, *, seconds: float = 0.5) -> MemberStatus:
-    """The status of the member at exactly this endpoint of the client. Raises StoreError, or KeyError."""
-    answer = await client.ask(endpoint, lambda e: e.maintenance.Status, pb.StatusRequest(), seconds)
+    """Return the status of the member at `endpoint`."""
+    response = await client.call_member(endpoint, lambda e: e.maintenance.Status, pb.StatusRequest(), seconds)
     return MemberStatus(
-        member_id=answer.header.member_id,
-        cluster_id=answer.header.cluster_id,
-        leader_id=answer.leader,
-        learner=answer.is_learner,
-        version=answer.version,
-        raft_term=answer.raft_term,
-        raft_index=answer.raft_index,
-        applied_index=answer.raft_applied_index,
-        revision=answer.header.revision,
-        db_size=answer.db_size,
-        db_size_in_use=answer.db_size_in_use,
-        errors=tuple(answer.errors),
+        member_id=response.header.member_id,
+        cluster_id=response.header.cluster_id,
+        leader_id=response.leader,
+        learner=response.is_learner,
+        version=response.version,
+        raft_term=response.raft_term,
+        raft_index=response.raft_index,
+        applied_index=response.raft_applied_index,
+        revision=response.header.revision,
+        db_size=response.db_size,
+        db_size_in_use=response.db_size_in_use,
+        errors=tuple(response.errors),
     )
 
 
 async def list_alarms(client: EtcdClient) -> list[Alarm]:
-    """Raised alarms. Raises StoreError."""
     request = pb.AlarmRequest(action=pb.AlarmRequest.GET)
-    answer = await client.read(lambda e: e.maintenance.Alarm, request)
-    return [Alarm(alarm.member_id, pb.AlarmType.Name(alarm.alarm)) for alarm in answer.alarms]
+    response = await client.read(lambda e: e.maintenance.Alarm, request)
+    return [Alarm(alarm.member_id, pb.AlarmType.Name(alarm.alarm)) for alarm in response.alarms]
 
 
 async def disarm(client: EtcdClient, alarm: Alarm) -> None:
-    """Switch an alarm off (harmless to repeat). Raises StoreError."""
+    """Clear an alarm. Idempotent."""
     request = pb.AlarmRequest(
         action=pb.AlarmRequest.DEACTIVATE, member_id=alarm.member_id, alarm=pb.AlarmType.Value(alarm.kind)
     )
@@ -168,13 +182,19 @@ async def disarm(client: EtcdClient, alarm: Alarm) -> None:
 
 
 async def compact(client: EtcdClient, revision: int, *, seconds: float = MEMBER_CALL_SECONDS) -> None:
-    """Drop history before `revision`. Raises StoreError (RequestRefused COMPACTED: it was done already)."""
+    """Discard history before `revision`.
+
+    Raises:
+        RequestRefused: COMPACTED, if it was already discarded.
+    """
     await client.write(lambda e: e.kv.Compact, pb.CompactRequest(revision=revision, physical=True), seconds)
 
 
 async def defragment(client: EtcdClient, endpoint: str) -> None:
-    """Give freed space of the member at `endpoint` back; it serves nothing meanwhile. Raises StoreError."""
-    await client.ask(endpoint, lambda e: e.maintenance.Defragment, pb.DefragmentRequest(), DEFRAGMENT_SECONDS)
+    """Release a member's free database space. The member serves no requests meanwhile."""
+    await client.call_member(
+        endpoint, lambda e: e.maintenance.Defragment, pb.DefragmentRequest(), DEFRAGMENT_SECONDS
+    )
 
 
 def _guarded(guard: Guard, rpc: T) -> T:

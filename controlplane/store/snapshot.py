@@ -1,12 +1,18 @@
-"""One consistent picture of the cluster: all records at one revision, in one linearizable transaction."""
+"""Consistent snapshots of the cluster's records.
+
+This is the trust boundary for data from etcd. The dataplane rejects a plan as a whole, so invalid records are
+dropped here one by one, and a single bad record cannot block changes to other cards.
+"""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Iterable
+from dataclasses import replace
 
 from akv.etcd import etcd_pb2 as pb
 
+from controlplane.base.nvme import is_uuid
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,
@@ -19,37 +25,43 @@ from controlplane.model.cards import (
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 
-# More than a cluster of 8 cards on many hosts has.
-KEPT_RECORDS = 1024
+DECODE_CACHE_SIZE = 1024
+# The most paths per card that the dataplane accepts.
+MAX_PATHS = 16
 Record = ClusterConfig | RegistryEntry | HostRecord | CardRecord | HealthRecord
 
 
 async def read_snapshot(client: EtcdClient, *, seconds: float | None = None) -> ClusterSnapshot:
-    """Read `/cluster/` and `/targets/` at one revision. Raises StoreError.
+    """Read `/cluster/` and `/targets/` in one linearizable transaction.
 
-    A record that can't be read becomes a sentence in `problems` and an entry in `unreadable`, never an
-    exception.
+    Returns:
+        The snapshot. Invalid records are listed in its `problems` and `unreadable` fields.
+
+    Raises:
+        StoreError: etcd is unavailable or refused the read.
     """
     reads = [kv.get_prefix(schema.CLUSTER_PREFIX), kv.get_prefix(schema.TARGETS_PREFIX)]
-    answer = await client.txn([], reads, seconds=seconds)
-    pairs = (pair for response in answer.responses for pair in response.response_range.kvs)
-    return build_snapshot(answer.header.revision, pairs)
+    result = await client.txn([], reads, seconds=seconds)
+    pairs = (pair for response in result.responses for pair in response.response_range.kvs)
+    return build_snapshot(result.header.revision, pairs)
 
 
 def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapshot:
-    """Decode the records among `pairs`; keys that name no record are left out."""
+    """Decode key-value pairs into a snapshot, ignoring unknown keys."""
     records: list[Record] = []
     problems: list[str] = []
     unreadable: list[UnreadableRecord] = []
     for pair in pairs:
-        key, found = _read(pair.key, pair.value)
+        key, decoded = _decode_pair(pair.key, pair.value)
         if key is None:
             continue
-        if isinstance(found, str):
-            problems.append(f"record {key} is unreadable: {found}")
+        if isinstance(decoded, str):
+            problems.append(f"record {key} is unreadable: {decoded}")
             unreadable.append(UnreadableRecord(key.kind, key.host, key.name))
-        elif found is not None:
-            records.append(found)
+        elif isinstance(decoded, CardRecord):
+            records.append(_drop_unusable_fields(decoded, problems))
+        elif decoded is not None:
+            records.append(decoded)
     return ClusterSnapshot(
         revision,
         next((record for record in records if isinstance(record, ClusterConfig)), None),
@@ -62,31 +74,41 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapsh
     )
 
 
-@functools.lru_cache(maxsize=KEPT_RECORDS)
-def _read(key: bytes, value: bytes) -> tuple[schema.RecordKey | None, Record | str | None]:
-    """What a pair is, and its record, or why it can't be read.
+@functools.lru_cache(maxsize=DECODE_CACHE_SIZE)
+def _decode_pair(key: bytes, value: bytes) -> tuple[schema.RecordKey | None, Record | str | None]:
+    """Return the parsed key with its record or error message.
 
-    Kept, since a gateway reads the same records every second: reading them anew was a third of its work.
+    Cached because a gateway decodes the same records on every poll.
     """
-    named = schema.parse_key(key)
-    if named is None:
+    parsed = schema.parse_key(key)
+    if parsed is None:
         return None, None
     try:
-        return named, decode(named, value)
+        return parsed, _decode_record(parsed, value)
     except codec.RecordError as error:
-        return named, str(error)
+        return parsed, str(error)
 
 
-def decode(key: schema.RecordKey, value: bytes) -> Record:
-    """The record that `key` names. Raises RecordError."""
+def _decode_record(key: schema.RecordKey, value: bytes) -> Record:
     match key.kind:
         case "config":
-            return codec.decode_config(value)
+            return codec.CONFIG.decode(value)
         case "registry":
-            return codec.decode_registry(key.name, value)
+            return codec.REGISTRY.decode(value, serial=key.name)
         case "node":
-            return codec.decode_host(key.host, value)
+            return codec.HOST.decode(value, host=key.host)
         case "card":
-            return codec.decode_card(key.host, key.name, value)
+            return codec.CARD.decode(value, host=key.host, device=key.name)
         case "health":
-            return codec.decode_health(key.host, key.name, value)
+            return codec.HEALTH.decode(value, host=key.host, device=key.name)
+
+
+def _drop_unusable_fields(card: CardRecord, problems: list[str]) -> CardRecord:
+    """Drop excess paths and a malformed UUID, adding a message to `problems`. The card stays usable."""
+    if len(card.paths) > MAX_PATHS:
+        problems.append(f"{card.host} {card.device}: only the first {MAX_PATHS} addresses are used")
+        card = replace(card, paths=card.paths[:MAX_PATHS])
+    if card.uuid and not is_uuid(card.uuid):
+        problems.append(f"{card.host} {card.device}: invalid UUID {card.uuid[:40]!r}; using any KV namespace")
+        card = replace(card, uuid="")
+    return card

@@ -1,9 +1,7 @@
-"""A watch that resumes by itself on another endpoint, with nothing lost and nothing doubled.
+"""etcd watch that fails over between members without losing or repeating changes.
 
-A member that is suspended keeps its connection open and says nothing, so the watch asks for its progress
-every half second and gives a member up that is silent for 1.5 s. When history is missing (compacted), or
-the store is not the one that was watched (another cluster id, a revision that stays behind), the consumer
-is told to read everything again.
+A suspended member keeps its connection open, so the watch sends progress requests and abandons a member that
+stays silent. After compaction, a cluster ID change or a revision rollback it yields `Reread`.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.store.client import EtcdClient
 from controlplane.store.endpoints import HAS_LEADER, Endpoint
-from controlplane.store.errors import Action, RequestRefused, StoreUnavailable, judge
+from controlplane.store.errors import Action, RequestRefused, StoreUnavailable, classify_error
 from controlplane.store.kv import prefix_end
 
 PROGRESS_SECONDS = 0.5
@@ -43,14 +41,14 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Changes in the order of their revisions; those of one revision and one prefix are never torn apart."""
+    """Changes in revision order. One revision's changes under one prefix are always in the same batch."""
 
     changes: tuple[Change, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Reread:
-    """Changes were missed or the store is another one: read everything; later changes follow this item."""
+    """Changes may have been missed, so the consumer must read the full state again."""
 
     reason: str
 
@@ -59,7 +57,7 @@ WatchItem = Changes | Reread
 
 
 class _SessionLost(Exception):
-    """The stream to one member ended; `dead` when the member said nothing, rather than "no"."""
+    """The stream ended. `dead` is True if the member was unresponsive."""
 
     def __init__(self, reason: str, *, dead: bool = False) -> None:
         super().__init__(reason)
@@ -67,40 +65,45 @@ class _SessionLost(Exception):
 
 
 class _HistoryLost(Exception):
-    """The stream can't go on where it was: a re-read is due."""
+    """The watch cannot resume from its last revision."""
 
 
 class Watch:
-    """An asynchronous iterator of WatchItem over the keys below some prefixes.
+    """Async context manager and iterator over changes under key prefixes, for a single consumer.
 
-    `start_revision` is the first revision of interest, usually that of a snapshot + 1. Use it with `async
-    with`, by one consumer. The queue is bounded: a slow consumer slows the stream down, and loses nothing.
-    Iterating raises RequestRefused when etcd refuses to be watched (permissions). `sessions` counts the
-    connections that were watched one after the other.
+    A slow consumer applies backpressure. Iteration raises `RequestRefused` if etcd denies the watch.
+
+    Args:
+        client: Supplies endpoints and credentials.
+        prefixes: Key prefixes to watch.
+        start_revision: First revision to deliver, usually a snapshot's revision plus one.
+
+    Attributes:
+        sessions: Number of streams established so far.
     """
 
     def __init__(self, client: EtcdClient, prefixes: Sequence[bytes], start_revision: int) -> None:
         self._client = client
         self._prefixes = tuple(prefixes)
         # The first revision of each prefix that was not delivered yet.
-        self._next = [start_revision] * len(self._prefixes)
+        self._next_revisions = [start_revision] * len(self._prefixes)
         self._queue: asyncio.Queue[WatchItem] = asyncio.Queue(QUEUE_ITEMS)
-        self._news = asyncio.Event()
+        self._item_ready = asyncio.Event()
         self._cluster_id: int | None = None
         self._endpoint: str | None = None
         self.sessions = 0
         self._reread: str | None = None
-        self._heard = client.clock()
+        self._last_response_at = client.clock()
         self._lost_since: float | None = None
         self._behind_since: float | None = None
-        self._behind = ""
-        self._waiting: set[int] = set()
+        self._rollback_reason = ""
+        self._pending_watch_ids: set[int] = set()
         self._backoff = Backoff(0.05, 0.5, uniform=client.uniform)
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Watch:
         self._task = asyncio.create_task(self._run(), name="etcd-watch")
-        self._task.add_done_callback(lambda _: self._news.set())
+        self._task.add_done_callback(lambda _: self._item_ready.set())
         return self
 
     async def __aexit__(
@@ -112,12 +115,12 @@ class Watch:
 
     @property
     def endpoint(self) -> str | None:
-        """The member that is watched now; None while there is none."""
+        """Address of the member being watched, or None while reconnecting."""
         return self._endpoint
 
     def resume_revision(self, prefix: bytes) -> int:
-        """The first revision of a prefix that is still to come."""
-        return self._next[self._prefixes.index(prefix)]
+        """Return the first undelivered revision of a prefix."""
+        return self._next_revisions[self._prefixes.index(prefix)]
 
     def __aiter__(self) -> Watch:
         return self
@@ -127,46 +130,46 @@ class Watch:
             if self._task is None or self._task.cancelled():
                 raise StopAsyncIteration
             if self._task.done():
-                self._task.result()  # raises what ended the watch
-            self._news.clear()
-            await self._news.wait()
+                self._task.result()  # propagates the task's exception
+            self._item_ready.clear()
+            await self._item_ready.wait()
         return self._queue.get_nowait()
 
     async def _emit(self, item: WatchItem) -> None:
         await self._queue.put(item)
-        self._news.set()
+        self._item_ready.set()
 
     async def _run(self) -> None:
         while True:
             origin = self._client.pool.candidates()[0]
             try:
                 if self._reread is not None:
-                    await self._go_to_present()
+                    await self._skip_to_latest()
                 await self._session(origin)
             except _HistoryLost as lost:
-                log.warning("etcd watch must read again", endpoint=origin.address, reason=str(lost))
+                log.warning("etcd watch history lost", endpoint=origin.address, reason=str(lost))
                 self._reread = str(lost)
             except _SessionLost as lost:
-                self._move_on(lost, origin)
+                self._fail_over(lost, origin)
             except StoreUnavailable:
-                self._move_on(_SessionLost("no member answers"), origin)
+                self._fail_over(_SessionLost("no member answers"), origin)
             await asyncio.sleep(self._backoff.next())
 
-    async def _go_to_present(self) -> None:
-        """Give up what was not delivered: go on after the store's present revision."""
-        present = (await self._client.range(self._prefixes[0])).header
-        self._cluster_id = present.cluster_id
-        self._next = [present.revision + 1] * len(self._prefixes)
+    async def _skip_to_latest(self) -> None:
+        """Skip undelivered changes and continue after the current revision."""
+        header = (await self._client.range(self._prefixes[0])).header
+        self._cluster_id = header.cluster_id
+        self._next_revisions = [header.revision + 1] * len(self._prefixes)
 
     async def _session(self, origin: Endpoint) -> None:
-        """Watch on one member, over a connection of its own, until that fails."""
+        """Watch one member over a dedicated connection until the stream fails."""
         endpoint = Endpoint(origin.address, self._client.credentials)
         call = endpoint.watch.Watch(metadata=HAS_LEADER)
         pinger: asyncio.Task[None] | None = None
         try:
             async with asyncio.timeout(DEAD_SECONDS):
                 await self._create(call)
-            pinger = asyncio.create_task(_ask_progress(call))
+            pinger = asyncio.create_task(_request_progress(call))
             while True:
                 async with asyncio.timeout(DEAD_SECONDS):
                     response = await call.read()
@@ -175,24 +178,26 @@ class Watch:
                 await self._handle(response, origin)
         except TimeoutError:
             if self._behind_since is not None:
-                raise _HistoryLost(self._behind) from None
+                raise _HistoryLost(self._rollback_reason) from None
             raise _SessionLost(f"silent for {DEAD_SECONDS} s", dead=True) from None
         except grpc.aio.AioRpcError as error:
-            raise _meaning(error) from None
+            raise _translate_error(error) from None
         except asyncio.InvalidStateError:
             raise _SessionLost("stream ended while the watch was created") from None
         finally:
             self._endpoint = None
             call.cancel()
-            await _end(pinger)
+            await _cancel_task(pinger)
             await endpoint.close()
 
     async def _create(self, call: grpc.aio.StreamStreamCall[pb.WatchRequest, pb.WatchResponse]) -> None:
-        self._waiting = set(range(1, len(self._prefixes) + 1))
+        self._pending_watch_ids = set(range(1, len(self._prefixes) + 1))
         self._behind_since = None
-        for watch_id, (prefix, start) in enumerate(zip(self._prefixes, self._next, strict=True), start=1):
-            # One revision early, which `_deliver` leaves out: etcd reports no progress of a watch that
-            # starts in the future, so that a quiet watch could not be told from a suspended member.
+        for watch_id, (prefix, start) in enumerate(
+            zip(self._prefixes, self._next_revisions, strict=True), start=1
+        ):
+            # Start one revision early; `_deliver` filters it out. etcd reports no progress for a watch that
+            # starts in the future, which would look like a suspended member.
             create = pb.WatchCreateRequest(
                 key=prefix, range_end=prefix_end(prefix), start_revision=max(1, start - 1), watch_id=watch_id
             )
@@ -200,9 +205,9 @@ class Watch:
 
     async def _handle(self, response: pb.WatchResponse, origin: Endpoint) -> None:
         if origin.address not in self._client.endpoints:
-            raise _SessionLost("endpoint was taken out of use")
-        self._heard = self._client.clock()
-        self._check_store(response.header, self._heard)
+            raise _SessionLost("endpoint was removed")
+        self._last_response_at = self._client.clock()
+        self._check_store(response.header, self._last_response_at)
         if response.canceled:
             raise _cancelled(response)
         if response.created:
@@ -213,31 +218,31 @@ class Watch:
             self._progress(response)
 
     def _check_store(self, header: pb.ResponseHeader, now: float) -> None:
-        """Raise when this is not the store that was watched so far."""
+        """Raise `_HistoryLost` if the cluster ID changed or the revision rolled back."""
         if self._cluster_id is not None and header.cluster_id != self._cluster_id:
             before, self._cluster_id = self._cluster_id, header.cluster_id
             raise _HistoryLost(f"cluster id changed from {before:x} to {header.cluster_id:x}")
         self._cluster_id = header.cluster_id
-        seen = max(self._next) - 1
+        seen = max(self._next_revisions) - 1
         if header.revision >= seen:
             self._behind_since = None
             return
-        # A member that has just started lags for a moment; a store that stays behind is not ours.
+        # A restarted member lags briefly. Only a lasting lag indicates a rollback.
         if self._behind_since is None:
             self._behind_since = now
-            self._behind = f"revision went back from {seen} to {header.revision}"
+            self._rollback_reason = f"revision went back from {seen} to {header.revision}"
         elif now - self._behind_since >= DEAD_SECONDS:
-            raise _HistoryLost(self._behind)
+            raise _HistoryLost(self._rollback_reason)
 
     async def _created(self, response: pb.WatchResponse, origin: Endpoint) -> None:
-        self._waiting.discard(response.watch_id)
-        if self._waiting:
+        self._pending_watch_ids.discard(response.watch_id)
+        if self._pending_watch_ids:
             return
         self._backoff.reset()
         self._endpoint = origin.address
         self.sessions += 1
         if self._lost_since is not None:
-            gap = self._heard - self._lost_since
+            gap = self._last_response_at - self._lost_since
             log.info("etcd watch resumed", endpoint=origin.address, gap_seconds=round(gap, 3))
             self._lost_since = None
         if self._reread is not None:
@@ -246,26 +251,26 @@ class Watch:
 
     async def _deliver(self, response: pb.WatchResponse) -> None:
         index = response.watch_id - 1
-        start = self._next[index]
+        start = self._next_revisions[index]
         fresh = [event for event in response.events if event.kv.mod_revision >= start]
         if not fresh:
             return
-        # The header may be ahead of the events while a watch catches up: only what arrived counts.
+        # Resume from the last event, since the header can be ahead while the watch catches up.
         await self._emit(Changes(tuple(map(_change, fresh))))
-        self._next[index] = fresh[-1].kv.mod_revision + 1
+        self._next_revisions[index] = fresh[-1].kv.mod_revision + 1
 
     def _progress(self, response: pb.WatchResponse) -> None:
-        """Everything up to the header's revision has been sent (for all prefixes, or for one)."""
-        if self._waiting:
+        """Advance the resume revision after a progress notification."""
+        if self._pending_watch_ids:
             return
-        everyone = response.watch_id == _ALL_WATCHES
-        for index, start in enumerate(self._next):
-            if everyone or index == response.watch_id - 1:
-                self._next[index] = max(start, response.header.revision + 1)
+        all_prefixes = response.watch_id == _ALL_WATCHES
+        for index, start in enumerate(self._next_revisions):
+            if all_prefixes or index == response.watch_id - 1:
+                self._next_revisions[index] = max(start, response.header.revision + 1)
 
-    def _move_on(self, lost: _SessionLost, origin: Endpoint) -> None:
+    def _fail_over(self, lost: _SessionLost, origin: Endpoint) -> None:
         if self._lost_since is None:
-            self._lost_since = self._heard
+            self._lost_since = self._last_response_at
             log.warning("etcd watch lost", endpoint=origin.address, reason=str(lost))
         if lost.dead:
             self._client.pool.quarantine(origin)
@@ -273,8 +278,8 @@ class Watch:
             self._client.pool.avoid(origin)
 
 
-async def _ask_progress(call: grpc.aio.StreamStreamCall[pb.WatchRequest, pb.WatchResponse]) -> None:
-    """Ask for progress for as long as the stream takes it; what ends the stream is seen by its reader."""
+async def _request_progress(call: grpc.aio.StreamStreamCall[pb.WatchRequest, pb.WatchResponse]) -> None:
+    """Send progress requests until the stream ends. The reader reports any error."""
     request = pb.WatchRequest(progress_request=pb.WatchProgressRequest())
     with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
         while True:
@@ -282,26 +287,26 @@ async def _ask_progress(call: grpc.aio.StreamStreamCall[pb.WatchRequest, pb.Watc
             await call.write(request)
 
 
-async def _end(task: asyncio.Task[None] | None) -> None:
+async def _cancel_task(task: asyncio.Task[None] | None) -> None:
     if task is not None:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
 
-def _meaning(error: grpc.aio.AioRpcError) -> Exception:
+def _translate_error(error: grpc.aio.AioRpcError) -> Exception:
     text = error.details() or error.code().name
-    verdict = judge(error.code(), text)
-    if verdict.action is Action.FATAL:
-        return RequestRefused(verdict.refusal, text)
-    return _SessionLost(text, dead=not verdict.live)
+    policy = classify_error(error.code(), text)
+    if policy.action is Action.FATAL:
+        return RequestRefused(policy.refusal, text)
+    return _SessionLost(text, dead=not policy.live)
 
 
 def _cancelled(response: pb.WatchResponse) -> Exception:
     if response.compact_revision:
         return _HistoryLost(f"history before revision {response.compact_revision} was compacted")
-    verdict = judge(grpc.StatusCode.UNKNOWN, response.cancel_reason)
-    if verdict.action is Action.FATAL:
-        return RequestRefused(verdict.refusal, response.cancel_reason)
+    policy = classify_error(grpc.StatusCode.UNKNOWN, response.cancel_reason)
+    if policy.action is Action.FATAL:
+        return RequestRefused(policy.refusal, response.cancel_reason)
     return _SessionLost(f"cancelled by etcd: {response.cancel_reason or 'no reason given'}")
 
 

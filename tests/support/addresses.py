@@ -1,4 +1,4 @@
-"""Loopback networks for tests: each test takes a random 127.x.y.0/24, so that no two tests meet."""
+"""Random 127.x.y.0/24 networks, so that concurrent tests do not compete for ports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that accepts connections and never says anything, like a host whose process is suspended."""
+"""A TCP listener that never responds, like a suspended server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def black_hole(host: str) -> Iterator[str]:
-    """Yield the `host:port` of a listener whose connections are never accepted by a program."""
+    """Yield the `host:port` of a listener that completes handshakes but never calls accept."""
     with socket.socket() as listener:
         listener.bind((host, 0))
         listener.listen(64)

@@ -1,6 +1,6 @@
-"""Real etcd members on loopback addresses, for tests and benches.
+"""Real etcd clusters on loopback addresses.
 
-State is asked through etcd's own JSON gateway, so that a check does not depend on the client under test.
+State is read through etcd's JSON gateway, so that checks do not depend on the client under test.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from controlplane.cluster.etcd_binary import find_etcd
+from controlplane.cluster.etcd.binary import find_etcd
 from tests.support.addresses import LoopbackNet
 from tests.support.procs import PATIENCE, Program, wait_until
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
-# A member that is asked for its state may be suspended: another is asked then.
+# Short, because the member may be suspended.
 STATUS_SECONDS = 2.0
 
 
@@ -98,16 +98,15 @@ class EtcdCluster:
         return ",".join(f"{member.name}={member.peer_url}" for member in self.members)
 
     def wait_ready(self, seconds: float = 60.0) -> None:
-        """Until every member knows a leader."""
+        """Wait until every member has a leader."""
         for member in self.members:
             wait_until(member.has_leader, f"{member.name} has a leader", seconds)
 
     def leader(self) -> EtcdMember:
-        """The member that leads now, by asking the members that answer."""
+        """Wait for a leader and return it."""
         return wait_until(self._find_leader, "a leader among the members that answer")
 
     def follower(self) -> EtcdMember:
-        """Some member that does not lead."""
         leader = self.leader()
         return next(member for member in self.members if member is not leader)
 
@@ -117,7 +116,7 @@ class EtcdCluster:
         wait_until(member.has_leader, f"{member.name} is back", 60.0)
 
     def stop(self) -> None:
-        """End every member and remove its data."""
+        """Kill all members and delete their data."""
         for member in self.members:
             if member.program is not None:
                 member.program.resume()
@@ -141,7 +140,7 @@ class EtcdCluster:
 def run_etcd(
     directory: Path, size: int = 1, net: LoopbackNet | None = None, flags: tuple[str, ...] = ()
 ) -> Iterator[EtcdCluster]:
-    """A cluster of `size` members on hosts 1.. of `net`, ready to serve; always ended."""
+    """Run a cluster of `size` members on the first hosts of `net`, and yield it once it is ready."""
     network = net or LoopbackNet.pick()
     names = [f"etcd-{number}" for number in range(1, size + 1)]
     members = [

@@ -1,4 +1,4 @@
-"""Plans of a gateway for tests of its parts."""
+"""Helpers for tests of plan delivery."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ UUID = "8a7c1c1e-5a38-4cbd-8a70-000000000001"
 
 
 def a_plan(*serials: str, cluster: str = UUID) -> GatewayPlan:
-    """Cards of these serials in the slots from 0 on, all routable."""
-    cards = (PlannedCard(slot, serial, f"nqn.{serial}", "", (), True) for slot, serial in enumerate(serials))
+    """Build a plan with routable cards in consecutive slots."""
+    cards = (PlannedCard(slot, serial, f"nqn.{serial}", "", ()) for slot, serial in enumerate(serials))
     return GatewayPlan(cluster, 128, tuple(cards))
 
 
 @asynccontextmanager
 async def running(pusher: PlanPusher) -> AsyncIterator[None]:
-    """The pusher at work, until the block ends."""
+    """Run the pusher for the duration of the block."""
     task = asyncio.create_task(pusher.run())
     try:
         yield

@@ -1,4 +1,4 @@
-"""`gateway.yaml` as the manual has it, and with changes."""
+"""An example `gateway.yaml` and helpers to vary it."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from typing import Any
 
 import yaml
 
-from controlplane.base.gateway_config import GatewayConfig, load_gateway_config
+from controlplane.base.config.gateway import GatewayConfig, load_gateway_config
 
 MANUAL = """\
 # gateway.yaml: cluster mode
 storage_backend: kv-nvme
-cluster_hostname: storage-1,storage-2,witness-1   # asked in this order
+cluster_hostname: storage-1,storage-2,witness-1
 cluster_etcd_timeout_ms: 500
 cluster_sick_polls: 3
 cluster_absent_polls: 3
 shared_storage: true
 start_clean: 0
-num_dbs: 128              # the same on every gateway
-io_timeout_ms: 5000       # the deadline of one I/O command
-io_timeout_strikes: 3     # commands in a row past it before the card leaves service
-port: 5557                # unique on each GPU server
+num_dbs: 128
+io_timeout_ms: 5000
+io_timeout_strikes: 3
+port: 5557
 bind_address: 127.0.0.1
-shared_memory_size: 10737418240   # 10 GiB, in bytes: a unit is not read in YAML
+shared_memory_size: 10737418240
 thread_pool_size: 4
-core_list: "100-104"      # thread_pool_size + 1 cores
+core_list: "100-104"
 status_file: /run/akv/status.prom
 """
 DEVICE = {"serial": "L0P0", "nqn": "nqn.2024-01.test:a", "traddr": "127.0.0.9", "trsvcid": 4420}
@@ -38,6 +38,6 @@ def load(directory: Path, text: str) -> GatewayConfig:
 
 
 def changed(**changes: Any) -> str:
-    """The manual's file with other values; None takes a key out."""
+    """Return the example with overrides. None removes a key."""
     values = {**yaml.safe_load(MANUAL), **changes}
     return yaml.safe_dump({key: value for key, value in values.items() if value is not None})

@@ -1,4 +1,4 @@
-"""gRPC servers around the control process: a host that names members, a dataplane that records plans."""
+"""Test gRPC servers for the gateway's control process: a cluster host and a dataplane."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.procs import PATIENCE, wait_until
 
 
 class ClusterHost(cluster_pb2_grpc.ClusterServiceServicer):
-    """Answers GetMembers with what the test sets."""
+    """Serves a configurable member list."""
 
     def __init__(self, address: str, uuid: str, endpoints: Sequence[str]) -> None:
         self.address = address
         self.uuid = uuid
         self.endpoints = list(endpoints)
-        self.asked = 0
+        self.calls = 0
         self._server = grpc.server(futures.ThreadPoolExecutor(2))
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self, self._server)
         self.port = self._server.add_insecure_port(f"{address}:0")
@@ -29,23 +29,22 @@ class ClusterHost(cluster_pb2_grpc.ClusterServiceServicer):
 
     @property
     def entry(self) -> str:
-        """As in cluster_hostname."""
+        """This host's entry for `cluster_hostname`."""
         return f"{self.address}:{self.port}"
 
     def GetMembers(
         self, request: cluster_pb2.GetMembersRequest, context: grpc.ServicerContext
     ) -> cluster_pb2.GetMembersResponse:
-        self.asked += 1
+        self.calls += 1
         return self.answer()
 
     def refused(self, request: object, context: grpc.ServicerContext) -> NoReturn:
-        """Every call but GetMembers: a gateway makes no other."""
+        """Reject calls that a gateway must not make."""
         context.abort(grpc.StatusCode.UNIMPLEMENTED, "this host names its members only")
 
     AddNode = CreateCluster = GetCluster = JoinCluster = RemoveNode = refused
 
     def answer(self) -> cluster_pb2.GetMembersResponse:
-        """The members that this host names."""
         members = [
             cluster_pb2.Member(host="h", client_urls=[f"http://{endpoint}"], started=True)
             for endpoint in self.endpoints
@@ -57,10 +56,7 @@ class ClusterHost(cluster_pb2_grpc.ClusterServiceServicer):
 
 
 class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
-    """Serves DataplaneService by its rules, and keeps every plan that it took.
-
-    The subject of these tests is the control process; a card counts as active as soon as its slot routes.
-    """
+    """Records applied plans and enforces their order. Every routable card is reported as active."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
@@ -74,11 +70,11 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
         self.start()
 
     def start(self) -> None:
-        """Start, as a process would: with no plan."""
+        """Start without a plan, like a new process."""
         self.plan: plan_pb2.Plan | None = None
         self.unsettled = False
-        self.answers = threading.Event()  # cleared, GetPlan is counted and its answer waits
-        self.answers.set()
+        self.get_plan_gate = threading.Event()  # clear it to delay GetPlan responses
+        self.get_plan_gate.set()
         self._server = grpc.server(futures.ThreadPoolExecutor(2))
         dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(self, self._server)
         self._server.add_insecure_port(f"unix:{self.socket}")
@@ -90,11 +86,13 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
             self._server = None
 
     def wait_plan(
-        self, wanted: Callable[[plan_pb2.Plan], bool], what: str, seconds: float = PATIENCE
+        self, predicate: Callable[[plan_pb2.Plan], bool], description: str, seconds: float = PATIENCE
     ) -> plan_pb2.Plan:
-        """The plan that is served, once `wanted` holds for it."""
+        """Wait for a plan that satisfies `predicate` and return it."""
         return wait_until(
-            lambda: self.plan if self.plan is not None and wanted(self.plan) else None, what, seconds
+            lambda: self.plan if self.plan is not None and predicate(self.plan) else None,
+            description,
+            seconds,
         )
 
     def ApplyPlan(
@@ -120,7 +118,7 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
         self, request: dataplane_pb2.GetPlanRequest, context: grpc.ServicerContext
     ) -> dataplane_pb2.GetPlanResponse:
         self.plans_read += 1
-        if not self.answers.wait(PATIENCE):
+        if not self.get_plan_gate.wait(PATIENCE):
             context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the test holds this answer")
         return dataplane_pb2.GetPlanResponse(plan=self.plan, unsettled=self.unsettled)
 
@@ -146,5 +144,5 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
 
 
 def serials(plan: plan_pb2.Plan, *, routable: bool = True) -> set[str]:
-    """Serials of the slots that route (or of those that don't)."""
+    """Return the serials of the routable, or unroutable, slots."""
     return {slot.card.serial for slot in plan.slots if slot.routable is routable}

@@ -1,10 +1,10 @@
-"""A clock that goes on when a test says so, for what takes its time as an argument."""
+"""An injectable clock for tests."""
 
 from __future__ import annotations
 
 
 class ManualClock:
-    """Seconds, as monotonic ones."""
+    """Replacement for `time.monotonic`. Advance it by setting `now`."""
 
     def __init__(self, now: float = 1000.0) -> None:
         self.now = now

@@ -1,4 +1,4 @@
-"""A cluster CA of a test's own, and credentials from it: right ones, and wrong ones of every kind."""
+"""A certificate authority for tests."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from controlplane.base import pki
-from controlplane.base.credentials import CredentialFiles, write_credentials
+from controlplane.base.security import pki
+from controlplane.base.security.credentials import CredentialFiles, write_credentials
 
 
 @dataclass
@@ -34,7 +34,7 @@ class TestAuthority:
     _issued: dict[tuple[pki.Role, str], CredentialFiles] = field(default_factory=dict)
 
     def once(self, role: pki.Role, name: str) -> CredentialFiles:
-        """Credentials of an identity, issued when they are first asked for."""
+        """Return cached credentials for an identity, issuing them on first use."""
         if (role, name) not in self._issued:
             self._issued[role, name] = self.issue(role, name)
         return self._issued[role, name]
@@ -57,7 +57,7 @@ class TestAuthority:
         write_credentials(files, self.authority.certificate_pem, pki.to_pem(certificate), pki.key_pem(key))
         return files
 
-    def odd(
+    def issue_unchecked(
         self,
         key: ec.EllipticCurvePublicKey,
         identity: pki.Identity,
@@ -66,7 +66,7 @@ class TestAuthority:
         begin: timedelta = timedelta(minutes=-5),
         end: timedelta = timedelta(days=1),
     ) -> bytes:
-        """A certificate of this CA, in PEM, that the product itself would not issue; times from now."""
+        """Issue a PEM certificate without validation. `begin` and `end` are relative to now."""
         names = [x509.NameAttribute(NameOID.COMMON_NAME, identity.name)] if common_name else []
         uri = x509.UniformResourceIdentifier(identity.uri)
         builder = (
@@ -84,7 +84,7 @@ class TestAuthority:
 
 @functools.cache
 def run_authority() -> TestAuthority:
-    """The CA of this test run, for tests that need certificates and are about something else."""
+    """Return a CA shared by the whole test run."""
     folder = tempfile.mkdtemp(prefix="akv-pki-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return TestAuthority(Path(folder))

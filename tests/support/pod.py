@@ -22,7 +22,7 @@ class Pod:
             "cluster_hostname": ",".join(hosts),
             "cluster_security": "insecure-loopback",
             "cluster_poll_ms": 100,
-            # The product's is 500; a busy machine needs more to be fair.
+            # Longer than the default of 500, to allow for a busy machine.
             "cluster_etcd_timeout_ms": 1500,
             "dataplane_socket": str(self.socket),
             "client_socket": str(directory / "gateway.sock"),
@@ -51,7 +51,7 @@ class Pod:
         return self.program
 
     def stop(self) -> None:
-        """SIGTERM; a process that still ran must end by itself and cleanly."""
+        """Send SIGTERM and require a clean exit."""
         if self.program is not None and self.program.returncode is None:
             assert self.program.stop() == 0, self.program.tail()
 
@@ -65,7 +65,7 @@ class Pod:
         return {name: float(value) for name, _, value in rows}
 
     def wait_status(self, name: str, value: float, seconds: float = PATIENCE) -> dict[str, float]:
-        """The samples, once `name` has `value`."""
+        """Wait until metric `name` has `value`, and return all samples."""
 
         def probe() -> dict[str, float] | None:
             samples = self.status()

@@ -1,4 +1,4 @@
-"""Start programs, wait for what they log or listen on, and end them by pid; nothing outlives its test."""
+"""Child processes for tests: startup, log capture, waiting and cleanup."""
 
 from __future__ import annotations
 
@@ -21,44 +21,44 @@ from typing import Any, TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
 KEPT_LINES = 20_000
-# How long what must happen may take. A busy machine is slow, and only a test that fails waits so long.
+# Generous, because only a failing test waits this long.
 PATIENCE = 30.0
-# Open while a dataplane or card is busy (docs/decisions/0020-short-wakeups.md).
+# Open while a dataplane or card is busy (docs/design/decisions/0020-short-wakeups.md).
 LATENCY_DEVICE = "/dev/cpu_dma_latency"
-# When a log line came, Unix seconds by the test's clock: the clock of the program may be wrong.
+# Field added to each event: its arrival time in Unix seconds. The child's own clock may be skewed.
 ARRIVED = "arrived"
 
 T = TypeVar("T")
 
 
 def wait_until(probe: Callable[[], T | None], what: str, seconds: float = PATIENCE, every: float = 0.02) -> T:
-    """Call `probe` until it gives something true, and return that; AssertionError after `seconds`."""
-    end = time.monotonic() + seconds
+    """Poll `probe` and return its first truthy result. Raises AssertionError after `seconds`."""
+    deadline = time.monotonic() + seconds
     while True:
         value = probe()
         if value:
             return value
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise AssertionError(f"not within {seconds} s: {what}")
         time.sleep(every)
 
 
 def suspend(pid: int) -> None:
-    """SIGSTOP, and wait until every thread stands still: after the signal alone one may finish its turn."""
+    """Send SIGSTOP and wait until every thread has stopped."""
     os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: _stands_still(pid), f"process {pid} stands still")
+    wait_until(lambda: _is_stopped(pid), f"process {pid} has stopped")
 
 
-def _stands_still(pid: int) -> bool:
+def _is_stopped(pid: int) -> bool:
     try:
         threads = [(task / "stat").read_text() for task in Path(f"/proc/{pid}/task").iterdir()]
-    except (FileNotFoundError, ProcessLookupError):  # a thread that just ended; of a process, it is all
+    except (FileNotFoundError, ProcessLookupError):  # a thread or the whole process exited
         return not Path(f"/proc/{pid}").exists()
     return all(thread.rpartition(") ")[2][0] in "TZX" for thread in threads)
 
 
 def descriptors(pid: int) -> list[str]:
-    """What the process has open."""
+    """Return the targets of a process's open file descriptors."""
     found = []
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
@@ -74,11 +74,10 @@ def lasting_descriptors(pid: int) -> int:
 def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """The environment of our programs run from the source tree."""
     paths = [str(ROOT), str(ROOT / "build" / "gen"), os.environ.get("PYTHONPATH", "")]
-    # No program of a test calls a public server: none needs the machine's hundred CAs, whose reading is a
-    # tenth of a start. And an etcd has two cores to share with many others.
-    lean = {"SSL_CERT_FILE": os.devnull, "GOMAXPROCS": "1"}
+    # Skip loading the system CAs, which slows startup, and limit etcd to one core.
+    tuning = {"SSL_CERT_FILE": os.devnull, "GOMAXPROCS": "1"}
     path = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
-    return {**os.environ, **path, **lean, **(extra or {})}
+    return {**os.environ, **path, **tuning, **(extra or {})}
 
 
 def python_module(module: str, *arguments: str) -> list[str]:
@@ -87,7 +86,7 @@ def python_module(module: str, *arguments: str) -> list[str]:
 
 
 class Program:
-    """A child process whose stderr (and stdout) lines are kept. A context manager that always ends it."""
+    """A child process with captured output. As a context manager, it stops the process on exit."""
 
     def __init__(
         self,
@@ -99,7 +98,7 @@ class Program:
         self.command = [str(part) for part in command]
         self.name = name or Path(self.command[0]).name
         self.lines: deque[str] = deque(maxlen=KEPT_LINES)
-        # Those lines that are events, read once: tests that wait look at all of them again and again.
+        # Parsed once, because waiting tests scan them repeatedly.
         self._events: deque[dict[str, Any]] = deque(maxlen=KEPT_LINES)
         self._changed = threading.Condition(threading.RLock())
         self._process = subprocess.Popen(
@@ -154,9 +153,9 @@ class Program:
         )
 
     def wait_port(self, host: str, port: int, seconds: float = PATIENCE) -> None:
-        """Until something listens on host:port."""
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
+        """Wait until host:port accepts connections."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
             self._check_alive(f"listen on {host}:{port}")
             with contextlib.suppress(OSError), socket.create_connection((host, port), timeout=0.5):
                 return
@@ -173,7 +172,7 @@ class Program:
         return code
 
     def suspend(self) -> None:
-        """The process keeps its sockets and answers nothing from now on."""
+        """Freeze the process. Its sockets stay open."""
         suspend(self.pid)
 
     def resume(self) -> None:
@@ -181,7 +180,7 @@ class Program:
         self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL, and wait for the end."""
+        """Send SIGKILL and wait for the exit."""
         self._process.kill()
         self._process.wait(PATIENCE)
         self._close()
@@ -200,7 +199,7 @@ class Program:
         return self.returncode
 
     def tail(self, count: int = 30) -> str:
-        """The end of the log, for messages."""
+        """Return the last lines of output."""
         with self._changed:
             return "\n".join(list(self.lines)[-count:])
 
@@ -219,15 +218,15 @@ class Program:
             self._changed.notify_all()
 
     def _wait(self, probe: Callable[[], T | None], what: str, seconds: float) -> T:
-        end = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         with self._changed:
             while True:
                 found = probe()
                 if found is not None:
                     return found
-                if not self._reader.is_alive() or time.monotonic() > end:
+                if not self._reader.is_alive() or time.monotonic() > deadline:
                     break
-                self._changed.wait(min(0.2, max(0.0, end - time.monotonic())))
+                self._changed.wait(min(0.2, max(0.0, deadline - time.monotonic())))
         state = f"exited with {self.returncode}" if self.returncode is not None else "runs"
         raise AssertionError(f"{self.name} ({state}): no {what} within {seconds} s\n{self.tail()}")
 
@@ -246,7 +245,7 @@ _live: weakref.WeakSet[Program] = weakref.WeakSet()
 
 
 @atexit.register
-def _end_leftovers() -> None:
+def _kill_leftovers() -> None:
     for program in list(_live):
         program.kill()
 

@@ -32,7 +32,7 @@ class TlsEtcd:
     program: Program
 
     def client(self, files: CredentialFiles, seconds: float = 5.0) -> EtcdClient:
-        """A client that shows these credentials."""
+        """Create a client that presents these credentials."""
         loaded = files.load()
         return EtcdClient(
             [self.client_url], call_seconds=seconds, credentials=lambda: channel_credentials(loaded)
@@ -41,7 +41,7 @@ class TlsEtcd:
 
 @contextlib.contextmanager
 def run_tls_etcd(directory: Path) -> Iterator[TlsEtcd]:
-    """A member of host storage-1 that is about to serve; always ended."""
+    """Run a single member named storage-1. It may not be ready yet when yielded."""
     authority = TestAuthority(directory / "pki")
     with run_tls_member(directory, authority, HOST, LoopbackNet.pick().host(1)) as member:
         yield member
@@ -51,7 +51,7 @@ def run_tls_etcd(directory: Path) -> Iterator[TlsEtcd]:
 def run_tls_member(
     directory: Path, authority: TestAuthority, name: str, address: str, others: Sequence[str] = ()
 ) -> Iterator[TlsEtcd]:
-    """One member that is about to serve; with `others` (NAME=URL) it was added to their cluster before."""
+    """Run a member. With `others` (NAME=URL), it must already have been added to their cluster."""
     files = authority.issue(Role.HOST, name, addresses=[address])
     client_url, peer_url = f"https://{address}:2379", f"https://{address}:2380"
     start = EtcdConfig(

@@ -1,7 +1,6 @@
-"""A wall clock that jumps, in processes of a test alone: the machine's clock is never touched.
+"""Skews the wall clock of child processes through LD_PRELOAD, leaving the machine's clock alone.
 
-A small library is preloaded into them, so that Python, gRPC and OpenSSL in one process see the same clock.
-Programs that don't ask libc (etcd and Prometheus, which are written in Go) keep the machine's.
+Go programs such as etcd and Prometheus bypass libc and are unaffected.
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ class SkewedClock:
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """For the processes; the clock is right at first."""
+        """Environment variables that enable the clock. The initial offset is zero."""
         if not self.file.exists():
             self.file.parent.mkdir(parents=True, exist_ok=True)
             self.set(0)
         return {"LD_PRELOAD": str(_library()), "AKV_TEST_CLOCK": str(self.file)}
 
     def set(self, seconds: float) -> None:
-        """Let the clock be wrong by so much, at once, in processes that run too."""
+        """Set the offset. Running processes see it immediately."""
         with self.file.open("r+b" if self.file.exists() else "wb") as file:
             file.write(round(seconds * _NANOSECONDS).to_bytes(8, "little", signed=True))
 
 
 @functools.cache
 def _library() -> Path:
-    """Compiled once for a run of the tests."""
+    """Compile the preload library once per test run."""
     directory = tempfile.TemporaryDirectory(prefix="akv-clock-")
     _kept.append(directory)
     library = Path(directory.name) / "skewed_clock.so"

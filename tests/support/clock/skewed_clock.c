@@ -1,7 +1,7 @@
-/* Preloaded into a process of a test: its wall clock is off by what the file AKV_TEST_CLOCK says.
+/* LD_PRELOAD library that offsets the wall clock of a process. Monotonic clocks are unaffected.
  *
- * The file holds one 64-bit number, nanoseconds, and is mapped, so that the test can let the clock jump while
- * the process runs. Monotonic clocks are as they are, and so is the machine's clock.
+ * The file named by AKV_TEST_CLOCK holds the offset as 64-bit nanoseconds. It is memory-mapped, so a test can
+ * change the offset while the process runs.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

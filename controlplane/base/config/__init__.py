@@ -1,0 +1,1 @@
+"""YAML configuration: strict loading, error messages and the `gateway.yaml` schema."""

@@ -1,0 +1,57 @@
+"""Shared command line of programs that take `--config FILE` and `--validate-config [FILE]`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from controlplane.base.version import program_version
+
+EXIT_CONFIG = 2
+
+GATEWAY_CONFIG_HELP = "the configuration (gateway.yaml)"
+GATEWAY_VALIDATE_HELP = "validate FILE (default: the --config file) against this machine and exit"
+GATEWAY_EPILOG_END = """
+Configuration errors go to stderr, one per line, with file, key, value and fix.
+See docs/operate/gateway.md.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Invocation:
+    """Parsed command line. `path` is the configuration file."""
+
+    path: Path
+    only_validate: bool
+
+
+def parse_config_arguments(
+    program: str,
+    description: str,
+    epilog: str,
+    arguments: Sequence[str] | None = None,
+    *,
+    default: str | None = None,
+    config_help: str = GATEWAY_CONFIG_HELP,
+    validate_help: str = GATEWAY_VALIDATE_HELP,
+) -> Invocation:
+    """Parse the command line. `--config` is required unless there is a `default` or a file to validate.
+
+    Raises:
+        SystemExit: With code 0 after `--help` or `--version`, and 2 for invalid arguments.
+    """
+    parser = argparse.ArgumentParser(
+        program,
+        description=description,
+        epilog=epilog,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--config", metavar="FILE", default=default, help=config_help)
+    parser.add_argument("--validate-config", metavar="FILE", nargs="?", const="", help=validate_help)
+    parser.add_argument("--version", action="version", version=program_version(program))
+    options = parser.parse_args(arguments)
+    if options.config is None and not options.validate_config:
+        parser.error("no configuration file; add --config FILE")
+    return Invocation(Path(options.validate_config or options.config), options.validate_config is not None)

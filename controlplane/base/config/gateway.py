@@ -1,0 +1,451 @@
+"""Schema of `gateway.yaml`, which both `akv-gateway` and `akv-dataplane` read.
+
+Checks that depend on the machine are in `gateway_checks`.
+"""
+
+from __future__ import annotations
+
+import grp
+import os
+import re
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+
+from controlplane.base.addresses import (
+    AddressError,
+    HostPort,
+    canonical_address,
+    canonical_port,
+    parse_host_port,
+)
+from controlplane.base.config.errors import ConfigError, explain
+from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.nvme import Nqn, Serial, is_uuid
+from controlplane.base.security.credentials import CredentialFiles
+
+__all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
+
+MAX_CARDS = 8
+MAX_CPU = 4095
+_CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
+_UNIX_PATH_BYTES = 107
+
+_MISPLACED = {"namespace": "this is a client setting; move it to the connector's configuration"}
+
+
+def _address(text: str) -> str:
+    try:
+        return canonical_address(text)
+    except ValueError:
+        raise ValueError("is not an IP address; write an IPv4 or IPv6 address") from None
+
+
+def _absolute(text: str) -> str:
+    if not text.startswith("/") or not text.isprintable():
+        raise ValueError("is not an absolute path; begin it with /")
+    return text
+
+
+def _socket_path(text: str) -> str:
+    length = len(_absolute(text).encode())
+    if length > _UNIX_PATH_BYTES:
+        raise ValueError(
+            f"has {length} bytes; a Unix socket's path has at most {_UNIX_PATH_BYTES}: choose a shorter one"
+        )
+    return text
+
+
+def _service_id(value: object) -> object:
+    """Convert a port, given as a number or a string, to its canonical decimal string."""
+    text = str(value) if isinstance(value, int) and not isinstance(value, bool) else value
+    if not isinstance(text, str):
+        return text
+    try:
+        return canonical_port(text)
+    except AddressError:
+        raise ValueError("is not a port; write a number from 1 to 65535") from None
+
+
+def _flag(value: object) -> object:
+    return int(value) if isinstance(value, bool) else value
+
+
+def _octal_mode(value: object) -> int:
+    # The strict loader leaves `0660` as a string. An integer is ambiguous: 440 could be decimal or octal.
+    if not isinstance(value, str) or not re.fullmatch(r"0o?[0-7]{3}", value):
+        raise ValueError("is not a file mode; write it in octal with a leading zero, such as 0660")
+    return int(value, 8)
+
+
+def _group(value: object) -> object:
+    if isinstance(value, str) and value.isascii() and value.isdigit():
+        value = int(value)
+    is_gid = type(value) is int and 0 <= value < 2**32 - 1
+    if not (is_gid or (isinstance(value, str) and value and value.isprintable())):
+        raise ValueError("is not a group; write a group name or a numeric gid")
+    return value
+
+
+def _cores(text: str) -> str:
+    parse_cpu_list(text)
+    return text
+
+
+def _hosts(text: str) -> str:
+    entries = [entry.strip() for entry in text.split(",")]
+    if not all(entries):
+        raise ValueError("has an empty entry; write HOST,HOST,HOST")
+    hosts = [_host(entry) for entry in entries]
+    duplicates = [str(host) for host in hosts if hosts.count(host) > 1]
+    if duplicates:
+        raise ValueError(f"names {duplicates[0].removesuffix(':0')} twice; name each host once")
+    return text
+
+
+def _host(entry: str) -> HostPort:
+    """Parse a `cluster_hostname` entry. A missing port is returned as 0."""
+    try:
+        host = parse_host_port(entry, 0)
+    except ValueError as error:
+        raise ValueError(f"can't be used: {error}; write HOST, HOST:PORT or [IPV6]:PORT") from None
+    if host.port == 0 and entry.endswith(":0"):
+        raise ValueError("has port 0; write a port from 1 to 65535")
+    return host
+
+
+def _listen(text: str) -> str:
+    try:
+        address = parse_host_port(text)
+        canonical_address(address.host)
+    except ValueError as error:
+        raise ValueError(f"can't be used: {error}; write ADDRESS:PORT") from None
+    if address.port == 0:
+        raise ValueError("has port 0; write a port from 1 to 65535")
+    return text
+
+
+def _cluster_uuid(text: str) -> str:
+    if not is_uuid(text):
+        raise ValueError("is not a cluster's uuid; copy it from `clustercli get_cluster`")
+    return text.lower()
+
+
+_Path = Annotated[str, AfterValidator(_absolute)]
+_Socket = Annotated[str, AfterValidator(_socket_path)]
+_Address = Annotated[str, AfterValidator(_address)]
+_Polls = Annotated[int, Field(ge=1, le=1000)]
+
+
+class _Strict(BaseModel):
+    model_config = ConfigDict(strict=True, extra="forbid", frozen=True)
+
+
+class StorageDevice(_Strict):
+    """An entry of `storage_devices`."""
+
+    serial: Serial = Field(description="Serial number of the NVMe-oF subsystem, as `nvme list` shows it.")
+    nqn: Nqn = Field(description="NVMe qualified name of the subsystem.")
+    transport: Literal["tcp", "rdma"] = Field(
+        default="tcp", description="NVMe-oF transport. This build supports only `tcp`."
+    )
+    traddr: _Address = Field(description="IPv4 or IPv6 address of the card.")
+    trsvcid: Annotated[str, BeforeValidator(_service_id)] = Field(
+        default="4420", description="Port of the card's NVMe-oF listener."
+    )
+
+
+class GatewayConfig(_Strict):
+    """Gateway settings. Keys that end in `_ms` are milliseconds, and those in `_size` are bytes."""
+
+    storage_backend: Literal["kv-nvme", "kv-memory", "kv-spdk"] = Field(
+        default="kv-nvme",
+        description="`kv-nvme` is the built-in NVMe-oF initiator. `kv-memory` uses no cards and is for "
+        "tests. `kv-spdk` is rejected by this build.",
+    )
+    cluster_hostname: Annotated[str, AfterValidator(_hosts)] | None = Field(
+        default=None,
+        description="Comma-separated cluster hosts (`host`, `host:port` or `[ipv6]:port`), tried in order "
+        "to find the etcd members. Excludes `storage_devices`.",
+    )
+    storage_devices: list[StorageDevice] | None = Field(
+        default=None,
+        min_length=1,
+        max_length=MAX_CARDS,
+        description="Fixed list of up to 8 cards, used instead of a cluster. Gateways that share a cache "
+        "need the same list.",
+    )
+    cluster_api_port: int = Field(
+        default=5000, ge=1, le=65535, description="Port for `cluster_hostname` entries that have none."
+    )
+    cluster_etcd_timeout_ms: int = Field(
+        default=500, ge=20, le=60_000, description="Deadline of one call to etcd or a cluster host."
+    )
+    cluster_poll_ms: int = Field(
+        default=1000, ge=50, le=60_000, description="Interval between polls of etcd."
+    )
+    cluster_sick_polls: _Polls = Field(
+        default=3, description="Consecutive sick polls before a card leaves service."
+    )
+    cluster_absent_polls: _Polls = Field(
+        default=3, description="Consecutive successful polls without a card before it is disconnected."
+    )
+    cluster_security: Literal["mtls", "insecure-loopback"] = Field(
+        default="mtls",
+        description="`mtls` uses mutual TLS. `insecure-loopback` uses plaintext and connects only to "
+        "loopback addresses.",
+    )
+    cluster_ca: _Path | None = Field(
+        default=None, description="CA certificate of the cluster. Required with `mtls`."
+    )
+    cluster_cert: _Path | None = Field(
+        default=None,
+        description="Certificate from `clustercli pki issue --role gateway`. Reloaded for each new "
+        "connection.",
+    )
+    cluster_key: _Path | None = Field(
+        default=None, description="Private key of `cluster_cert`, with mode 0600."
+    )
+    accept_cluster_uuid: Annotated[str, AfterValidator(_cluster_uuid)] | None = Field(
+        default=None,
+        description="Move the gateway to the cluster with this UUID. Remove the setting afterwards.",
+    )
+    shared_storage: bool = Field(default=True, description="True if other gateways use the same cards.")
+    start_clean: Annotated[int, BeforeValidator(_flag), Field(ge=0, le=1)] = Field(
+        default=0, description="Keep at 0: this build never erases cards at startup."
+    )
+    num_dbs: int = Field(
+        default=128,
+        ge=1,
+        le=2**32 - 1,
+        description="Partitions of a card's key space. Must be equal on all gateways.",
+    )
+    io_timeout_ms: int = Field(
+        default=5000, ge=10, le=600_000, description="Deadline of one NVMe I/O command."
+    )
+    io_timeout_strikes: int = Field(
+        default=3, ge=1, le=1000, description="Consecutive command timeouts before a card leaves service."
+    )
+    lookup_timeout_ms: int = Field(
+        default=100,
+        ge=1,
+        le=600_000,
+        description="Once one card has answered a lookup, the time to wait for another card that has "
+        "stopped responding.",
+    )
+    max_value_size: int = Field(
+        default=256 * 2**20,
+        ge=4096,
+        le=2**30,
+        description="Largest value a client may store, in bytes. At most 1 GiB.",
+    )
+    nvme_tcp_digests: Literal["none", "prefer", "require"] = Field(
+        default="none",
+        description="NVMe/TCP header and data digests (CRC-32C). `prefer` uses them if the card agrees. "
+        "Stored values are checksummed regardless.",
+    )
+    port: int = Field(default=5557, ge=1, le=65535, description="TCP port for clients.")
+    bind_address: _Address = Field(
+        default="127.0.0.1",
+        description="Listen address for `port`. A non-loopback address requires `namespace_secrets`.",
+    )
+    shared_memory_size: int = Field(
+        default=8 * 2**30,
+        ge=2**20,
+        le=2**48,
+        description="Memory budget in bytes for client sessions and the read cache. The default fits 32 "
+        "sessions of 256 MiB.",
+    )
+    read_cache_size: int | None = Field(
+        default=None,
+        ge=0,
+        le=2**48,
+        description="Bytes of `shared_memory_size` that the read cache may use while sessions do not need "
+        "them. Defaults to half; 0 disables the cache.",
+    )
+    client_regions: int = Field(
+        default=64,
+        ge=0,
+        le=1024,
+        description="Memory regions that one client may register. 0 disables registration.",
+    )
+    client_regions_size: int = Field(
+        default=32 * 2**40,
+        ge=0,
+        le=2**48,
+        description="Total bytes of registered regions over all clients. This limits mappings of the "
+        "clients' memory and allocates nothing.",
+    )
+    thread_pool_size: int = Field(default=1, ge=1, le=256, description="Number of dataplane worker threads.")
+    core_list: Annotated[str, AfterValidator(_cores)] | None = Field(
+        default=None,
+        description="`thread_pool_size` + 1 cores, such as `100-104`: one per worker, and the last for "
+        "Python. Unset disables pinning.",
+    )
+    busy_poll: bool = Field(
+        default=False,
+        description="Keep polling briefly after every event. Use it when workers have dedicated cores.",
+    )
+    status_file: _Path = Field(
+        default="/run/akv/status.prom", description="Status file in Prometheus text format."
+    )
+    dataplane_socket: _Socket = Field(
+        default="/run/akv/dataplane.sock",
+        description="Unix socket between `akv-gateway` and `akv-dataplane`.",
+    )
+    client_socket: _Socket = Field(
+        default="/run/akv/gateway.sock", description="Unix socket for local clients."
+    )
+    client_socket_mode: Annotated[int, BeforeValidator(_octal_mode)] = Field(
+        default=0o660,
+        description="Permissions of `client_socket`, in octal with a leading zero. The default is `0660`.",
+    )
+    client_socket_group: Annotated[str | int, BeforeValidator(_group)] | None = Field(
+        default=None,
+        description="Group that owns `client_socket`, as a name or gid. Defaults to the dataplane's group.",
+    )
+    state_dir: _Path = Field(
+        default="/run/akv",
+        description="Directory for the pinned cluster UUID, the NVMe host identifier and the lock file.",
+    )
+    namespace_secrets: _Path | None = Field(
+        default=None,
+        description="YAML file with mode 0600 that maps each namespace to 64 quoted hex digits (`openssl "
+        "rand -hex 32`).",
+    )
+    metrics: Annotated[str, AfterValidator(_listen)] | None = Field(
+        default=None, description="`ADDRESS:PORT` at which to serve the status file as `/metrics`."
+    )
+
+    def cluster_hosts(self) -> tuple[HostPort, ...]:
+        """Return the API addresses of the cluster hosts in configured order."""
+        entries = self.cluster_hostname.split(",") if self.cluster_hostname else []
+        return tuple(parse_host_port(entry.strip(), self.cluster_api_port) for entry in entries)
+
+    def cluster_credentials(self) -> CredentialFiles | None:
+        """Return the mTLS files, or None if mTLS is off or a file is not configured."""
+        if self.cluster_security != "mtls" or not (
+            self.cluster_ca and self.cluster_cert and self.cluster_key
+        ):
+            return None
+        return CredentialFiles(Path(self.cluster_ca), Path(self.cluster_cert), Path(self.cluster_key))
+
+    def cache_bytes(self) -> int:
+        """Return the read cache limit, which defaults to half of `shared_memory_size`."""
+        return self.shared_memory_size // 2 if self.read_cache_size is None else self.read_cache_size
+
+    def client_socket_gid(self) -> int | None:
+        """Resolve `client_socket_group` to a gid, or None if it is unset.
+
+        Raises:
+            KeyError: No group has that name.
+        """
+        group = self.client_socket_group
+        return grp.getgrnam(group).gr_gid if isinstance(group, str) else group
+
+    def cores(self) -> tuple[int, ...]:
+        """Return the cores of `core_list`, or an empty tuple if pinning is off."""
+        return parse_cpu_list(self.core_list) if self.core_list is not None else ()
+
+
+def load_gateway_config(path: Path) -> GatewayConfig:
+    """Load and validate `gateway.yaml`.
+
+    Cross-field checks run only after every field is valid on its own.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid. Lists one problem per line.
+    """
+    origin = path.name
+    try:
+        document = load_mapping(path)
+    except YamlError as error:
+        raise ConfigError(str(path), [str(error)]) from error
+    try:
+        config = GatewayConfig.model_validate(document)
+    except ValidationError as error:
+        keys = [*GatewayConfig.model_fields, *StorageDevice.model_fields]
+        raise ConfigError(origin, explain(error, keys, _MISPLACED)) from error
+    problems = [*_source_problems(config), *_size_problems(config), *_path_problems(config)]
+    if problems:
+        raise ConfigError(origin, problems)
+    return config
+
+
+def _source_problems(config: GatewayConfig) -> list[str]:
+    """Require either a cluster or a fixed list of distinct cards."""
+    if config.cluster_hostname and config.storage_devices:
+        return [
+            f"storage_devices: {len(config.storage_devices)} devices conflict with cluster_hostname "
+            f"{config.cluster_hostname!r}; remove one of the two"
+        ]
+    if not config.cluster_hostname and not config.storage_devices:
+        return [
+            "cluster_hostname: is missing; name the cluster hosts, or list the cards under storage_devices"
+        ]
+    serials = [device.serial for device in config.storage_devices or []]
+    return [
+        f"storage_devices: serial {serial!r} is repeated; list each card once"
+        for serial in sorted({serial for serial in serials if serials.count(serial) > 1})
+    ]
+
+
+def _size_problems(config: GatewayConfig) -> list[str]:
+    problems = []
+    cores, needed = config.cores(), config.thread_pool_size + 1
+    if cores and len(cores) != needed:
+        problems.append(
+            f"core_list: {config.core_list!r} has {len(cores)} cores, but thread_pool_size "
+            f"{config.thread_pool_size} needs {needed} (one per worker, plus one); change one of them"
+        )
+    if config.cache_bytes() > config.shared_memory_size:
+        problems.append(
+            f"read_cache_size: {config.read_cache_size} is more than shared_memory_size "
+            f"{config.shared_memory_size}, of which it is a part; make it smaller, or 0 for no cache"
+        )
+    if config.start_clean and config.shared_storage:
+        problems.append(
+            "start_clean: 1 with shared_storage: true would clean a shared cache; set start_clean: 0"
+        )
+    return problems
+
+
+def _path_problems(config: GatewayConfig) -> list[str]:
+    problems = []
+    seen: dict[str, str] = {}
+    for key in ("state_dir", "status_file", "dataplane_socket", "client_socket"):
+        path = os.path.normpath(getattr(config, key))
+        if path in seen:
+            problems.append(
+                f"{key}: {getattr(config, key)!r} is also used as {seen[path]}; choose another path"
+            )
+        seen[path] = key
+    if config.accept_cluster_uuid and not config.cluster_hostname:
+        problems.append(
+            f"accept_cluster_uuid: {config.accept_cluster_uuid!r} without cluster_hostname; remove it"
+        )
+    return problems
+
+
+def parse_cpu_list(text: str) -> tuple[int, ...]:
+    """Parse a list such as `0,2,4-6` into CPU numbers, keeping their order.
+
+    Raises:
+        ValueError: The list is malformed or repeats a CPU.
+    """
+    cpus: list[int] = []
+    for part in text.split(","):
+        match = _CPU_RANGE.fullmatch(part.strip())
+        if match is None:
+            raise ValueError(f'has the invalid entry {part.strip()!r}; write cores as "4-7" or "0,2,5-6"')
+        first, last = int(match[1]), int(match[2] or match[1])
+        if last < first:
+            raise ValueError(f"has the range {part.strip()} backwards; write {last}-{first}")
+        if last > MAX_CPU:
+            raise ValueError(f"has core {last}; a core number is at most {MAX_CPU}")
+        cpus += range(first, last + 1)
+    duplicates = sorted({cpu for cpu in cpus if cpus.count(cpu) > 1})
+    if duplicates:
+        raise ValueError(f"has core {duplicates[0]} twice; name each core once")
+    return tuple(cpus)

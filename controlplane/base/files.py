@@ -1,0 +1,84 @@
+"""Bounded reads, atomic writes and file locks."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from pathlib import Path
+
+
+class NotReadableError(ValueError):
+    """The file is too large or is not a regular file."""
+
+
+def read_bounded(path: Path, limit: int) -> bytes:
+    """Read a regular file of at most `limit` bytes.
+
+    Raises:
+        NotReadableError: The file is too large, or is a pipe or device, which could block forever.
+        OSError: The file cannot be opened or read.
+    """
+    # Without O_NONBLOCK, opening a FIFO would block.
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    with open(descriptor, "rb") as file:
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            raise NotReadableError("is a pipe or a device; name a regular file")
+        data = file.read(limit + 1)
+        if len(data) > limit:
+            size = os.fstat(descriptor).st_size
+            raise NotReadableError(f"has {size} bytes; at most {limit} are read: is it the right file?")
+    return data
+
+
+def write_atomically(path: Path, text: str, mode: int, *, durable: bool = False, writer: str = "") -> None:
+    """Replace a file so that readers see either the old or the new content in full.
+
+    Args:
+        path: Destination.
+        text: New content.
+        mode: Permissions, regardless of the umask.
+        durable: Sync the content before the rename.
+        writer: Suffix for the temporary file, needed if several processes write `path`.
+
+    Raises:
+        OSError: The write failed. The temporary file is removed.
+    """
+    temporary = path.with_name(f".{path.name}.{writer}.new" if writer else f".{path.name}.new")
+    try:
+        _write(temporary, text, mode, durable=durable)
+        os.replace(temporary, path)
+    except OSError:
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+def _write(path: Path, text: str, mode: int, *, durable: bool) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
+    with open(descriptor, "w", encoding="utf-8") as file:
+        os.fchmod(descriptor, mode)
+        file.write(text)
+        if durable:
+            file.flush()
+            os.fsync(descriptor)
+
+
+def try_lock(path: Path) -> int | None:
+    """Take an exclusive lock on a file without waiting, creating it with mode 0600 if needed.
+
+    Returns:
+        The descriptor that holds the lock, or None if the file is already locked. The lock is released when
+        the last copy of the descriptor is closed, so it survives in a child process that is given a copy.
+
+    Raises:
+        OSError: The file cannot be opened or is a symbolic link.
+    """
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        os.close(descriptor)
+        if isinstance(error, BlockingIOError):
+            return None
+        raise
+    return descriptor

@@ -1,0 +1,71 @@
+"""NVMe-oF identifiers and addresses.
+
+The `Annotated` types are enforced when pydantic parses a record, not when a dataclass is constructed.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator
+
+from controlplane.base.addresses import AddressError, canonical_address, canonical_port
+
+_SERIAL = re.compile(r"[!-~]{1,20}")
+_NQN = re.compile(r"nqn\.[!-~]{1,219}")
+
+
+def is_serial(text: str) -> bool:
+    """Check for an NVMe serial number: 1 to 20 printable ASCII characters without spaces."""
+    return _SERIAL.fullmatch(text) is not None
+
+
+def is_nqn(text: str) -> bool:
+    """Check for an NVMe qualified name: the prefix `nqn.` and at most 223 printable ASCII characters."""
+    return _NQN.fullmatch(text) is not None
+
+
+def is_uuid(text: str) -> bool:
+    """Check for a hyphenated UUID in either case."""
+    try:
+        return str(uuid.UUID(text)) == text.lower()
+    except ValueError:
+        return False
+
+
+def is_service_id(text: str) -> bool:
+    """Check for a decimal port from 1 to 65535 without leading zeros."""
+    try:
+        return canonical_port(text) == text
+    except AddressError:
+        return False
+
+
+def _require_serial(text: str) -> str:
+    if not is_serial(text):
+        raise ValueError("is not a serial number; write the 1 to 20 characters that `nvme list` shows")
+    return text
+
+
+def _require_nqn(text: str) -> str:
+    if not is_nqn(text):
+        raise ValueError('is not an NVMe qualified name; write "nqn." and up to 219 more characters')
+    return text
+
+
+Serial = Annotated[str, AfterValidator(_require_serial)]
+Nqn = Annotated[str, AfterValidator(_require_nqn)]
+# A malformed UUID is read as unknown, which lets the initiator use any KV namespace of the card.
+NamespaceUuid = Annotated[str, AfterValidator(lambda text: text if is_uuid(text) else "")]
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class CardPath:
+    """NVMe-oF address of a card: transport, canonical IP address and decimal port."""
+
+    transport: Literal["tcp", "rdma"]
+    traddr: Annotated[str, AfterValidator(canonical_address)]
+    trsvcid: Annotated[str, AfterValidator(canonical_port)]

@@ -1,0 +1,1 @@
+"""Certificates, credential files and mutual TLS."""

@@ -1,0 +1,55 @@
+"""Mutual TLS for HTTP between cluster hosts and exporters."""
+
+from __future__ import annotations
+
+import ssl
+
+from controlplane.base.security.credentials import CredentialFiles, CredentialsError
+
+_FileVersions = tuple[tuple[int, int], ...]
+
+
+class HttpTls:
+    """A client or server SSL context that is rebuilt when its credential files change."""
+
+    def __init__(self, files: CredentialFiles, *, server: bool) -> None:
+        self.files = files
+        self._server = server
+        self._state: _FileVersions = ()
+        self._context: ssl.SSLContext | None = None
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for the most recent valid files.
+
+        Raises:
+            CredentialsError: The files have never been valid.
+        """
+        state = self._read_state()
+        if self._context is None or state != self._state:
+            try:
+                self.files.load()
+                self._context, self._state = self._build_context(), state
+            except (CredentialsError, OSError) as error:
+                if self._context is None:
+                    raise CredentialsError(str(error)) from error
+        return self._context
+
+    def changed(self) -> bool:
+        """Return True if the files changed since the context was built."""
+        return self._read_state() != self._state
+
+    def _build_context(self) -> ssl.SSLContext:
+        side = ssl.PROTOCOL_TLS_SERVER if self._server else ssl.PROTOCOL_TLS_CLIENT
+        context = ssl.SSLContext(side)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(self.files.ca)
+        context.load_cert_chain(self.files.certificate, self.files.key)
+        return context
+
+    def _read_state(self) -> _FileVersions:
+        try:
+            stats = [path.stat() for path in (self.files.ca, self.files.certificate, self.files.key)]
+        except OSError:
+            return ()
+        return tuple((stat.st_mtime_ns, stat.st_ino) for stat in stats)

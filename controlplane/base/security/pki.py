@@ -1,0 +1,359 @@
+"""The cluster's certificate authority.
+
+Each certificate carries one identity. Its name is the subject's common name, which etcd uses as the user, and
+`akv://ROLE/NAME` is its only URI SAN. Keys are EC P-256. Functions raise `PkiError` on invalid input and do
+no file I/O.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from functools import lru_cache
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+CA_DAYS = 3650
+CERTIFICATE_DAYS = 365
+MAX_DAYS = 825
+# Certificates are backdated so that hosts with a slow clock accept them.
+CLOCK_SKEW = timedelta(minutes=5)
+# The server name that clients verify. Only host certificates have it, so a host can be reached at any address
+# and no other role can impersonate one.
+HOST_DNS_NAME = "cluster-host.akv.internal"
+# Present only in gateway certificates. etcd's client port accepts this name and HOST_DNS_NAME.
+GATEWAY_DNS_NAME = "cluster-gateway.akv.internal"
+# Never issued: `root` is etcd's built-in administrator, and `local` is the caller on the admin socket.
+RESERVED_NAMES = frozenset({"root", "local"})
+
+_SCHEME = "akv"
+_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
+
+
+Certificate = x509.Certificate
+PublicKey = ec.EllipticCurvePublicKey
+PrivateKey = ec.EllipticCurvePrivateKey
+
+
+class PkiError(Exception):
+    """A certificate, key or name is invalid."""
+
+
+class CertificateValidityError(PkiError):
+    """A certificate has expired or is not yet valid."""
+
+
+class Role(StrEnum):
+    """Authorization role of a certificate holder."""
+
+    ADMIN = "admin"
+    HOST = "host"
+    GATEWAY = "gateway"
+    AGENT = "agent"
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The role and name in a certificate."""
+
+    role: Role
+    name: str
+
+    @property
+    def uri(self) -> str:
+        """`akv://ROLE/NAME`."""
+        return f"{_SCHEME}://{self.role}/{self.name}"
+
+    def __str__(self) -> str:
+        return f"{self.role} {self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """The CA's certificate and private key."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @property
+    def certificate_pem(self) -> bytes:
+        return to_pem(self.certificate)
+
+
+def checked_name(name: str) -> str:
+    """Validate a certificate name and return it."""
+    if not _NAME.fullmatch(name) or name in RESERVED_NAMES:
+        raise PkiError(
+            f"{name[:80]!r} can't be the name in a certificate: use 1 to 64 letters, digits, '.', '-' and "
+            f"'_', and not {', '.join(sorted(RESERVED_NAMES))}"
+        )
+    return name
+
+
+def new_key() -> ec.EllipticCurvePrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Serialize a key as PKCS #8, unencrypted because daemons load it unattended."""
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def to_pem(certificate: x509.Certificate) -> bytes:
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
+    """Parse an unencrypted EC private key."""
+    try:
+        key = serialization.load_pem_private_key(pem, password=None)
+    except (ValueError, TypeError) as error:
+        raise PkiError("not a private key in PEM without a passphrase") from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise PkiError("not an EC private key: issue a new certificate")
+    return key
+
+
+def load_certificate(pem: bytes) -> x509.Certificate:
+    """Parse PEM data that holds exactly one certificate."""
+    try:
+        certificates = x509.load_pem_x509_certificates(pem)
+    except ValueError as error:
+        raise PkiError("not a certificate in PEM") from error
+    if len(certificates) != 1:
+        raise PkiError(f"{len(certificates)} certificates where one is expected")
+    return certificates[0]
+
+
+def load_authority_certificate(pem: bytes, now: datetime) -> x509.Certificate:
+    """Parse a self-signed CA certificate that is valid at `now`.
+
+    TLS libraries would accept a leaf certificate as trust root, and then trust only that one peer.
+    """
+    certificate = load_certificate(pem)
+    if not _is_authority(certificate):
+        raise PkiError(
+            f"the certificate of {certificate.subject.rfc4514_string()!r} is not a CA certificate: use the "
+            "cluster's CA (ca.pem), not the certificate of one of its hosts"
+        )
+    check_validity(certificate, now)
+    return certificate
+
+
+def _is_authority(certificate: x509.Certificate) -> bool:
+    try:
+        constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
+        certificate.verify_directly_issued_by(certificate)
+    except (x509.ExtensionNotFound, ValueError, TypeError, InvalidSignature):
+        return False
+    return constraints.ca
+
+
+def check_validity(certificate: x509.Certificate, now: datetime) -> None:
+    """Raise `CertificateValidityError` unless the certificate is valid at `now`."""
+    end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
+    if now > end:
+        raise CertificateValidityError(
+            f"expired at {end:%Y-%m-%d %H:%M:%SZ}: issue a new one (clustercli pki issue)"
+        )
+    if now < begin:
+        raise CertificateValidityError(
+            f"not valid before {begin:%Y-%m-%d %H:%M:%SZ}: is the clock of this machine right?"
+        )
+
+
+def fingerprint(certificate: x509.Certificate) -> str:
+    """SHA-256 of the certificate, 64 hexadecimal digits."""
+    return certificate.fingerprint(hashes.SHA256()).hex()
+
+
+def create_authority(cluster_name: str, cluster_uuid: str, now: datetime) -> Authority:
+    """Make the CA of a new cluster, valid for CA_DAYS."""
+    key = new_key()
+    subject = x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_uuid),
+            x509.NameAttribute(NameOID.COMMON_NAME, f"CA of {cluster_name}"[:64]),
+        ]
+    )
+    builder = _builder(subject, subject, key.public_key(), now, now + timedelta(days=CA_DAYS))
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
+    builder = builder.add_extension(
+        x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
+    )
+    return Authority(builder.sign(key, hashes.SHA256()), key)
+
+
+def load_authority(certificate: bytes, key: bytes, now: datetime) -> Authority:
+    """Parse a CA certificate and key, and check that they match."""
+    authority = Authority(load_authority_certificate(certificate, now), load_key(key))
+    if authority.certificate.public_key() != authority.key.public_key():
+        raise PkiError("the CA's key does not belong to the CA's certificate")
+    return authority
+
+
+def make_request(key: ec.EllipticCurvePrivateKey, identity: Identity) -> bytes:
+    """Create a PEM certificate signing request."""
+    builder = x509.CertificateSigningRequestBuilder().subject_name(_subject(identity))
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def requested_key(request_pem: bytes) -> ec.EllipticCurvePublicKey:
+    """Verify a signing request's signature and return its public key. Its subject is ignored."""
+    try:
+        request = x509.load_pem_x509_csr(request_pem)
+        signature_valid = request.is_signature_valid
+        key = request.public_key()
+    except (ValueError, TypeError) as error:
+        raise PkiError("not a certificate request in PEM") from error
+    if not signature_valid:
+        raise PkiError("the certificate request has an invalid signature")
+    if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
+        raise PkiError("the certificate request must use an EC P-256 key")
+    return key
+
+
+def issue(
+    authority: Authority,
+    key: ec.EllipticCurvePublicKey,
+    identity: Identity,
+    now: datetime,
+    days: int = CERTIFICATE_DAYS,
+    addresses: Sequence[str] = (),
+) -> x509.Certificate:
+    """Issue a certificate.
+
+    Args:
+        authority: The signing CA.
+        key: Public key of the holder.
+        identity: Role and name of the holder.
+        now: Time of issue.
+        days: Lifetime from 1 to `MAX_DAYS`, cut off at the CA's expiry.
+        addresses: IP SANs, which etcd peers verify. Allowed only for hosts.
+    """
+    checked_name(identity.name)
+    if not 1 <= days <= MAX_DAYS:
+        raise PkiError(f"a certificate for {days} days: choose 1 to {MAX_DAYS}")
+    check_validity(authority.certificate, now)
+    end = min(now + timedelta(days=days), authority.certificate.not_valid_after_utc)
+    builder = _builder(_subject(identity), authority.certificate.subject, key, now, end)
+    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
+    builder = builder.add_extension(_purposes(identity.role), critical=False)
+    builder = builder.add_extension(_alternative_names(identity, addresses), critical=False)
+    authority_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
+    builder = builder.add_extension(authority_key, critical=False)
+    return builder.sign(authority.key, hashes.SHA256())
+
+
+def addresses_of(certificate: x509.Certificate) -> frozenset[str]:
+    """Return a certificate's IP SANs in canonical form."""
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return frozenset(str(address) for address in names.get_values_for_type(x509.IPAddress))
+
+
+@lru_cache(maxsize=1024)
+def identity_of(pem: bytes) -> Identity:
+    """Extract the identity from a certificate. The caller must already have verified its issuer."""
+    certificate = load_certificate(pem)
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+    except (x509.ExtensionNotFound, ValueError):
+        uris = []
+    common = [
+        attribute.value for attribute in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    ]
+    if len(uris) != 1 or len(common) != 1:
+        raise PkiError(
+            f"a certificate with {len(common)} common names and {len(uris)} {_SCHEME}://ROLE/NAME where one "
+            "of each is expected: have it issued by clustercli pki issue"
+        )
+    identity = _identity(uris[0])
+    if identity.name != common[0]:
+        raise PkiError(f"a certificate of {common[0]!r} with the conflicting URI {uris[0]!r}")
+    return identity
+
+
+def needs_renewal(certificate: x509.Certificate, now: datetime) -> bool:
+    """Return True in the last third of the certificate's lifetime."""
+    end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
+    return now > end - (end - begin) / 3
+
+
+def utc_now() -> datetime:
+    return datetime.now(UTC)
+
+
+def _identity(uri: str) -> Identity:
+    scheme, _, rest = uri.partition("://")
+    role, _, name = rest.partition("/")
+    if scheme != _SCHEME or role not in set(Role) or not _NAME.fullmatch(name) or name in RESERVED_NAMES:
+        raise PkiError(f"a certificate of {uri[:120]!r}, which is not {_SCHEME}://ROLE/NAME")
+    return Identity(Role(role), name)
+
+
+def _subject(identity: Identity) -> x509.Name:
+    return x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, identity.role.value),
+            x509.NameAttribute(NameOID.COMMON_NAME, identity.name),
+        ]
+    )
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime, end: datetime
+) -> x509.CertificateBuilder:
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_after(end)
+    )
+
+
+def _purposes(role: Role) -> x509.ExtendedKeyUsage:
+    """Allow client authentication for all roles, and server authentication for hosts."""
+    client = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    return x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, *client] if role is Role.HOST else client)
+
+
+def _alternative_names(identity: Identity, addresses: Sequence[str]) -> x509.SubjectAlternativeName:
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
+    if identity.role is Role.GATEWAY:
+        names.append(x509.DNSName(GATEWAY_DNS_NAME))
+    if identity.role is Role.HOST:
+        names.append(x509.DNSName(HOST_DNS_NAME))
+        names += [x509.IPAddress(ipaddress.ip_address(address)) for address in dict.fromkeys(addresses)]
+    elif addresses:
+        raise PkiError(f"addresses in the certificate of a {identity.role}: only hosts may have addresses")
+    return x509.SubjectAlternativeName(names)
+
+
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        encipher_only=False,
+        decipher_only=False,
+    )

@@ -1,0 +1,155 @@
+"""Mutual TLS for gRPC, with certificate rotation and caller identification.
+
+Clients verify `HOST_DNS_NAME` instead of the address they dialled, so any alias of a cluster host works.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+import grpc
+
+from controlplane.base.logging import get_logger
+from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
+from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role, identity_of, utc_now
+
+# Required on every channel that uses `channel_credentials`.
+TLS_OPTIONS: tuple[tuple[str, str], ...] = (("grpc.ssl_target_name_override", HOST_DNS_NAME),)
+# Identity of callers on the admin socket, which file permissions restrict to root.
+LOCAL_ADMIN = Identity(Role.ADMIN, "local")
+
+log = get_logger("tls")
+
+
+class ServerContext(Protocol):
+    """The part of `grpc.aio.ServicerContext` needed to identify a caller."""
+
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """gRPC's properties of the connection."""
+
+
+class NoPeerError(Exception):
+    """The caller presented no valid identity. The message is safe to return to it."""
+
+
+def channel_credentials(credentials: Credentials) -> grpc.ChannelCredentials:
+    """Build client credentials. The channel also needs `TLS_OPTIONS`."""
+    return grpc.ssl_channel_credentials(
+        root_certificates=credentials.ca_pem,
+        private_key=credentials.key_pem,
+        certificate_chain=credentials.certificate_pem,
+    )
+
+
+class ReloadingCredentials:
+    """Callable that reloads client credentials for each new connection.
+
+    While the files are invalid it returns the last valid credentials. If there are none yet, it returns
+    placeholders that fail the handshake, so the client keeps retrying.
+    """
+
+    def __init__(self, files: CredentialFiles) -> None:
+        self._files = files
+        self._last = grpc.ssl_channel_credentials()
+        self._last_warning = ""
+
+    def __call__(self) -> grpc.ChannelCredentials:
+        """Return the latest valid credentials, logging each load error or expiry warning once."""
+        try:
+            loaded = self._files.load()
+        except CredentialsError as error:
+            self._warn_once("cannot load credentials", str(error))
+            return self._last
+        self._last = channel_credentials(loaded)
+        if loaded.renewal_due(utc_now()):
+            expiry = loaded.certificate.not_valid_after_utc
+            self._warn_once(
+                "certificate expires soon", f"{self._files.certificate} expires {expiry:%Y-%m-%d %H:%M:%SZ}"
+            )
+        else:
+            self._last_warning = ""
+        return self._last
+
+    def _warn_once(self, event: str, reason: str) -> None:
+        if reason != self._last_warning:
+            self._last_warning = reason
+            log.warning(event, reason=reason)
+
+
+def server_credentials(files: CredentialFiles) -> grpc.ServerCredentials:
+    """Build server credentials that require client certificates and pick up rotated files.
+
+    Raises:
+        CredentialsError: The files are invalid at the time of the call.
+    """
+    source = CertificateSource(files)
+    # gRPC treats None as "unchanged", which its type stubs do not allow for.
+    return grpc.dynamic_ssl_server_credentials(
+        source.initial,
+        source.renewed,  # type: ignore[arg-type]
+        require_client_authentication=True,
+    )
+
+
+class CertificateSource:
+    """Supplies gRPC with a server certificate only when the files have changed.
+
+    gRPC polls on every handshake and swaps the certificate while other handshakes may be using it. Returning
+    one every time crashes a server under concurrent connections.
+    """
+
+    def __init__(self, files: CredentialFiles) -> None:
+        self._files = files
+        self._seen = self._state()
+        self.initial = _server_configuration(files.load())
+
+    def renewed(self) -> grpc.ServerCertificateConfiguration | None:
+        """Return the new certificate, or None if the files are unchanged or invalid."""
+        state = self._state()
+        if state == self._seen:
+            return None
+        self._seen = state
+        try:
+            return _server_configuration(self._files.load())
+        except CredentialsError as error:
+            log.warning("certificate not renewed", reason=str(error))
+            return None
+
+    def _state(self) -> tuple[tuple[int, int, int] | None, ...]:
+        return tuple(_state_of(path) for path in (self._files.ca, self._files.certificate, self._files.key))
+
+
+def _state_of(path: Path) -> tuple[int, int, int] | None:
+    try:
+        stat = path.stat()
+    except OSError:
+        return None
+    return stat.st_ino, stat.st_mtime_ns, stat.st_size
+
+
+def _server_configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:
+    pair = (credentials.key_pem, credentials.certificate_pem)
+    return grpc.ssl_server_certificate_configuration([pair], credentials.ca_pem)
+
+
+def peer_identity(context: ServerContext) -> Identity:
+    """Return the verified identity of the caller.
+
+    Raises:
+        NoPeerError: The caller has no certificate, or it carries no valid identity.
+    """
+    properties = context.auth_context()
+    kind = b"".join(properties.get("transport_security_type", ()))
+    if kind == b"local":
+        return LOCAL_ADMIN
+    chain = properties.get("x509_pem_cert", ())
+    if kind != b"ssl" or len(chain) != 1:
+        raise NoPeerError(
+            "a TLS client certificate is required: pass --ca, --cert and --key, from clustercli pki issue"
+        )
+    try:
+        return identity_of(bytes(chain[0]))
+    except PkiError as error:
+        raise NoPeerError(f"invalid client certificate: {error}") from error

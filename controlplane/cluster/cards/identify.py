@@ -1,0 +1,95 @@
+"""Reads a card's identity over NVMe-oF by running `akv-nvme identify`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.bounded_command import CommandError, run_bounded
+from controlplane.base.nvme import CardPath
+
+MAX_OUTPUT_BYTES = 64 << 10
+# Allowance for process startup, on top of akv-nvme's own timeout.
+START_SECONDS = 5.0
+
+
+class IdentifyError(Exception):
+    """The card could not be identified. Equal causes give equal messages."""
+
+
+@dataclass(frozen=True, slots=True)
+class Identified:
+    """Identify data of an NVMe subsystem. `namespaces` holds sorted UUIDs or NGUIDs."""
+
+    serial: str
+    nqn: str
+    multi_controller: bool
+    namespaces: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CardIdentify:
+    """Runner for `akv-nvme`. `timeout` is in seconds per call."""
+
+    command: Sequence[str] = ("akv-nvme",)
+    timeout: float = 3.0
+
+    async def ask(self, path: CardPath, nqn: str) -> Identified:
+        """Identify the subsystem `nqn` at one address.
+
+        Raises:
+            IdentifyError: The transport is unsupported, or the card gave no valid response.
+        """
+        if path.transport != "tcp":
+            raise IdentifyError(f"identify is not supported over {path.transport}")
+        arguments = ["identify", "--json", "--traddr", path.traddr, "--trsvcid", path.trsvcid]
+        arguments += ["--nqn", nqn, "--timeout-ms", str(round(self.timeout * 1000))]
+        try:
+            command = [program(self.command[0]), *self.command[1:], *arguments]
+            result = await run_bounded(command, self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
+        except CommandError as error:
+            raise IdentifyError(str(error)) from error
+        if result.code != 0:
+            last_line = result.errors.decode("utf-8", "replace").strip().splitlines()[-1:]
+            message = (
+                last_line[0].removeprefix("akv-nvme: ")[:200] if last_line else f"exit code {result.code}"
+            )
+            raise IdentifyError("".join(c if c.isprintable() else "?" for c in message))
+        return parse_identified(result.output)
+
+
+def program(name: str) -> str:
+    """Locate a program on PATH or next to the Python interpreter, falling back to the bare name."""
+    sibling = Path(sys.executable).parent / name
+    return shutil.which(name) or (str(sibling) if sibling.is_file() else name)
+
+
+def parse_identified(output: bytes) -> Identified:
+    """Parse the JSON output of `akv-nvme identify`.
+
+    Raises:
+        IdentifyError: The output is malformed or has control characters, which are unsafe to print.
+    """
+    try:
+        document = json.loads(output)
+        names = [
+            entry["uuid"] or entry["nguid"] or f"nsid {entry['nsid']}" for entry in document["namespaces"]
+        ]
+        serial, nqn = _text(document, "serial").strip(), _text(document, "nqn")
+        if not all(text.isprintable() for text in (serial, nqn, *map(str, names))):
+            raise IdentifyError("the card's serial or name has unprintable characters")
+        return Identified(serial, nqn, document["multi_controller"] is True, tuple(sorted(map(str, names))))
+    except (ValueError, KeyError, TypeError, RecursionError):
+        raise IdentifyError("akv-nvme printed invalid JSON") from None
+
+
+def _text(document: dict[str, Any], key: str) -> str:
+    value = document[key]
+    if not isinstance(value, str):
+        raise TypeError(key)
+    return value

@@ -1,0 +1,89 @@
+"""Content and refresh interval of the status file."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from akv.v1 import dataplane_pb2
+
+from controlplane.gateway.status import (
+    ACTIVE_SECONDS,
+    IDLE_POLLS,
+    IDLE_SECONDS,
+    GatewayStatus,
+    PollInterval,
+    render,
+)
+from tests.support.gateway_plans import a_plan
+from tests.support.paths import REPO_ROOT
+
+
+def make_status(**changes: Any) -> GatewayStatus:
+    values: dict[str, Any] = {
+        "plan": a_plan("L0P0", 'odd"\\\n'),
+        "cluster_mode": True,
+        "stale": False,
+        "last_answer": 1_700_000_000.25,
+        "slots_moved": 2,
+        "cards_without_slot": 1,
+        "problems": 3,
+        "plan_in_sync": True,
+        "dataplane": dataplane_pb2.GetStatusResponse(
+            cards=[
+                dataplane_pb2.CardStatus(serial="L0P0", state="live", active=True, timeouts=4, fault="slow")
+            ],
+            counters={"misses": 9},
+        ),
+        "written": 1_700_000_001.0,
+    }
+    return GatewayStatus(**{**values, **changes})
+
+
+def test_status_reports_cards_in_use() -> None:
+    lines = render(make_status()).splitlines()
+    assert "xkv_gateway_storage_groups_active 1.0" in lines
+    assert 'xkv_gateway_storage_group_active{group="L0P0"} 1.0' in lines
+    assert 'xkv_gateway_storage_group_active{group="odd\\"\\\\\\n"} 0.0' in lines
+    assert "xkv_gateway_cluster_slots_moved 2.0" in lines
+    assert 'xkv_gateway_storage_group_state{group="L0P0",state="live"} 1.0' in lines
+    assert 'xkv_gateway_storage_group_fault{group="L0P0",fault="slow"} 1.0' in lines
+    assert 'xkv_gateway_storage_group_timeouts_total{group="L0P0"} 4.0' in lines
+    assert 'xkv_gateway_dataplane_counter_total{name="misses"} 9.0' in lines
+    assert "xkv_gateway_cluster_last_answer_timestamp_seconds 1.70000000025e+09" in lines
+
+
+def test_every_card_fault_is_documented() -> None:
+    names = re.findall(r'return "([a-z-]+)";', (REPO_ROOT / "dataplane/core/card/trouble.cpp").read_text())
+    manual = (REPO_ROOT / "docs/troubleshoot/gateway.md").read_text().partition("## Card faults")[2]
+    assert sorted(names) == sorted(re.findall(r"^\| `([a-z-]+)` \|", manual, re.MULTILINE))
+
+
+def test_unknown_values_are_omitted() -> None:
+    text = render(make_status(plan=None, dataplane=None, last_answer=None))
+    assert "storage_group" not in text
+    assert "slot_plan_info" not in text
+    assert "last_answer" not in text
+    assert "xkv_gateway_dataplane_up 0" in text
+
+
+def test_every_metric_has_a_type() -> None:
+    described: set[str] = set()
+    for line in render(make_status()).splitlines():
+        if line.startswith("# TYPE "):
+            described.add(line.split()[2])
+        elif not line.startswith("#"):
+            assert line.partition("{")[0].partition(" ")[0] in described
+
+
+def test_idle_dataplane_is_polled_less_often() -> None:
+    def answer(gets: int = 1, state: str = "live", busy_ns: int = 0) -> dataplane_pb2.GetStatusResponse:
+        card = dataplane_pb2.CardStatus(serial="A", state=state)
+        return dataplane_pb2.GetStatusResponse(cards=[card], counters={"gets": gets, "busy_ns": busy_ns})
+
+    interval = PollInterval()
+    quiet = [interval.after(answer(busy_ns=number)) for number in range(IDLE_POLLS + 2)]
+    assert quiet == [ACTIVE_SECONDS] * IDLE_POLLS + [IDLE_SECONDS] * 2
+    for new in (answer(gets=2), answer(gets=2, state="backoff"), None):
+        assert interval.after(new) == ACTIVE_SECONDS
+    assert {interval.after(None) for _ in range(2 * IDLE_POLLS)} == {ACTIVE_SECONDS}
