@@ -1,1 +1,1 @@
-"""The node side of the fleet: what a node has and runs, and the stream to whichever host leads."""
+"""Node agent: reports hardware to the cluster leader, installs engines and supervises shards."""

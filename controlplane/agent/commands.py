@@ -1,4 +1,4 @@
-"""Carries out what the leader says, each command in a task of its own, and answers with its request id."""
+"""Executes the leader's commands, each in its own task."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 from akv.v1 import agent_pb2
 
-from controlplane.agent.engines.environment import Wanted
+from controlplane.agent.engines.environment import DesiredEngine
 from controlplane.agent.engines.provisioner import Provisioner
-from controlplane.agent.fabric.bandwidth import BandwidthMeans, run_test
+from controlplane.agent.fabric.bandwidth import FabricTestConfig, run_test
 from controlplane.agent.fabric.scan import scan
+from controlplane.agent.launcher import ShardLauncher
 from controlplane.agent.logs import read_log
 from controlplane.agent.shards.spec import SpecError
-from controlplane.agent.shards.supervisor import ShardRefusedError, Supervisor
-from controlplane.agent.starts import Starts
+from controlplane.agent.shards.supervisor import StartRejectedError, Supervisor
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.base.logging import get_logger
 
@@ -28,29 +28,29 @@ MAX_DRAIN_SECONDS = 86_400.0
 log = get_logger("commands")
 
 
-class Commands:
-    """Dispatches the leader's messages. `answer` sends on the stream that is open, if one is."""
+class CommandDispatcher:
+    """Dispatches leader messages and replies through `send`."""
 
     def __init__(
         self,
         supervisor: Supervisor,
-        starts: Starts,
+        launcher: ShardLauncher,
         provisioner: Provisioner,
         weights: WeightCache,
-        answer: Callable[[agent_pb2.AgentMessage], object],
+        send: Callable[[agent_pb2.AgentMessage], object],
         *,
         agent_log: Path,
-        tests: BandwidthMeans,
+        fabric: FabricTestConfig,
     ) -> None:
         self._supervisor = supervisor
-        self._starts = starts
+        self._launcher = launcher
         self._provisioner = provisioner
         self._weights = weights
-        self._answer = answer
+        self._send = send
         self._agent_log = agent_log
-        self._tests = tests
+        self._fabric = fabric
         self._tasks: set[asyncio.Task[None]] = set()
-        self._measurements: set[asyncio.Task[None]] = set()
+        self._fabric_tasks: set[asyncio.Task[None]] = set()
         self._handlers: dict[str, Callable[[Any], Coroutine[Any, Any, None]]] = {
             "start_shard": self._start,
             "stop_shard": self._stop,
@@ -62,110 +62,110 @@ class Commands:
         }
 
     def handle(self, message: agent_pb2.LeaderMessage) -> None:
-        """Begin to do it; a message of a kind that this version does not know is passed over."""
+        """Start executing a message without blocking. Unknown message types are ignored."""
         kind = message.WhichOneof("message")
         if kind == "provision":
-            self._provisioner.want(
-                Wanted(want.engine, want.version, want.variant) for want in message.provision.engines
+            self._provisioner.set_desired(
+                DesiredEngine(entry.engine, entry.version, entry.variant)
+                for entry in message.provision.engines
             )
         elif kind in self._handlers:
-            self._begin(kind, getattr(message, kind))
+            self._spawn(kind, getattr(message, kind))
         elif kind != "ack":
-            log.warning("Message of the leader passed over", kind=kind or "unknown")
+            log.warning("Unknown message type ignored", kind=kind or "unknown")
 
-    def forget(self) -> None:
-        """The stream is lost, and with it whoever waits for a measurement."""
-        for task in self._measurements:
+    def cancel_fabric_tasks(self) -> None:
+        """Cancel scans and tests after a disconnect, because the leader has already failed them."""
+        for task in self._fabric_tasks:
             task.cancel()
 
     async def close(self) -> None:
-        """Cancel everything that is under way; shards are not touched."""
+        """Cancel all commands in progress. Shards keep running."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _begin(self, kind: str, order: Any) -> None:
+    def _spawn(self, kind: str, request: Any) -> None:
         if len(self._tasks) >= MAX_TASKS:
-            log.warning("Command refused, too many are under way", kind=kind, limit=MAX_TASKS)
-            self._answer(_refusal(kind, order.request_id))
+            log.warning("Command rejected: too many in progress", kind=kind, limit=MAX_TASKS)
+            self._send(_busy_response(kind, request.request_id))
             return
-        task = asyncio.create_task(self._handlers[kind](order), name=f"command-{kind}")
+        task = asyncio.create_task(self._handlers[kind](request), name=f"command-{kind}")
         self._tasks.add(task)
         if kind.startswith("fabric_"):
-            self._measurements.add(task)
+            self._fabric_tasks.add(task)
         task.add_done_callback(self._done)
 
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        self._measurements.discard(task)
+        self._fabric_tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None:
             log.error("Command failed", command=task.get_name(), exc_info=error)
 
-    async def _start(self, order: agent_pb2.StartShard) -> None:
-        error = ""
+    async def _start(self, request: agent_pb2.StartShard) -> None:
         try:
-            await self._starts.start(order)
-        except (SpecError, ShardRefusedError) as refusal:
-            error = str(refusal)
-            log.warning("Start refused", shard=order.shard_id, reason=error)
-        self._command_answer(order.request_id, error)
+            await self._launcher.start(request)
+        except (SpecError, StartRejectedError) as error:
+            log.warning("Start rejected", shard=request.shard_id, reason=str(error))
+            self._acknowledge(request.request_id, str(error))
+        else:
+            self._acknowledge(request.request_id)
 
-    async def _stop(self, order: agent_pb2.StopShard) -> None:
-        found = self._starts.give_up(order.shard_id, order.generation)
-        found = await self._supervisor.stop(order.shard_id, order.generation) or found
-        self._command_answer(order.request_id, gone=not found)
+    async def _stop(self, request: agent_pb2.StopShard) -> None:
+        found = self._launcher.cancel(request.shard_id, request.generation)
+        found = await self._supervisor.stop(request.shard_id, request.generation) or found
+        self._acknowledge(request.request_id, gone=not found)
 
-    async def _drain(self, order: agent_pb2.DrainShard) -> None:
-        found = self._starts.give_up(order.shard_id, order.generation)
-        seconds = min(max(order.seconds, 0.0), MAX_DRAIN_SECONDS)
-        found = await self._supervisor.drain(order.shard_id, order.generation, seconds) or found
-        self._command_answer(order.request_id, gone=not found)
+    async def _drain(self, request: agent_pb2.DrainShard) -> None:
+        found = self._launcher.cancel(request.shard_id, request.generation)
+        seconds = min(max(request.seconds, 0.0), MAX_DRAIN_SECONDS)
+        found = await self._supervisor.drain(request.shard_id, request.generation, seconds) or found
+        self._acknowledge(request.request_id, gone=not found)
 
-    def _command_answer(self, request_id: str, error: str = "", *, gone: bool = False) -> None:
-        answer = agent_pb2.CommandAnswer(request_id=request_id, error=error, gone=gone)
-        self._answer(agent_pb2.AgentMessage(command_answer=answer))
+    def _acknowledge(self, request_id: str, error: str = "", *, gone: bool = False) -> None:
+        response = agent_pb2.CommandResponse(request_id=request_id, error=error, gone=gone)
+        self._send(agent_pb2.AgentMessage(command_response=response))
 
     async def _logs(self, request: agent_pb2.LogsRequest) -> None:
         shards = {shard.spec.shard_id: shard.directory.log for shard in self._supervisor.shards}
         sources = {AGENT_LOG: self._agent_log, **shards}
-        answer = agent_pb2.LogsAnswer(request_id=request.request_id, sources=sorted(sources))
+        response = agent_pb2.LogsResponse(request_id=request.request_id, sources=sorted(sources))
         path = sources.get(request.source or AGENT_LOG)
         if path is None:
-            answer.error = f"this node has no log {request.source[:80]!r}"
+            response.error = f"this node has no log {request.source[:80]!r}"
         else:
             excerpt = await asyncio.to_thread(read_log, path, request.lines, request.cursor)
-            answer.lines.extend(excerpt.lines)
-            answer.cursor = excerpt.cursor
-        self._answer(agent_pb2.AgentMessage(logs_answer=answer))
+            response.lines.extend(excerpt.lines)
+            response.cursor = excerpt.cursor
+        self._send(agent_pb2.AgentMessage(logs_response=response))
 
     async def _scan(self, request: agent_pb2.FabricScanRequest) -> None:
-        answer = await scan(request, self._tests.sys_root)
-        self._answer(agent_pb2.AgentMessage(fabric_scan_answer=answer))
+        response = await scan(request, self._fabric.sys_root)
+        self._send(agent_pb2.AgentMessage(fabric_scan_response=response))
 
     async def _test(self, request: agent_pb2.FabricTestRequest) -> None:
         def listening(port: int) -> None:
-            said = agent_pb2.FabricTestListening(request_id=request.request_id, tcp_port=port)
-            self._answer(agent_pb2.AgentMessage(fabric_test_listening=said))
+            message = agent_pb2.FabricTestListening(request_id=request.request_id, tcp_port=port)
+            self._send(agent_pb2.AgentMessage(fabric_test_listening=message))
 
-        answer = await run_test(request, self._tests, listening)
-        self._answer(agent_pb2.AgentMessage(fabric_test_answer=answer))
+        response = await run_test(request, self._fabric, listening)
+        self._send(agent_pb2.AgentMessage(fabric_test_response=response))
 
     async def _remove(self, request: agent_pb2.RemoveWeights) -> None:
-        answer = await self._weights.remove(request, self._starts.weights_in_use())
-        self._answer(agent_pb2.AgentMessage(remove_weights_answer=answer))
+        response = await self._weights.remove(request, self._launcher.weights_in_use())
+        self._send(agent_pb2.AgentMessage(remove_weights_response=response))
 
 
-def _refusal(kind: str, request_id: str) -> agent_pb2.AgentMessage:
-    """The answer to a command that is not even begun."""
-    error = f"{MAX_TASKS} commands are under way on this node; try again"
-    answers = {
-        "logs_request": ("logs_answer", agent_pb2.LogsAnswer),
-        "fabric_scan_request": ("fabric_scan_answer", agent_pb2.FabricScanAnswer),
-        "fabric_test_request": ("fabric_test_answer", agent_pb2.FabricTestAnswer),
-        "remove_weights": ("remove_weights_answer", agent_pb2.RemoveWeightsAnswer),
+def _busy_response(kind: str, request_id: str) -> agent_pb2.AgentMessage:
+    error = f"{MAX_TASKS} commands are in progress on this node; try again"
+    response_types = {
+        "logs_request": ("logs_response", agent_pb2.LogsResponse),
+        "fabric_scan_request": ("fabric_scan_response", agent_pb2.FabricScanResponse),
+        "fabric_test_request": ("fabric_test_response", agent_pb2.FabricTestResponse),
+        "remove_weights": ("remove_weights_response", agent_pb2.RemoveWeightsResponse),
     }
-    name, answer = answers.get(kind, ("command_answer", agent_pb2.CommandAnswer))
-    said: Any = answer(request_id=request_id, error=error)
-    return agent_pb2.AgentMessage(**{name: said})
+    name, response_type = response_types.get(kind, ("command_response", agent_pb2.CommandResponse))
+    message: Any = response_type(request_id=request_id, error=error)
+    return agent_pb2.AgentMessage(**{name: message})

@@ -1,57 +1,76 @@
-"""The agent's own files: small JSON documents, private, replaced in whole."""
+"""The agent's state files: small JSON documents that are replaced atomically."""
 
 from __future__ import annotations
 
 import json
 import os
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from controlplane.base.text_file import NotReadableError, read_bounded, write_atomically
+from pydantic import TypeAdapter, ValidationError
+
+from controlplane.base.files import NotReadableError, read_bounded, write_atomically
 
 MAX_DOCUMENT_BYTES = 1 << 20
 
+T = TypeVar("T")
+
 
 class DocumentError(Exception):
-    """A file of the agent's that can't be read as what it should be; the message names it."""
+    """A state file is unreadable or invalid."""
 
 
-def write_document(path: Path, document: dict[str, Any]) -> None:
-    """Replace `path` (0600, durable); a reader sees the old or the new document. Raises OSError."""
-    text = json.dumps(document, indent=1, sort_keys=True)
-    # The agent and the holders of its shards write beside one another.
+def write_document(path: Path, document: Any) -> None:
+    """Durably replace `path` with a dataclass as JSON, with mode 0600, or raise OSError."""
+    text = json.dumps(asdict(document), indent=1, sort_keys=True)
+    # The agent and its shims write concurrently, so each uses its own temporary file.
     write_atomically(path, text, 0o600, durable=True, writer=str(os.getpid()))
 
 
-def set_aside(path: Path, size: int) -> None:
-    """Take `size` bytes of the disk for `write_set_aside`. Raises OSError."""
+def reserve_space(path: Path, size: int) -> None:
+    """Allocate `size` bytes for a later `write_reserved`, or raise OSError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     with open(descriptor, "wb") as file:
         file.write(b" " * size)
 
 
-def write_set_aside(path: Path, aside: Path, document: dict[str, Any]) -> None:
-    """Replace `path`, as `write_document`, out of what was set aside at `aside`, once: on a full disk too.
+def write_reserved(path: Path, reserve: Path, document: Any) -> None:
+    """Like `write_document`, but reuse the file from `reserve_space`, so that it works on a full disk.
 
-    What is left of that space follows the document as blanks. Raises OSError.
+    The document is padded with spaces. A reservation can be used only once.
     """
-    text = json.dumps(document, sort_keys=True).encode()
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+    text = json.dumps(asdict(document), sort_keys=True).encode()
+    descriptor = os.open(reserve, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     with open(descriptor, "wb") as file:
         file.write(text.ljust(os.fstat(descriptor).st_size))
         file.flush()
         os.fsync(descriptor)
-    os.replace(aside, path)
+    os.replace(reserve, path)
 
 
-def read_document(path: Path) -> dict[str, Any] | None:
-    """The document, or None where there is no file. Raises DocumentError."""
+def read_document(path: Path, schema: type[T]) -> T | None:
+    """Read and validate a document. Unknown fields are ignored, so that the agent can be downgraded.
+
+    Args:
+        path: The JSON file.
+        schema: The dataclass to build.
+
+    Returns:
+        The document, or None if the file does not exist.
+
+    Raises:
+        DocumentError: The file is unreadable or does not match the schema.
+    """
     try:
         value = json.loads(read_bounded(path, MAX_DOCUMENT_BYTES))
     except FileNotFoundError:
         return None
     except (OSError, NotReadableError, ValueError, RecursionError) as error:
         raise DocumentError(f"{path} can't be read: {error}") from error
-    if not isinstance(value, dict):
-        raise DocumentError(f"{path} holds a {type(value).__name__}, not an object")
-    return value
+    try:
+        return TypeAdapter(schema).validate_python(value)
+    except ValidationError as error:
+        first = error.errors()[0]
+        field = ".".join(map(str, first["loc"])) or "document"
+        raise DocumentError(f"{path} is invalid: {field}: {first['msg']}") from error

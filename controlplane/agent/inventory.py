@@ -1,42 +1,123 @@
-"""What this node is, put together from its parts, for the Register and the heartbeats."""
+"""Samples the node's hardware and keeps the current inventory.
+
+Each collector runs in its own daemon thread, so a hung driver or network file system cannot block other
+collectors, heartbeats or shutdown.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import platform
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from akv.v1 import agent_pb2
 
 from controlplane.agent.commands import FEATURES
-from controlplane.agent.discovery.disks import read_storage
 from controlplane.agent.discovery.gpus import GpuReader, read_imex
-from controlplane.agent.discovery.host import memory_total, operating_system, read_cpu
-from controlplane.agent.discovery.infiniband import fabrics_of, read_ports
-from controlplane.agent.discovery.subnet import add_subnet_manager
-from controlplane.agent.discovery.verbs import adapter_problems, load_pyverbs
-from controlplane.agent.sampler import Part
+from controlplane.agent.discovery.host import memory_total, operating_system, read_cpu, read_storage
+from controlplane.agent.discovery.infiniband import (
+    adapter_problems,
+    add_subnet_manager,
+    fabrics_of,
+    load_pyverbs,
+    read_ports,
+)
+from controlplane.agent.procfs import boot_id
 from controlplane.agent.settings import AgentConfig
-from controlplane.agent.shards.process import boot_id
+from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.roots import read_weights
+from controlplane.base.logging import get_logger
 from controlplane.base.version import DISTRIBUTION, program_version
+
+STUCK_SECONDS = 30.0
 
 _SM_FIELDS = ("sm_guid", "sm_lid", "sm_priority", "sm_state", "sm_error")
 SUBNET_SECONDS, SLOW_SECONDS, STORAGE_SECONDS = 60.0, 60.0, 15.0
 
+log = get_logger("discovery")
+
+
+@dataclass(slots=True)
+class Collector:
+    """A periodic sample: `read` runs in a thread, then `apply` runs on the event loop."""
+
+    name: str
+    read: Callable[[], Any]
+    apply: Callable[[Any], None]
+    interval_seconds: float
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+    sampled: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Sampler:
+    """Runs collectors. After each sample, `set_problem` gets the collector's name and its error or None."""
+
+    def __init__(
+        self, collectors: Sequence[Collector], set_problem: Callable[[str, str | None], None]
+    ) -> None:
+        self._collectors = {collector.name: collector for collector in collectors}
+        self._set_problem = set_problem
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            for collector in self._collectors.values():
+                group.create_task(self._run_collector(collector), name=f"sample-{collector.name}")
+
+    async def wait_first_samples(self, seconds: float) -> None:
+        """Wait up to `seconds` for every collector to finish its first sample."""
+        waits = [asyncio.create_task(collector.sampled.wait()) for collector in self._collectors.values()]
+        await asyncio.wait(waits, timeout=seconds)
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
+
+    def refresh(self, name: str) -> None:
+        """Run a collector now, ahead of its interval."""
+        self._collectors[name].wake.set()
+
+    async def _run_collector(self, collector: Collector) -> None:
+        while True:
+            collector.wake.clear()
+            await self._read(collector)
+            collector.sampled.set()
+            try:
+                async with asyncio.timeout(collector.interval_seconds):
+                    await collector.wake.wait()
+            except TimeoutError:
+                continue
+
+    async def _read(self, collector: Collector) -> None:
+        future = in_thread(collector.read)
+        await asyncio.wait({future}, timeout=STUCK_SECONDS)
+        if not future.done():
+            log.warning("Collector is not responding", collector=collector.name, seconds=STUCK_SECONDS)
+            self._set_problem(collector.name, f"{collector.name}: no response for {STUCK_SECONDS:g} s")
+        try:
+            value = await future
+        except (OSError, ValueError) as error:
+            self._set_problem(collector.name, f"{collector.name} can't be read: {error}")
+            return
+        self._set_problem(collector.name, None)
+        collector.apply(value)
+
 
 class Inventory:
-    """The node's facts, kept in a Register; its parts are read by a sampler and applied here."""
+    """Holds the node's current state in `facts`, a Register message that collectors update."""
 
-    def __init__(self, config: AgentConfig, incarnation: int, weights: WeightCache, beat: float) -> None:
+    def __init__(
+        self, config: AgentConfig, incarnation: int, weights: WeightCache, heartbeat_seconds: float
+    ) -> None:
         self._config = config
         self._weights = weights
-        self._beat = beat
+        self._heartbeat_seconds = heartbeat_seconds
         self._sys, self._proc = Path(config.sys_root), Path(config.proc_root)
         self._managers: dict[tuple[str, int], agent_pb2.IbPort] = {}
-        self._troubles: dict[str, str] = {}
-        self._lasting: list[str] = []
+        self._collector_problems: dict[str, str | None] = {}
+        self._permanent_problems: list[str] = []
         self._gpus = GpuReader(self._sys, self._proc)
         self.facts = agent_pb2.Register(
             node_id=config.node_id,
@@ -49,61 +130,64 @@ class Inventory:
             kernel=platform.release(),
             address=config.address,
             labels=config.labels,
-            installable_engines=sorted(config.engine_kinds()),
+            installable_engines=sorted(config.engine_recipes()),
         )
 
     @property
     def has_cuda(self) -> bool:
-        """Whether NVIDIA's driver shows a GPU."""
         return any(gpu.driver_version for gpu in self.facts.gpus)
 
-    def parts(self) -> list[Part]:
-        """What the sampler is to read."""
+    def collectors(self) -> list[Collector]:
         config, verbs = self._config, load_pyverbs()
         paths = [Path(config.state_dir), Path(config.engines_dir)]
         paths += [Path(root.path) for root in config.weight_roots]
         return [
-            Part("gpus", self._gpus.read, self._take_gpus, self._beat),
-            Part("adapters", lambda: read_ports(self._sys), self._take_ports, self._beat),
-            Part("subnet managers", self._ask_managers, self._take_managers, SUBNET_SECONDS),
-            Part("verbs", lambda: adapter_problems(verbs, self._hcas()), self._take_verbs, SLOW_SECONDS),
-            Part(
+            Collector("gpus", self._gpus.read, self._set_gpus, self._heartbeat_seconds),
+            Collector("adapters", lambda: read_ports(self._sys), self._set_ports, self._heartbeat_seconds),
+            Collector(
+                "subnet managers", self._read_subnet_managers, self._set_subnet_managers, SUBNET_SECONDS
+            ),
+            Collector(
+                "verbs", lambda: adapter_problems(verbs, self._hcas()), self._set_verbs_problems, SLOW_SECONDS
+            ),
+            Collector(
                 "processors", lambda: read_cpu(self._sys, self._proc), self.facts.cpu.CopyFrom, SLOW_SECONDS
             ),
-            Part("memory", lambda: memory_total(self._proc), self._take_memory, STORAGE_SECONDS),
-            Part("disks", lambda: read_storage(paths, self._proc), self._take_storage, STORAGE_SECONDS),
-            Part("weights", lambda: read_weights(self._weights.roots()), self._take_weights, SLOW_SECONDS),
-            Part("imex", lambda: read_imex(self._proc), self.facts.imex.CopyFrom, SLOW_SECONDS),
+            Collector("memory", lambda: memory_total(self._proc), self._set_memory, STORAGE_SECONDS),
+            Collector("disks", lambda: read_storage(paths, self._proc), self._set_storage, STORAGE_SECONDS),
+            Collector(
+                "weights", lambda: read_weights(self._weights.roots()), self._set_weights, SLOW_SECONDS
+            ),
+            Collector("imex", lambda: read_imex(self._proc), self.facts.imex.CopyFrom, SLOW_SECONDS),
         ]
 
-    def trouble(self, part: str, text: str) -> None:
-        """What is wrong with a part; empty when nothing is."""
-        self._troubles[part] = text
-        self._put_problems()
+    def set_problem(self, collector: str, text: str | None) -> None:
+        """Set a collector's problem, or clear it with None."""
+        self._collector_problems[collector] = text
+        self._publish_problems()
 
-    def add_lasting(self, texts: Iterable[str]) -> None:
-        """Problems that stay until the agent is started anew."""
-        self._lasting += texts
-        self._put_problems()
+    def add_permanent_problems(self, texts: Iterable[str]) -> None:
+        """Add problems that are reported until the agent restarts."""
+        self._permanent_problems += texts
+        self._publish_problems()
 
-    def take_engines(self, versions: dict[str, str], states: Iterable[agent_pb2.EngineInstall]) -> None:
-        """Installed engines, and how far the others are."""
+    def set_engines(self, versions: dict[str, str], states: Iterable[agent_pb2.EngineInstall]) -> None:
         self.facts.engines.CopyFrom(agent_pb2.EnginesReport(versions=versions))
         self.facts.provision.CopyFrom(agent_pb2.ProvisionReport(engines=states))
 
-    def _put_problems(self) -> None:
-        texts = [*self._lasting, *(text for text in self._troubles.values() if text)]
+    def _publish_problems(self) -> None:
+        texts = [*self._permanent_problems, *(text for text in self._collector_problems.values() if text)]
         del self.facts.problems[:]
         self.facts.problems.extend(agent_pb2.Problem(text=text) for text in dict.fromkeys(texts))
 
     def _hcas(self) -> list[str]:
         return [port.hca for port in self.facts.ib_ports.ports]
 
-    def _take_gpus(self, gpus: list[agent_pb2.Gpu]) -> None:
+    def _set_gpus(self, gpus: list[agent_pb2.Gpu]) -> None:
         del self.facts.gpus[:]
         self.facts.gpus.extend(gpus)
 
-    def _take_ports(self, ports: list[agent_pb2.IbPort]) -> None:
+    def _set_ports(self, ports: list[agent_pb2.IbPort]) -> None:
         for port in ports:
             known = self._managers.get((port.hca, port.port))
             for name in _SM_FIELDS if known is not None and port.state == "ACTIVE" else ():
@@ -112,23 +196,23 @@ class Inventory:
         fabrics = fabrics_of(ports, self._config.fabrics)
         self.facts.fabrics.CopyFrom(agent_pb2.FabricsReport(fabrics=fabrics))
 
-    def _ask_managers(self) -> list[agent_pb2.IbPort]:
+    def _read_subnet_managers(self) -> list[agent_pb2.IbPort]:
         ports = read_ports(self._sys)
         for port in ports:
             add_subnet_manager(port)
         return ports
 
-    def _take_managers(self, ports: list[agent_pb2.IbPort]) -> None:
+    def _set_subnet_managers(self, ports: list[agent_pb2.IbPort]) -> None:
         self._managers = {(port.hca, port.port): port for port in ports}
 
-    def _take_verbs(self, problems: list[str]) -> None:
-        self.trouble("verbs", "; ".join(problems))
+    def _set_verbs_problems(self, problems: list[str]) -> None:
+        self.set_problem("verbs", "; ".join(problems) or None)
 
-    def _take_memory(self, total: int) -> None:
+    def _set_memory(self, total: int) -> None:
         self.facts.memory_total_bytes = total
 
-    def _take_storage(self, found: list[agent_pb2.Storage]) -> None:
-        self.facts.storage.CopyFrom(agent_pb2.StorageReport(file_systems=found))
+    def _set_storage(self, entries: list[agent_pb2.Storage]) -> None:
+        self.facts.storage.CopyFrom(agent_pb2.StorageReport(file_systems=entries))
 
-    def _take_weights(self, found: list[agent_pb2.Weights]) -> None:
-        self.facts.weights.CopyFrom(agent_pb2.WeightsReport(weights=found))
+    def _set_weights(self, entries: list[agent_pb2.Weights]) -> None:
+        self.facts.weights.CopyFrom(agent_pb2.WeightsReport(weights=entries))

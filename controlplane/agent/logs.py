@@ -1,19 +1,23 @@
-"""Lines of a rotating log by cursor: a rotation between two questions loses nothing.
+"""Rotating log files, and reading them by cursor across rotations.
 
-A cursor is `<inode>:<offset>:<check>`: where the next byte is, and a checksum of the file's first bytes: a
-new file may get the inode of one that was rotated away.
+A cursor is `<inode>:<offset>:<checksum>`. The checksum covers the file's first bytes, because a new file may
+reuse the inode of a deleted one.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import zlib
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from controlplane.agent.shards.output import rotated
+LAST_OUTPUT_BYTES = 4096
+LAST_OUTPUT_LINES = 40
+_BLOCK = 64 * 1024
 
 MAX_BYTES = 256 << 10
 MAX_LINES = 5000
@@ -23,34 +27,136 @@ _CURSOR = re.compile(r"([0-9]{1,20}):([0-9]{1,20}):([0-9a-f]{8})", re.ASCII)
 _CHECKED_BYTES = 64
 
 
+class RotatingLog:
+    """Appends to `path`, rotating at `limit` bytes and keeping `files` files in total.
+
+    Write errors never raise, so a full disk cannot stop an engine. `lost` counts the dropped bytes.
+    """
+
+    def __init__(self, path: Path, limit: int, files: int) -> None:
+        self._path = path
+        self._limit = limit
+        self._files = files
+        self._descriptor = -1
+        self._size = 0
+        self._tail = bytearray()
+        self.lost = 0
+
+    def write(self, data: bytes) -> None:
+        self._tail += data
+        del self._tail[:-LAST_OUTPUT_BYTES]
+        try:
+            self._open()
+            if self._size and self._size + len(data) > self._limit:
+                self._rotate()
+            written = os.write(self._descriptor, data)
+            self._size += written
+            self.lost += len(data) - written
+        except OSError:
+            self.lost += len(data)
+            self.close()
+
+    def last_output(self) -> str:
+        """Return the last lines from memory, at most 4 KiB."""
+        lines = bytes(self._tail).decode("utf-8", "replace").splitlines()
+        return "\n".join(lines[-LAST_OUTPUT_LINES:])
+
+    def close(self) -> None:
+        """Close the file; the next write opens it again."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _open(self) -> None:
+        if self._descriptor < 0:
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+            self._descriptor = os.open(self._path, flags, 0o600)
+            self._size = os.fstat(self._descriptor).st_size
+
+    def _rotate(self) -> None:
+        self.close()
+        if self._files == 1:
+            self._path.unlink(missing_ok=True)
+        for number in range(self._files - 1, 0, -1):
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(rotated(self._path, number - 1), rotated(self._path, number))
+        self._open()
+
+
+def rotated(path: Path, number: int) -> Path:
+    """Return the path of a rotated file. Number 0 is the current file."""
+    return path.with_name(f"{path.name}.{number}") if number else path
+
+
+def last_lines(path: Path, lines: int, limit: int, files: int = 100) -> list[str]:
+    """Return the last lines across rotated files, including a partial one, within `limit` bytes."""
+    data = b""
+    for number in range(files):
+        part = _tail_bytes(rotated(path, number), limit - len(data))
+        if part is None:
+            break
+        data = part + data
+        if len(data) >= limit or data.count(b"\n") > lines:
+            break
+    decoded = data.decode("utf-8", "replace").splitlines()
+    return decoded[-lines:] if lines > 0 else []
+
+
+def _tail_bytes(path: Path, limit: int) -> bytes | None:
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+    except OSError:
+        return None
+    with open(descriptor, "rb") as file:
+        size = os.fstat(descriptor).st_size
+        file.seek(max(0, size - limit))
+        return file.read(limit)
+
+
+def drain_pipe(descriptor: int) -> Iterator[bytes]:
+    """Yield the data available in a non-blocking pipe. An empty block means end of file."""
+    while True:
+        try:
+            data = os.read(descriptor, _BLOCK)
+        except BlockingIOError:
+            return
+        yield data
+        if not data:
+            return
+
+
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """Lines, oldest first, and where to go on."""
+    """Lines, oldest first, and the cursor that follows them."""
 
     lines: list[str]
     cursor: str
 
 
 def read_log(path: Path, lines: int, cursor: str = "", limit: int = MAX_BYTES) -> Excerpt:
-    """The newest `lines`, or with a cursor the oldest ones after it; at most `limit` bytes.
+    """Read complete lines from a log and its rotated files.
 
-    A line that is still being written waits for its end. A cursor whose file was rotated away goes on with
-    the oldest that is left; one that is no cursor reads as empty.
+    Args:
+        path: The current log file.
+        lines: Maximum number of lines.
+        cursor: Position to continue from. If it is empty or malformed, the newest lines are returned. If its
+            file has been deleted, reading resumes at the oldest remaining file.
+        limit: Maximum number of bytes to read.
     """
     count = max(0, min(lines, MAX_LINES))
-    found = _CURSOR.fullmatch(cursor)
+    match = _CURSOR.fullmatch(cursor)
     files = _open_all(path)
     try:
-        if found is None:
-            return _newest(files, count, limit)
-        return _following(files, int(found[1]), int(found[2]), found[3], count, limit)
+        if match is None:
+            return _read_tail(files, count, limit)
+        return _read_after(files, int(match[1]), int(match[2]), match[3], count, limit)
     finally:
         for file in files:
             file.close()
 
 
 def _open_all(path: Path) -> list[IO[bytes]]:
-    """The files that are there, oldest first; held open, a rotation meanwhile does not matter."""
+    """Open all files, oldest first, so that a concurrent rotation cannot affect the read."""
     files: list[IO[bytes]] = []
     for number in range(_MAX_FILES):
         try:
@@ -61,7 +167,7 @@ def _open_all(path: Path) -> list[IO[bytes]]:
     return files[::-1]
 
 
-def _newest(files: list[IO[bytes]], count: int, limit: int) -> Excerpt:
+def _read_tail(files: list[IO[bytes]], count: int, limit: int) -> Excerpt:
     data = b""
     for file in reversed(files):
         size = os.fstat(file.fileno()).st_size
@@ -69,59 +175,59 @@ def _newest(files: list[IO[bytes]], count: int, limit: int) -> Excerpt:
         data = file.read(limit - len(data)) + data
         if len(data) >= limit or data.count(b"\n") > count:
             break
-    whole, _, rest = data.rpartition(b"\n")
-    lines = _text(whole) if whole else []
-    return Excerpt(lines[len(lines) - min(count, len(lines)) :], _end(files, len(rest)))
+    complete, _, rest = data.rpartition(b"\n")
+    lines = _decode_lines(complete) if complete else []
+    return Excerpt(lines[len(lines) - min(count, len(lines)) :], _end_cursor(files, len(rest)))
 
 
-def _end(files: list[IO[bytes]], unfinished: int) -> str:
+def _end_cursor(files: list[IO[bytes]], unfinished: int) -> str:
     return _cursor(files[-1], max(0, files[-1].tell() - unfinished)) if files else ""
 
 
 def _cursor(file: IO[bytes], offset: int) -> str:
-    return f"{os.fstat(file.fileno()).st_ino}:{offset}:{_check(file, offset)}"
+    return f"{os.fstat(file.fileno()).st_ino}:{offset}:{_checksum(file, offset)}"
 
 
-def _check(file: IO[bytes], offset: int) -> str:
-    """Checksum of the file's begin, as far as it was written when the cursor was made."""
-    begin = os.pread(file.fileno(), min(offset, _CHECKED_BYTES), 0)
-    return f"{zlib.crc32(begin):08x}"
+def _checksum(file: IO[bytes], offset: int) -> str:
+    """Checksum the first bytes of the file, up to `offset`."""
+    head = os.pread(file.fileno(), min(offset, _CHECKED_BYTES), 0)
+    return f"{zlib.crc32(head):08x}"
 
 
-def _following(
-    files: list[IO[bytes]], inode: int, offset: int, check: str, count: int, limit: int
+def _read_after(
+    files: list[IO[bytes]], inode: int, offset: int, checksum: str, count: int, limit: int
 ) -> Excerpt:
-    known = [
+    matches = [
         number
         for number, file in enumerate(files)
-        if os.fstat(file.fileno()).st_ino == inode and _check(file, offset) == check
+        if os.fstat(file.fileno()).st_ino == inode and _checksum(file, offset) == checksum
     ]
-    start, begin = (known[0], offset) if known else (0, 0)
+    start, file_offset = (matches[0], offset) if matches else (0, 0)
     lines: list[str] = []
-    position = f"{inode}:{offset}:{check}"
+    position = f"{inode}:{offset}:{checksum}"
     for number, file in enumerate(files[start:], start):
-        file.seek(begin)
+        file.seek(file_offset)
         data = file.read(limit)
         last = number == len(files) - 1
-        taken, used = _take(data, count - len(lines), whole=last or len(data) == limit)
+        taken, used = _split_lines(data, count - len(lines), complete_only=last or len(data) == limit)
         lines += taken
         limit -= used
-        position = _cursor(file, begin + used)
-        begin = 0
+        position = _cursor(file, file_offset + used)
+        file_offset = 0
         if used < len(data) or limit <= 0 or len(lines) >= count:
             break
     return Excerpt(lines, position)
 
 
-def _take(data: bytes, count: int, *, whole: bool) -> tuple[list[str], int]:
-    """Up to `count` lines of `data` and the bytes they took; with `whole`, no unfinished one."""
+def _split_lines(data: bytes, count: int, *, complete_only: bool) -> tuple[list[str], int]:
+    """Return up to `count` lines and the number of bytes consumed."""
     pieces = data.splitlines(keepends=True)[:count]
-    if pieces and whole and not pieces[-1].endswith(b"\n"):
+    if pieces and complete_only and not pieces[-1].endswith(b"\n"):
         unfinished = pieces.pop()
-        if not pieces and len(unfinished) >= MAX_BYTES:  # no line's end in sight: it is given in parts
+        if not pieces and len(unfinished) >= MAX_BYTES:  # return an overlong line in pieces
             pieces.append(unfinished)
-    return _text(b"".join(pieces)), sum(map(len, pieces))
+    return _decode_lines(b"".join(pieces)), sum(map(len, pieces))
 
 
-def _text(data: bytes) -> list[str]:
+def _decode_lines(data: bytes) -> list[str]:
     return [line[:MAX_LINE_CHARACTERS] for line in data.decode("utf-8", "replace").splitlines()]

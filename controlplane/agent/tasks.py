@@ -1,18 +1,28 @@
-"""Running several things until one of them ends."""
+"""Helpers for running coroutines, blocking calls and installation commands."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
+import os
+import threading
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from controlplane.base.bounded_command import CommandError, bounded_process, last_lines
+
+T = TypeVar("T")
+
+KEPT_LINES = 15
+_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE")
 
 
-async def until_first(*work: Coroutine[Any, Any, Any]) -> None:
-    """Run all until one ends, cancel the others, and raise what the first one raised.
+async def until_first(*coroutines: Coroutine[Any, Any, Any]) -> None:
+    """Run coroutines until one finishes, cancel the rest, and propagate its exception.
 
-    Not a TaskGroup: in Python 3.11 that loses a cancellation which comes together with a task's error.
+    TaskGroup is avoided because in Python 3.11 it loses a cancellation that coincides with a task's error.
     """
-    tasks = [asyncio.create_task(part) for part in work]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -22,3 +32,91 @@ async def until_first(*work: Coroutine[Any, Any, Any]) -> None:
     for task in tasks:
         if task in done:
             task.result()
+
+
+def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:
+    """Run a blocking call in a daemon thread, so that a hang does not prevent the process from exiting."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+    future.add_done_callback(_consume_exception)  # avoids a warning if nothing awaits the future
+
+    def settle(value: T | None, error: BaseException | None) -> None:
+        if future.done():
+            return
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(value)  # type: ignore[arg-type]
+
+    def work() -> None:
+        value, error = None, None
+        try:
+            value = read()
+        except (OSError, ValueError) as raised:
+            error = raised
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(settle, value, error)
+
+    threading.Thread(target=work, daemon=True, name="discovery").start()
+    return future
+
+
+def _consume_exception(future: asyncio.Future[T]) -> None:
+    if not future.cancelled():
+        future.exception()
+
+
+class StepError(Exception):
+    """A command failed or timed out."""
+
+
+async def run_step(
+    command: Sequence[str | Path],
+    *,
+    seconds: float,
+    progress: Callable[[str], None] = lambda line: None,
+    environment: Mapping[str, str] | None = None,
+    inherit: Sequence[int] = (),
+) -> list[str]:
+    """Run an installation command. Its whole session is killed on timeout or cancellation.
+
+    Args:
+        command: Program and arguments.
+        seconds: Timeout.
+        progress: Called with each line of output.
+        environment: Extra environment variables.
+        inherit: File descriptors to pass to the command.
+
+    Returns:
+        The last lines of output.
+
+    Raises:
+        StepError: The command could not start, timed out or exited with a nonzero code.
+    """
+    argv = [str(arg) for arg in command]
+    label = _command_label(argv)
+    env = step_environment() | dict(environment or {})
+    try:
+        async with bounded_process(
+            argv, seconds, merged=True, environment=env, inherit=inherit, shown=label
+        ) as process:
+            lines = await last_lines(process, KEPT_LINES, progress)
+            code = await process.wait()
+    except CommandError as error:
+        raise StepError(str(error)) from error
+    if code != 0:
+        raise StepError(f"{label} exited with code {code}: " + " | ".join(lines))
+    return lines
+
+
+def step_environment() -> dict[str, str]:
+    """Pass on path, proxy and pip variables, but not PYTHONPATH and the like."""
+    kept = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    pip = {name: value for name, value in os.environ.items() if name.startswith("PIP_")}
+    return {**kept, **pip, "PYTHONUNBUFFERED": "1", "PIP_NO_INPUT": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+
+
+def _command_label(argv: Sequence[str]) -> str:
+    """Name the program and subcommand only, because arguments may contain index credentials."""
+    verb = next((arg for arg in argv[1:] if not arg.startswith("-")), "")
+    return f"{Path(argv[0]).name} {verb}".strip()

@@ -1,1 +1,1 @@
-"""The leader's side of the fleet: the agents' streams, the inventory, and the placement of shards."""
+"""Leader side of the fleet: agent streams, node inventory and shard scheduling."""

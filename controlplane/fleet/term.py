@@ -1,4 +1,4 @@
-"""One term of leadership: everything that this leader knows of the fleet. It ends with the leadership."""
+"""The fleet's in-memory state for one leadership term, and dispatch of agent messages."""
 
 from __future__ import annotations
 
@@ -13,93 +13,92 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock, Random
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, RequestError
-from controlplane.fleet.connections import Connection, Connections, Ending
-from controlplane.fleet.facts import NodeFacts
-from controlplane.fleet.gate import Verdict
-from controlplane.fleet.inventory import Inventory, Node
-from controlplane.fleet.liveness import Limits
-from controlplane.fleet.reconciler import Reconciler
-from controlplane.fleet.register import check_register
-from controlplane.fleet.requests import Requests
-from controlplane.fleet.scans import FabricScans
-from controlplane.fleet.shards import Shards
-from controlplane.store.fleet import FleetLedger
+from controlplane.fleet.agents.connections import Connection, Connections, DisconnectReason
+from controlplane.fleet.agents.requests import AgentRequests
+from controlplane.fleet.fabric.scanner import FabricScanner
+from controlplane.fleet.inventory.facts import NodeFacts, check_register
+from controlplane.fleet.inventory.nodes import Admission, FleetTimeouts, Inventory, Node
+from controlplane.fleet.scheduler.reconciler import Reconciler
+from controlplane.fleet.scheduler.shards import ShardTracker
+from controlplane.store.fleet import FleetStore
 
 log = get_logger("fleet")
 
 
-class Term:
-    """The leader's picture and its loop. `clock` is monotonic, `wall` is Unix seconds."""
+class LeaderTerm:
+    """Owns the inventory, connections and scheduler. Discarded when leadership is lost.
+
+    `clock` is monotonic, `wall` is Unix time, and `uniform` supplies restart jitter.
+    """
 
     def __init__(
         self,
-        ledger: FleetLedger,
-        limits: Limits,
+        store: FleetStore,
+        timeouts: FleetTimeouts,
         *,
         clock: Clock = time.monotonic,
         wall: Clock = time.time,
         uniform: Random = random.random,
     ) -> None:
-        self.ledger = ledger
-        self.limits = limits
+        self.store = store
+        self.timeouts = timeouts
         self.clock = clock
         self.wall = wall
         self.wake = asyncio.Event()
-        # Held by who changes the catalogue, from its look at what is there to the end of the write.
-        self.catalogue = asyncio.Lock()
-        self.inventory = Inventory(limits, changed=self.wake.set, clock=clock, wall=wall)
+        # Serializes read-modify-write updates of models.
+        self.catalogue_lock = asyncio.Lock()
+        self.inventory = Inventory(timeouts, on_change=self.wake.set, clock=clock, wall=wall)
         self.connections = Connections()
-        self.requests = Requests(self.connections)
-        self.scans = FabricScans(self.inventory, self.connections, self.requests, wall)
-        self.shards = Shards(clock, self.wake.set, uniform)
+        self.requests = AgentRequests(self.connections)
+        self.scanner = FabricScanner(self.inventory, self.connections, self.requests, wall)
+        self.shards = ShardTracker(clock, self.wake.set, uniform)
         self.reconciler = Reconciler(
-            ledger, self.inventory, self.connections, self.shards, self.wake, clock, wall
+            store, self.inventory, self.connections, self.shards, self.wake, clock, wall
         )
         self._handlers: dict[str, Callable[[Node, Any], None]] = {
             "heartbeat": self.inventory.heartbeat,
-            "shard_event": self._shard_event,
-            "shard_progress": lambda node, said: self.shards.on_progress(node.node_id, said),
-            "command_answer": self._command_answer,
-            "logs_answer": self._answer,
-            "fabric_scan_answer": self._answer,
-            "fabric_test_listening": self._answer,
-            "fabric_test_answer": self._answer,
-            "remove_weights_answer": self._answer,
+            "shard_event": self._on_shard_event,
+            "shard_progress": lambda node, progress: self.shards.on_progress(node.node_id, progress),
+            "command_response": self._on_command_response,
+            "logs_response": self._on_response,
+            "fabric_scan_response": self._on_response,
+            "fabric_test_listening": self._on_response,
+            "fabric_test_response": self._on_response,
+            "remove_weights_response": self._on_response,
         }
 
     async def open(self) -> None:
-        """Read what earlier leaders wrote down. Raises StoreError."""
-        await self.ledger.load()
-        for problem in self.ledger.records.problems:
+        """Load the state recorded by earlier leaders, or raise StoreError."""
+        await self.store.load()
+        for problem in self.store.records.problems:
             log.error("fleet record ignored", problem=problem)
-        self.inventory.expect(self.ledger.records.nodes.values())
-        self.shards.assign(self.ledger.records.assignments.values())
-        self.reconciler.recall()
+        self.inventory.expect(self.store.records.nodes.values())
+        self.shards.assign(self.store.records.assignments.values())
+        self.reconciler.load_node_exclusions()
 
-    def close(self, ending: Ending) -> None:
-        """End every stream."""
-        self.connections.end_all(ending)
+    def close(self, reason: DisconnectReason) -> None:
+        self.connections.close_all(reason)
 
-    def welcome(self, connection: Connection, register: pb.Register) -> None:
-        """Make the stream the node's, take over what runs there, and stop what nothing claims."""
+    def attach(self, connection: Connection, register: pb.Register) -> None:
+        """Attach a registered stream, adopt the node's shards and stop unclaimed ones."""
         self.connections.attach(connection)
-        self.reconciler.welcomed(connection.node_id)
-        for stray in self.shards.adopt(connection.node_id, register.running_shards):
-            self.reconciler.stop_stray(stray)
+        self.reconciler.on_reconnect(connection.node_id)
+        for unclaimed in self.shards.adopt(connection.node_id, register.running_shards):
+            self.reconciler.stop_unclaimed(unclaimed)
         self.wake.set()
 
     def provision(self, facts: NodeFacts) -> pb.Provision:
-        """What of the engines wanted the node can install; nothing is told too, it ends what was wanted."""
+        """List the desired engines that the node can install. An empty list cancels pending installs."""
         return pb.Provision(
             engines=[
-                pb.EngineWant(engine=want.engine, version=want.version, variant=want.variant)
-                for want in self.ledger.records.engines
-                if want.engine in facts.installable
+                pb.DesiredEngine(engine=desired.engine, version=desired.version, variant=desired.variant)
+                for desired in self.store.records.engines
+                if desired.engine in facts.installable
             ]
         )
 
     def provision_all(self) -> None:
-        """Tell every connected node what it should have installed now; others hear it when they register."""
+        """Send the desired engines to all connected nodes. Others get them when they register."""
         for node_id in self.connections.nodes():
             facts = self.inventory.nodes[node_id].facts
             if facts is None:
@@ -107,47 +106,47 @@ class Term:
             try:
                 self.connections.send(node_id, pb.LeaderMessage(provision=self.provision(facts)))
             except RequestError as error:
-                log.warning("node not provisioned", node=node_id, reason=str(error))
+                log.warning("cannot send desired engines", node=node_id, reason=str(error))
 
     def handle(self, connection: Connection, message: pb.AgentMessage) -> None:
-        """Take one message of an open stream, unless it is a duplicate or of an older incarnation."""
-        if connection.ended.done():
-            return  # read before the stream's end reached its reader: nothing counts any more
+        """Dispatch an agent message, unless it is stale or a duplicate."""
+        if connection.closed.done():
+            return  # the stream is closing
         node = self.inventory.nodes[connection.node_id]
         kind = message.WhichOneof("message")
         if kind == "register":
             self._register_again(connection, message)
             return
-        verdict = node.gate.message(connection.incarnation, message.sequence)
-        if verdict is not Verdict.ADMITTED:
+        verdict = node.sequence_filter.message(connection.incarnation, message.sequence)
+        if verdict is not Admission.ADMITTED:
             log.warning("message dropped", node=node.node_id, kind=kind, verdict=verdict.value)
             return
         self.inventory.touch(node)
         if kind is None:
-            log.info("message of a later version ignored", node=node.node_id)
+            log.info("unknown message type ignored", node=node.node_id)
         else:
             self._handlers[kind](node, getattr(message, kind))
 
     def _register_again(self, connection: Connection, message: pb.AgentMessage) -> None:
-        """The node's hardware changed. What runs there was taken over when the stream began."""
+        """Refresh the node's inventory. Its shards were already adopted when the stream opened."""
         register = message.register
         if (register.node_id, register.incarnation) != (connection.node_id, connection.incarnation):
             raise InvalidRequest(
-                f"a stream is of one node and one incarnation: it is {connection.node_id}'s, and now "
-                f"{register.node_id[:80]!r} registers on it"
+                f"a stream cannot change its node or incarnation: it belongs to {connection.node_id}, "
+                f"but {register.node_id[:80]!r} registered on it"
             )
         check_register(register)
         verdict = self.inventory.register(register, message.sequence)
-        if verdict is not Verdict.ADMITTED:
+        if verdict is not Admission.ADMITTED:
             log.warning("message dropped", node=register.node_id, kind="register", verdict=verdict.value)
 
-    def _shard_event(self, node: Node, event: pb.ShardEvent) -> None:
-        stray = self.shards.on_event(node.node_id, event)
-        if stray is not None:
-            self.reconciler.stop_stray(stray)
+    def _on_shard_event(self, node: Node, event: pb.ShardEvent) -> None:
+        unclaimed = self.shards.on_event(node.node_id, event)
+        if unclaimed is not None:
+            self.reconciler.stop_unclaimed(unclaimed)
 
-    def _command_answer(self, node: Node, answer: pb.CommandAnswer) -> None:
-        self.reconciler.answered(node.node_id, answer.request_id, answer.error, answer.gone)
+    def _on_command_response(self, node: Node, response: pb.CommandResponse) -> None:
+        self.reconciler.on_command_response(node.node_id, response.request_id, response.error, response.gone)
 
-    def _answer(self, node: Node, answer: Any) -> None:
-        self.requests.answered(node.node_id, answer)
+    def _on_response(self, node: Node, response: Any) -> None:
+        self.requests.on_response(node.node_id, response)

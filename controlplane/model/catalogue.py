@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import Annotated
+
+from pydantic import Field
 
 MAX_PROFILES = 16
 MAX_REPLICAS = 1000
@@ -23,6 +26,12 @@ ENGINE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}", re.ASCII)
 ENGINE_VERSION = re.compile(r"[0-9][0-9A-Za-z.+!_-]{0,63}", re.ASCII)
 ENGINE_VARIANT = re.compile(r"[a-z0-9]{0,20}", re.ASCII)
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}", re.ASCII)
+
+
+# These ranges match the protobuf fields that the values are copied to.
+Uint32 = Annotated[int, Field(ge=0, lt=2**32)]
+Uint64 = Annotated[int, Field(ge=0, lt=2**64)]
+Identifier = Annotated[str, Field(min_length=1)]
 
 
 class CatalogueError(ValueError):
@@ -62,7 +71,7 @@ class ModelSpec:
     name: str
     replicas: int
     profiles: tuple[Profile, ...]
-    revision: int = 0
+    revision: Uint64 = 0
 
     def profile(self, name: str) -> Profile | None:
         return next((profile for profile in self.profiles if profile.name == name), None)
@@ -81,23 +90,23 @@ class Placement:
         failures: Consecutive failures on this node before that start.
     """
 
-    shard_id: str
-    node_id: str
-    rank: int
+    shard_id: Identifier
+    node_id: Identifier
+    rank: Uint32
     gpu_uuids: tuple[str, ...]
-    generation: int = 0
-    failures: int = 0
+    generation: Uint64 = 0
+    failures: Uint32 = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
     """A scheduled replica, with a copy of the profile it was scheduled with.
 
-    `leaving` is the reason the replica is being removed, if it is.
+    `eviction_reason` is the reason the replica is being removed, if it is.
     """
 
-    replica_id: str
-    model: str
+    replica_id: Identifier
+    model: Identifier
     profile: Profile
     placements: tuple[Placement, ...]
     eviction_reason: str | None = None
@@ -107,8 +116,8 @@ class Assignment:
 class NodeRecord:
     """Node state that survives a leader change. Operators set `draining`; the leader sets `lost`."""
 
-    node_id: str
-    incarnation: int
+    node_id: Identifier
+    incarnation: Uint64
     draining: bool = False
     lost: bool = False
 
@@ -131,7 +140,7 @@ def check_model(spec: ModelSpec) -> ModelSpec:
     if len(set(names)) != len(names):
         raise CatalogueError(f"duplicate profile name: {', '.join(names)}")
     for profile in spec.profiles:
-        _check_profile(profile)
+        check_profile(profile)
     size = sum(
         len(text.encode("utf-8", "replace")) for profile in spec.profiles for text in _strings(profile)
     )
@@ -143,7 +152,7 @@ def check_model(spec: ModelSpec) -> ModelSpec:
     return spec
 
 
-def _check_profile(profile: Profile) -> None:
+def check_profile(profile: Profile) -> None:
     context = f"profile {profile.name[:80]!r}"
     _check_name(profile.name, "the name of a profile")
     _check_name(profile.engine, f"{context}: engine")

@@ -7,19 +7,27 @@ fenced by the leader's lease.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from akv.etcd import etcd_pb2 as pb
+from pydantic import FiniteFloat
 
 from controlplane.base.backoff import Attempts
-from controlplane.model.catalogue import Assignment, ModelSpec, NodeRecord
-from controlplane.store import fleet_records as records
+from controlplane.model.catalogue import (
+    Assignment,
+    CatalogueError,
+    Identifier,
+    ModelSpec,
+    NodeRecord,
+    check_model,
+    check_profile,
+)
 from controlplane.store import kv, schema
 from controlplane.store.client import EtcdClient
-from controlplane.store.codec import RecordError
+from controlplane.store.codec import Codec, RecordError
 from controlplane.store.election import Leadership, LeadershipLost
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
-from controlplane.store.fleet_records import DesiredEngine, FleetRecords
 from controlplane.store.writes import fenced_txn
 
 # etcd allows 128 operations and 1.5 MiB per transaction. Leave room for the fence's compares.
@@ -34,6 +42,52 @@ _READ_SECONDS = 5.0
 Changes = Mapping[bytes, bytes | None]
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class DesiredEngine:
+    """An engine to install on every node. An empty variant lets each node choose."""
+
+    engine: Identifier
+    version: str
+    variant: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Engines:
+    engines: tuple[DesiredEngine, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _NodeExclusions:
+    replica_id: str
+    nodes: dict[Identifier, FiniteFloat]
+
+
+MODEL_CODEC = Codec(ModelSpec)
+ASSIGNMENT_CODEC = Codec(Assignment)
+NODE_CODEC = Codec(NodeRecord, "node_id")
+EXCLUSIONS_CODEC = Codec(_NodeExclusions)
+ENGINES_CODEC = Codec(_Engines)
+
+
+@dataclass(slots=True)
+class FleetRecords:
+    """The decoded contents of `/fleet/`.
+
+    Attributes:
+        node_exclusions: Replica ID -> excluded node ID -> expiry in Unix seconds.
+        problems: One message per corrupt record.
+        unreadable_models: Models whose record is corrupt. Their replicas must not be evicted.
+    """
+
+    models: dict[str, ModelSpec] = field(default_factory=dict)
+    assignments: dict[str, Assignment] = field(default_factory=dict)
+    nodes: dict[str, NodeRecord] = field(default_factory=dict)
+    node_exclusions: dict[str, dict[str, float]] = field(default_factory=dict)
+    engines: tuple[DesiredEngine, ...] = ()
+    problems: list[str] = field(default_factory=list)
+    unreadable_models: set[str] = field(default_factory=set)
 
 
 class FleetStore:
@@ -62,7 +116,7 @@ class FleetStore:
             self._revisions[pair.key] = pair.mod_revision
             try:
                 _decode_into(loaded, pair)
-            except RecordError as error:
+            except (RecordError, CatalogueError) as error:
                 loaded.problems.append(f"record {pair.key.decode('utf-8', 'replace')} is unreadable: {error}")
                 kind, name = schema.parse_fleet_key(pair.key) or ("", "")
                 if kind == "models":
@@ -82,7 +136,7 @@ class FleetStore:
             revision, more = revision or response.header.revision, response.more
 
     async def put_model(self, spec: ModelSpec) -> None:
-        await self.commit({schema.fleet_model_key(spec.name): records.encode_model(spec)})
+        await self.commit({schema.fleet_model_key(spec.name): MODEL_CODEC.encode(spec)})
         self.records.models[spec.name] = spec
         self.records.unreadable_models.discard(spec.name)
 
@@ -91,12 +145,12 @@ class FleetStore:
         self.records.models.pop(name, None)
 
     async def put_engines(self, engines: tuple[DesiredEngine, ...]) -> None:
-        await self.commit({schema.FLEET_ENGINES_KEY: records.encode_engines(engines)})
+        await self.commit({schema.FLEET_ENGINES_KEY: ENGINES_CODEC.encode(_Engines(engines))})
         self.records.engines = engines
 
     async def put_nodes(self, nodes: Sequence[NodeRecord]) -> None:
         for batch in _batches(nodes):
-            await self.commit({schema.fleet_node_key(n.node_id): records.encode_node(n) for n in batch})
+            await self.commit({schema.fleet_node_key(n.node_id): NODE_CODEC.encode(n) for n in batch})
             self.records.nodes.update({node.node_id: node for node in batch})
 
     async def delete_node(self, node_id: str) -> None:
@@ -104,7 +158,7 @@ class FleetStore:
         self.records.nodes.pop(node_id, None)
 
     async def put_assignments(self, assignments: Sequence[Assignment]) -> None:
-        written = [(assignment, records.encode_assignment(assignment)) for assignment in assignments]
+        written = [(assignment, ASSIGNMENT_CODEC.encode(assignment)) for assignment in assignments]
         for batch in _batches(written, lambda record: len(record[1])):
             await self.commit({schema.fleet_assignment_key(a.replica_id): value for a, value in batch})
             self.records.assignments.update({assignment.replica_id: assignment for assignment, _ in batch})
@@ -118,14 +172,11 @@ class FleetStore:
     async def put_node_exclusions(self, node_exclusions: Mapping[str, Mapping[str, float]]) -> None:
         """Write each replica's excluded nodes with their Unix expiry time. An empty entry is deleted."""
         for batch in _batches(list(node_exclusions.items())):
-            await self.commit(
-                {
-                    schema.fleet_node_exclusions_key(name): records.encode_setbacks(name, nodes)
-                    if nodes
-                    else None
-                    for name, nodes in batch
-                }
-            )
+            changes = {}
+            for name, nodes in batch:
+                value = EXCLUSIONS_CODEC.encode(_NodeExclusions(name, dict(nodes))) if nodes else None
+                changes[schema.fleet_node_exclusions_key(name)] = value
+            await self.commit(changes)
             for name, nodes in batch:
                 self.records.node_exclusions.pop(name, None)
                 if nodes:
@@ -164,15 +215,17 @@ class FleetStore:
 def _decode_into(loaded: FleetRecords, pair: pb.KeyValue) -> None:
     match schema.parse_fleet_key(pair.key):
         case "models", name:
-            loaded.models[name] = records.decode_model(name, pair.value)
+            loaded.models[name] = check_model(MODEL_CODEC.decode(pair.value, name=name))
         case "assignments", replica:
-            loaded.assignments[replica] = records.decode_assignment(replica, pair.value)
+            assignment = ASSIGNMENT_CODEC.decode(pair.value, replica_id=replica)
+            check_profile(assignment.profile)
+            loaded.assignments[replica] = assignment
         case "nodes", node:
-            loaded.nodes[node] = records.decode_node(node, pair.value)
+            loaded.nodes[node] = NODE_CODEC.decode(pair.value, node_id=node)
         case "node_exclusions", replica:
-            loaded.node_exclusions[replica] = records.decode_setbacks(replica, pair.value)
+            loaded.node_exclusions[replica] = EXCLUSIONS_CODEC.decode(pair.value, replica_id=replica).nodes
         case "engines", _:
-            loaded.engines = records.decode_engines(pair.value)
+            loaded.engines = ENGINES_CODEC.decode(pair.value).engines
 
 
 def _batches(items: Iterable[T], size: Callable[[T], int] = lambda _: 0) -> Iterator[list[T]]:

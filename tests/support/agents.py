@@ -1,4 +1,4 @@
-"""Agents of tests: their settings, and one that runs in the test's own loop."""
+"""Configures agents and runs them on the test's event loop."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ from typing import Any
 
 import yaml
 
-from controlplane.agent.agent import Agent
-from controlplane.agent.incarnation import AgentState
+from controlplane.agent.service import Agent
 from controlplane.agent.settings import load_agent_config
-from controlplane.base.credentials import CredentialFiles
-from controlplane.base.pki import Role
+from controlplane.agent.state import AgentState
+from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.pki import Role
 from tests.support.pki import run_authority
 
 
 def key_paths(files: CredentialFiles) -> dict[str, str]:
-    """Credentials as agent.yaml names them."""
     return {
         "cluster_ca": str(files.ca),
         "cluster_cert": str(files.certificate),
@@ -28,7 +27,7 @@ def key_paths(files: CredentialFiles) -> dict[str, str]:
 
 
 def write_config(folder: Path, node_id: str, hosts: str, **keys: Any) -> Path:
-    """An agent.yaml in `folder`, with every path of the agent below it, and a certificate of the run's CA."""
+    """Write an agent.yaml with all paths under `folder` and a certificate from the test CA."""
     folder.mkdir(parents=True, exist_ok=True)
     document = {
         "node_id": node_id,
@@ -48,7 +47,7 @@ def write_config(folder: Path, node_id: str, hosts: str, **keys: Any) -> Path:
 
 @asynccontextmanager
 async def agent(path: Path) -> AsyncIterator[Agent]:
-    """An agent that runs; at the end it is stopped, and its shards go on."""
+    """Run an agent. Its shards keep running after the context exits."""
     config = load_agent_config(path, {})
     with AgentState(Path(config.state_dir)) as state:
         running = Agent(config, state)

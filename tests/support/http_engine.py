@@ -1,11 +1,11 @@
-"""A small inference-like server: the real process under the agent's supervision in tests.
+"""A small HTTP server that stands in for an inference engine in supervision tests.
 
-    python http_engine.py --host ADDR --port PORT [--warm-up SECONDS] [--ignore-term] [--spawn] [--chatter N]
-
-GET /health answers 200 after the warm-up, 503 before. POST /v1/completions takes `seconds` (query) and then
-answers. POST /drain answers 202 while requests run, 200 when none do, and new requests get 503 from then on.
-POST /sicken makes GET /health answer 500 from then on. POST /crash exits with code 41, POST /abort ends by
-SIGABRT. GET /environment shows what it runs with.
+GET  /health          200 after --warm-up seconds, 503 before
+GET  /environment     PID, arguments and environment
+POST /v1/completions  responds after ?seconds=N, or with 503 while draining
+POST /drain           202 while requests are in flight, then 200
+POST /fail-health     makes /health return 500
+POST /crash, /abort   exits with code 41, or by SIGABRT
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ from urllib.parse import parse_qs, urlsplit
 
 
 class Engine(ThreadingHTTPServer):
-    """The server and what it knows."""
-
     daemon_threads = True
 
     def __init__(self, host: str, port: int, warm_up: float) -> None:
@@ -52,48 +50,46 @@ class Engine(ThreadingHTTPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Routes of the module's text."""
-
     server: Engine
 
     def do_GET(self) -> None:
         if self.path == "/health":
             warm = time.monotonic() >= self.server.ready_at
-            self._answer(500 if self.server.sick else 200 if warm else 503)
+            self._respond(500 if self.server.sick else 200 if warm else 503)
         elif urlsplit(self.path).path == "/environment":
-            self._answer(200, {"environment": dict(os.environ), "pid": os.getpid(), "argv": sys.argv[1:]})
+            self._respond(200, {"environment": dict(os.environ), "pid": os.getpid(), "argv": sys.argv[1:]})
         else:
-            self._answer(404)
+            self._respond(404)
 
     def do_POST(self) -> None:
         parts = urlsplit(self.path)
         if parts.path == "/drain":
-            self._answer(self.server.drain())
-        elif parts.path == "/sicken":
+            self._respond(self.server.drain())
+        elif parts.path == "/fail-health":
             self.server.sick = True
-            self._answer(200)
+            self._respond(200)
         elif parts.path == "/crash":
-            print("the engine found something that can't be", flush=True)
+            print("fatal: simulated crash", flush=True)
             os._exit(41)
         elif parts.path == "/abort":
             os.kill(os.getpid(), signal.SIGABRT)
         elif parts.path == "/v1/completions":
             self._complete(float(parse_qs(parts.query).get("seconds", ["0"])[0]))
         else:
-            self._answer(404)
+            self._respond(404)
 
     def _complete(self, seconds: float) -> None:
         if not self.server.enter():
-            self._answer(503, {"error": "draining"})
+            self._respond(503, {"error": "draining"})
             return
-        print("a request is under way", flush=True)
+        print("a request is in progress", flush=True)
         try:
             time.sleep(seconds)
         finally:
             self.server.leave()
-        self._answer(200, {"text": "done"})
+        self._respond(200, {"text": "done"})
 
-    def _answer(self, status: int, body: object = None) -> None:
+    def _respond(self, status: int, body: object = None) -> None:
         data = json.dumps(body).encode()
         self.send_response(status)
         self.send_header("content-length", str(len(data)))

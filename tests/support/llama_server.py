@@ -1,7 +1,4 @@
-"""llama.cpp's own HTTP server, in the environment where the package xllamacpp is installed; SIGTERM ends it.
-
-python llama_server.py --model FILE --host ADDR --port PORT
-"""
+"""Runs llama.cpp's HTTP server from the xllamacpp package until SIGTERM."""
 
 from __future__ import annotations
 

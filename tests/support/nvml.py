@@ -1,4 +1,4 @@
-"""NVIDIA's driver as it answers through NVML, for cards that this machine has not."""
+"""A fake NVML driver for machines without GPUs."""
 
 from __future__ import annotations
 
@@ -9,48 +9,48 @@ import pynvml
 
 
 class Driver:
-    """Answers as NVML does, through its Python module's names; `cards` are what it has."""
+    """Replaces the pynvml module. Each GPU is a dict from function name to result or error code."""
 
-    def __init__(self, *cards: dict[str, Any]) -> None:
-        self.cards = list(cards)
+    def __init__(self, *gpus: dict[str, Any]) -> None:
+        self.gpus = list(gpus)
         self.dead = False
         self.opened = 0
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith(("NVML", "c_nvml")):
             return getattr(pynvml, name)
-        return lambda *arguments: self._answer(name, *arguments)
+        return lambda *arguments: self._call(name, *arguments)
 
     def nvmlInit(self) -> None:
         self.opened += 1
         if self.dead:
             raise pynvml.NVMLError(pynvml.NVML_ERROR_DRIVER_NOT_LOADED)
 
-    def nvmlDeviceGetGpuFabricInfoV(self, card: dict[str, Any], info: Any) -> None:
-        fabric = card.get("fabric")
+    def nvmlDeviceGetGpuFabricInfoV(self, fake_gpu: dict[str, Any], info: Any) -> None:
+        fabric = fake_gpu.get("fabric")
         if fabric is None:
             raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)
         for name, value in fabric.items():
             setattr(info, name, value)
 
-    def _answer(self, name: str, *arguments: Any) -> Any:
+    def _call(self, name: str, *arguments: Any) -> Any:
         if self.dead:
             raise pynvml.NVMLError(pynvml.NVML_ERROR_UNKNOWN)
         common = {
-            "nvmlDeviceGetCount": lambda: len(self.cards),
+            "nvmlDeviceGetCount": lambda: len(self.gpus),
             "nvmlSystemGetDriverVersion": lambda: "570.86",
-            "nvmlDeviceGetHandleByIndex": lambda index: self.cards[index],
+            "nvmlDeviceGetHandleByIndex": lambda index: self.gpus[index],
             "nvmlShutdown": lambda: None,
         }
         if name in common:
             return common[name](*arguments)  # type: ignore[operator]
-        found = arguments[0].get(name, pynvml.NVML_ERROR_NOT_SUPPORTED)
-        if isinstance(found, int) and name != "nvmlDeviceGetTotalEccErrors":
-            raise pynvml.NVMLError(found)
-        return found
+        result = arguments[0].get(name, pynvml.NVML_ERROR_NOT_SUPPORTED)
+        if isinstance(result, int) and name != "nvmlDeviceGetTotalEccErrors":
+            raise pynvml.NVMLError(result)
+        return result
 
 
-def card(number: int, **more: Any) -> dict[str, Any]:
+def fake_gpu(number: int, **more: Any) -> dict[str, Any]:
     return {
         "nvmlDeviceGetUUID": f"GPU-{number}",
         "nvmlDeviceGetName": b"NVIDIA H100",

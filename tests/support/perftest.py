@@ -1,8 +1,5 @@
 #!/usr/bin/env python3
-"""Stands in for `ib_write_bw` where no adapter is: takes the same words, meets its other side over TCP.
-
-It prints the same table, with a figure that is fixed by the adapter's name.
-"""
+"""A fake `ib_write_bw`. It connects to its peer over TCP and prints a fixed bandwidth for each adapter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shards of tests: starts of the HTTP engine, a supervisor, and an end for every process."""
+"""Helpers for running the test HTTP engine under a Supervisor."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from controlplane.agent.shards.launch import find_holder, kill_by_token
-from controlplane.agent.shards.life import Phase
-from controlplane.agent.shards.process import ProcessId, is_running
-from controlplane.agent.shards.record import RecordError, ShardDir
-from controlplane.agent.shards.shard import Shard
-from controlplane.agent.shards.spec import ShardSpec, check
+from controlplane.agent.files import DocumentError
+from controlplane.agent.procfs import ProcessId, is_running
+from controlplane.agent.shards.probes import ProbeConfig
+from controlplane.agent.shards.shard import Shard, find_shim, kill_by_token
+from controlplane.agent.shards.spec import ShardSpec, validate_spec
+from controlplane.agent.shards.state import Phase, ShardDir
 from controlplane.agent.shards.supervisor import Supervisor
-from controlplane.agent.shards.vigil import Patience
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.procs import wait_until
 from tests.support.waiting import eventually
@@ -30,7 +29,6 @@ SECONDS = 30.0
 
 
 def engine_spec(net: LoopbackNet, shard_id: str = "m-0-0", *flags: str, **fields: Any) -> ShardSpec:
-    """A start of the HTTP engine at a free port of the net's first host."""
     address = net.host(1)
     port = free_port(address)
     spec = ShardSpec(
@@ -48,36 +46,34 @@ def engine_spec(net: LoopbackNet, shard_id: str = "m-0-0", *flags: str, **fields
         health_path="/health",
         stop_seconds=5.0,
     )
-    return check(replace(spec, **fields))
+    return validate_spec(replace(spec, **fields))
 
 
 @asynccontextmanager
-async def supervisor(root: Path, patience: Patience | None = None) -> AsyncIterator[Supervisor]:
-    """A supervisor that has adopted; at the end it lets go, and what runs is ended by `end_all`."""
-    keeper = Supervisor(root, lambda shard: None, patience)
-    await keeper.adopt()
+async def run_supervisor(root: Path, probe_config: ProbeConfig | None = None) -> AsyncIterator[Supervisor]:
+    """Run a supervisor over `root`. Its shards outlive the context; `kill_shards` cleans them up."""
+    supervisor = Supervisor(root, lambda shard: None, probe_config)
+    await supervisor.adopt()
     try:
-        yield keeper
+        yield supervisor
     finally:
-        await keeper.close()
+        await supervisor.close()
 
 
-async def phase(keeper: Supervisor, shard_id: str, wanted: Phase) -> Shard:
-    """The shard, once it is in that phase."""
-
+async def wait_phase(supervisor: Supervisor, shard_id: str, desired: Phase) -> Shard:
     def reached() -> bool:
-        shard = keeper.find(shard_id)
-        return shard is not None and shard.status.phase is wanted
+        shard = supervisor.find(shard_id)
+        return shard is not None and shard.status.phase is desired
 
-    found = keeper.find(shard_id)
-    await eventually(reached, f"{shard_id} is {wanted}, it is {found and found.status}", SECONDS)
-    shard = keeper.find(shard_id)
+    found = supervisor.find(shard_id)
+    await eventually(reached, f"{shard_id} is {desired}, it is {found and found.status}", SECONDS)
+    shard = supervisor.find(shard_id)
     assert shard is not None
     return shard
 
 
 def log_text(shard: Shard) -> str:
-    """What of its output is in the newest log file; it comes there a little later than the engine said it."""
+    """Read the current log file, which may lag behind the engine's output."""
     try:
         return shard.directory.log.read_text()
     except FileNotFoundError:
@@ -85,49 +81,47 @@ def log_text(shard: Shard) -> str:
 
 
 async def worker_of(shard: Shard) -> int:
-    """The process that an engine with `--spawn` says it started."""
+    """Wait for the PID of the worker that `--spawn` starts."""
     line = re.compile(r"worker (\d+)\n")
-    await eventually(lambda: line.search(log_text(shard)) is not None, "the worker is told of", SECONDS)
+    await eventually(lambda: line.search(log_text(shard)) is not None, "the worker's PID is logged", SECONDS)
     return int(line.findall(log_text(shard))[0])
 
 
 async def get(spec: ShardSpec, path: str) -> Any:
-    """The JSON that the engine answers to a GET."""
-
-    def ask() -> Any:
+    def send_request() -> Any:
         url = f"http://{spec.address}:{spec.port}{path}"
-        with urllib.request.urlopen(url, timeout=SECONDS) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(url, timeout=SECONDS) as response:
+            return json.load(response)
 
-    return await asyncio.to_thread(ask)
+    return await asyncio.to_thread(send_request)
 
 
 async def post(spec: ShardSpec, path: str) -> int:
-    """The status that the engine answers to a POST; 0 when it ends instead of answering."""
+    """Return the HTTP status, or 0 if the engine exits without responding."""
 
-    def ask() -> int:
+    def send_request() -> int:
         request = urllib.request.Request(f"http://{spec.address}:{spec.port}{path}", method="POST", data=b"")
         try:
-            with urllib.request.urlopen(request, timeout=SECONDS) as answer:
-                return int(answer.status)
+            with urllib.request.urlopen(request, timeout=SECONDS) as response:
+                return int(response.status)
         except urllib.error.HTTPError as error:
             return error.code
         except OSError:
             return 0
 
-    return await asyncio.to_thread(ask)
+    return await asyncio.to_thread(send_request)
 
 
 def _wait_gone(process: ProcessId) -> None:
     wait_until(lambda: not is_running(process), f"{process} ends", SECONDS)
 
 
-def end_all(root: Path) -> None:
-    """End every holder and engine below `root`; for the end of a test."""
+def kill_shards(root: Path) -> None:
+    """Kill every engine under `root` and wait for its shim to exit."""
     for path in root.iterdir() if root.exists() else []:
         directory = ShardDir(path)
-        holder = find_holder(directory, None)
-        with suppress(RecordError):
+        shim = find_shim(directory, None)
+        with suppress(DocumentError):
             kill_by_token(directory.spec()[1])
-        if holder is not None:
-            _wait_gone(holder)
+        if shim is not None:
+            _wait_gone(shim)

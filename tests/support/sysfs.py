@@ -1,12 +1,11 @@
-"""Trees of /sys for nodes with adapters that this machine has not."""
+"""Builds fake sysfs trees."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 
-def lay(root: Path, files: dict[str, str]) -> Path:
-    """A tree of small files."""
+def write_tree(root: Path, files: dict[str, str]) -> Path:
     for name, text in files.items():
         path = root / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -15,7 +14,7 @@ def lay(root: Path, files: dict[str, str]) -> Path:
 
 
 def infiniband(root: Path, hca: str, port: int = 1, **changes: str) -> None:
-    """A ConnectX port on InfiniBand, by the files that mlx5 has."""
+    """Create the sysfs files of an mlx5 InfiniBand port."""
     base = f"class/infiniband/{hca}"
     files = {
         "state": "4: ACTIVE",
@@ -29,5 +28,5 @@ def infiniband(root: Path, hca: str, port: int = 1, **changes: str) -> None:
         "counters/symbol_error": "3",
         **changes,
     }
-    lay(root, {f"{base}/node_guid": "b8ce:f603:00d5:6e2a\n"})
-    lay(root, {f"{base}/ports/{port}/{name}": f"{text}\n" for name, text in files.items()})
+    write_tree(root, {f"{base}/node_guid": "b8ce:f603:00d5:6e2a\n"})
+    write_tree(root, {f"{base}/ports/{port}/{name}": f"{text}\n" for name, text in files.items()})

@@ -1,4 +1,4 @@
-"""A language model of random weights as a GGUF file: it says nothing sensible, and says it for real."""
+"""Writes a tiny, deterministic GGUF model with random weights."""
 
 from __future__ import annotations
 
@@ -13,17 +13,16 @@ _WIDTH, _HEADS, _INNER, _CONTEXT = 32, 4, 64, 512
 
 
 def write_tiny_model(path: Path) -> None:
-    """Write the model; always the same one."""
     tokens = _tokens()
     shapes = _shapes(len(tokens))
-    chance = random.Random(1)
+    rng = random.Random(1)
     infos, data = b"", b""
     for name, shape in shapes.items():
         count = 1
         for size in shape:
             count *= size
         norm = name.endswith("norm.weight")
-        values = [1.0 if norm else chance.gauss(0.0, 0.2) for _ in range(count)]
+        values = [1.0 if norm else rng.gauss(0.0, 0.2) for _ in range(count)]
         infos += _text(name) + struct.pack(f"<I{len(shape)}QIQ", len(shape), *shape, 0, len(data))
         data += _padded(struct.pack(f"<{count}f", *values))
     pairs = _metadata(tokens)
@@ -32,7 +31,7 @@ def write_tiny_model(path: Path) -> None:
 
 
 def _tokens() -> list[tuple[str, float, int]]:
-    """Text, score and kind of each: the three special ones, every byte, and a few letters."""
+    """Return (text, score, type) for the special tokens, all bytes and a few letters."""
     special = [("<unk>", 0.0, _UNKNOWN), ("<s>", 0.0, _CONTROL), ("</s>", 0.0, _CONTROL)]
     letters = [(text, -float(n), _NORMAL) for n, text in enumerate("▁etaoinshrdlu")]
     return special + [(f"<0x{n:02X}>", 0.0, _BYTE) for n in range(256)] + letters

@@ -1,4 +1,4 @@
-"""A web server with one file of weights, which breaks off, refuses or stands still as a test wants."""
+"""An HTTP server for one weights file, with fault injection."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ DATA = bytes(range(256)) * 12_000
 
 
 class Store(ThreadingHTTPServer):
-    """Serves DATA, breaking off after 1 MiB of an answer as often as `breaks` says.
+    """Serves DATA.
 
-    `status` is answered instead when it is set. While `open` is not, an answer stands still after 1 MiB,
-    and breaks off there if `cut` is.
+    The next `breaks` responses are cut off after 1 MiB. A nonzero `status` is returned as an error. While
+    `open` is clear, responses stall after 1 MiB, and are then cut off if `cut` is set.
     """
 
     daemon_threads = True
@@ -38,20 +38,20 @@ class Handler(BaseHTTPRequestHandler):
     server: Store
 
     def do_GET(self) -> None:
-        wanted = self.headers.get("Range")
-        self.server.ranges.append(wanted)
+        byte_range = self.headers.get("Range")
+        self.server.ranges.append(byte_range)
         if self.server.status:
             self.send_error(self.server.status)
             return
-        begin = int(wanted.removeprefix("bytes=").rstrip("-")) if wanted else 0
-        if begin >= len(DATA):
+        offset = int(byte_range.removeprefix("bytes=").rstrip("-")) if byte_range else 0
+        if offset >= len(DATA):
             self.send_error(416)
             return
-        data = DATA[begin:]
-        self.send_response(206 if wanted else 200)
+        data = DATA[offset:]
+        self.send_response(206 if byte_range else 200)
         self.send_header("content-length", str(len(data)))
         self.end_headers()
-        with contextlib.suppress(OSError):  # whoever asked has gone
+        with contextlib.suppress(OSError):  # the client disconnected
             self._send(data)
 
     def _send(self, data: bytes) -> None:
@@ -73,7 +73,6 @@ class Handler(BaseHTTPRequestHandler):
 
 @contextlib.contextmanager
 def weights_store() -> Iterator[Store]:
-    """A store that serves."""
     server = Store()
     thread = threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True)
     thread.start()
@@ -87,5 +86,5 @@ def weights_store() -> Iterator[Store]:
 
 
 def digest(data: bytes = DATA) -> str:
-    """What is added to an address, so that nothing else can come."""
+    """Return the URL fragment with the data's SHA-256."""
     return f"#sha256={hashlib.sha256(data).hexdigest()}"

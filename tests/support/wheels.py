@@ -1,4 +1,4 @@
-"""Small wheels that tests make themselves, so that pip has something to install without a network."""
+"""Builds small wheels so that tests can run pip offline."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ def main():
 
 
 def make_wheel(
-    folder: Path, version: str, name: str = "tiny-engine", *, requires: str = "", lie: bool = False
+    folder: Path, version: str, name: str = "tiny-engine", *, requires: str = "", bad_hash: bool = False
 ) -> Path:
-    """A wheel with one module and one program; with `lie` its RECORD names another hash of the module."""
+    """Build a wheel with one module and one script. `bad_hash` corrupts the module's RECORD entry."""
     folder.mkdir(parents=True, exist_ok=True)
     module = name.replace("-", "_")
     info = f"{module}-{version}.dist-info"
@@ -29,7 +29,7 @@ def make_wheel(
         f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {module}:main\n",
     }
     rows = [f"{path},sha256={_digest(text)},{len(text)}" for path, text in files.items()]
-    if lie:
+    if bad_hash:
         rows[0] = f"{module}.py,sha256={_digest('something else')},1"
     files[f"{info}/RECORD"] = "\n".join([*rows, f"{info}/RECORD,,"]) + "\n"
     path = folder / f"{module}-{version}-py3-none-any.whl"

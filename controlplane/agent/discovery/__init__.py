@@ -1,1 +1,1 @@
-"""What a node has, by the kernel, drivers and file systems; the roots of /sys and /proc are arguments."""
+"""Hardware discovery. The /sys and /proc roots are parameters, for containers and tests."""

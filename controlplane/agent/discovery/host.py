@@ -1,9 +1,10 @@
-"""Processors, memory, NUMA nodes, load and names of this machine."""
+"""CPUs, NUMA nodes, memory, load and file systems of this machine."""
 
 from __future__ import annotations
 
 import os
 import platform
+from collections.abc import Iterable
 from pathlib import Path
 
 import psutil
@@ -11,9 +12,14 @@ from akv.v1 import agent_pb2
 
 from controlplane.agent.discovery.sysfs import entries, read_text
 
+_NETWORK_FILE_SYSTEMS = {
+    *("9p", "afs", "beegfs", "ceph", "cifs", "gfs2", "glusterfs", "gpfs", "lustre", "nfs", "nfs4", "ocfs2"),
+    *("orangefs", "pvfs2", "smb3", "smbfs", "virtiofs", "wekafs", "fuse.ceph-fuse", "fuse.gcsfuse"),
+    *("fuse.glusterfs", "fuse.juicefs", "fuse.s3fs", "fuse.sshfs"),
+}
+
 
 def read_cpu(sys_root: Path, proc_root: Path) -> agent_pb2.Cpu:
-    """Model, number of logical processors, and NUMA nodes."""
     return agent_pb2.Cpu(
         model=_cpu_model(read_text(proc_root / "cpuinfo")),
         count=os.cpu_count() or 0,
@@ -30,12 +36,12 @@ def read_cpu(sys_root: Path, proc_root: Path) -> agent_pb2.Cpu:
 
 
 def memory_total(proc_root: Path) -> int:
-    """Bytes of memory."""
+    """Return total memory in bytes, or 0 if it cannot be read."""
     return _meminfo(read_text(proc_root / "meminfo"), "MemTotal")
 
 
 def operating_system(etc: Path = Path("/etc")) -> str:
-    """The distribution's name, as "Debian GNU/Linux 12 (bookworm)"."""
+    """Return the distribution name, for example "Debian GNU/Linux 12 (bookworm)"."""
     for line in read_text(etc / "os-release").splitlines():
         if line.startswith("PRETTY_NAME="):
             return line.partition("=")[2].strip('"')
@@ -43,7 +49,7 @@ def operating_system(etc: Path = Path("/etc")) -> str:
 
 
 def read_load() -> agent_pb2.NodeLoad:
-    """Load and memory now; CPU use since the last call."""
+    """Sample load and memory. CPU usage is averaged since the previous call."""
     memory = psutil.virtual_memory()
     load1, load5, load15 = os.getloadavg()
     return agent_pb2.NodeLoad(
@@ -66,9 +72,67 @@ def _cpu_model(cpuinfo: str) -> str:
 
 
 def _meminfo(text: str, name: str) -> int:
-    """The value of a line `[Node 0 ]MemTotal:   123 kB`, in bytes."""
+    """Parse a line such as `[Node 0 ]MemTotal: 123 kB` into bytes."""
     for line in text.splitlines():
         words = line.split()
         if f"{name}:" in words[:3] and words[-1] == "kB" and words[-2].isdecimal():
             return int(words[-2]) * 1024
     return 0
+
+
+def mount_points(proc_root: Path) -> dict[Path, str]:
+    """Map mount points to file system types. The last mount at a path wins."""
+    mounts = {}
+    for line in read_text(proc_root / "self" / "mountinfo").splitlines():
+        before, _, after = line.partition(" - ")
+        fields, fs_type = before.split(" "), after.split(" ")[0]
+        if len(fields) > 4 and fs_type:
+            mounts[Path(_unescape(fields[4]))] = fs_type
+    return mounts
+
+
+def mount_of(path: Path, mounts: dict[Path, str]) -> tuple[Path, str]:
+    """Return the mount point and file system type of a resolved path."""
+    for parent in (path, *path.parents):
+        if parent in mounts:
+            return parent, mounts[parent]
+    return Path("/"), ""
+
+
+def is_network(fs_type: str) -> bool:
+    return fs_type in _NETWORK_FILE_SYSTEMS
+
+
+def read_storage(paths: Iterable[Path], proc_root: Path) -> list[agent_pb2.Storage]:
+    """Report each file system that holds one of `paths`. A missing path uses its nearest existing parent."""
+    mounts = mount_points(proc_root)
+    storage: dict[Path, agent_pb2.Storage] = {}
+    for path in paths:
+        mount, fs_type = mount_of(_existing_ancestor(path), mounts)
+        if mount in storage:
+            continue
+        try:
+            stats = os.statvfs(mount)
+        except OSError:
+            continue
+        storage[mount] = agent_pb2.Storage(
+            path=str(mount),
+            free_bytes=stats.f_bavail * stats.f_frsize,
+            total_bytes=stats.f_blocks * stats.f_frsize,
+            shared=is_network(fs_type),
+        )
+    return [storage[mount] for mount in sorted(storage)]
+
+
+def _existing_ancestor(path: Path) -> Path:
+    resolved = path.resolve()
+    while not resolved.exists() and resolved != resolved.parent:
+        resolved = resolved.parent
+    return resolved
+
+
+def _unescape(text: str) -> str:
+    """Decode mountinfo's octal escapes for space, tab, newline and backslash."""
+    for code in ("040", "011", "012", "134"):
+        text = text.replace(f"\\{code}", chr(int(code, 8)))
+    return text

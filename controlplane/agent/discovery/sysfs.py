@@ -1,4 +1,4 @@
-"""Reading /sys and /proc: small text files of which any may be missing or unreadable."""
+"""Readers for /sys and /proc that tolerate missing and unreadable files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _LIMIT = 1 << 16
 
 
 def read_text(path: Path) -> str:
-    """The stripped text of a file; empty where it can't be read."""
+    """Return a file's stripped text, or an empty string if it cannot be read."""
     try:
         with path.open("rb") as file:
             return file.read(_LIMIT).decode("utf-8", "replace").strip()
@@ -17,7 +17,7 @@ def read_text(path: Path) -> str:
 
 
 def read_number(path: Path, default: int = 0) -> int:
-    """The whole number in a file, decimal or 0x…; `default` where there is none."""
+    """Parse a decimal or hexadecimal integer from a file, or return `default`."""
     text = read_text(path)
     try:
         return int(text, 0)
@@ -26,7 +26,7 @@ def read_number(path: Path, default: int = 0) -> int:
 
 
 def entries(path: Path) -> list[Path]:
-    """What lies in a directory, by name; nothing where it can't be listed."""
+    """Return a directory's sorted entries, or an empty list if it cannot be read."""
     try:
         return sorted(path.iterdir())
     except OSError:

@@ -1,1 +1,1 @@
-"""Engines on this node: versioned virtual environments, made and checked by the agent."""
+"""Installs inference engines into versioned virtual environments."""

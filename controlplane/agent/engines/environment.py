@@ -1,8 +1,8 @@
-"""One engine's virtual environment: where it lies, whether it is whole, and its record.
+"""Layout and verification of an engine's virtual environment.
 
-<root>/<engine>/<version>[~<variant>]/            the environment
-<root>/<engine>/<version>[~<variant>]/engine.json written last: without it the environment is not whole
-<root>/<engine>/.wheels-<version>[~<variant>]/    what pip downloaded, kept until the environment is whole
+<root>/<engine>/<version>[~<variant>]/             the environment
+<root>/<engine>/<version>[~<variant>]/engine.json  manifest, written last to mark it complete
+<root>/<engine>/.wheels-<version>[~<variant>]/     downloads, kept until it is complete
 """
 
 from __future__ import annotations
@@ -15,143 +15,145 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.agent.engines.catalog import EngineKind
+from controlplane.agent.engines.recipes import EngineRecipe
 from controlplane.agent.files import DocumentError, read_document, write_document
-from controlplane.agent.shards.orders import EngineHome
+from controlplane.agent.shards.spec_builder import InstalledEngine
 from controlplane.model.catalogue import engine_problem
 
 MANIFEST = "engine.json"
 _SEPARATOR = "~"
 
 
-class BrokenError(Exception):
-    """An environment that is not what its record says; the message names the first difference."""
+class VerificationError(Exception):
+    """An installed package is missing, corrupt or has the wrong version."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """One engine that is to be installed."""
-
+class DesiredEngine:
     engine: str
     version: str
     variant: str = ""
 
     @property
     def folder(self) -> str:
-        """Its folder's name."""
         return self.version + (f"{_SEPARATOR}{self.variant}" if self.variant else "")
 
-    def problem(self) -> str:
-        """Why it can't be a folder or a requirement; empty when it can."""
+    def problem(self) -> str | None:
+        """Return an error if the names are unsafe as a directory name or a pip requirement."""
         return engine_problem(self.engine, self.version, self.variant)
 
 
 @dataclass(frozen=True, slots=True)
+class _Manifest:
+    engine: str
+    version: str
+    variant: str
+    packages: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
 class Environment:
-    """The paths of one wanted engine."""
+    """The virtual environment of one engine version."""
 
     root: Path
-    wanted: Wanted
+    desired: DesiredEngine
 
     @property
     def path(self) -> Path:
-        """The virtual environment."""
-        return self.root / self.wanted.engine / self.wanted.folder
+        return self.root / self.desired.engine / self.desired.folder
 
     @property
     def wheels(self) -> Path:
-        """What was downloaded for it."""
-        return self.root / self.wanted.engine / f".wheels-{self.wanted.folder}"
+        return self.root / self.desired.engine / f".wheels-{self.desired.folder}"
 
     @property
     def lock(self) -> Path:
-        """Locked while an agent works on it."""
-        return self.root / self.wanted.engine / f".lock-{self.wanted.folder}"
+        return self.root / self.desired.engine / f".lock-{self.desired.folder}"
 
     @property
     def python(self) -> Path:
-        """Its interpreter."""
         return self.path / "bin" / "python"
 
-    def is_whole(self) -> bool:
-        """Whether it was finished and its interpreter is still there."""
+    def is_complete(self) -> bool:
+        """Return True if installation finished and the interpreter still exists."""
         try:
-            record = read_document(self.path / MANIFEST)
+            manifest = read_document(self.path / MANIFEST, _Manifest)
         except DocumentError:
             return False
-        return record is not None and record.get("version") == self.wanted.version and self.python.exists()
+        return manifest is not None and manifest.version == self.desired.version and self.python.exists()
 
     def finish(self, packages: Mapping[str, str]) -> None:
-        """Write the record that makes it whole. Raises OSError."""
-        wanted = self.wanted
-        document = {
-            "engine": wanted.engine,
-            "version": wanted.version,
-            "variant": wanted.variant,
-            "packages": dict(packages),
-        }
-        write_document(self.path / MANIFEST, document)
+        """Mark the installation complete by writing its manifest, or raise OSError."""
+        desired = self.desired
+        manifest = _Manifest(desired.engine, desired.version, desired.variant, dict(packages))
+        write_document(self.path / MANIFEST, manifest)
 
 
 def verify(environment: Environment, package: str) -> dict[str, str]:
-    """Check every installed file against the hash that its package lists. Raises BrokenError.
+    """Check every installed file against the hash in its package's RECORD.
 
-    The engine's own package must be there in the wanted version. Returns all packages with their versions.
+    Args:
+        environment: The environment to check.
+        package: The engine's distribution, which must have the desired version.
+
+    Returns:
+        The version of each installed package.
+
+    Raises:
+        VerificationError: A check failed.
     """
     versions: dict[str, str] = {}
     for site in environment.path.glob("lib/python*/site-packages"):
         for info in sorted(site.glob("*.dist-info")):
             name, _, version = info.name.removesuffix(".dist-info").partition("-")
-            versions[_normal(name)] = version
-            for relative, digest in _listed(info):
+            versions[_normalize(name)] = version
+            for relative, digest in _record_entries(info):
                 _check_file(site / relative, digest)
-    have = versions.get(_normal(package))
-    if have is None:
-        raise BrokenError(f"{package} was not installed")
-    if _normal(have) != _normal(environment.wanted.version):
-        raise BrokenError(f"{package} is there in version {have}, not {environment.wanted.version}")
+    actual = versions.get(_normalize(package))
+    if actual is None:
+        raise VerificationError(f"{package} was not installed")
+    if _normalize(actual) != _normalize(environment.desired.version):
+        raise VerificationError(f"{package} has version {actual}, not {environment.desired.version}")
     return versions
 
 
-def _listed(info: Path) -> Iterator[tuple[str, str]]:
-    """Files of a package's RECORD with their digests; the few without one are left out."""
+def _record_entries(info: Path) -> Iterator[tuple[str, str]]:
+    """Yield (path, digest) for each RECORD entry that has a SHA-256 digest."""
     try:
         text = (info / "RECORD").read_text(encoding="utf-8")
         rows = list(csv.reader(text.splitlines()))
     except OSError as error:
-        raise BrokenError(f"{info.name} has no RECORD: {error.strerror}") from error
+        raise VerificationError(f"{info.name} has no RECORD: {error.strerror}") from error
     except (UnicodeDecodeError, csv.Error) as error:
-        raise BrokenError(f"the RECORD of {info.name} can't be read: {error}") from error
+        raise VerificationError(f"the RECORD of {info.name} can't be read: {error}") from error
     for row in rows:
         if len(row) == 3 and row[1].startswith("sha256="):
             yield row[0], row[1].removeprefix("sha256=")
 
 
 def _check_file(path: Path, digest: str) -> None:
-    sha = hashlib.sha256()
     try:
         with path.open("rb") as file:
-            while block := file.read(1 << 20):
-                sha.update(block)
+            sha = hashlib.file_digest(file, "sha256")
     except OSError as error:
-        raise BrokenError(f"{path} can't be read: {error.strerror}") from error
+        raise VerificationError(f"{path} can't be read: {error.strerror}") from error
     if base64.urlsafe_b64encode(sha.digest()).rstrip(b"=").decode() != digest:
-        raise BrokenError(f"{path} is not what its package lists")
+        raise VerificationError(f"{path} does not match its RECORD hash")
 
 
-def _normal(name: str) -> str:
+def _normalize(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def installed(root: Path, kinds: dict[str, EngineKind]) -> dict[str, dict[str, EngineHome]]:
-    """Whole environments below `root`: engine to version to how it is run."""
-    found: dict[str, dict[str, EngineHome]] = {}
-    for name, kind in kinds.items():
+def list_installed(root: Path, recipes: dict[str, EngineRecipe]) -> dict[str, dict[str, InstalledEngine]]:
+    """List the complete environments under `root`, by engine name and version."""
+    engines: dict[str, dict[str, InstalledEngine]] = {}
+    for name, recipe in recipes.items():
         folder = root / name
         for path in sorted(folder.iterdir()) if folder.is_dir() else []:
             version, _, variant = path.name.partition(_SEPARATOR)
-            environment = Environment(root, Wanted(name, version, variant))
-            if not path.name.startswith(".") and environment.is_whole():
-                command = kind.filled(kind.command, version, path)
-                found.setdefault(name, {})[version] = EngineHome(version, command)
-    return found
+            environment = Environment(root, DesiredEngine(name, version, variant))
+            if not path.name.startswith(".") and environment.is_complete():
+                command = recipe.expand(recipe.command, version, path)
+                engines.setdefault(name, {})[version] = InstalledEngine(version, command)
+    return engines

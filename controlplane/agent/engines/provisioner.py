@@ -1,13 +1,11 @@
-"""Installs what the leader wants, one engine after the other, and says how far it is.
+"""Installs the desired engines one at a time and reports progress.
 
-Every step can be cut off: downloads stay for the next try, and an environment without its record, which is
-written last, is made anew.
+Any step may be interrupted. Downloads are reused, and an environment without a manifest is rebuilt.
 """
 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import lzma
 import os
 import shutil
@@ -24,35 +22,52 @@ from pathlib import Path
 
 from akv.v1 import agent_pb2
 
-from controlplane.agent.engines.catalog import EngineKind, Variant
-from controlplane.agent.engines.environment import BrokenError, Environment, Wanted, installed, verify
-from controlplane.agent.shards.orders import EngineHome, version_key
-from controlplane.agent.step import StepError, run_step
+from controlplane.agent.engines.environment import (
+    DesiredEngine,
+    Environment,
+    VerificationError,
+    list_installed,
+    verify,
+)
+from controlplane.agent.engines.recipes import EngineRecipe, Variant
+from controlplane.agent.shards.spec_builder import InstalledEngine, version_key
+from controlplane.agent.tasks import StepError, run_step
 from controlplane.base.backoff import Backoff
+from controlplane.base.files import try_lock
 from controlplane.base.logging import get_logger
 
 STEP_SECONDS = 4 * 3600.0
 PROBE_SECONDS = 600.0
 FIRST_RETRY, LONGEST_RETRY = 60.0, 3600.0
-DETAIL_CHARACTERS, BEGIN_CHARACTERS = 400, 60
-_SET_ASIDE = ".removed-"
+DETAIL_CHARACTERS, HEAD_CHARACTERS = 400, 60
+_RETIRED_PREFIX = ".removed-"
 
 RunStep = Callable[..., Awaitable[list[str]]]
 
-# What zipfile raises for archives with blocks that were lost or changed. Each was seen in the test.
-_DAMAGE = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, EOFError, OSError, RuntimeError, ValueError)
+# zipfile raises any of these, depending on which part of an archive is corrupt.
+_ZIP_ERRORS = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, EOFError, OSError, RuntimeError, ValueError)
 
 log = get_logger("engines")
 
 
 class Provisioner:
-    """Keeps `states` on the way to what is wanted. `changed` is called after each change of them."""
+    """Keeps the installed engines in line with the leader's list.
+
+    Args:
+        root: Directory for virtual environments.
+        recipes: Installable engines by name.
+        on_change: Called when `states` or `installed` changes.
+        in_use: Returns the (engine, version) pairs used by shards. These are never removed.
+        has_cuda: Selects the default variant.
+        retry: Backoff after a failed installation.
+        kept_versions: Number of unused old versions to keep per engine.
+    """
 
     def __init__(
         self,
         root: Path,
-        kinds: dict[str, EngineKind],
-        changed: Callable[[], None],
+        recipes: dict[str, EngineRecipe],
+        on_change: Callable[[], None],
         in_use: Callable[[], Iterable[tuple[str, str]]] = tuple,
         *,
         has_cuda: Callable[[], bool] = lambda: False,
@@ -60,127 +75,132 @@ class Provisioner:
         kept_versions: int = 2,
     ) -> None:
         self._root = root
-        self._kinds = kinds
-        self._changed = changed
+        self._recipes = recipes
+        self._on_change = on_change
         self._in_use = in_use
         self._has_cuda = has_cuda
         self._retry = retry or Backoff(FIRST_RETRY, LONGEST_RETRY)
         self._kept_versions = kept_versions
-        self._wanted: dict[str, Wanted] = {}
+        self._desired: dict[str, DesiredEngine] = {}
         self._states: dict[str, agent_pb2.EngineInstall] = {}
         self._wake = asyncio.Event()
-        self.homes: dict[str, dict[str, EngineHome]] = {}
+        self.installed: dict[str, dict[str, InstalledEngine]] = {}
 
     @property
     def states(self) -> list[agent_pb2.EngineInstall]:
-        """How far each wanted engine is, by name."""
+        """Installation status of each desired engine, sorted by name."""
         return [self._states[name] for name in sorted(self._states)]
 
     def versions(self) -> dict[str, str]:
-        """Installed engines with the version that a shard gets: the wanted one, else the newest."""
-        found = {}
-        for name, versions in self.homes.items():
-            wanted = self._wanted.get(name)
-            found[name] = (
-                wanted.version if wanted and wanted.version in versions else max(versions, key=version_key)
+        """Return one version per installed engine: the desired one if present, otherwise the newest."""
+        engines = {}
+        for name, versions in self.installed.items():
+            desired = self._desired.get(name)
+            engines[name] = (
+                desired.version if desired and desired.version in versions else max(versions, key=version_key)
             )
-        return found
+        return engines
 
-    def want(self, engines: Iterable[Wanted]) -> None:
-        """Take the leader's list. What is on it no more stays if it is installed, else it is given up."""
-        listed = {wanted.engine: wanted for wanted in engines}
-        for name in [name for name, said in self._states.items() if said.state != "installed"]:
+    def set_desired(self, engines: Iterable[DesiredEngine]) -> None:
+        """Replace the desired engines. Unlisted engines stay installed but are not retried."""
+        listed = {desired.engine: desired for desired in engines}
+        for name in [name for name, status in self._states.items() if status.state != "installed"]:
             if name not in listed:
-                del self._wanted[name], self._states[name]
-                self._changed()
-        for wanted in listed.values():
-            if self._wanted.get(wanted.engine) != wanted:
-                self._wanted[wanted.engine] = wanted
-                self._say(wanted, "wanted")
+                del self._desired[name], self._states[name]
+                self._on_change()
+        for desired in listed.values():
+            if self._desired.get(desired.engine) != desired:
+                self._desired[desired.engine] = desired
+                self._set_state(desired, "wanted")
         self._retry.reset()
         self._wake.set()
 
     async def run(self) -> None:
-        """Work until cancelled; failures are tried again, ever more rarely, and at once when asked anew."""
-        self._look()
+        """Install until cancelled. Failures are retried with backoff, or at once after `set_desired`."""
+        self._rescan()
         while True:
             self._wake.clear()
-            failed = [wanted for wanted in list(self._wanted.values()) if not await self._one(wanted)]
+            failed = [
+                desired
+                for desired in list(self._desired.values())
+                if not await self._ensure_installed(desired)
+            ]
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._retry.next() if failed else None):
                     await self._wake.wait()
 
-    async def _one(self, wanted: Wanted) -> bool:
-        """Bring one engine to its end; False when it is to be tried again."""
-        kind = self._kinds.get(wanted.engine)
-        variant = kind.choose(wanted.variant, has_cuda=self._has_cuda()) if kind is not None else ""
-        problem = wanted.problem() or _unknown(kind, wanted, variant)
-        if kind is None or variant is None or problem:
-            self._say(wanted, "unsupported", problem)
+    async def _ensure_installed(self, desired: DesiredEngine) -> bool:
+        """Install one engine if needed. Return False if it should be retried."""
+        recipe = self._recipes.get(desired.engine)
+        variant = (
+            recipe.select_variant(desired.variant, has_cuda=self._has_cuda()) if recipe is not None else ""
+        )
+        problem = desired.problem() or _unsupported_reason(recipe, desired, variant)
+        if recipe is None or variant is None or problem:
+            self._set_state(desired, "unsupported", problem or "")
             return True
-        wanted = replace(wanted, variant=variant)
-        environment = Environment(self._root, wanted)
+        desired = replace(desired, variant=variant)
+        environment = Environment(self._root, desired)
         try:
-            if not environment.is_whole():
-                await self._install(kind, environment)
-        except (StepError, BrokenError, OSError) as error:
-            self._say(wanted, "failed", str(error))
+            if not environment.is_complete():
+                await self._install(recipe, environment)
+        except (StepError, VerificationError, OSError) as error:
+            self._set_state(desired, "failed", str(error))
             return False
-        self._set_old_aside(wanted.engine)
-        self._look()
-        await asyncio.to_thread(_remove_set_aside, environment.path.parent)
-        self._say(wanted, "installed")
+        self._retire_old_versions(desired.engine)
+        self._rescan()
+        await asyncio.to_thread(_delete_retired, environment.path.parent)
+        self._set_state(desired, "installed")
         return True
 
-    async def _install(self, kind: EngineKind, environment: Environment) -> None:
+    async def _install(self, recipe: EngineRecipe, environment: Environment) -> None:
         environment.path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        lock = os.open(environment.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        lock = try_lock(environment.lock)
+        if lock is None:
+            raise StepError("another installation of this version is still running")
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # pip has the lock too: should this agent be killed, what it began goes on and must be alone.
-            await self._steps(kind, environment, partial(run_step, inherit=(lock,)))
-        except BlockingIOError:
-            raise StepError("what another agent, or an earlier one, began is at work on it") from None
+            # pip inherits the lock, because it keeps running if the agent is killed.
+            await self._run_steps(recipe, environment, partial(run_step, inherit=(lock,)))
         finally:
             os.close(lock)
 
-    async def _steps(self, kind: EngineKind, environment: Environment, run: RunStep) -> None:
-        wanted, pip = environment.wanted, _pip_for(environment)
-        what = self._requirement(kind, environment)
-        variant = kind.variants.get(wanted.variant, Variant())
-        self._say(wanted, "downloading", "making the environment")
+    async def _run_steps(self, recipe: EngineRecipe, environment: Environment, run: RunStep) -> None:
+        desired, pip = environment.desired, _pip_for(environment)
+        requirement = self._requirement(recipe, environment)
+        variant = recipe.variants.get(desired.variant, Variant())
+        self._set_state(desired, "downloading", "creating the environment")
         await run((*_make_venv(), "--clear", environment.path), seconds=PROBE_SECONDS)
-        await asyncio.to_thread(_drop_damaged, environment.wheels)
-        more = (*kind.pip_arguments, *variant.pip_arguments)
+        await asyncio.to_thread(_delete_corrupt_wheels, environment.wheels)
+        extra_arguments = (*recipe.pip_arguments, *variant.pip_arguments)
         local = ("--find-links", environment.wheels)
-        # `wheel` and not `download`: what has no wheel is built here, with what its build needs.
+        # Unlike `pip download`, `pip wheel` builds source distributions while the index is still available.
         await run(
-            (*pip, "wheel", "--wheel-dir", environment.wheels, *local, *more, *what),
+            (*pip, "wheel", "--wheel-dir", environment.wheels, *local, *extra_arguments, *requirement),
             seconds=STEP_SECONDS,
-            progress=lambda line: self._say(wanted, "downloading", line),
+            progress=lambda line: self._set_state(desired, "downloading", line),
             environment=variant.environment,
         )
-        self._say(wanted, "installing")
+        self._set_state(desired, "installing")
         await run(
-            (*pip, "install", "--no-index", *local, *what),
+            (*pip, "install", "--no-index", *local, *requirement),
             seconds=STEP_SECONDS,
-            progress=lambda line: self._say(wanted, "installing", line),
+            progress=lambda line: self._set_state(desired, "installing", line),
         )
-        self._say(wanted, "verifying")
-        packages = await asyncio.to_thread(verify, environment, kind.package)
-        await run(kind.filled(kind.probe, wanted.version, environment.path), seconds=PROBE_SECONDS)
+        self._set_state(desired, "verifying")
+        packages = await asyncio.to_thread(verify, environment, recipe.package)
+        await run(recipe.expand(recipe.probe, desired.version, environment.path), seconds=PROBE_SECONDS)
         environment.finish(packages)
         await asyncio.to_thread(shutil.rmtree, environment.wheels, ignore_errors=True)
 
-    def _requirement(self, kind: EngineKind, environment: Environment) -> tuple[str, ...]:
-        if kind.requirements:
-            file = kind.filled((kind.requirements,), environment.wanted.version, environment.path)[0]
+    def _requirement(self, recipe: EngineRecipe, environment: Environment) -> tuple[str, ...]:
+        if recipe.requirements:
+            file = recipe.expand((recipe.requirements,), environment.desired.version, environment.path)[0]
             return ("--require-hashes", "--only-binary", ":all:", "--requirement", file)
-        return kind.filled((kind.requirement,), environment.wanted.version, environment.path)
+        return recipe.expand((recipe.requirement,), environment.desired.version, environment.path)
 
-    def _set_old_aside(self, engine: str) -> None:
-        """Take away old versions that no shard runs and that are not among the newest."""
-        keep = {wanted.folder for wanted in self._wanted.values() if wanted.engine == engine}
+    def _retire_old_versions(self, engine: str) -> None:
+        """Rename surplus old versions so that they can be deleted in a thread."""
+        keep = {desired.folder for desired in self._desired.values() if desired.engine == engine}
         keep |= {version for name, version in self._in_use() if name == engine}
         others = [
             path
@@ -191,47 +211,53 @@ class Provisioner:
         others.sort(key=lambda path: path.stat().st_mtime)
         for path in others[: max(0, len(others) - self._kept_versions)]:
             log.info("Old engine removed", engine=engine, version=path.name)
-            os.rename(path, path.with_name(f"{_SET_ASIDE}{time.time_ns()}-{path.name}"))
+            os.rename(path, path.with_name(f"{_RETIRED_PREFIX}{time.time_ns()}-{path.name}"))
 
-    def _look(self) -> None:
-        found = installed(self._root, self._kinds)
-        if found != self.homes:
-            self.homes = found
-            self._changed()
+    def _rescan(self) -> None:
+        engines = list_installed(self._root, self._recipes)
+        if engines != self.installed:
+            self.installed = engines
+            self._on_change()
 
-    def _say(self, wanted: Wanted, state: str, detail: str = "") -> None:
-        said = agent_pb2.EngineInstall(
-            engine=wanted.engine,
-            version=wanted.version,
-            variant=wanted.variant,
+    def _set_state(self, desired: DesiredEngine, state: str, detail: str = "") -> None:
+        status = agent_pb2.EngineInstall(
+            engine=desired.engine,
+            version=desired.version,
+            variant=desired.variant,
             state=state,
-            detail=shortened(detail),
+            detail=_truncate(detail),
         )
-        old = self._states.get(wanted.engine)
-        if said == old or wanted.engine not in self._wanted:
+        old = self._states.get(desired.engine)
+        if status == old or desired.engine not in self._desired:
             return
         if old is None or old.state != state:
-            log.info("Engine", engine=wanted.engine, version=wanted.version, state=state, detail=said.detail)
-        self._states[wanted.engine] = said
-        self._changed()
+            log.info(
+                "Engine state changed",
+                engine=desired.engine,
+                version=desired.version,
+                state=state,
+                detail=status.detail,
+            )
+        self._states[desired.engine] = status
+        self._on_change()
 
 
-def shortened(detail: str) -> str:
-    """A detail as long as it may be: what pip said last is why it failed, and what was run stands first."""
+def _truncate(detail: str) -> str:
+    """Cut the middle of a long message, keeping the command at its start and pip's error at its end."""
     if len(detail) <= DETAIL_CHARACTERS:
         return detail
-    begin = detail[:BEGIN_CHARACTERS]
-    return f"{begin} … {detail[len(begin) + 3 - DETAIL_CHARACTERS :]}"
+    head = detail[:HEAD_CHARACTERS]
+    return f"{head} … {detail[len(head) + 3 - DETAIL_CHARACTERS :]}"
 
 
-def _remove_set_aside(folder: Path) -> None:
-    """Remove what was set aside, now or earlier. It has many thousand files: not for the event loop."""
-    for path in folder.glob(f"{_SET_ASIDE}*"):
+def _delete_retired(folder: Path) -> None:
+    """Delete retired versions. Blocks, so call it from a thread."""
+    for path in folder.glob(f"{_RETIRED_PREFIX}*"):
         shutil.rmtree(path, ignore_errors=True)
 
 
 def _make_venv() -> tuple[str, ...]:
-    """Without a pip of its own where ours can do it: that takes most of the time of an environment."""
+    """Build the venv command. Skip the slow pip bootstrap if the agent's own pip is available."""
     return (sys.executable, "-m", "venv", *(["--without-pip"] if find_spec("pip") else []))
 
 
@@ -241,27 +267,28 @@ def _pip_for(environment: Environment) -> tuple[str | Path, ...]:
     return (environment.python, "-m", "pip")
 
 
-def _unknown(kind: EngineKind | None, wanted: Wanted, variant: str | None) -> str:
-    if kind is None:
-        return "this agent does not know how to install it"
+def _unsupported_reason(
+    recipe: EngineRecipe | None, desired: DesiredEngine, variant: str | None
+) -> str | None:
+    if recipe is None:
+        return "unknown engine; define it under `engines` in agent.yaml"
     if variant is None:
-        have = ", ".join(sorted(kind.variants))
-        return f"it can't be installed here as {wanted.variant or 'cpu'}, only as {have}"
-    return ""
+        available = ", ".join(sorted(recipe.variants))
+        return f"it can't be installed here as {desired.variant or 'cpu'}, only as {available}"
+    return None
 
 
-def _drop_damaged(wheels: Path) -> None:
-    """Downloads of an earlier try are used again, but not what a power cut left of them."""
+def _delete_corrupt_wheels(wheels: Path) -> None:
+    """Delete wheels that an interrupted download or a power loss left corrupt."""
     wheels.mkdir(exist_ok=True)
     for path in wheels.iterdir():
-        if not _is_whole(path):
+        if not _is_valid_archive(path):
             path.unlink(missing_ok=True)
 
 
-def _is_whole(path: Path) -> bool:
-    """Whether an archive can be read to its end; what is damaged in it decides how that fails."""
+def _is_valid_archive(path: Path) -> bool:
     try:
         with zipfile.ZipFile(path) as archive:
             return archive.testzip() is None
-    except _DAMAGE:
+    except _ZIP_ERRORS:
         return False

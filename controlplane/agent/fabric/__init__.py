@@ -1,1 +1,1 @@
-"""Looking at fabrics and measuring them, when the leader asks."""
+"""Fabric topology scans and bandwidth tests."""

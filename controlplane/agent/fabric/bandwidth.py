@@ -1,4 +1,4 @@
-"""One side of a bandwidth test: `ib_write_bw` on an adapter, plain TCP where no adapter is named."""
+"""Runs one side of a bandwidth test, with `ib_write_bw` or, if no adapter is named, over TCP."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ from pathlib import Path
 
 from akv.v1 import agent_pb2
 
-from controlplane.agent.connections import is_listening
 from controlplane.agent.discovery.infiniband import ETHERNET, read_ports, roce_v2_gid
 from controlplane.agent.fabric import tcp
-from controlplane.agent.fabric.perftest import TableError, parse_bandwidth
-from controlplane.agent.step import StepError, run_step
+from controlplane.agent.procfs import is_listening
+from controlplane.agent.tasks import StepError, run_step
 from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.bounded_command import CommandError, bounded_process, last_output
 from controlplane.base.logging import get_logger
@@ -25,7 +24,7 @@ PROGRAM = "ib_write_bw"
 MAX_SECONDS = 600
 MAX_OUTPUT = 64 << 10
 MARGIN_SECONDS = 60.0
-# Both sides may have to install: twice this is within what the leader waits beyond the test's own length.
+# Both sides may install in turn, so twice this must fit into the leader's TEST_EXTRA_SECONDS.
 INSTALL_SECONDS = 110.0
 LISTEN_SECONDS = 30.0
 LISTEN_POLL = 0.05
@@ -34,16 +33,19 @@ _SERVER, _CLIENT = agent_pb2.FABRIC_TEST_SIDE_SERVER, agent_pb2.FABRIC_TEST_SIDE
 
 Listening = Callable[[int], None]
 
+_PEAK, _AVERAGE = "BW peak", "BW average"
+_UNITS = {"Gb/sec": 1.0, "MB/sec": 8 * 2**20 / 1e9, "GiB/sec": 8 * 2**30 / 1e9}
+
 log = get_logger("fabric")
 
 
-class NotPossibleError(Exception):
-    """The test can't be made here; the message says why and what to do."""
+class BandwidthTestError(Exception):
+    """The request is invalid or the test failed."""
 
 
 @dataclass(frozen=True, slots=True)
-class BandwidthMeans:
-    """What this node tests with: its address for TCP, /sys, and what installs perftest, if anything does."""
+class FabricTestConfig:
+    """The node's address, its sysfs root and an optional command that installs perftest."""
 
     address: str
     sys_root: Path
@@ -51,81 +53,90 @@ class BandwidthMeans:
 
 
 async def run_test(
-    request: agent_pb2.FabricTestRequest, means: BandwidthMeans, listening: Listening
-) -> agent_pb2.FabricTestAnswer:
-    """Carry out one side; a failure is an answer with its error. `listening` is told the server's port."""
+    request: agent_pb2.FabricTestRequest, config: FabricTestConfig, on_listening: Listening
+) -> agent_pb2.FabricTestResponse:
+    """Run the server or client side of a test.
+
+    Args:
+        request: Side, adapter, peer and duration.
+        config: This node's settings.
+        on_listening: Called with the TCP port when the server is ready.
+
+    Returns:
+        The measured bandwidth in Gb/s, or a response with `error` set.
+    """
     try:
         _check(request)
         if not request.hca:
-            return await _over_tcp(request, means.address, listening)
-        return await _over_verbs(request, means, listening)
-    except (NotPossibleError, tcp.TcpTestError, TableError) as error:
-        return agent_pb2.FabricTestAnswer(request_id=request.request_id, error=str(error), gid_index=-1)
+            return await _over_tcp(request, config.address, on_listening)
+        return await _over_verbs(request, config, on_listening)
+    except (BandwidthTestError, tcp.TcpTestError, PerftestOutputError) as error:
+        return agent_pb2.FabricTestResponse(request_id=request.request_id, error=str(error), gid_index=-1)
 
 
 def _check(request: agent_pb2.FabricTestRequest) -> None:
     if request.side not in {_SERVER, _CLIENT}:
-        raise NotPossibleError("which side? the request names neither server nor client")
+        raise BandwidthTestError("side must be server or client")
     if not 1 <= request.seconds <= MAX_SECONDS:
-        raise NotPossibleError(f"a test of {request.seconds} s: ask for 1 to {MAX_SECONDS}")
+        raise BandwidthTestError(f"invalid test duration {request.seconds} s; use 1 to {MAX_SECONDS}")
     if request.tcp_port > 65535 or (request.side == _CLIENT and not request.tcp_port):
-        raise NotPossibleError(f"{request.tcp_port} is not a port")
+        raise BandwidthTestError(f"{request.tcp_port} is not a port")
     if request.side == _CLIENT:
         try:
             canonical_host(request.peer)
         except AddressError as error:
-            raise NotPossibleError(f"peer: {error}") from None
+            raise BandwidthTestError(f"peer: {error}") from None
 
 
 async def _over_tcp(
-    request: agent_pb2.FabricTestRequest, address: str, listening: Listening
-) -> agent_pb2.FabricTestAnswer:
+    request: agent_pb2.FabricTestRequest, address: str, on_listening: Listening
+) -> agent_pb2.FabricTestResponse:
     if request.side == _SERVER:
-        moved = await tcp.serve(address, request.tcp_port, request.seconds, listening)
+        transfer = await tcp.serve(address, request.tcp_port, request.seconds, on_listening)
     else:
         size = request.message_bytes or DEFAULT_BYTES
-        moved = await tcp.send(request.peer, request.tcp_port, request.seconds, size)
-    return agent_pb2.FabricTestAnswer(
+        transfer = await tcp.send(request.peer, request.tcp_port, request.seconds, size)
+    return agent_pb2.FabricTestResponse(
         request_id=request.request_id,
-        peak_gbps=moved.gbps,
-        average_gbps=moved.gbps,
+        peak_gbps=transfer.gbps,
+        average_gbps=transfer.gbps,
         gid_index=-1,
-        output=f"plain TCP, one connection: {moved.count} bytes in {moved.seconds:.3f} s",
+        output=f"plain TCP, one connection: {transfer.count} bytes in {transfer.seconds:.3f} s",
     )
 
 
 async def _over_verbs(
-    request: agent_pb2.FabricTestRequest, means: BandwidthMeans, listening: Listening
-) -> agent_pb2.FabricTestAnswer:
-    gid = _gid_index(request, means.sys_root)
-    program = await _program(means.install)
+    request: agent_pb2.FabricTestRequest, config: FabricTestConfig, on_listening: Listening
+) -> agent_pb2.FabricTestResponse:
+    gid = _gid_index(request, config.sys_root)
+    program = await _find_perftest(config.install)
     port = request.tcp_port or _free_port()
     command = perftest_command(program, request, port, gid)
-    output = await _run(command, request, port, listening)
+    output = await _run(command, request, port, on_listening)
     bandwidth = parse_bandwidth(output)
-    return agent_pb2.FabricTestAnswer(
+    return agent_pb2.FabricTestResponse(
         request_id=request.request_id,
-        peak_gbps=max(bandwidth.peak_gbps, bandwidth.average_gbps),  # not measured in a test by time
+        peak_gbps=max(bandwidth.peak_gbps, bandwidth.average_gbps),  # timed tests report a peak of 0
         average_gbps=bandwidth.average_gbps,
         gid_index=gid,
         output=output[-MAX_OUTPUT:],
     )
 
 
-async def _program(install: Sequence[str]) -> str:
-    """Where the program is; it is installed first where that is allowed. Raises NotPossibleError."""
+async def _find_perftest(install: Sequence[str]) -> str:
+    """Locate ib_write_bw, running the install command first if it is missing."""
     program = shutil.which(PROGRAM)
     if program is None and install:
-        log.info("Installs perftest", command=install[0])
+        log.info("Installing perftest", command=install[0])
         try:
             await run_step(install, seconds=INSTALL_SECONDS)
         except StepError as error:
-            raise NotPossibleError(
+            raise BandwidthTestError(
                 f"{PROGRAM} is not installed, and perftest_install failed: {error}"
             ) from error
         program = shutil.which(PROGRAM)
     if program is None:
-        raise NotPossibleError(
+        raise BandwidthTestError(
             f"{PROGRAM} is not installed on this node: install the package perftest, or set perftest_install"
         )
     return program
@@ -134,7 +145,6 @@ async def _program(install: Sequence[str]) -> str:
 def perftest_command(
     program: str, request: agent_pb2.FabricTestRequest, tcp_port: int, gid_index: int
 ) -> list[str]:
-    """The command line of one side; both sides get the same but for the peer."""
     command = [program, "-d", request.hca, "-i", str(request.port or 1), "-p", str(tcp_port)]
     command += ["-s", str(request.message_bytes or DEFAULT_BYTES), "-D", str(request.seconds), "-F"]
     command += ["--report_gbits"]
@@ -146,50 +156,52 @@ def perftest_command(
 
 
 def _gid_index(request: agent_pb2.FabricTestRequest, sys_root: Path) -> int:
-    """-1 for InfiniBand, the RoCE v2 GID for Ethernet. Raises NotPossibleError."""
+    """Check that the port is active, and return its RoCE v2 GID index, or -1 for InfiniBand."""
     number = request.port or 1
     ports = [port for port in read_ports(sys_root) if (port.hca, port.port) == (request.hca, number)]
     if not ports:
-        raise NotPossibleError(f"this node has no adapter {request.hca[:40]!r} with a port {number}")
+        raise BandwidthTestError(f"this node has no adapter {request.hca[:40]!r} with a port {number}")
     if ports[0].state != "ACTIVE":
-        raise NotPossibleError(f"{request.hca}/{number} is {ports[0].state or 'in no state'}, not ACTIVE")
+        raise BandwidthTestError(
+            f"{request.hca}/{number} is {ports[0].state or 'in an unknown state'}, not ACTIVE"
+        )
     if ports[0].link_layer != ETHERNET:
         return -1
     index = roce_v2_gid(sys_root, request.hca, number)
     if index is None:
-        raise NotPossibleError(f"{request.hca}/{number} has no RoCE v2 GID: give its interface an address")
+        raise BandwidthTestError(f"{request.hca}/{number} has no RoCE v2 GID: give its interface an address")
     return index
 
 
 async def _run(
-    command: list[str], request: agent_pb2.FabricTestRequest, port: int, listening: Listening
+    command: list[str], request: agent_pb2.FabricTestRequest, port: int, on_listening: Listening
 ) -> str:
-    # A client that has to install the program first comes late.
+    # The server also waits while the client installs perftest.
     margin = MARGIN_SECONDS + (INSTALL_SECONDS if request.side == _SERVER else 0.0)
     try:
         async with bounded_process(command, request.seconds + margin, merged=True) as process:
             if request.side == _SERVER:
-                await _until_it_listens(port, process)
-                listening(port)
+                await _wait_listening(port, process)
+                on_listening(port)
             output = (await last_output(process, 4 * MAX_OUTPUT)).decode("utf-8", "replace")
             code = await process.wait()
     except CommandError as error:
-        raise NotPossibleError(str(error)) from error
+        raise BandwidthTestError(str(error)) from error
     if code != 0:
-        raise NotPossibleError(f"{PROGRAM} ended with code {code}: {_end_of(output)}")
+        raise BandwidthTestError(f"{PROGRAM} exited with code {code}: {_output_tail(output)}")
     return output
 
 
-async def _until_it_listens(port: int, process: asyncio.subprocess.Process) -> None:
-    """Until the server can be reached; its output is buffered and can't tell."""
-    end = time.monotonic() + LISTEN_SECONDS
+async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> None:
+    """Poll for the listening socket, because the server's output is buffered."""
+    deadline = time.monotonic() + LISTEN_SECONDS
     while not is_listening(port):
-        if process.returncode is not None or time.monotonic() > end:
+        if process.returncode is not None or time.monotonic() > deadline:
             return
         await asyncio.sleep(LISTEN_POLL)
 
 
-def _end_of(output: str) -> str:
+def _output_tail(output: str) -> str:
     return " | ".join(output.split("\n"))[-400:].strip(" |") or "no output"
 
 
@@ -197,3 +209,55 @@ def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("", 0))
         return int(probe.getsockname()[1])
+
+
+class PerftestOutputError(ValueError):
+    """The perftest output has no valid result table."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bandwidth:
+    """Result for the largest message size, in 10^9 bits per second."""
+
+    peak_gbps: float
+    average_gbps: float
+
+
+def parse_bandwidth(output: str) -> Bandwidth:
+    """Parse the last row of perftest's table. Columns are found by name, as they vary between versions.
+
+    Raises:
+        PerftestOutputError: The table is missing or malformed.
+    """
+    heading: list[str] = []
+    row: list[str] = []
+    for line in output.splitlines():
+        words = line.split()
+        if line.strip().startswith("#bytes"):
+            heading = _columns(line)
+        elif heading and len(words) == len(heading) and words[0].isdecimal():
+            row = words
+    if not heading:
+        raise PerftestOutputError("the output has no table of bandwidths")
+    if not row:
+        raise PerftestOutputError("the table of bandwidths has no row")
+    return Bandwidth(_value(heading, row, _PEAK), _value(heading, row, _AVERAGE))
+
+
+def _columns(line: str) -> list[str]:
+    """Split the heading into column names, two of which contain a space."""
+    return line.replace(f"{_PEAK}[", "BW-peak[").replace(f"{_AVERAGE}[", "BW-average[").split()
+
+
+def _value(heading: list[str], row: list[str], name: str) -> float:
+    start = name.replace(" ", "-") + "["
+    for column, text in zip(heading, row, strict=True):
+        if column.startswith(start):
+            unit = column[len(start) : -1]
+            if unit not in _UNITS:
+                raise PerftestOutputError(f"the unit of {name} is {unit!r}, which is not known")
+            try:
+                return float(text) * _UNITS[unit]
+            except ValueError:
+                raise PerftestOutputError(f"{name} is {text!r}, not a number") from None
+    raise PerftestOutputError(f"the table has no column {name!r}")

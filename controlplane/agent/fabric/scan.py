@@ -1,4 +1,4 @@
-"""Mapping the fabric that a port is on: by `ibnetdiscover`, else what this node's own /sys tells of it."""
+"""Scans a fabric with `ibnetdiscover`, falling back to the local port's sysfs attributes."""
 
 from __future__ import annotations
 
@@ -13,48 +13,50 @@ from controlplane.agent.discovery.sysfs import entries, read_text
 from controlplane.base.bounded_command import CommandError, run_bounded
 
 PROGRAM = "ibnetdiscover"
-SECONDS = 150.0
-# A message to the leader may have 4 MiB.
+TIMEOUT_SECONDS = 150.0
+# The leader accepts messages of up to 4 MiB.
 MAX_OUTPUT = 3 << 20
 MAX_ERROR = 400
 _UNSET_GID = "0000:0000:0000:0000:0000:0000:0000:0000"
 
 
-async def scan(request: agent_pb2.FabricScanRequest, sys_root: Path) -> agent_pb2.FabricScanAnswer:
-    """Answer a scan; every failure is an answer with its error."""
-    begin = time.monotonic()
-    answer = agent_pb2.FabricScanAnswer(request_id=request.request_id)
-    wanted = (request.hca, request.port or 1)
-    port = next((port for port in read_ports(sys_root) if (port.hca, port.port) == wanted), None)
+async def scan(request: agent_pb2.FabricScanRequest, sys_root: Path) -> agent_pb2.FabricScanResponse:
+    """Scan from the requested port. Failures are returned in the response's `error`."""
+    started = time.monotonic()
+    response = agent_pb2.FabricScanResponse(request_id=request.request_id)
+    port_id = (request.hca, request.port or 1)
+    port = next((port for port in read_ports(sys_root) if (port.hca, port.port) == port_id), None)
     if port is None:
-        answer.error = f"this node has no adapter {request.hca[:40]!r} with a port {wanted[1]}"
+        response.error = f"this node has no adapter {request.hca[:40]!r} with a port {port_id[1]}"
     elif port.link_layer == ETHERNET:
-        answer.output = _own_view(port, sys_root, "RoCE has no subnet manager to map it")
+        response.output = _describe_local_port(port, sys_root, "RoCE has no subnet manager to map it")
     elif shutil.which(PROGRAM) is None:
-        answer.output = _own_view(port, sys_root, f"{PROGRAM} is not installed (package infiniband-diags)")
+        response.output = _describe_local_port(
+            port, sys_root, f"{PROGRAM} is not installed (package infiniband-diags)"
+        )
     else:
-        await _discover(port, answer)
-    answer.took_seconds = time.monotonic() - begin
-    return answer
+        await _discover(port, response)
+    response.duration_seconds = time.monotonic() - started
+    return response
 
 
-async def _discover(port: agent_pb2.IbPort, answer: agent_pb2.FabricScanAnswer) -> None:
+async def _discover(port: agent_pb2.IbPort, response: agent_pb2.FabricScanResponse) -> None:
     command = (PROGRAM, "-C", port.hca, "-P", str(port.port))
     try:
-        done = await run_bounded(command, SECONDS, MAX_OUTPUT)
+        result = await run_bounded(command, TIMEOUT_SECONDS, MAX_OUTPUT)
     except CommandError as error:
-        answer.error = str(error)
+        response.error = str(error)
         return
-    if done.code != 0:
-        said = (done.errors or done.output).decode("utf-8", "replace").strip()
-        answer.error = f"{PROGRAM} ended with code {done.code}: {said[-MAX_ERROR:]}"
+    if result.code != 0:
+        output = (result.errors or result.output).decode("utf-8", "replace").strip()
+        response.error = f"{PROGRAM} exited with code {result.code}: {output[-MAX_ERROR:]}"
         return
-    answer.output = done.output.decode("utf-8", "replace").rstrip()
+    response.output = result.output.decode("utf-8", "replace").rstrip()
 
 
-def _own_view(port: agent_pb2.IbPort, sys_root: Path, why: str) -> str:
-    """What /sys says of the port, in lines of `name value`."""
-    lines = [f"# this node's view of {port.hca}/{port.port} only: {why}"]
+def _describe_local_port(port: agent_pb2.IbPort, sys_root: Path, reason: str) -> str:
+    """Format the port's sysfs attributes as `name value` lines."""
+    lines = [f"# this node's view of {port.hca}/{port.port} only: {reason}"]
     for name in ("state", "physical_state", "rate_gbps", "link_layer", "node_guid", "port_guid", "network"):
         lines.append(f"{name} {getattr(port, name)}")
     base = sys_root / "class" / "infiniband" / port.hca / "ports" / str(port.port)

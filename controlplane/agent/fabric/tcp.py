@@ -1,7 +1,7 @@
-"""A bandwidth test over plain TCP: for nodes without RDMA adapters, and for the network under RoCE.
+"""Bandwidth test over one TCP connection.
 
-The client sends a greeting and then zeros for the time of the test; the server counts and answers with what
-it got: 8 bytes of count and 8 bytes of nanoseconds, little-endian.
+The client sends a greeting, then zeros for the test's duration. The server replies with the bytes received
+and the elapsed nanoseconds, as two little-endian uint64 values.
 """
 
 from __future__ import annotations
@@ -20,37 +20,36 @@ _RESULT = struct.Struct("<QQ")
 
 
 class TcpTestError(Exception):
-    """A test that came to nothing; the message says why."""
+    """The connection failed or timed out."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
-    """What the server received."""
+class Transfer:
+    """Bytes received by the server, and the time taken."""
 
     count: int
     seconds: float
 
     @property
     def gbps(self) -> float:
-        """10^9 bits a second."""
         return self.count * 8 / self.seconds / 1e9 if self.seconds > 0 else 0.0
 
 
-async def serve(address: str, port: int, seconds: int, listening: Callable[[int], None]) -> Moved:
-    """Receive one test at `address`; `listening` is told the port. Raises TcpTestError."""
+async def serve(address: str, port: int, seconds: int, on_listening: Callable[[int], None]) -> Transfer:
+    """Receive one test, or raise TcpTestError. `on_listening` is called with the bound port."""
     loop = asyncio.get_running_loop()
-    result: asyncio.Future[Moved] = loop.create_future()
+    result: asyncio.Future[Transfer] = loop.create_future()
 
     async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            moved = await _receive(reader)
-            writer.write(_RESULT.pack(moved.count, round(moved.seconds * 1e9)))
+            transfer = await _receive(reader)
+            writer.write(_RESULT.pack(transfer.count, round(transfer.seconds * 1e9)))
             await writer.drain()
             if not result.done():
-                result.set_result(moved)
+                result.set_result(transfer)
         except (OSError, asyncio.IncompleteReadError, TcpTestError) as error:
             if not result.done():
-                result.set_exception(TcpTestError(f"the client broke off: {error}"))
+                result.set_exception(TcpTestError(f"client connection failed: {error}"))
         finally:
             writer.close()
 
@@ -59,24 +58,24 @@ async def serve(address: str, port: int, seconds: int, listening: Callable[[int]
     except OSError as error:
         raise TcpTestError(f"can't listen at {address}: {error}") from error
     async with server:
-        listening(server.sockets[0].getsockname()[1])
+        on_listening(server.sockets[0].getsockname()[1])
         try:
             async with asyncio.timeout(CONNECT_SECONDS + seconds + MARGIN_SECONDS):
                 return await result
         except TimeoutError:
-            raise TcpTestError("no client came, or it did not end in time") from None
+            raise TcpTestError("timed out waiting for the client") from None
 
 
-async def send(peer: str, port: int, seconds: int, message_bytes: int) -> Moved:
-    """Send to a server for `seconds`; what it received. Raises TcpTestError."""
+async def send(peer: str, port: int, seconds: int, message_bytes: int) -> Transfer:
+    """Send for `seconds` and return the server's measurement, or raise TcpTestError."""
     block = bytes(min(max(message_bytes, 1), MAX_MESSAGE))
     try:
         async with asyncio.timeout(CONNECT_SECONDS + seconds + MARGIN_SECONDS):
             reader, writer = await asyncio.open_connection(peer, port)
             try:
                 writer.write(GREETING)
-                end = time.monotonic() + seconds
-                while time.monotonic() < end:
+                deadline = time.monotonic() + seconds
+                while time.monotonic() < deadline:
                     writer.write(block)
                     await writer.drain()
                 writer.write_eof()
@@ -84,17 +83,17 @@ async def send(peer: str, port: int, seconds: int, message_bytes: int) -> Moved:
             finally:
                 writer.close()
     except TimeoutError:
-        raise TcpTestError(f"{peer}:{port} did not answer in time") from None
+        raise TcpTestError(f"{peer}:{port} timed out") from None
     except (OSError, asyncio.IncompleteReadError) as error:
         raise TcpTestError(f"{peer}:{port}: {error}") from error
-    return Moved(count, nanoseconds / 1e9)
+    return Transfer(count, nanoseconds / 1e9)
 
 
-async def _receive(reader: asyncio.StreamReader) -> Moved:
+async def _receive(reader: asyncio.StreamReader) -> Transfer:
     if await reader.readexactly(len(GREETING)) != GREETING:
-        raise TcpTestError("the other side does not speak this test")
-    begin = time.monotonic()
+        raise TcpTestError("invalid greeting")
+    started = time.monotonic()
     count = 0
     while data := await reader.read(1 << 20):
         count += len(data)
-    return Moved(count, time.monotonic() - begin)
+    return Transfer(count, time.monotonic() - started)

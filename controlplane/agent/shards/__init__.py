@@ -1,1 +1,1 @@
-"""Shards: engine processes that outlive the agent, each under a holder process of its own."""
+"""Supervision of engine processes. Each runs under a shim process and survives agent restarts."""

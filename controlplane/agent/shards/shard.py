@@ -1,157 +1,177 @@
-"""One shard of this node, from its launch or adoption to its end."""
+"""Supervises one shard from its launch or adoption until it exits."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from controlplane.agent.connections import established
-from controlplane.agent.shards.launch import find_holder, kill_by_token, launch_holder, wait_gone
-from controlplane.agent.shards.life import Phase, Status, judge
-from controlplane.agent.shards.process import ProcessId, send_signal
-from controlplane.agent.shards.record import HolderState, Intent, RecordError, ShardDir, Wish
+from akv.v1 import agent_pb2
+
+from controlplane.agent.files import DocumentError
+from controlplane.agent.procfs import ProcessId, count_connections, find_by_environment, identify, send_signal
+from controlplane.agent.shards.probes import ProbeConfig, drain_by_http, wait_ready, wait_unresponsive
 from controlplane.agent.shards.spec import ShardSpec
-from controlplane.agent.shards.vigil import Patience
-from controlplane.agent.shards.web import ask_drain, wait_ready, watch
+from controlplane.agent.shards.state import (
+    DIRECTORY_VARIABLE,
+    SHIM_ERRORS,
+    TOKEN_VARIABLE,
+    DesiredState,
+    Intent,
+    Phase,
+    ShardDir,
+    ShimState,
+    Status,
+    derive_status,
+)
 from controlplane.base.logging import get_logger
 
 RECORD_POLL = 0.05
 DRAIN_POLL = 0.5
-QUIET_POLLS = 2
-# What a holder may take beyond the engine's grace, before this process ends both.
-HOLDER_MARGIN = 15.0
-# No stream whose other end is gone is taken for alive any longer.
+IDLE_POLLS = 2
+# Seconds the shim gets beyond the engine's grace period before it is killed.
+SHIM_MARGIN = 15.0
+# Upper bound on the time needed to detect a dead stream.
 DEAD_STREAM_SECONDS = 60.0
+
+SHIM_MODULE = "controlplane.agent.shards.shim"
+
+_STATES = {
+    Phase.STARTING: agent_pb2.SHARD_STATE_STARTING,
+    Phase.RUNNING: agent_pb2.SHARD_STATE_RUNNING,
+    Phase.DRAINING: agent_pb2.SHARD_STATE_DRAINING,
+    Phase.STOPPED: agent_pb2.SHARD_STATE_STOPPED,
+    Phase.FAILED: agent_pb2.SHARD_STATE_FAILED,
+}
 
 log = get_logger("shards")
 
 
 class Shard:
-    """Keeps one start of one shard. `changed` is called after every change of `status`."""
+    """One generation of a shard. `on_change` is called after each change of `status`."""
 
     def __init__(
         self,
         directory: ShardDir,
         spec: ShardSpec,
         token: str,
-        changed: Callable[[Shard], None],
-        patience: Patience,
+        on_change: Callable[[Shard], None],
+        probe_config: ProbeConfig,
     ) -> None:
         self.directory = directory
         self.spec = spec
         self.intent: Intent = directory.intent()
         self.status = Status(Phase.STARTING)
-        self.state: HolderState | None = None
+        self.state: ShimState | None = None
         self._token = token
-        self._changed = changed
-        self._patience = patience
-        self._holder: ProcessId | None = None
-        self._launch_error = ""
-        self._told_at = float("-inf")
-        self._saving = threading.Lock()
-        self._work: dict[str, asyncio.Task[None]] = {}
+        self._on_change = on_change
+        self._probe_config = probe_config
+        self._shim: ProcessId | None = None
+        self._launch_error: str | None = None
+        self._exit_reported_at = float("-inf")
+        self._intent_lock = threading.Lock()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
 
     @property
     def engine(self) -> ProcessId | None:
-        """The engine's process, once it is known."""
         return self.state.engine if self.state is not None else None
 
     @property
-    def has_end(self) -> bool:
-        """Whether its holder has written how it ended: then nothing of it runs any more."""
+    def has_exited(self) -> bool:
+        """True once the shim has recorded the engine's exit."""
         return self.state is not None and self.state.exit is not None
 
-    def take_record(self) -> None:
-        """Judge what is on record, for a status that holds before `run` attends to it."""
+    def restore(self) -> None:
+        """Restore the status of an adopted shard from its files. Call this before `run`."""
         self._read_state()
-        self._holder = None if self.has_end else find_holder(self.directory, self.state)
-        self.status = judge(self.state, self._holder is not None, self.intent)
+        self._shim = None if self.has_exited else find_shim(self.directory, self.state)
+        self.status = derive_status(self.state, self._shim is not None, self.intent)
 
     async def run(self, *, launch: bool) -> None:
-        """Launch it, or attend to one whose record was taken, to its end. Cancelling leaves it running."""
+        """Supervise the shard until it exits. Cancelling this leaves the shard running."""
         try:
             if launch:
-                self._holder = await self._launch()
-            if self._holder is not None:
-                await self._attend(self._holder)
+                self._shim = await self._launch()
+            if self._shim is not None:
+                await self._supervise(self._shim)
         finally:
-            await self._cancel_work()
+            await self._cancel_tasks()
         self._finish()
 
     async def stop(self) -> None:
-        """SIGTERM, then SIGKILL after the grace; returns when that is under way."""
-        if "stop" not in self._work:
-            await self._wish("stop")
-            self._begin("stop", self._stop())
+        """Begin stopping: SIGTERM, then SIGKILL after the grace period. Does not wait for the exit."""
+        if "stop" not in self._tasks:
+            await self._set_desired("stop")
+            self._replace_task("stop", self._stop())
 
     async def drain(self, seconds: float) -> None:
-        """Take no new work, let what runs end for `seconds`, then stop; a second call changes nothing."""
-        if self.intent.wish == "run":
+        """Begin draining for up to `seconds`, followed by a stop. Repeated calls have no effect."""
+        if self.intent.desired == "run":
             self.intent = replace(self.intent, drain_until=time.time() + seconds, drain_seconds=seconds)
-            await self._wish("drain")
-            self._begin("drain", self._drain(seconds))
+            await self._set_desired("drain")
+            self._replace_task("drain", self._drain(seconds))
 
     @property
-    def told_for_sure(self) -> bool:
-        """Whether the end was sent to a leader, and not just now: then it may have met a dead stream."""
-        return self.intent.told and time.monotonic() - self._told_at >= DEAD_STREAM_SECONDS
+    def exit_delivered(self) -> bool:
+        """True if the exit was sent long enough ago that a dead stream would have been detected."""
+        return self.intent.exit_reported and time.monotonic() - self._exit_reported_at >= DEAD_STREAM_SECONDS
 
-    async def mark_told(self) -> None:
-        """The end was sent to a leader."""
-        self._told_at = time.monotonic()
-        if not self.intent.told:
-            self.intent = replace(self.intent, told=True)
+    async def mark_exit_reported(self) -> None:
+        self._exit_reported_at = time.monotonic()
+        if not self.intent.exit_reported:
+            self.intent = replace(self.intent, exit_reported=True)
             await self._save_intent()
 
     async def _launch(self) -> ProcessId | None:
         try:
-            return await asyncio.to_thread(launch_holder, self.directory)
+            return await asyncio.to_thread(launch_shim, self.directory)
         except OSError as error:
-            self._launch_error = f"its holder can't be started: {error}"
+            self._launch_error = f"its shim can't be started: {error}"
             return None
 
-    async def _attend(self, holder: ProcessId) -> None:
-        gone = asyncio.create_task(wait_gone(holder), name=f"holder-{self.spec.shard_id}")
+    async def _supervise(self, shim: ProcessId) -> None:
+        exited = asyncio.create_task(wait_for_exit(shim), name=f"shim-{self.spec.shard_id}")
         try:
-            await self._first_record(gone)
-            if not gone.done():
-                self._take_up()
-            self._judge(holder_lives=True)
-            await gone
+            await self._wait_engine_started(exited)
+            if not exited.done():
+                self._apply_intent()
+            self._update_status(shim_alive=True)
+            await exited
         finally:
-            gone.cancel()
-            await asyncio.gather(gone, return_exceptions=True)
+            exited.cancel()
+            await asyncio.gather(exited, return_exceptions=True)
 
-    async def _first_record(self, gone: asyncio.Task[None]) -> None:
-        """Wait until the holder says that the engine runs; a record that can't be read is not waited for."""
-        while not gone.done():
+    async def _wait_engine_started(self, exited: asyncio.Task[None]) -> None:
+        """Wait until the shim has started the engine or exited, or its state file is corrupt."""
+        while not exited.done():
             if not self._read_state() or (self.state is not None and self.state.phase != "starting"):
                 return
-            await asyncio.wait({gone}, timeout=RECORD_POLL)
+            await asyncio.wait({exited}, timeout=RECORD_POLL)
 
-    def _take_up(self) -> None:
-        """Begin, or after an adoption go on with, what is wanted."""
-        if self.intent.wish == "stop":
-            self._begin("stop", self._stop())
-        elif self.intent.wish == "drain":
-            self._begin("drain", self._drain(self.intent.drain_left(time.time())))
+    def _apply_intent(self) -> None:
+        if self.intent.desired == "stop":
+            self._replace_task("stop", self._stop())
+        elif self.intent.desired == "drain":
+            self._replace_task("drain", self._drain(self.intent.drain_left(time.time())))
         else:
-            self._begin("serve", self._serve())
+            self._replace_task("serve", self._serve())
 
     async def _serve(self) -> None:
-        """Tell when it serves; should it fall silent after that, end it: that is a failure and no stop."""
+        """Wait for readiness, then probe liveness and stop the engine if it becomes unresponsive."""
         if not self.intent.ready:
             await self._until_ready()
-        if not self.intent.unresponsive:  # else it was given up already, by an agent that ended before it did
-            if not self.spec.health_path or not self._patience.misses:
+        if not self.intent.unresponsive:  # already set if the previous agent exited before stopping it
+            if not self.spec.health_path or not self._probe_config.misses:
                 return
-            reason = await watch(self.spec, self._patience)
-            log.error("Shard is given up and ended", shard=self.spec.shard_id, reason=reason)
+            reason = await wait_unresponsive(self.spec, self._probe_config)
+            log.error("Shard is unresponsive; stopping it", shard=self.spec.shard_id, reason=reason)
             self.intent = replace(self.intent, unresponsive=reason)
             await self._save_intent()
         await self._stop()
@@ -162,117 +182,212 @@ class Shard:
         self.intent = replace(self.intent, ready=True)
         await self._save_intent()
         log.info("Shard ready", shard=self.spec.shard_id, port=self.spec.port)
-        self._judge(holder_lives=True)
+        self._update_status(shim_alive=True)
 
     async def _drain(self, seconds: float) -> None:
         spec = self.spec
-        log.info("Shard drains", shard=spec.shard_id, seconds=round(seconds, 1))
+        log.info("Draining shard", shard=spec.shard_id, seconds=round(seconds, 1))
         try:
             async with asyncio.timeout(seconds):
                 if spec.drain_signal:
                     self._signal_engine(signal.Signals[spec.drain_signal])
-                    await asyncio.Event().wait()  # its end, or the deadline
+                    await asyncio.Event().wait()  # cancelled by the engine's exit or the deadline
                 elif spec.drain_path:
-                    await self._drain_by_http()
+                    await drain_by_http(spec, DRAIN_POLL)
                 elif spec.port:
                     await self._drain_by_connections()
         except TimeoutError:
-            log.warning("Shard not drained in time", shard=spec.shard_id)
-        await self._wish("stop")
+            log.warning("Shard drain timed out", shard=spec.shard_id)
+        await self._set_desired("stop")
         await self._stop()
 
-    async def _drain_by_http(self) -> None:
-        told = ""
-        while (answer := await ask_drain(self.spec)) != "done":
-            if answer not in {"again", told}:
-                told = answer
-                log.warning("Shard can't be asked to drain", shard=self.spec.shard_id, error=answer)
-            await asyncio.sleep(DRAIN_POLL)
-
     async def _drain_by_connections(self) -> None:
-        """Until no one is connected to its port, seen twice in a row."""
-        quiet = 0
-        while quiet < QUIET_POLLS:
-            quiet = quiet + 1 if await asyncio.to_thread(established, self.spec.port) == 0 else 0
+        """Wait until consecutive polls find no connection to the engine's port."""
+        idle_polls = 0
+        while idle_polls < IDLE_POLLS:
+            idle_polls = (
+                idle_polls + 1 if await asyncio.to_thread(count_connections, self.spec.port) == 0 else 0
+            )
             await asyncio.sleep(DRAIN_POLL)
 
     async def _stop(self) -> None:
-        """Tell the holder; when it does not obey in time, end engine and holder from here."""
-        holder = self._holder
-        if holder is None:
+        """Signal the shim, and kill it and the engine if it does not exit in time."""
+        shim = self._shim
+        if shim is None:
             return
-        send_signal(holder, signal.SIGTERM)
-        await asyncio.sleep(self.spec.stop_seconds + HOLDER_MARGIN)
-        log.error("Holder does not obey and is killed", shard=self.spec.shard_id, pid=holder.pid)
+        send_signal(shim, signal.SIGTERM)
+        await asyncio.sleep(self.spec.stop_seconds + SHIM_MARGIN)
+        log.error("Shim did not exit in time; killing it", shard=self.spec.shard_id, pid=shim.pid)
         await asyncio.to_thread(kill_by_token, self._token)
-        send_signal(holder, signal.SIGKILL)
+        send_signal(shim, signal.SIGKILL)
 
     def _signal_engine(self, number: signal.Signals) -> None:
         if self.engine is not None:
             send_signal(self.engine, number)
 
     def _finish(self) -> None:
-        """After the holder's end: nothing of this start may go on, then the end is judged."""
+        """Kill leftover processes after the shim has exited, and set the final status."""
         if kill_by_token(self._token):
-            log.warning("Ended what a shard left behind", shard=self.spec.shard_id)
+            log.warning("Killed leftover shard processes", shard=self.spec.shard_id)
         self._read_state()
-        self._holder = None
-        self._judge(holder_lives=False)
+        self._shim = None
+        self._update_status(shim_alive=False)
         status = self.status
         log.info(
-            "Shard ended",
+            "Shard exited",
             shard=self.spec.shard_id,
             phase=status.phase.value,
             exit_code=status.exit_code,
             error=status.error,
         )
 
-    def _judge(self, *, holder_lives: bool) -> None:
-        status = judge(self.state, holder_lives, self.intent)
+    def _update_status(self, *, shim_alive: bool) -> None:
+        status = derive_status(self.state, shim_alive, self.intent)
         if status.phase is Phase.FAILED and self.state is None:
             error = self._launch_error or status.error
-            status = replace(status, error=error, last_output=self.directory.holder_errors())
+            status = replace(status, error=error, last_output=self.directory.shim_errors())
         if status != self.status:
             self.status = status
-            self._changed(self)
+            self._on_change(self)
 
     def _read_state(self) -> bool:
-        """Read the holder's record; False when it is damaged, and then what was known stays."""
+        """Reload the shim's state. If the file is corrupt, keep the previous state and return False."""
         try:
             state = self.directory.state()
-        except RecordError as error:
-            log.warning("Shard record unreadable", shard=self.spec.shard_id, error=str(error))
+        except DocumentError as error:
+            log.warning("Cannot read shard state", shard=self.spec.shard_id, error=str(error))
             return False
         if state is not None and state.token == self._token:
             self.state = state
         return True
 
-    async def _wish(self, wish: Wish) -> None:
-        self.intent = replace(self.intent, wish=wish)
+    async def _set_desired(self, desired: DesiredState) -> None:
+        self.intent = replace(self.intent, desired=desired)
         await self._save_intent()
-        if not self.status.phase.ended:
-            self._judge(holder_lives=True)
+        if not self.status.phase.exited:
+            self._update_status(shim_alive=True)
 
     async def _save_intent(self) -> None:
         try:
             await asyncio.to_thread(self._write_intent)
         except OSError as error:
-            log.warning("Shard record not written", shard=self.spec.shard_id, error=str(error))
+            log.warning("Cannot write shard state", shard=self.spec.shard_id, error=str(error))
 
     def _write_intent(self) -> None:
-        """For threads, which a cancelled task does not wait for: each in turn writes the newest intent."""
-        with self._saving:
+        """Write the latest intent under a lock, because a cancelled task's thread may still be writing."""
+        with self._intent_lock:
             self.directory.write_intent(self.intent)
 
-    def _begin(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Run one piece of work; it takes the place of what was begun before it."""
-        for task in self._work.values():
+    def _replace_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+        """Start a background task, cancelling the previous one."""
+        for task in self._tasks.values():
             task.cancel()
-        self._work[name] = asyncio.create_task(work, name=f"{name}-{self.spec.shard_id}")
+        self._tasks[name] = asyncio.create_task(work, name=f"{name}-{self.spec.shard_id}")
 
-    async def _cancel_work(self) -> None:
-        tasks = list(self._work.values())
+    async def _cancel_tasks(self) -> None:
+        tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._work.clear()
+        self._tasks.clear()
+
+
+def launch_shim(directory: ShardDir) -> ProcessId | None:
+    """Start a shim in a new session. Return None if it exited immediately, or raise OSError.
+
+    Uses posix_spawn because subprocess and asyncio objects do not expect a child to outlive them.
+    """
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
+    errors = str(directory.path / SHIM_ERRORS)
+    pid = os.posix_spawn(
+        sys.executable,
+        [sys.executable, "-P", "-m", SHIM_MODULE, str(directory.path)],
+        {**os.environ, DIRECTORY_VARIABLE: str(directory.path)},
+        file_actions=[
+            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+            (os.POSIX_SPAWN_OPEN, 2, errors, flags, 0o600),
+        ],
+        setsid=True,
+    )
+    process = identify(pid)
+    if process is None:
+        _reap(pid)
+    return process
+
+
+def find_shim(directory: ShardDir, state: ShimState | None) -> ProcessId | None:
+    """Find the running shim from its state file, or failing that from its environment."""
+    if state is not None and identify(state.shim.pid) == state.shim:
+        return state.shim
+    return next(find_by_environment(f"{DIRECTORY_VARIABLE}={directory.path}"), None)
+
+
+async def wait_for_exit(process: ProcessId) -> None:
+    """Wait for any process to exit, and reap it if it is a child of this one."""
+    try:
+        descriptor = os.pidfd_open(process.pid)
+    except ProcessLookupError:
+        return
+    loop = asyncio.get_running_loop()
+    exited: asyncio.Future[None] = loop.create_future()
+    try:
+        if identify(process.pid) != process:
+            return
+        loop.add_reader(descriptor, _resolve, exited)
+        await exited
+    finally:
+        _reap(process.pid)
+        loop.remove_reader(descriptor)
+        os.close(descriptor)
+
+
+def _reap(pid: int) -> None:
+    with suppress(ChildProcessError):
+        os.waitpid(pid, os.WNOHANG)
+
+
+def _resolve(exited: asyncio.Future[None]) -> None:
+    if not exited.done():
+        exited.set_result(None)
+
+
+def kill_by_token(token: str) -> int:
+    """Kill every process that carries the shard's token, and return their number."""
+    processes = list(find_by_environment(f"{TOKEN_VARIABLE}={token}"))
+    for process in processes:
+        with suppress(PermissionError):
+            send_signal(process, signal.SIGKILL)
+    return len(processes)
+
+
+def shard_event(spec: ShardSpec, status: Status) -> agent_pb2.AgentMessage:
+    event = agent_pb2.ShardEvent(
+        shard_id=spec.shard_id,
+        replica_id=spec.replica_id,
+        generation=spec.generation,
+        state=_STATES[status.phase],
+        error=status.error or "",
+        last_output=status.last_output.splitlines(),
+        port=0 if status.phase.exited else spec.port,
+    )
+    if status.exit_code is not None:
+        event.exit_code = status.exit_code
+    return agent_pb2.AgentMessage(shard_event=event)
+
+
+def running_shard(shard: Shard, now: float) -> agent_pb2.RunningShard:
+    """Describe a shard for a Register. `now` is Unix time."""
+    spec, state = shard.spec, shard.state
+    return agent_pb2.RunningShard(
+        shard_id=spec.shard_id,
+        replica_id=spec.replica_id,
+        model=spec.model,
+        profile=spec.profile,
+        generation=spec.generation,
+        state=_STATES[shard.status.phase],
+        port=spec.port,
+        gpu_uuids=spec.gpu_uuids,
+        age_seconds=max(0.0, now - state.started) if state is not None else 0.0,
+        pid=state.engine.pid if state is not None and state.engine is not None else 0,
+    )

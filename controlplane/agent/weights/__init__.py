@@ -1,1 +1,1 @@
-"""Model weights on this node: what is there, fetching it, and removing it without harm."""
+"""Listing, download and safe removal of model weights."""

@@ -1,4 +1,4 @@
-"""The node's weights as the agent uses them: found for a shard, fetched where they are missing, removed."""
+"""Locates, downloads and removes weights under the node's weight roots."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from akv.v1 import agent_pb2
 
 from controlplane.agent.shards.spec import SpecError
 from controlplane.agent.weights.fetch import FetchError, Source, fetch, parse_source
-from controlplane.agent.weights.removal import KeptError, empty_trash, remove_weights
+from controlplane.agent.weights.removal import RemovalError, empty_trash, remove_weights
 from controlplane.agent.weights.roots import WeightRoot, resolve_roots
 
 MAX_PATHS = 1000
@@ -19,81 +19,96 @@ Progress = Callable[[int, int], None]
 
 
 class WeightCache:
-    """The roots of one node. `changed` is called after something was added or removed."""
+    """Serializes downloads and removals.
+
+    Args:
+        configured: (path, shared) for each weight root.
+        proc_root: Location of /proc, for the mount table.
+        on_change: Called after weights are added or removed.
+    """
 
     def __init__(
-        self, given: Iterable[tuple[Path, bool]], proc_root: Path, changed: Callable[[], None]
+        self, configured: Iterable[tuple[Path, bool]], proc_root: Path, on_change: Callable[[], None]
     ) -> None:
-        self._given = list(given)
+        self._configured = list(configured)
         self._proc = proc_root
-        self._changed = changed
-        self._one = asyncio.Lock()
+        self._on_change = on_change
+        self._lock = asyncio.Lock()
 
     def roots(self) -> list[WeightRoot]:
-        """The roots that exist at this moment. Does file system calls: not for the event loop."""
-        return resolve_roots(self._given, self._proc)
+        """Resolve the roots that currently exist. May block, so call it from a thread."""
+        return resolve_roots(self._configured, self._proc)
 
     def clean(self) -> None:
-        """Finish removals that an earlier life of the agent began. Not for the event loop."""
+        """Finish removals that a previous agent process began. May block."""
         empty_trash(self.roots())
 
-    def place(self, text: str) -> tuple[str, Source | None]:
-        """Where an order's weights are or will be, and the source where they must be fetched first.
+    def locate(self, text: str) -> tuple[str, Source | None]:
+        """Resolve a profile's `weights` value. May block.
 
-        An absolute path, or one below a root; or an https:// address of a file. Raises SpecError.
+        Args:
+            text: An absolute path, a path relative to a root, a URL, or empty for no weights.
+
+        Returns:
+            The local path, and the source to download first if the file is missing.
+
+        Raises:
+            SpecError: The URL is invalid, or the path does not exist under a root.
         """
         if not text:
             return "", None
         roots = self.roots()
         if "://" not in text:
-            return str(_below(text, roots)), None
-        own = [root for root in roots if not root.shared]
-        if not own:
-            raise SpecError("weights from afar, and this node has no weight folder of its own (weight_roots)")
+            return str(_resolve_under_roots(text, roots)), None
+        local = [root for root in roots if not root.shared]
+        if not local:
+            raise SpecError("cannot download weights: add a non-shared directory to weight_roots")
         try:
-            source = parse_source(text, own[0].path)
+            source = parse_source(text, local[0].path)
         except FetchError as error:
             raise SpecError(str(error)) from None
         return str(source.path), None if source.path.exists() else source
 
     async def fetch(self, source: Source, progress: Progress) -> None:
-        """Fetch it, one at a time. Raises FetchError."""
-        async with self._one:
+        """Download a file unless it already exists, or raise FetchError."""
+        async with self._lock:
             if not source.path.exists():
                 await fetch(source, progress)
-                self._changed()
+                self._on_change()
 
     async def remove(
         self, request: agent_pb2.RemoveWeights, in_use: Iterable[str]
-    ) -> agent_pb2.RemoveWeightsAnswer:
-        """Remove what may be removed, and say why the rest is kept."""
-        answer = agent_pb2.RemoveWeightsAnswer(request_id=request.request_id)
+    ) -> agent_pb2.RemoveWeightsResponse:
+        """Delete the paths that are safe to delete, and give a reason for each of the others."""
+        response = agent_pb2.RemoveWeightsResponse(request_id=request.request_id)
         if len(request.paths) > MAX_PATHS:
-            answer.error = f"{len(request.paths)} paths; at most {MAX_PATHS} in one request"
-            return answer
+            response.error = f"{len(request.paths)} paths; at most {MAX_PATHS} in one request"
+            return response
         used = list(in_use)
-        async with self._one:
+        async with self._lock:
             for path in request.paths:
-                await self._remove_one(path, used, answer)
-        self._changed()
-        return answer
+                await self._remove_one(path, used, response)
+        self._on_change()
+        return response
 
-    async def _remove_one(self, path: str, used: list[str], answer: agent_pb2.RemoveWeightsAnswer) -> None:
+    async def _remove_one(
+        self, path: str, used: list[str], response: agent_pb2.RemoveWeightsResponse
+    ) -> None:
         try:
             freed = await asyncio.to_thread(lambda: remove_weights(path, self.roots(), used, self._proc))
-        except KeptError as error:
-            answer.kept.append(agent_pb2.KeptWeights(path=path, reason=str(error)))
+        except RemovalError as error:
+            response.kept.append(agent_pb2.KeptWeights(path=path, reason=str(error)))
         else:
-            answer.removed.append(path)
-            answer.freed_bytes += freed
+            response.removed.append(path)
+            response.freed_bytes += freed
 
 
-def _below(text: str, roots: list[WeightRoot]) -> Path:
-    """The path of the order where it exists and lies below a root, links resolved. Raises SpecError."""
+def _resolve_under_roots(text: str, roots: list[WeightRoot]) -> Path:
+    """Resolve symbolic links, and require the result to exist under a root."""
     if "\0" in text or not text.isprintable():
         raise SpecError(f"weights {text[:80]!r} is not a path")
-    tries = [Path(text)] if text.startswith("/") else [root.path / text for root in roots]
-    for path in tries:
+    candidates = [Path(text)] if text.startswith("/") else [root.path / text for root in roots]
+    for path in candidates:
         resolved = path.resolve()
         if resolved.exists() and any(resolved.is_relative_to(root.path) for root in roots):
             return resolved

@@ -1,4 +1,4 @@
-"""Fetching one file of weights over HTTP: resumed where it broke off, verified, in place only when whole."""
+"""Resumable, verified HTTP download of one weights file."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ _BLOCK = 1 << 20
 _DIGEST = re.compile(r"sha256=([0-9a-f]{64})", re.ASCII)
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}", re.ASCII)
 _NO_SPACE = {errno.ENOSPC, errno.EDQUOT}
-_PARTIAL, _WHOLE, _PAST_END = 206, 200, 416
+_PARTIAL_CONTENT, _OK, _RANGE_NOT_SATISFIABLE = 206, 200, 416
 
 
 class FetchError(Exception):
-    """Weights that can't be had; the message says why."""
+    """The URL is invalid or the download failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A file's address, its place below a root, and the SHA-256 that it must have (empty: none was given)."""
+    """A file's URL, local destination and expected SHA-256 (empty if none was given)."""
 
     url: str
     path: Path
@@ -43,44 +43,52 @@ class Source:
 
     @property
     def partial(self) -> Path:
-        """What has arrived so far."""
+        """Path of the incomplete download."""
         return self.path.with_name(f"{PRIVATE_PREFIX}part-{self.path.name}")
 
 
 def parse_source(text: str, root: Path) -> Source:
-    """Read `https://HOST/PATH/NAME[#sha256=HEX]`; http:// is taken from loopback only. Raises FetchError."""
+    """Parse `https://HOST/PATH/NAME[#sha256=HEX]`, or raise FetchError. Only loopback may use http."""
     parts = urlsplit(text)
     name = unquote(parts.path.rpartition("/")[2])
     if parts.scheme not in {"https", "http"} or not parts.hostname:
         raise FetchError(f"weights {text[:200]!r}: write a path, or https://HOST/…/NAME#sha256=…")
     if parts.scheme == "http" and not is_loopback(parts.hostname):
-        raise FetchError(f"weights {text[:200]!r} would come unprotected; use https")
+        raise FetchError(f"weights {text[:200]!r} would be downloaded unencrypted; use https")
     digest = _DIGEST.fullmatch(parts.fragment)
     if parts.fragment and digest is None:
-        raise FetchError(f"weights {text[:200]!r}: after # stands sha256= and 64 hexadecimal digits")
+        raise FetchError(f"weights {text[:200]!r}: the fragment must be sha256= and 64 hexadecimal digits")
     if not _NAME.fullmatch(name):
-        raise FetchError(f"weights {text[:200]!r} end in no file name")
+        raise FetchError(f"weights {text[:200]!r} must end in a valid file name")
     url = parts._replace(fragment="").geturl()
     folder = hashlib.sha256(url.encode()).hexdigest()[:16]
     return Source(url, root / f"fetched-{folder}" / name, digest[1] if digest else "")
 
 
 async def fetch(source: Source, progress: Callable[[int, int], None]) -> None:
-    """Fetch, verify, put in place. `progress` gets bytes done and in all (0 = unknown). Raises FetchError."""
+    """Download with retries, verify the digest, and rename the file into place.
+
+    Args:
+        source: The file to download.
+        progress: Called with bytes done and total bytes (0 if unknown).
+
+    Raises:
+        FetchError: The download or the verification failed.
+    """
     backoff = Backoff(FIRST_RETRY, LONGEST_RETRY)
     try:
         source.path.parent.mkdir(mode=0o755, exist_ok=True)
-        for left in reversed(range(TRIES)):
+        for attempts_left in reversed(range(TRIES)):
             try:
                 await _transfer(source, progress)
                 break
             except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, TimeoutError) as error:
-                if not left:
-                    raise FetchError(f"{source.url}: {error or 'no answer'}, {TRIES} times") from error
+                if not attempts_left:
+                    raise FetchError(f"{source.url}: failed {TRIES} times: {error!r}") from error
             await asyncio.sleep(backoff.next())
         await asyncio.to_thread(_finish, source)
     except OSError as error:
-        if error.errno in _NO_SPACE:  # what has arrived would keep the disk full for everyone else
+        if error.errno in _NO_SPACE:  # do not leave the disk full
             source.partial.unlink(missing_ok=True)
         raise FetchError(f"{source.path}: {error.strerror or error}") from error
     except aiohttp.ClientError as error:
@@ -88,32 +96,32 @@ async def fetch(source: Source, progress: Callable[[int, int], None]) -> None:
 
 
 async def _transfer(source: Source, progress: Callable[[int, int], None]) -> None:
-    """Get what is missing after the bytes that are there; all where no digest could tell a mixture."""
+    """Make one attempt. Resume only with a digest, which detects a file that changed between attempts."""
     done = source.partial.stat().st_size if source.sha256 and source.partial.exists() else 0
     headers = {"Range": f"bytes={done}-", "Accept-Encoding": "identity"} if done else {}
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=READ_SECONDS, sock_read=READ_SECONDS)
     async with (
         aiohttp.ClientSession(timeout=timeout) as session,
-        session.get(source.url, headers=headers) as got,
+        session.get(source.url, headers=headers) as response,
     ):
-        if done and got.status == _PAST_END:
+        if done and response.status == _RANGE_NOT_SATISFIABLE:
             return
-        if got.status not in {_WHOLE, _PARTIAL}:
-            raise FetchError(f"{source.url}: HTTP status {got.status}")
-        if got.url.scheme != urlsplit(source.url).scheme:
-            raise FetchError(f"{source.url} leads to {got.url.scheme}://{got.url.host}")
-        if got.status == _WHOLE:
+        if response.status not in {_OK, _PARTIAL_CONTENT}:
+            raise FetchError(f"{source.url}: HTTP status {response.status}")
+        if response.url.scheme != urlsplit(source.url).scheme:
+            raise FetchError(f"{source.url} redirects to {response.url.scheme}://{response.url.host}")
+        if response.status == _OK:
             done = 0
-        total = done + got.content_length if got.content_length is not None else 0
+        total = done + response.content_length if response.content_length is not None else 0
         with await asyncio.to_thread(_open_at, source.partial, done) as file:
-            async for block in got.content.iter_chunked(_BLOCK):
+            async for block in response.content.iter_chunked(_BLOCK):
                 await asyncio.to_thread(file.write, block)
                 done += len(block)
                 progress(done, total)
 
 
 def _open_at(path: Path, offset: int) -> BinaryIO:
-    """The file, cut to `offset` bytes, for what follows them."""
+    """Open a file for writing, truncated to `offset` bytes."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
     file = os.fdopen(os.open(path, flags, 0o644), "wb")
     file.truncate(offset)
@@ -122,15 +130,13 @@ def _open_at(path: Path, offset: int) -> BinaryIO:
 
 
 def _finish(source: Source) -> None:
-    """Verify and rename. Raises FetchError; what does not match is thrown away."""
+    """Verify and rename the download. Delete it on a digest mismatch."""
     if source.sha256:
-        sha = hashlib.sha256()
         with source.partial.open("rb") as file:
-            while block := file.read(_BLOCK):
-                sha.update(block)
+            sha = hashlib.file_digest(file, "sha256")
         if sha.hexdigest() != source.sha256:
             source.partial.unlink()
-            raise FetchError(f"{source.url}: what came has SHA-256 {sha.hexdigest()}, not {source.sha256}")
+            raise FetchError(f"{source.url}: the download has SHA-256 {sha.hexdigest()}, not {source.sha256}")
     with source.partial.open("rb") as file:
         os.fsync(file.fileno())
     os.replace(source.partial, source.path)

@@ -1,8 +1,7 @@
-"""Removing weights without harm, whatever a path says and whoever changes the folders meanwhile.
+"""Deletes weights safely, even with untrusted paths and concurrent changes to the directories.
 
-The way from a root to what is removed is opened folder by folder, without following links and without
-leaving the root's file system; the last step renames within the open parent, and only what then has the
-identity that was checked is deleted. So a link that is put in the way at any moment leads nowhere.
+Each path component is opened relative to its parent, without following symbolic links or crossing mounts. The
+target is then renamed inside its open parent and deleted only if its inode is the one that was checked.
 """
 
 from __future__ import annotations
@@ -17,97 +16,106 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.agent.discovery.disks import mount_points
-from controlplane.agent.weights.roots import PRIVATE_PREFIX, WeightRoot, shown, size_of
+from controlplane.agent.discovery.host import mount_points
+from controlplane.agent.weights.roots import PRIVATE_PREFIX, WeightRoot, printable_path, size_of
 from controlplane.base.logging import get_logger
 
 TRASH_PREFIX = f"{PRIVATE_PREFIX}trash-"
-# Of this process, which deletes it itself.
+# Unique per process, so that `empty_trash` skips removals in progress.
 _OWN_TRASH = f"{TRASH_PREFIX}{secrets.token_hex(8)}-"
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 log = get_logger("weights")
 
 
-class KeptError(Exception):
-    """Why a path is kept; the message is for the operator."""
+class RemovalError(Exception):
+    """A path is unsafe to delete or cannot be deleted."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """Where a path lies: its root and the names from there, at least one."""
+class Target:
+    """A path as a weight root and one or more components under it."""
 
     root: WeightRoot
     names: tuple[str, ...]
 
     @property
     def path(self) -> Path:
-        """The whole resolved path."""
         return self.root.path.joinpath(*self.names)
 
 
-def place_of(text: str, roots: Iterable[WeightRoot]) -> Place:
-    """The place that a path names, by its words alone. Raises KeptError."""
+def _parse_target(text: str, roots: Iterable[WeightRoot]) -> Target:
+    """Check a path lexically and find its root, or raise RemovalError."""
     if not text.startswith("/") or "\0" in text:
-        raise KeptError("it is not an absolute path")
+        raise RemovalError("it is not an absolute path")
     names = tuple(name for name in text.split("/") if name)
     if any(name in {".", ".."} for name in names):
-        raise KeptError("it has . or .. in it; name the path itself")
+        raise RemovalError("it has . or .. in it; use the resolved path")
     path = Path("/", *names)
     matches = [
-        Place(root, path.relative_to(base).parts)
+        Target(root, path.relative_to(base).parts)
         for root in roots
-        for base in {root.path, root.given}
+        for base in {root.path, root.configured}
         if path.is_relative_to(base)
     ]
     if not matches:
-        raise KeptError("it lies below none of this node's weight folders")
-    place = min(matches, key=lambda found: len(found.names))
-    if not place.names:
-        raise KeptError("it is a weight folder itself")
+        raise RemovalError("it is outside this node's weight roots")
+    target = min(matches, key=lambda actual: len(actual.names))
+    if not target.names:
+        raise RemovalError("it is a weight root")
     if any(match.root.shared for match in matches):
-        raise KeptError("it lies in a folder that others use too")
-    if any(name.startswith(PRIVATE_PREFIX) for name in place.names):
-        raise KeptError("it is the agent's own")
-    if any(root.path.is_relative_to(place.path) for root in roots):
-        raise KeptError("another weight folder lies below it")
-    return place
+        raise RemovalError("it is in a shared weight root")
+    if any(name.startswith(PRIVATE_PREFIX) for name in target.names):
+        raise RemovalError("it is a temporary file of the agent")
+    if any(root.path.is_relative_to(target.path) for root in roots):
+        raise RemovalError("it contains another weight root")
+    return target
 
 
 def remove_weights(text: str, roots: list[WeightRoot], in_use: Iterable[str], proc_root: Path) -> int:
-    """Remove what the path names and return the bytes freed. Raises KeptError, and then nothing changed.
+    """Delete a file or directory under a non-shared weight root.
 
-    `in_use`: paths that shards were started with.
+    Args:
+        text: Absolute path to delete.
+        roots: All weight roots, including shared ones.
+        in_use: Paths that shards use.
+        proc_root: Location of /proc, for the mount table.
+
+    Returns:
+        The number of bytes freed.
+
+    Raises:
+        RemovalError: The path is protected or cannot be deleted.
     """
-    place = place_of(text, roots)
+    target = _parse_target(text, roots)
     try:
-        _refuse_use(place, in_use)
-        with _parent_of(place) as parent:
-            status = os.stat(place.names[-1], dir_fd=parent, follow_symlinks=False)
-            _refuse_kind(status, os.fstat(parent))
-            _refuse_mounts(place, proc_root)
-            _refuse_links(place, roots)
-            size = size_of(place.path)
-            _take_away(place.names[-1], parent, status)
+        _refuse_use(target, in_use)
+        with _parent_of(target) as parent:
+            status = os.stat(target.names[-1], dir_fd=parent, follow_symlinks=False)
+            _refuse_special_file(status, os.fstat(parent))
+            _refuse_mounts(target, proc_root)
+            _refuse_links(target, roots)
+            size = size_of(target.path)
+            _rename_and_delete(target.names[-1], parent, status)
     except FileNotFoundError:
-        raise KeptError("it is not there") from None
+        raise RemovalError("it does not exist") from None
     except OSError as error:
         if error.errno in {errno.ELOOP, errno.ENOTDIR}:
-            raise KeptError("a part of it is a link, or not a folder; name the path itself") from error
-        raise KeptError(f"it can't be removed: {error.strerror}") from error
-    log.info("Weights removed", path=str(place.path), bytes=size)
+            raise RemovalError("a part of it is a link, or not a folder; use the resolved path") from error
+        raise RemovalError(f"it can't be removed: {error.strerror}") from error
+    log.info("Weights removed", path=str(target.path), bytes=size)
     return size
 
 
 def empty_trash(roots: Iterable[WeightRoot]) -> None:
-    """Delete what an interrupted removal had already taken away."""
+    """Delete entries that an interrupted removal had already renamed."""
     for root in roots:
         if root.shared:
             continue
         for folder, folders, files in os.walk(root.path, followlinks=False):
             for name in [name for name in (*folders, *files) if _is_old_trash(name)]:
                 with suppress(OSError):
-                    descriptor = os.open(folder, _FOLDER)
+                    descriptor = os.open(folder, _DIRECTORY_FLAGS)
                     try:
                         _delete(name, descriptor)
                     finally:
@@ -120,78 +128,77 @@ def _is_old_trash(name: str) -> bool:
 
 
 @contextmanager
-def _parent_of(place: Place) -> Iterator[int]:
-    """The open folder that holds the last name. Raises OSError (ELOOP, ENOTDIR: a link is in the way)."""
-    descriptor = os.open(place.root.path, _FOLDER)
+def _parent_of(target: Target) -> Iterator[int]:
+    """Open the target's parent. A symbolic link in the path raises ELOOP or ENOTDIR."""
+    descriptor = os.open(target.root.path, _DIRECTORY_FLAGS)
     try:
         device = os.fstat(descriptor).st_dev
-        for name in place.names[:-1]:
-            inner = os.open(name, _FOLDER, dir_fd=descriptor)
+        for name in target.names[:-1]:
+            inner = os.open(name, _DIRECTORY_FLAGS, dir_fd=descriptor)
             os.close(descriptor)
             descriptor = inner
             if os.fstat(descriptor).st_dev != device:
-                raise KeptError("another file system is mounted on the way to it")
+                raise RemovalError("another file system is mounted on a parent directory")
         yield descriptor
     finally:
         os.close(descriptor)
 
 
-def _refuse_kind(status: os.stat_result, parent: os.stat_result) -> None:
+def _refuse_special_file(status: os.stat_result, parent: os.stat_result) -> None:
     if stat.S_ISLNK(status.st_mode):
-        raise KeptError("it is a link; name the path itself")
+        raise RemovalError("it is a link; use the resolved path")
     if not stat.S_ISREG(status.st_mode) and not stat.S_ISDIR(status.st_mode):
-        raise KeptError("it is neither a file nor a folder")
+        raise RemovalError("it is neither a file nor a folder")
     if status.st_dev != parent.st_dev:
-        raise KeptError("another file system is mounted there")
+        raise RemovalError("another file system is mounted there")
 
 
-def _refuse_use(place: Place, in_use: Iterable[str]) -> None:
-    """Whether a shard was started with it, with something in it, or with a folder of the root around it."""
+def _refuse_use(target: Target, in_use: Iterable[str]) -> None:
+    """Refuse if a shard uses the target, a path inside it, or an ancestor within the root."""
     for used in in_use:
         path = Path(used).resolve()
-        around = place.path.is_relative_to(path) and path.is_relative_to(place.root.path)
-        if path.is_relative_to(place.path) or around:
-            raise KeptError(f"a shard uses {shown(path)}")
+        is_ancestor = target.path.is_relative_to(path) and path.is_relative_to(target.root.path)
+        if path.is_relative_to(target.path) or is_ancestor:
+            raise RemovalError(f"a shard uses {printable_path(path)}")
 
 
-def _refuse_mounts(place: Place, proc_root: Path) -> None:
-    """Mounts in it, and on the way to it: a folder that was bound there may be of the same file system."""
+def _refuse_mounts(target: Target, proc_root: Path) -> None:
+    """Refuse mounts inside or above the target. Device numbers alone would miss bind mounts."""
     for mount in mount_points(proc_root):
-        if mount.is_relative_to(place.path) or (
-            place.path.is_relative_to(mount)
-            and mount != place.root.path
-            and mount.is_relative_to(place.root.path)
+        if mount.is_relative_to(target.path) or (
+            target.path.is_relative_to(mount)
+            and mount != target.root.path
+            and mount.is_relative_to(target.root.path)
         ):
-            raise KeptError(f"another file system is mounted at {mount}")
+            raise RemovalError(f"another file system is mounted at {mount}")
 
 
-def _refuse_links(place: Place, roots: Iterable[WeightRoot]) -> None:
-    """Whether a link elsewhere below the roots leads into it: then it is part of other weights too."""
+def _refuse_links(target: Target, roots: Iterable[WeightRoot]) -> None:
+    """Refuse if a symbolic link under any root points into the target."""
     for root in roots:
         for folder, folders, files in os.walk(root.path, followlinks=False):
             here = Path(folder)
-            if here == place.path:
+            if here == target.path:
                 folders.clear()
                 continue
             for name in (*folders, *files):
                 link = here / name
-                if link.is_symlink() and link != place.path and link.resolve().is_relative_to(place.path):
-                    raise KeptError(f"the link {shown(link)} leads to it")
+                if link.is_symlink() and link != target.path and link.resolve().is_relative_to(target.path):
+                    raise RemovalError(f"the link {printable_path(link)} points to it")
 
 
-def _take_away(name: str, parent: int, expected: os.stat_result) -> None:
-    """Rename it to a name of our own, check that it is what was looked at, and delete it."""
+def _rename_and_delete(name: str, parent: int, expected: os.stat_result) -> None:
     trash = f"{_OWN_TRASH}{secrets.token_hex(8)}"
     os.rename(name, trash, src_dir_fd=parent, dst_dir_fd=parent)
-    found = os.stat(trash, dir_fd=parent, follow_symlinks=False)
-    if (found.st_dev, found.st_ino) != (expected.st_dev, expected.st_ino):
+    actual = os.stat(trash, dir_fd=parent, follow_symlinks=False)
+    if (actual.st_dev, actual.st_ino) != (expected.st_dev, expected.st_ino):
         os.rename(trash, name, src_dir_fd=parent, dst_dir_fd=parent)
-        raise KeptError("it was replaced by something else meanwhile")
+        raise RemovalError("it was replaced by something else meanwhile")
     _delete(trash, parent)
 
 
 def _delete(name: str, parent: int) -> None:
-    """Delete a file or a folder of the open parent; a link in it is removed and not followed."""
+    """Delete a file or directory tree without following symbolic links."""
     if stat.S_ISDIR(os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode):
         shutil.rmtree(name, dir_fd=parent)
     else:

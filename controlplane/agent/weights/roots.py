@@ -1,4 +1,4 @@
-"""The folders that hold weights, and what in them counts as one set of weights."""
+"""Weight root directories and the inventory of the models in them."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 
 from akv.v1 import agent_pb2
 
-from controlplane.agent.discovery.disks import is_network, mount_of, mount_points
+from controlplane.agent.discovery.host import is_network, mount_of, mount_points
 from controlplane.agent.discovery.sysfs import entries
 from controlplane.base.logging import get_logger
 
-# Names that begin so are the agent's: half-fetched files and what is being removed.
+# Prefix of the agent's temporary files: partial downloads and pending deletions.
 PRIVATE_PREFIX = ".akv-"
 # Hugging Face's cache keeps its models one level deeper.
 _CONTAINERS = {"hub"}
 MAX_FILES = 1_000_000
-# All of them go in one message.
+# The inventory must fit into one message.
 MAX_SETS = 4096
 
 log = get_logger("weights")
@@ -27,58 +27,63 @@ log = get_logger("weights")
 
 @dataclass(frozen=True, slots=True)
 class WeightRoot:
-    """A folder of weights: resolved, and as the operator wrote it. Nothing is removed from a shared one."""
+    """A weights directory, both resolved and as configured. Nothing is deleted from a shared root."""
 
     path: Path
-    given: Path
+    configured: Path
     shared: bool
 
 
-def resolve_roots(given: Iterable[tuple[Path, bool]], proc_root: Path) -> list[WeightRoot]:
-    """The roots that exist; one on a network file system is shared, whatever its setting says."""
+def resolve_roots(configured: Iterable[tuple[Path, bool]], proc_root: Path) -> list[WeightRoot]:
+    """Resolve the roots that exist. A root on a network file system is always treated as shared."""
     mounts = mount_points(proc_root)
-    found = []
-    for path, shared in given:
+    roots = []
+    for path, shared in configured:
         resolved = path.resolve()
         if resolved.is_dir():
             network = is_network(mount_of(resolved, mounts)[1])
-            found.append(WeightRoot(resolved, path, shared or network))
-    return found
+            roots.append(WeightRoot(resolved, path, shared or network))
+    return roots
 
 
 def read_weights(roots: Iterable[WeightRoot]) -> list[agent_pb2.Weights]:
-    """The sets of weights below the roots, with their sizes on disk; at most MAX_SETS of them."""
-    found = [(root, path) for root in roots for path in units(root.path)]
-    if len(found) > MAX_SETS:
-        log.warning("Too many weights to tell", there=len(found), told=MAX_SETS, first=shown(found[0][1]))
+    """List up to MAX_SETS models under the roots, with their sizes on disk."""
+    models = [(root, path) for root in roots for path in _model_paths(root.path)]
+    if len(models) > MAX_SETS:
+        log.warning(
+            "Weights inventory truncated",
+            total=len(models),
+            limit=MAX_SETS,
+            first=printable_path(models[0][1]),
+        )
     return [
-        agent_pb2.Weights(path=shown(path), size_bytes=size_of(path), shared=root.shared)
-        for root, path in found[:MAX_SETS]
+        agent_pb2.Weights(path=printable_path(path), size_bytes=size_of(path), shared=root.shared)
+        for root, path in models[:MAX_SETS]
     ]
 
 
-def shown(path: Path) -> str:
-    """A path as text for messages, whose bytes that are no UTF-8 are written as `\\xff`."""
+def printable_path(path: Path) -> str:
+    """Format a path for a protobuf string, escaping bytes that are not valid UTF-8."""
     return os.fsencode(path).decode("utf-8", "backslashreplace")
 
 
-def units(root: Path) -> Iterator[Path]:
-    """The folders and files directly below a root, and below a `hub` in it; no links, nothing hidden."""
+def _model_paths(root: Path) -> Iterator[Path]:
+    """Yield the entries of a root and of its `hub` directory, except links and hidden files."""
     for path in entries(root):
         if path.name.startswith(".") or path.is_symlink():
             continue
         if path.name in _CONTAINERS and path.is_dir():
-            yield from (inner for inner in entries(path) if _is_unit(inner))
-        elif _is_unit(path):
+            yield from (inner for inner in entries(path) if _is_model(inner))
+        elif _is_model(path):
             yield path
 
 
-def _is_unit(path: Path) -> bool:
+def _is_model(path: Path) -> bool:
     return not path.name.startswith(".") and not path.is_symlink() and (path.is_dir() or path.is_file())
 
 
 def size_of(path: Path) -> int:
-    """Bytes on disk of a file or a whole folder; links are not followed and a file counts once."""
+    """Return disk usage in bytes. Symbolic links are skipped and hard links count once."""
     seen: set[tuple[int, int]] = set()
     total = 0
     for status in _walk(path):

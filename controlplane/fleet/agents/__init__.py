@@ -1,0 +1,1 @@
+"""Connections to node agents, and the commands and requests sent over them."""

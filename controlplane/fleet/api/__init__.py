@@ -1,0 +1,1 @@
+"""gRPC services for agents and operators."""

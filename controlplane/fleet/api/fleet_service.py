@@ -1,0 +1,255 @@
+"""gRPC handlers for FleetService, the operator API. A standby forwards every call to the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, cast
+
+import grpc
+from akv.v1 import fleet_pb2 as pb
+from akv.v1 import fleet_pb2_grpc
+
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import PermissionDenied, RequestError, Unauthenticated, Unavailable
+from controlplane.base.security.pki import Role
+from controlplane.base.security.tls import NoPeerError, peer_identity
+from controlplane.fleet.agents.requests import MAX_TEST_SECONDS, fabric_test_deadline
+from controlplane.fleet.api.operations import Operations
+from controlplane.fleet.term import LeaderTerm
+from controlplane.store.errors import StoreError
+
+# Marks a forwarded call. Prevents a loop when two hosts each believe that the other is the leader.
+FORWARDED_METADATA = "akv-forwarded-by"
+
+ChannelFactory = Callable[[str], grpc.aio.Channel]
+
+READ_SECONDS = 10.0
+CHANGE_SECONDS = 30.0
+AGENT_REQUEST_SECONDS = 200.0
+# Added to an agent request's deadline, so that the caller gets the error that names the unresponsive node.
+DEADLINE_MARGIN_SECONDS = 10.0
+# Trailing metadata naming the host that rejected the call, as in ClusterService.
+HOST_METADATA = "awide-host"
+
+R = TypeVar("R")
+
+log = get_logger("fleet-api")
+
+
+def insecure_channel(target: str) -> grpc.aio.Channel:
+    """Open a plaintext channel, for insecure mode only."""
+    return grpc.aio.insecure_channel(
+        target, options=[("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+    )
+
+
+class Forwarder:
+    """Lazily opened channel from a standby to the current leader."""
+
+    def __init__(self, host: str, channel: ChannelFactory) -> None:
+        self._host = host
+        self._open_channel = channel
+        self._target = ""
+        self._channel: grpc.aio.Channel | None = None
+
+    async def call(self, leader_api: str, method: str, request: Any, seconds: float) -> Any:
+        """Call a FleetService method on the leader.
+
+        Raises:
+            Unavailable: No leader is known.
+            AioRpcError: The call failed on the leader.
+        """
+        if not leader_api:
+            raise Unavailable("no leader is elected: retry in a few seconds")
+        channel = await self._channel_to(leader_api)
+        stub = fleet_pb2_grpc.FleetServiceStub(channel)
+        forwarded = ((FORWARDED_METADATA, self._host),)
+        return await getattr(stub, method)(request, timeout=seconds, metadata=forwarded)
+
+    async def close(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    async def _channel_to(self, leader_api: str) -> grpc.aio.Channel:
+        if self._channel is None or leader_api != self._target:
+            await self.close()
+            self._channel, self._target = self._open_channel(leader_api), leader_api
+        return self._channel
+
+
+class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
+    """Authorizes operator calls and runs them on the leader.
+
+    Args:
+        host: Name of this host.
+        term: Returns the current term, or None on a standby.
+        leader_api: Returns the leader's ADDR:PORT, if known.
+        forwarder: Sends calls to the leader.
+        require_identity: Reject callers without a certificate. False only in insecure mode.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        term: Callable[[], LeaderTerm | None],
+        leader_api: Callable[[], str],
+        forwarder: Forwarder,
+        *,
+        require_identity: bool,
+    ) -> None:
+        self._host = host
+        self._term = term
+        self._leader_api = leader_api
+        self._forwarder = forwarder
+        self._require_identity = require_identity
+
+    async def ListNodes(self, request: Any, context: Any) -> pb.ListNodesResponse:
+        return await self._run(
+            "ListNodes", request, context, READ_SECONDS, lambda ops: ops.list_nodes(self._host)
+        )
+
+    async def GetNode(self, request: Any, context: Any) -> pb.GetNodeResponse:
+        return await self._run(
+            "GetNode", request, context, READ_SECONDS, lambda ops: ops.get_node(request.node_id)
+        )
+
+    async def GetLogs(self, request: Any, context: Any) -> pb.GetLogsResponse:
+        return await self._run("GetLogs", request, context, CHANGE_SECONDS, lambda ops: ops.get_logs(request))
+
+    async def ListShards(self, request: Any, context: Any) -> pb.ListShardsResponse:
+        return await self._run(
+            "ListShards", request, context, READ_SECONDS, lambda ops: ops.list_shards(request.model)
+        )
+
+    async def ApplyModel(self, request: Any, context: Any) -> pb.ApplyModelResponse:
+        log.info("apply model requested", model=request.model.name, peer=context.peer())
+        return await self._run(
+            "ApplyModel", request, context, CHANGE_SECONDS, lambda ops: ops.apply_model(request.model)
+        )
+
+    async def GetModels(self, request: Any, context: Any) -> pb.GetModelsResponse:
+        return await self._run(
+            "GetModels", request, context, READ_SECONDS, lambda ops: ops.get_models(request.name)
+        )
+
+    async def DeleteModel(self, request: Any, context: Any) -> pb.DeleteModelResponse:
+        log.info("delete model requested", model=request.name, peer=context.peer())
+        return await self._run(
+            "DeleteModel", request, context, CHANGE_SECONDS, lambda ops: ops.delete_model(request.name)
+        )
+
+    async def ScaleModel(self, request: Any, context: Any) -> pb.ScaleModelResponse:
+        log.info("scale model requested", model=request.name, replicas=request.replicas, peer=context.peer())
+        return await self._run(
+            "ScaleModel",
+            request,
+            context,
+            CHANGE_SECONDS,
+            lambda ops: ops.scale_model(request.name, request.replicas),
+        )
+
+    async def DrainNode(self, request: Any, context: Any) -> pb.DrainNodeResponse:
+        log.info("drain node requested", node=request.node_id, undo=request.undo, peer=context.peer())
+        return await self._run(
+            "DrainNode",
+            request,
+            context,
+            CHANGE_SECONDS,
+            lambda ops: ops.drain_node(request.node_id, undo=request.undo),
+        )
+
+    async def SetEngines(self, request: Any, context: Any) -> pb.SetEnginesResponse:
+        if not request.show:
+            log.info(
+                "set engines requested", engines=[e.engine for e in request.engines], peer=context.peer()
+            )
+        return await self._run(
+            "SetEngines", request, context, CHANGE_SECONDS, lambda ops: ops.set_engines(request)
+        )
+
+    async def RemoveNodeWeights(self, request: Any, context: Any) -> pb.RemoveNodeWeightsResponse:
+        log.info("remove weights requested", node=request.node_id, peer=context.peer())
+        return await self._run(
+            "RemoveNodeWeights",
+            request,
+            context,
+            AGENT_REQUEST_SECONDS,
+            lambda ops: ops.remove_weights(request),
+        )
+
+    async def ForgetNode(self, request: Any, context: Any) -> pb.ForgetNodeResponse:
+        log.info("forget node requested", node=request.node_id, peer=context.peer())
+        return await self._run(
+            "ForgetNode", request, context, CHANGE_SECONDS, lambda ops: ops.forget_node(request.node_id)
+        )
+
+    async def ScanFabric(self, request: Any, context: Any) -> pb.ScanFabricResponse:
+        log.info("fabric scan requested", node=request.node_id, hca=request.hca, peer=context.peer())
+        return await self._run(
+            "ScanFabric", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.fabric.scan(request)
+        )
+
+    async def ListFabricMaps(self, request: Any, context: Any) -> pb.ListFabricMapsResponse:
+        return await self._run(
+            "ListFabricMaps", request, context, READ_SECONDS, lambda ops: ops.fabric.maps(request.fabric)
+        )
+
+    async def PairRails(self, request: Any, context: Any) -> pb.PairRailsResponse:
+        return await self._run(
+            "PairRails", request, context, READ_SECONDS, lambda ops: ops.fabric.pair(request)
+        )
+
+    async def TestRail(self, request: Any, context: Any) -> pb.TestRailResponse:
+        nodes = f"{request.client_node} {request.server_node}"
+        log.info("rail test requested", nodes=nodes, hca=request.rail.client_hca, peer=context.peer())
+        limit = fabric_test_deadline(min(request.seconds, MAX_TEST_SECONDS)) + DEADLINE_MARGIN_SECONDS
+        return await self._run("TestRail", request, context, limit, lambda ops: ops.fabric.test(request))
+
+    async def _run(
+        self,
+        method: str,
+        request: Any,
+        context: Any,
+        seconds: float,
+        work: Callable[[Operations], Awaitable[R]],
+    ) -> R:
+        """Run or forward a call within `seconds` or the caller's deadline, and map errors to gRPC status."""
+        remaining = context.time_remaining()
+        limit = seconds if remaining is None else min(seconds, remaining)
+        rejected_by = self._host
+        try:
+            self._authorize(context)
+            async with asyncio.timeout(limit):
+                term = self._term()
+                if term is not None:
+                    return await work(Operations(term))
+                return cast(R, await self._forward(method, request, context, limit))
+        except RequestError as error:
+            code, details = error.code, str(error)
+        except StoreError as error:
+            code, details = grpc.StatusCode.UNAVAILABLE, f"etcd: {error}; retry"
+        except grpc.aio.AioRpcError as error:
+            code, details = error.code(), error.details() or ""
+            rejected_by = str(dict(error.trailing_metadata() or ()).get(HOST_METADATA, self._leader_api()))
+        except TimeoutError:
+            code, details = grpc.StatusCode.DEADLINE_EXCEEDED, f"timed out after {limit:.1f} s; retry"
+        await context.abort(code, details, ((HOST_METADATA, rejected_by),))
+        raise AssertionError("abort always raises")
+
+    async def _forward(self, method: str, request: Any, context: Any, seconds: float) -> Any:
+        if any(key == FORWARDED_METADATA for key, _ in context.invocation_metadata()):
+            raise Unavailable(f"{self._host} is not the leader: retry in a few seconds")
+        return await self._forwarder.call(self._leader_api(), method, request, seconds)
+
+    def _authorize(self, context: Any) -> None:
+        """Allow admins, and hosts because they forward admins' calls."""
+        try:
+            peer = peer_identity(context)
+        except NoPeerError as error:
+            if not self._require_identity:
+                return
+            raise Unauthenticated(str(error)) from None
+        if peer.role not in {Role.ADMIN, Role.HOST}:
+            raise PermissionDenied(f"{peer} may not administer the fleet: use an admin's certificate")

@@ -1,0 +1,1 @@
+"""Node hardware, software and liveness, as reported by agents."""

@@ -1,0 +1,1 @@
+"""Placement, restart and eviction of model replicas."""
