@@ -39,7 +39,7 @@ async def bounded_process(
     merged: bool = False,
     environment: Mapping[str, str] | None = None,
     inherit: Sequence[int] = (),
-    shown: str = "",
+    display_name: str = "",
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """Start a command in a new session and kill its process group when the block exits.
 
@@ -54,7 +54,7 @@ async def bounded_process(
     Raises:
         CommandError: The command could not start or timed out.
     """
-    name = shown or command[0]
+    name = display_name or command[0]
     try:
         process = await asyncio.create_subprocess_exec(
             *command,

@@ -31,6 +31,16 @@ class Health(IntEnum):
     UNKNOWN = 2
 
 
+def _parse_health(value: object) -> Health:
+    # pydantic would read true as 1, so a malformed record could mark a card sick.
+    if type(value) is not int:
+        raise ValueError("must be 0, 1 or 2")
+    return Health(value)
+
+
+StrictHealth = Annotated[Health, PlainValidator(_parse_health)]
+
+
 @dataclass(frozen=True, slots=True)
 class RegistryEntry:
     """A card's immutable identity and join order, stored at `/cluster/cards/<serial>`."""
@@ -67,8 +77,8 @@ class HealthRecord:
     host: str
     device: str
     xdp_serial: NonEmptyStr
-    health_xdp: Health
-    last_known: Health
+    health_xdp: StrictHealth
+    last_known: StrictHealth
     since: FiniteFloat
     reason: str
 

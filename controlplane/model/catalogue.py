@@ -146,8 +146,8 @@ def check_model(spec: ModelSpec) -> ModelSpec:
     )
     if size > MAX_MODEL_BYTES:
         raise CatalogueError(
-            f"its texts are {size} bytes, at most {MAX_MODEL_BYTES} are allowed: put long ones into a file on "
-            "the nodes and name that"
+            f"its strings total {size} bytes, at most {MAX_MODEL_BYTES} are allowed: "
+            "move long values into a file on the nodes"
         )
     return spec
 

@@ -30,7 +30,7 @@ class ClusterEvent:
 
     number: int
     host: str
-    note: EventDetails
+    details: EventDetails
 
 
 class EventDeduplicator:
@@ -39,7 +39,7 @@ class EventDeduplicator:
     def __init__(self) -> None:
         self._last: dict[tuple[EventKind, str], str] = {}
 
-    def is_news(self, details: EventDetails) -> bool:
+    def is_new(self, details: EventDetails) -> bool:
         """Record an event and return True if it differs from the last one of the same kind and subject."""
         key = (details.kind, details.subject)
         if self._last.get(key) == details.text:

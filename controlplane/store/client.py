@@ -286,7 +286,7 @@ class EtcdClient:
             if not policy.live:
                 self.pool.quarantine(endpoint)
             raise _AttemptFailed(endpoint, policy, failed.text) from None
-        self.pool.answered(endpoint)
+        self.pool.mark_healthy(endpoint)
         self._track_cluster_id(endpoint, response.header)
         return response
 

@@ -1,4 +1,4 @@
-"""The cluster's records, written into a real etcd through its JSON gateway, not the client under test."""
+"""Write cluster records through etcd's JSON gateway, bypassing the client under test."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class ClusterRecords:
     cards: dict[str, TestCard] = field(default_factory=dict)
 
     def create(self) -> None:
-        """`/cluster/config`."""
+        """Write `/cluster/config`."""
         self.put(schema.CONFIG_KEY, codec.CONFIG.encode(ClusterConfig("test", 0.0, self.uuid)))
 
     def join(self, serial: str) -> TestCard:
@@ -61,7 +61,7 @@ class ClusterRecords:
         return card
 
     def list(self, card: TestCard) -> None:
-        """`/targets/<host>/cards/<device>`."""
+        """Write `/targets/<host>/cards/<device>`."""
         path = CardPath("tcp", "127.0.0.9", str(card.port))
         record = CardRecord(card.host, card.device, card.serial, card.nqn, "", (path,))
         self.put(schema.card_key(card.host, card.device), codec.CARD.encode(record))
@@ -80,7 +80,7 @@ class ClusterRecords:
         return moved
 
     def health(self, card: TestCard, health: Health) -> None:
-        """`/targets/<host>/health/<device>`."""
+        """Write `/targets/<host>/health/<device>`."""
         record = HealthRecord(card.host, card.device, card.serial, health, Health.HEALTHY, 0.0, "test")
         self.put(schema.health_key(card.host, card.device), codec.HEALTH.encode(record))
 

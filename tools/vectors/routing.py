@@ -1,7 +1,4 @@
-"""Vectors of hashes, routes, plans and keys, from the Python model; the C++ tests compute their own.
-
-64-bit numbers are hexadecimal strings, bytes are hexadecimal.
-"""
+"""Test vectors for slot plans and card keys, computed by the Python model. Hashes and bytes are hexadecimal."""
 
 from __future__ import annotations
 
@@ -9,10 +6,8 @@ import random
 from typing import Any
 
 from controlplane.model.cards import RegistryEntry
-from controlplane.model.hashing import LAYOUT_VERSION, SLOTS, fmix, mix64, slot_weight
 from controlplane.model.keys import card_key, db_index
-from controlplane.model.routing import affinity_index, dialog_id, slot_for_dialog
-from controlplane.model.slots import fingerprint, plan_slots
+from controlplane.model.slots import LAYOUT_VERSION, SLOTS, fingerprint, plan_slots, slot_weight
 
 SERIALS = ("L0P0", "L0P1", "L1P0", "L1P1", "S3CR3T-0042", "card_7.x", "a", "x" * 20, "L2P0", "L2P1")
 
@@ -21,31 +16,14 @@ def _u64(value: int) -> str:
     return f"0x{value:016x}"
 
 
-def _hashes(rng: random.Random) -> dict[str, Any]:
-    numbers = [0, 1, 2, (1 << 63), (1 << 64) - 1, *(rng.getrandbits(64) for _ in range(8))]
+def _hashes() -> dict[str, Any]:
     return {
-        "fmix": [{"x": _u64(x), "value": _u64(fmix(x))} for x in numbers],
-        "mix64": [
-            {"dialog": _u64(x), "slot": slot, "value": _u64(mix64(x, slot))}
-            for x in numbers[:6]
-            for slot in range(SLOTS)
-        ],
         "slot_weight": [
             {"serial": serial, "slot": slot, "value": _u64(slot_weight(serial, slot))}
             for serial in SERIALS
             for slot in range(SLOTS)
         ],
     }
-
-
-def _routes(rng: random.Random) -> list[dict[str, Any]]:
-    sets = [[], [3], [0, 1], [0, 2, 5, 7], [1, 2, 3, 4, 5, 6], list(range(SLOTS))]
-    dialogs = [0, (1 << 64) - 1, *(rng.getrandbits(64) for _ in range(14))]
-    return [
-        {"dialog": _u64(dialog), "routable": routable, "slot": slot_for_dialog(dialog, routable)}
-        for routable in sets
-        for dialog in dialogs
-    ]
 
 
 def _plan(serials: tuple[str, ...], join_seqs: list[int], num_dbs: int) -> dict[str, Any]:
@@ -86,14 +64,7 @@ def _keys(rng: random.Random) -> dict[str, Any]:
         for num_dbs in (1, 128)
         for engine_key in engine_keys
     ]
-    return {
-        "card_keys": card_keys,
-        "dialog_ids": [{"block_key": key.hex(), "dialog": _u64(dialog_id(key))} for key in engine_keys],
-        "affinity_index": [
-            {"block_tokens": tokens, "index": affinity_index(tokens)}
-            for tokens in (1, 16, 32, 64, 256, 512, 1024, 2048)
-        ],
-    }
+    return {"card_keys": card_keys}
 
 
 def routing_vectors() -> dict[str, Any]:
@@ -101,8 +72,7 @@ def routing_vectors() -> dict[str, Any]:
     rng = random.Random(20240607)
     return {
         "layout_version": LAYOUT_VERSION,
-        **_hashes(rng),
-        "routes": _routes(rng),
+        **_hashes(),
         "plans": _plans(rng),
         **_keys(rng),
     }

@@ -75,7 +75,7 @@ class CredentialFiles:
         """Return True if all three files exist."""
         return all(path.exists() for path in (self.ca, self.certificate, self.key))
 
-    def load(self, now: WallClock = utc_now, *, expired_too: bool = False) -> Credentials:
+    def load(self, now: WallClock = utc_now, *, allow_expired: bool = False) -> Credentials:
         """Read the files and verify that CA, certificate and key belong together.
 
         Args:
@@ -91,7 +91,7 @@ class CredentialFiles:
         certificate_pem = _read(self.certificate)
         certificate = _checked(self.certificate, lambda: load_certificate(certificate_pem))
         identity = _checked(self.certificate, lambda: identity_of(certificate_pem))
-        if not expired_too:
+        if not allow_expired:
             _checked(self.certificate, lambda: check_validity(certificate, moment))
         _check_issuer(self.certificate, certificate, self.ca, authority)
         private = read_private(self.key)

@@ -23,7 +23,7 @@ class IdentifyError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Identified:
+class SubsystemIdentity:
     """Identify data of an NVMe subsystem. `namespaces` holds sorted UUIDs or NGUIDs."""
 
     serial: str
@@ -33,13 +33,13 @@ class Identified:
 
 
 @dataclass(frozen=True, slots=True)
-class CardIdentify:
+class CardIdentifier:
     """Runner for `akv-nvme`. `timeout` is in seconds per call."""
 
     command: Sequence[str] = ("akv-nvme",)
     timeout: float = 3.0
 
-    async def ask(self, path: CardPath, nqn: str) -> Identified:
+    async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         """Identify the subsystem `nqn` at one address.
 
         Raises:
@@ -60,7 +60,7 @@ class CardIdentify:
                 last_line[0].removeprefix("akv-nvme: ")[:200] if last_line else f"exit code {result.code}"
             )
             raise IdentifyError("".join(c if c.isprintable() else "?" for c in message))
-        return parse_identified(result.output)
+        return parse_identity(result.output)
 
 
 def program(name: str) -> str:
@@ -69,7 +69,7 @@ def program(name: str) -> str:
     return shutil.which(name) or (str(sibling) if sibling.is_file() else name)
 
 
-def parse_identified(output: bytes) -> Identified:
+def parse_identity(output: bytes) -> SubsystemIdentity:
     """Parse the JSON output of `akv-nvme identify`.
 
     Raises:
@@ -83,7 +83,9 @@ def parse_identified(output: bytes) -> Identified:
         serial, nqn = _text(document, "serial").strip(), _text(document, "nqn")
         if not all(text.isprintable() for text in (serial, nqn, *map(str, names))):
             raise IdentifyError("the card's serial or name has unprintable characters")
-        return Identified(serial, nqn, document["multi_controller"] is True, tuple(sorted(map(str, names))))
+        return SubsystemIdentity(
+            serial, nqn, document["multi_controller"] is True, tuple(sorted(map(str, names)))
+        )
     except (ValueError, KeyError, TypeError, RecursionError):
         raise IdentifyError("akv-nvme printed invalid JSON") from None
 

@@ -36,8 +36,8 @@ async def test_events_are_numbered_and_trimmed(client: EtcdClient) -> None:
     assert len(events) == EVENTS_KEPT
     numbers = [event.number for event in events]
     assert numbers == list(range(numbers[0], numbers[0] + EVENTS_KEPT))
-    assert events[-1].note.text == f"event {numbers[-1] - 1}"
-    assert (events[-1].host, events[-1].note.kind, events[-1].note.time) == ("h1", "card", 5.0)
+    assert events[-1].details.text == f"event {numbers[-1] - 1}"
+    assert (events[-1].host, events[-1].details.kind, events[-1].details.time) == ("h1", "card", 5.0)
 
 
 async def test_concurrent_appends_lose_nothing(etcd: EtcdCluster) -> None:
@@ -48,7 +48,7 @@ async def test_concurrent_appends_lose_nothing(etcd: EtcdCluster) -> None:
 
     await asyncio.gather(*map(append, range(4)))
     async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
-        texts = [event.note.text for event in await read_events(client)]
+        texts = [event.details.text for event in await read_events(client)]
     assert sorted(texts) == sorted(f"{number}.{step}" for number in range(4) for step in range(3))
 
 
@@ -56,9 +56,9 @@ async def test_invalid_event_is_skipped(client: EtcdClient) -> None:
     await append_events(client, "h1", [card_event("good")])
     for key, value in ((b"/events/00000000000000000002", b"{"), (b"/events/x", b"{}")):
         await client.txn([], [kv.put(key, value)])
-    assert [event.note.text for event in await read_events(client)] == ["good"]
+    assert [event.details.text for event in await read_events(client)] == ["good"]
     await append_events(client, "h1", [card_event("after it")])
-    assert [(e.number, e.note.text) for e in await read_events(client)] == [(1, "good"), (3, "after it")]
+    assert [(e.number, e.details.text) for e in await read_events(client)] == [(1, "good"), (3, "after it")]
 
 
 class Link(EtcdConnection):
@@ -88,8 +88,8 @@ async def test_log_buffers_during_outage_and_reports_drops(client: EtcdClient) -
     await log.cycle()
     events = await read_events(client)
     assert len(events) == QUEUE_LENGTH + 1
-    assert events[0].note.text.startswith("5 older events of h1 were dropped")
-    assert [event.note.text for event in events[1:]] == [
+    assert events[0].details.text.startswith("5 older events of h1 were dropped")
+    assert [event.details.text for event in events[1:]] == [
         f"event {number}" for number in range(5, QUEUE_LENGTH + 5)
     ]
 

@@ -79,5 +79,5 @@ async def test_last_output_keeps_the_tail() -> None:
 
 async def test_start_error_uses_display_name() -> None:
     with pytest.raises(CommandError, match=r"^pip install can't be run: "):
-        async with bounded_process(["/nowhere/x"], 1, shown="pip install"):
+        async with bounded_process(["/nowhere/x"], 1, display_name="pip install"):
             raise AssertionError("the block must not run")

@@ -68,9 +68,9 @@ async def test_error_lists_every_host(member_hosts: list[ClusterHost]) -> None:
     ("url", "message"),
     [
         ("https://127.0.0.1:2379", "must begin with http://"),
-        ("http://192.0.2.1:2379", "no loopback address"),
+        ("http://192.0.2.1:2379", "not a loopback address"),
         ("http://127.0.0.1", "an invalid etcd address"),
-        ("http://storage-1:2379", "no loopback address"),
+        ("http://storage-1:2379", "not a loopback address"),
     ],
 )
 async def test_unsafe_member_urls_are_rejected(

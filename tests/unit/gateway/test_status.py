@@ -47,7 +47,7 @@ def test_status_reports_cards_in_use() -> None:
     assert 'xkv_gateway_storage_group_active{group="odd\\"\\\\\\n"} 0.0' in lines
     assert "xkv_gateway_cluster_slots_moved 2.0" in lines
     assert 'xkv_gateway_storage_group_state{group="L0P0",state="live"} 1.0' in lines
-    assert 'xkv_gateway_storage_group_fault{group="L0P0",fault="slow"} 1.0' in lines
+    assert 'xkv_gateway_storage_group_fault{fault="slow",group="L0P0"} 1.0' in lines
     assert 'xkv_gateway_storage_group_timeouts_total{group="L0P0"} 4.0' in lines
     assert 'xkv_gateway_dataplane_counter_total{name="misses"} 9.0' in lines
     assert "xkv_gateway_cluster_last_answer_timestamp_seconds 1.70000000025e+09" in lines

@@ -67,8 +67,8 @@ def test_repeated_event_is_suppressed() -> None:
         EventDetails("health", "L0P0", "is sick", 1.0),
         EventDetails("health", "L0P0", "is healthy", 2.0),
     )
-    assert [deduplicator.is_news(n) for n in (sick, sick, healthy, sick)] == [True, False, True, True]
-    assert deduplicator.is_news(replace(sick, kind="alarm"))
+    assert [deduplicator.is_new(n) for n in (sick, sick, healthy, sick)] == [True, False, True, True]
+    assert deduplicator.is_new(replace(sick, kind="alarm"))
     for number in range(EVENTS_KEPT):
-        assert deduplicator.is_news(EventDetails("card", f"C{number}", "x", 0.0))
-    assert deduplicator.is_news(sick), "the memory is bounded"
+        assert deduplicator.is_new(EventDetails("card", f"C{number}", "x", 0.0))
+    assert deduplicator.is_new(sick), "the memory is bounded"

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from controlplane.model.slots import fmix
 from tests.support.paths import REPO_ROOT
 from tools.vectors.routing import routing_vectors
 
@@ -40,8 +39,3 @@ def test_matching_is_stable() -> None:
                 card_prefers_slot = weights[serial, slot] > weights[serial, own]
                 slot_prefers_card = rival is None or weights[serial, slot] > weights[rival, slot]
                 assert not (card_prefers_slot and slot_prefers_card)
-
-
-def test_published_constants_of_splitmix64() -> None:
-    """splitmix64 seeded with 0 gives 0xe220a8397b1dcdaf first: its finalizer over the golden ratio."""
-    assert fmix(0x9E3779B97F4A7C15) == 0xE220A8397B1DCDAF

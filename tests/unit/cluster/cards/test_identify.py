@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.nvme import CardPath
-from controlplane.cluster.cards.identify import CardIdentify, IdentifyError, parse_identified
+from controlplane.cluster.cards.identify import CardIdentifier, IdentifyError, parse_identity
 
 GOOD: dict[str, Any] = {
     "serial": "L0P0 ",
@@ -21,7 +21,7 @@ PATH = CardPath("tcp", "127.0.0.1", "4420")
 
 
 def test_valid_output_is_parsed() -> None:
-    found = parse_identified(json.dumps(GOOD).encode())
+    found = parse_identity(json.dumps(GOOD).encode())
     assert (found.serial, found.namespaces, found.multi_controller) == ("L0P0", ("a", "b"), False)
 
 
@@ -37,7 +37,7 @@ def test_valid_output_is_parsed() -> None:
 )
 def test_malformed_or_unprintable_output_is_rejected(change: dict[str, Any]) -> None:
     with pytest.raises(IdentifyError) as refused:
-        parse_identified(json.dumps(GOOD | change).encode())
+        parse_identity(json.dumps(GOOD | change).encode())
     assert str(refused.value).isprintable()
 
 
@@ -46,4 +46,4 @@ async def test_error_output_is_sanitised(tmp_path: Path) -> None:
     program.write_text("#!/bin/sh\nprintf 'akv-nvme: it says \\033[2J\\007\\n' >&2\nexit 1\n")
     program.chmod(0o755)
     with pytest.raises(IdentifyError, match=r"^it says \?\[2J\?$"):
-        await CardIdentify((str(program),)).ask(PATH, "nqn.2026-01.test:L0P0")
+        await CardIdentifier((str(program),)).identify(PATH, "nqn.2026-01.test:L0P0")
