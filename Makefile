@@ -75,14 +75,13 @@ properties: setup ## Property tests with fresh random examples
 
 check: test test-e2e tsan tidy fuzz properties ## test and test-e2e, plus TSan, clang-tidy and fuzzing
 
-bench: setup ## One figure of docs/performance.md (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); alone: their names
-	@$(BIN)/python -m bench.figures $(or $(WHAT),--help) $(if $(QUICK),--quick) \
+bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list them
+	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \
 	  $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
 
-performance: ## Write tables and plots of docs/performance.md from the figures in build/bench
+performance: ## Write tables and plots of docs/performance.md from the results in build/bench
 	@tools/setup plots
-	@$(BIN)/python -m bench.figures.page build/bench docs/performance.md
-	@$(BIN)/python -m bench.figures.plot build/bench docs/plots
+	@$(BIN)/python -m bench.publish
 
 lab: ## A real engine under the agent; the initiator against Linux nvmet in a virtual machine
 	@tools/setup lab

@@ -1,1 +1,1 @@
-"""Benchmarks and trace replay of the card cluster (the akv-bench program)."""
+"""Benchmarks. They are not installed; run `python -m bench` from the repository root."""

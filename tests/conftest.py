@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -62,15 +63,6 @@ def loopback_net() -> LoopbackNet:
     return LoopbackNet.pick()
 
 
-@pytest.fixture
-def agent_folder(tmp_path: Path) -> Iterator[Path]:
-    """A folder for an agent whose state is in `state` there; what it left running is ended after the test."""
-    from tests.support.shards import end_all  # noqa: PLC0415 - of the agent's tests alone
-
-    yield tmp_path
-    end_all(tmp_path / "state" / "shards")
-
-
 @pytest.fixture(params=["python", "native"])
 def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Each of the client's implementations: what `connect` makes here and in child processes."""
@@ -98,3 +90,10 @@ def etcd_cluster(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[EtcdClus
     """A fresh cluster of three members for fault injection."""
     with run_etcd(tmp_path / "etcd", 3, loopback_net) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def short_path() -> Iterator[Path]:
+    """A temporary directory that, unlike `tmp_path`, leaves room for nested Unix socket paths."""
+    with tempfile.TemporaryDirectory(prefix="akv-test-") as directory:
+        yield Path(directory)

@@ -1,1 +1,1 @@
-"""Other caches beside ours on this machine, in one run and interleaved: `make bench WHAT=peers`."""
+"""Runs akv and other caches behind one interface, so that they can be compared."""

@@ -1,4 +1,4 @@
-"""Puts the peers' programs and clients into a folder of their own: wheels, and Debian packages unpacked."""
+"""Installs the peer caches into their own directory, without touching the system."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-# `mooncake-transfer-engine` itself links CUDA's driver, which is not here; its twin without links one
-# library of the CUDA runtime all the same.
+from bench.results import BenchmarkError
+
+# Mooncake's non-CUDA build needs no GPU driver, but still links libcudart.
 WHEELS = {
     "mooncake": ("mooncake-transfer-engine-non-cuda==0.3.13", "nvidia-cuda-runtime-cu12", "requests"),
     "lmcache-resp": ("torch==2.13.0", "numpy"),
     "redis-py": ("redis==8.1.0", "hiredis==3.5.0"),
 }
-# Without its dependencies: its native client needs torch alone.
+# Installed with --no-deps: its native client needs only torch.
 LMCACHE = "lmcache==0.5.6"
 REDIS_PACKAGES = (
     "redis-server",
@@ -26,69 +27,66 @@ REDIS_PACKAGES = (
     "lua-bitop",
     "lua-cjson",
 )
-_SECONDS = 1800.0
-
-
-class InstallError(Exception):
-    """A peer could not be installed; the text is what the installing program said."""
 
 
 @dataclass(frozen=True)
-class Place:
-    """Where the peers are."""
+class Installation:
+    """A virtual environment and a tree of unpacked Debian packages."""
 
     directory: Path
 
     @property
     def python(self) -> Path:
-        """The interpreter of the virtual environment."""
         return self.directory / "venv/bin/python"
 
     @property
     def cuda_runtime(self) -> Path:
-        """The folder of libcudart."""
         [folder] = (self.directory / "venv/lib").glob("python3*/site-packages/nvidia/cuda_runtime/lib")
         return folder
 
     @property
+    def mooncake_master(self) -> Path:
+        [program] = (self.directory / "venv/lib").glob("python3*/site-packages/mooncake/mooncake_master")
+        return program
+
+    @property
     def debian(self) -> Path:
-        """The root of the unpacked packages."""
         return self.directory / "debian"
 
 
-def install(directory: Path, peers: Sequence[str]) -> Place:
-    """Install what `peers` need; a second call finds it there. Raises InstallError."""
-    place = Place(directory.resolve())
-    place.directory.mkdir(parents=True, exist_ok=True)
-    if not place.python.exists():
-        _run(sys.executable, "-m", "venv", str(place.directory / "venv"))
+def install(directory: Path, peers: Sequence[str]) -> Installation:
+    """Install the named peers unless they are already present."""
+    installation = Installation(directory.resolve())
+    installation.directory.mkdir(parents=True, exist_ok=True)
+    if not installation.python.exists():
+        run_command(sys.executable, "-m", "venv", str(installation.directory / "venv"))
     wheels = [wheel for peer in peers for wheel in WHEELS.get(peer, ())]
     if wheels:
-        _run(str(place.python), "-m", "pip", "install", "-q", *wheels)
+        run_command(str(installation.python), "-m", "pip", "install", "-q", *wheels)
     if "lmcache-resp" in peers:
-        _run(str(place.python), "-m", "pip", "install", "-q", "--no-deps", LMCACHE)
+        run_command(str(installation.python), "-m", "pip", "install", "-q", "--no-deps", LMCACHE)
     if {"lmcache-resp", "redis-py"} & set(peers):
-        _unpack(place, REDIS_PACKAGES)
-    return place
+        _unpack(installation, REDIS_PACKAGES)
+    return installation
 
 
-def _unpack(place: Place, packages: Sequence[str]) -> None:
-    """Unpack without installing, so that no service is started. apt-get checks what it downloads."""
-    if (place.debian / "usr/bin/redis-server").exists():
+def _unpack(installation: Installation, packages: Sequence[str]) -> None:
+    """Unpack Debian packages instead of installing them, so that no service starts."""
+    if (installation.debian / "usr/bin/redis-server").exists():
         return
-    downloads = place.directory / "packages"
+    downloads = installation.directory / "packages"
     downloads.mkdir(exist_ok=True)
-    _run("apt-get", "download", "-q", *packages, directory=downloads)
+    run_command("apt-get", "download", "-q", *packages, directory=downloads)
     for package in downloads.glob("*.deb"):
-        _run("dpkg-deb", "-x", str(package), str(place.debian))
+        run_command("dpkg-deb", "-x", str(package), str(installation.debian))
 
 
-def _run(*command: str, directory: Path | None = None) -> None:
+def run_command(*arguments: object, directory: Path | None = None, timeout: float = 1800.0) -> str:
+    """Return a command's output. Raises BenchmarkError if it fails or times out."""
+    command = [str(argument) for argument in arguments]
     try:
-        done = subprocess.run(
-            command, cwd=directory, capture_output=True, text=True, timeout=_SECONDS, check=False
-        )
-    except subprocess.TimeoutExpired:
-        raise InstallError(f"{' '.join(command)}: not done within {_SECONDS:.0f} s") from None
-    if done.returncode != 0:
-        raise InstallError(f"{' '.join(command)}: {done.stderr.strip() or done.stdout.strip()}")
+        return subprocess.run(
+            command, cwd=directory, capture_output=True, text=True, timeout=timeout, check=True
+        ).stdout
+    except (subprocess.TimeoutExpired, subprocess.CalledProcessError) as error:
+        raise BenchmarkError(f"{error}\n{error.stderr or error.stdout!s}") from None

@@ -1,1 +1,1 @@
-"""One module for each cache that is measured; each runs in the virtual environment that has its client."""
+"""One adapter per cache. Each is imported only by the worker whose environment has its dependencies."""

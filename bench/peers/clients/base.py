@@ -1,44 +1,35 @@
-"""What a measured cache offers to the worker. Standard library only: it runs in the peers' environment."""
+"""The interface between the benchmark worker and a cache's client."""
 
 from __future__ import annotations
 
 import mmap
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 
 
-class Cache(ABC):
-    """One client of one cache. A call ends when its whole batch is done; a failed one raises.
+class CacheClient(ABC):
+    """Transfers whole batches between a cache and `blocks`, and raises an exception on a miss or error.
 
-    `memory` is the engine's host memory: blocks are put from it and got into it, at `offsets`.
+    Attributes:
+        memory: Stands in for an engine's host memory.
+        blocks: One slice of `memory` per key of a batch.
     """
 
-    def __init__(self, memory: mmap.mmap) -> None:
-        self.memory = memory
+    def __init__(self, memory_bytes: int) -> None:
+        self.memory = memoryview(mmap.mmap(-1, memory_bytes))
+        self.blocks: list[memoryview] = []
+
+    def prepare(self, size: int, batch: int) -> None:
+        """Lay out the blocks and fault in their pages. Not timed."""
+        self.blocks = [self.memory[index * size : (index + 1) * size] for index in range(batch)]
+        for block in self.blocks:
+            block[:] = b"\1" * size
 
     @abstractmethod
-    def put(self, keys: Sequence[str], offsets: Sequence[int], size: int) -> None:
-        """Store `size` bytes from each offset under its key."""
+    def put(self, keys: list[str]) -> None: ...
 
     @abstractmethod
-    def get(self, keys: Sequence[str], offsets: Sequence[int], size: int) -> None:
-        """Read the value of each key to its offset. Raises LookupError for a miss."""
+    def get(self, keys: list[str]) -> None: ...
 
     @abstractmethod
-    def exists(self, keys: Sequence[str]) -> int:
-        """How many of the keys are there."""
-
-    @abstractmethod
-    def clear(self, keys: Sequence[str]) -> None:
-        """Remove the keys, so that the next case has room; not measured."""
-
-    def fill(self, offsets: Sequence[int], size: int) -> None:  # noqa: B027
-        """Take the memory's content over, where the cache has memory of its own; not measured."""
-
-    def views(self, offsets: Sequence[int], size: int) -> list[memoryview]:
-        """Where the blocks are that are put and got; not measured."""
-        memory = memoryview(self.memory)
-        return [memory[offset : offset + size] for offset in offsets]
-
-    def close(self) -> None:  # noqa: B027
-        """End the client."""
+    def delete(self, keys: list[str]) -> None:
+        """Free the space for the next case. Not timed."""

@@ -1,71 +1,59 @@
-"""Mooncake Store: a client without a segment of its own, values on a storage process, TCP between them."""
+"""Mooncake Store over TCP with registered memory. Run as a module, this is the storage node."""
 
 from __future__ import annotations
 
 import ctypes
-import mmap
+import signal
 import sys
-from collections.abc import Sequence
 
 from mooncake.store import MooncakeDistributedStore
 
-from bench.peers.clients.base import Cache
+from bench.peers.clients.base import CacheClient
 
-LOCAL_BUFFER = 64 << 20
+_LOCAL_BUFFER_BYTES = 64 << 20
 
 
-def open_store(host: str, metadata: str, master: str, segment: int) -> MooncakeDistributedStore:
-    """A store of this process that gives `segment` bytes to the cluster."""
+def _open_store(
+    segment_bytes: int, endpoint: str, metadata_url: str, master: str
+) -> MooncakeDistributedStore:
     store = MooncakeDistributedStore()
-    code = store.setup(host, metadata, segment, LOCAL_BUFFER, "tcp", "", master)
-    if code != 0:
-        raise OSError(f"Mooncake's setup at {host} answered {code}")
+    if code := store.setup(endpoint, metadata_url, segment_bytes, _LOCAL_BUFFER_BYTES, "tcp", "", master):
+        raise OSError(f"Mooncake setup returned {code}")
     return store
 
 
-class Mooncake(Cache):
-    """Batches by put_from and get_into on registered memory."""
+def _address(view: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(view))
 
-    def __init__(self, memory: mmap.mmap, host: str, metadata: str, master: str) -> None:
-        super().__init__(memory)
-        self._store = open_store(host, metadata, master, 0)
-        self._view = (ctypes.c_char * len(memory)).from_buffer(memory)
-        self._base = ctypes.addressof(self._view)
-        if self._store.register_buffer(self._base, len(memory)) != 0:
-            raise OSError("Mooncake did not register the memory")
 
-    def put(self, keys: Sequence[str], offsets: Sequence[int], size: int) -> None:
-        addresses = [self._base + offset for offset in offsets]
-        codes = self._store.batch_put_from(list(keys), addresses, [size] * len(addresses))
+class Client(CacheClient):
+    """Contributes no segment, so every value travels to the storage node."""
+
+    def __init__(self, memory_bytes: int, *addresses: str) -> None:
+        super().__init__(memory_bytes)
+        self._store = _open_store(0, *addresses)
+        if code := self._store.register_buffer(_address(self.memory), memory_bytes):
+            raise OSError(f"register_buffer returned {code}")
+
+    def prepare(self, size: int, batch: int) -> None:
+        super().prepare(size, batch)
+        self._addresses, self._sizes = list(map(_address, self.blocks)), [size] * batch
+
+    def put(self, keys: list[str]) -> None:
+        codes = self._store.batch_put_from(keys, self._addresses, self._sizes)
         if any(codes):
-            raise OSError(f"Mooncake's put answered {sorted(set(codes))}")
+            raise OSError(f"batch_put_from returned {set(codes)}")
 
-    def get(self, keys: Sequence[str], offsets: Sequence[int], size: int) -> None:
-        addresses = [self._base + offset for offset in offsets]
-        lengths = self._store.batch_get_into(list(keys), addresses, [size] * len(addresses))
-        if any(length != size for length in lengths):
-            raise LookupError(f"Mooncake's get answered {sorted(set(lengths))}")
+    def get(self, keys: list[str]) -> None:
+        lengths = self._store.batch_get_into(keys, self._addresses, self._sizes)
+        if list(lengths) != self._sizes:
+            raise LookupError(f"batch_get_into returned {set(lengths)}")
 
-    def exists(self, keys: Sequence[str]) -> int:
-        return sum(code == 1 for code in self._store.batch_is_exist(list(keys)))
-
-    def clear(self, keys: Sequence[str]) -> None:
-        self._store.remove_all()
-
-    def close(self) -> None:
-        self._store.unregister_buffer(self._base)
-        self._store.close()
-        del self._view
-
-
-def main() -> None:
-    """The storage process: gives its segment to the cluster until its input ends."""
-    host, metadata, master, segment = sys.argv[1:]
-    store = open_store(host, metadata, master, int(segment))
-    print("ready", flush=True)
-    sys.stdin.read()
-    store.close()
+    def delete(self, keys: list[str]) -> None:
+        self._store.remove_all(True)  # Forced: recently read values still hold a lease.
 
 
 if __name__ == "__main__":
-    main()
+    storage = _open_store(int(sys.argv[1]), *sys.argv[2:])
+    print("storage node ready", flush=True)
+    signal.pause()

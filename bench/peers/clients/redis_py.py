@@ -1,43 +1,26 @@
-"""redis-py with hiredis on Redis' Unix socket, a pipeline for each batch."""
+"""redis-py with hiredis: pipelined SET, and MGET."""
 
 from __future__ import annotations
 
-import mmap
-from collections.abc import Sequence
-
 import redis
 
-from bench.peers.clients.base import Cache
+from bench.peers.clients.base import CacheClient
 
 
-class RedisPy(Cache):
-    """MGET and a pipeline of SET."""
+class Client(CacheClient):
+    def __init__(self, memory_bytes: int, host: str, port: str) -> None:
+        super().__init__(memory_bytes)
+        self._client = redis.Redis(host, int(port), socket_timeout=60.0)
 
-    def __init__(self, memory: mmap.mmap, socket: str) -> None:
-        super().__init__(memory)
-        self._client = redis.Redis(unix_socket_path=socket, socket_timeout=60.0)
-
-    def put(self, keys: Sequence[str], offsets: Sequence[int], size: int) -> None:
+    def put(self, keys: list[str]) -> None:
         pipeline = self._client.pipeline(transaction=False)
-        for key, offset in zip(keys, offsets, strict=True):
-            pipeline.set(key, self.memory[offset : offset + size])
-        if not all(pipeline.execute()):
-            raise OSError("Redis did not store a value")
+        for key, block in zip(keys, self.blocks, strict=True):
+            pipeline.set(key, block)
+        pipeline.execute()
 
-    def get(self, keys: Sequence[str], offsets: Sequence[int], size: int) -> None:
-        for value, offset in zip(self._client.mget(list(keys)), offsets, strict=True):
-            if value is None or len(value) != size:
-                raise LookupError("Redis missed a key")
-            self.memory[offset : offset + size] = value
+    def get(self, keys: list[str]) -> None:
+        for value, block in zip(self._client.mget(keys), self.blocks, strict=True):
+            block[:] = value
 
-    def exists(self, keys: Sequence[str]) -> int:
-        pipeline = self._client.pipeline(transaction=False)
-        for key in keys:
-            pipeline.exists(key)
-        return sum(pipeline.execute())
-
-    def clear(self, keys: Sequence[str]) -> None:
-        self._client.flushall()
-
-    def close(self) -> None:
-        self._client.close()
+    def delete(self, keys: list[str]) -> None:
+        self._client.delete(*keys)

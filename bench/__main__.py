@@ -1,0 +1,81 @@
+"""Run benchmarks, print their medians, and save every sample as JSON."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from akv_client import ClientError
+from rich.console import Console
+from rich.markdown import Markdown
+
+from bench.options import Options
+from bench.results import BenchmarkError, Result
+from bench.suites import faults, idle, initiator, lookup, read_cache, trace, transfer
+from controlplane.local import LocalClusterError
+
+SUITES: dict[str, Callable[[Options, Result], None]] = {
+    "transfer": transfer.run,
+    "peers": transfer.run_peers,
+    "lookup": lookup.run,
+    "trace": trace.run,
+    "read-cache": read_cache.run,
+    "cache-policy": read_cache.run_policy,
+    "faults": faults.run,
+    "idle": idle.run,
+    "initiator": initiator.run,
+}
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parsed = vars(_parser().parse_args(arguments))
+    names, output = parsed.pop("suites"), parsed.pop("output")
+    parsed["repeats"] = parsed["repeats"] or (1 if parsed["quick"] else 5)
+    options = Options(**parsed)
+    for name in names:
+        result = Result(suite=name, quick=options.quick)
+        try:
+            SUITES[name](options, result)
+        except (BenchmarkError, LocalClusterError, ClientError, OSError, ValueError) as error:
+            sys.exit(f"bench {name}: {error}")
+        Console(width=160).print(Markdown(result.markdown()))
+        print(f"Saved {result.save(output)}")
+
+
+def _parser() -> argparse.ArgumentParser:
+    listing = "\n".join(f"  {name:13} {str(run.__doc__).splitlines()[0]}" for name, run in SUITES.items())
+    parser = argparse.ArgumentParser(
+        "python -m bench",
+        description=__doc__,
+        epilog=f"benchmarks:\n{listing}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("suites", nargs="+", choices=SUITES, metavar="NAME")
+    add("--repeats", type=_positive, help="samples per case (default: 5)")
+    add("--quick", action="store_true", help="a short smoke test, whose results are never published")
+    add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
+    add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator)")
+    add("--batches", type=_sizes, help="blocks per call or queue depths, such as 1,32")
+    add("--systems", type=lambda text: text.split(","), help="columns to measure (transfer, peers)")
+    add("--trace", type=Path, help="default: Mooncake's conversation trace if present, or a synthetic one")
+    add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
+    add("--spdk", type=Path, help="a built SPDK source tree to compare with (initiator)")
+    return parser
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"expected a positive integer, got {text!r}")
+    return int(text)
+
+
+def _sizes(text: str) -> list[int]:
+    shifts = {"K": 10, "M": 20}
+    return [_positive(part.rstrip("KM")) << shifts.get(part[-1], 0) for part in text.upper().split(",")]
+
+
+if __name__ == "__main__":
+    main()

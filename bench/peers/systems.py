@@ -1,0 +1,141 @@
+"""Starts the servers and the client process of each measured system, on loopback."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from multiprocessing import connection
+from pathlib import Path
+from typing import Any
+
+from bench.peers.install import install
+from bench.results import REPO_ROOT, BenchmarkError, require
+from controlplane.local import LocalCluster
+from controlplane.local.process import Process, find_program, free_port, wait_until
+
+HOST = "127.0.0.1"
+BASELINE = "raw-socket"
+# "-py" disables the client's native extension, and "-nocache" the gateway's read cache.
+AKV_PATHS = (
+    "region-nocache",
+    *(path + suffix for path in ("region", "buffers", "lists", "tcp") for suffix in ("", "-py")),
+)
+PEERS = ("mooncake", "lmcache-resp", "redis-py")
+_CASE_TIMEOUT = 300.0
+
+
+@dataclass
+class System:
+    worker: Process
+    channel: connection.Connection[Any, Any]
+    servers: Sequence[Process]
+
+    def run_case(self, size: int, batch: int, calls: int) -> dict[str, Any]:
+        """Run `worker.run_case` in the worker process."""
+        self.channel.send((size, batch, calls, [process.pid for process in (self.worker, *self.servers)]))
+        require(self.channel.poll(_CASE_TIMEOUT), f"{self.worker.name} timed out")
+        try:
+            return dict(self.channel.recv())
+        except EOFError:
+            raise BenchmarkError(f"{self.worker.name} failed:\n{self.worker.read_log()[-2000:]}") from None
+
+
+@dataclass
+class Launcher:
+    """Starts systems that live as long as `stack`, with equal client memory and cache capacity in bytes."""
+
+    stack: ExitStack
+    directory: Path
+    peers_dir: Path
+    memory: int
+    capacity: int
+    _clusters: dict[bool, LocalCluster] = field(default_factory=dict)
+
+    def start(self, name: str) -> System:
+        starters = dict.fromkeys(("akv", *AKV_PATHS), self._akv) | {
+            BASELINE: self._raw_socket,
+            "mooncake": self._mooncake,
+            "lmcache-resp": self._redis,
+            "redis-py": self._redis,
+        }
+        require(name in starters, f"unknown system {name!r}; choose from {', '.join(starters)}")
+        return starters[name](name)
+
+    def _akv(self, name: str) -> System:
+        path, _, variant = ("region" if name == "akv" else name).partition("-")
+        cached = variant != "nocache"
+        if cached not in self._clusters:
+            cluster = LocalCluster(capacity=self.capacity, settings={} if cached else {"read_cache_size": 0})
+            self._clusters[cached] = self.stack.enter_context(cluster)
+        gateway, cards = self._clusters[cached].gateway, self._clusters[cached].cards
+        target = f"{gateway.address}:{gateway.port}" if path == "tcp" else gateway.socket
+        python = [f"AKV_CLIENT_IMPLEMENTATION={'python' if variant == 'py' else 'native'}", sys.executable]
+        return self._worker(name, python, "akv", [path, target], [gateway.dataplane, *cards])
+
+    def _raw_socket(self, name: str) -> System:
+        port = free_port(HOST)
+        server = self._spawn(
+            name, sys.executable, "-m", "bench.peers.clients.raw_socket", self.memory, HOST, port
+        )
+        wait_for_port(server, port)
+        return self._worker(name, [sys.executable], "raw_socket", [HOST, port], [server])
+
+    def _redis(self, name: str) -> System:
+        peers, port = install(self.peers_dir, [name]), free_port(HOST)
+        libraries = ":".join(map(str, peers.debian.glob("usr/lib/*-linux-gnu")))
+        flags = ["--bind", HOST, "--port", port, "--save", "", "--maxmemory", self.capacity]
+        server = self._spawn(
+            name, f"LD_LIBRARY_PATH={libraries}", peers.debian / "usr/bin/redis-server", *flags
+        )
+        wait_for_port(server, port)
+        return self._worker(name, [peers.python], name.replace("-", "_"), [HOST, port], [server])
+
+    def _mooncake(self, name: str) -> System:
+        peers = install(self.peers_dir, [name])
+        rpc, http, metrics, storage_port, client_port = (free_port(HOST) for _ in range(5))
+        libraries = f"LD_LIBRARY_PATH={peers.cuda_runtime}"
+        flags = [f"-rpc_address={HOST}", f"-rpc_port={rpc}", f"-metrics_port={metrics}"]
+        flags += [
+            "-enable_http_metadata_server=true",
+            f"-http_metadata_server_host={HOST}",
+            f"-http_metadata_server_port={http}",
+        ]
+        master = self._spawn("mooncake-master", libraries, peers.mooncake_master, *flags)
+        wait_for_port(master, rpc)
+        wait_for_port(master, http)
+        python, addresses = [libraries, peers.python], [f"http://{HOST}:{http}/metadata", f"{HOST}:{rpc}"]
+        arguments = [self.capacity, f"{HOST}:{storage_port}", *addresses]
+        storage = self._spawn("mooncake-storage", *python, "-m", "bench.peers.clients.mooncake", *arguments)
+        wait_until(lambda: "storage node ready" in storage.read_log(), storage.name, processes=[storage])
+        return self._worker(name, python, name, [f"{HOST}:{client_port}", *addresses], [master, storage])
+
+    def _worker(
+        self,
+        name: str,
+        python: Sequence[object],
+        adapter: str,
+        arguments: Sequence[object],
+        servers: Sequence[Process],
+    ) -> System:
+        path = self.directory / f"{name}.sock"
+        worker = self._spawn(
+            f"{name}-worker", *python, "-m", "bench.peers.worker", path, adapter, self.memory, *arguments
+        )
+        wait_until(lambda: "worker ready" in worker.read_log(), worker.name, processes=[worker])
+        return System(worker, self.stack.enter_context(connection.Client(str(path))), servers)
+
+    def _spawn(self, name: str, *command: object) -> Process:
+        """Start a command, which may begin with NAME=VALUE environment settings."""
+        command = (find_program("env"), f"PYTHONPATH={REPO_ROOT}", *command)
+        return self.stack.enter_context(Process(name, command, self.directory / f"{name}.log"))
+
+
+def wait_for_port(server: Process, port: int) -> None:
+    def listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((HOST, port)) == 0
+
+    wait_until(listening, f"{server.name} to listen on port {port}", processes=[server])

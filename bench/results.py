@@ -1,0 +1,84 @@
+"""The JSON format of benchmark results, and its rendering as Markdown tables."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import statistics
+import subprocess
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import psutil
+from pydantic import BaseModel, Field
+
+REPO_ROOT = Path(__file__).resolve().parent.parent
+
+
+class BenchmarkError(Exception):
+    """A benchmark could not run, or the system under test returned an incorrect result."""
+
+
+def require(condition: bool, failure: str) -> None:
+    if not condition:
+        raise BenchmarkError(failure)
+
+
+def describe_machine() -> dict[str, Any]:
+    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    git = subprocess.run(
+        ["git", "describe", "--always", "--dirty"], cwd=REPO_ROOT, capture_output=True, text=True, check=False
+    )
+    return {
+        "cpu": cpu[1] if cpu else platform.machine(),
+        "cores": os.cpu_count(),
+        "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
+        "kernel": platform.release(),
+        "tcp_congestion_control": Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip(),
+        "python": platform.python_version(),
+        "commit": git.stdout.strip(),
+        "started": datetime.now(UTC).isoformat(timespec="seconds"),
+        "load_average": round(os.getloadavg()[0], 2),
+    }
+
+
+class Result(BaseModel):
+    """One run of a benchmark. `samples[unit][case][system]` has one value per repeat."""
+
+    suite: str
+    quick: bool = False
+    machine: dict[str, Any] = Field(default_factory=describe_machine)
+    conditions: dict[str, Any] = {}
+    samples: dict[str, dict[str, dict[str, list[float]]]] = {}
+
+    def add(self, case: str, system: str, unit: str, value: float) -> None:
+        self.samples.setdefault(unit, {}).setdefault(case, {}).setdefault(system, []).append(
+            float(f"{value:.6g}")
+        )
+
+    def save(self, directory: Path) -> Path:
+        directory.mkdir(parents=True, exist_ok=True)
+        path = directory / f"{self.suite}.json"
+        path.write_text(self.model_dump_json(indent=1) + "\n")
+        return path
+
+    def markdown(self) -> str:
+        return "\n\n".join(self.table(unit) for unit in self.samples)
+
+    def table(self, unit: str, case_pattern: str = "") -> str:
+        """Render the medians of the cases that match a regular expression, with one column per system."""
+        cases = {case: row for case, row in self.samples[unit].items() if re.search(case_pattern, case)}
+        systems = list(dict.fromkeys(system for row in cases.values() for system in row))
+        rows = ([case, *(_median(row.get(system)) for system in systems)] for case, row in cases.items())
+        lines: Iterable[list[str]] = ([unit, *systems], ["---"] * (len(systems) + 1), *rows)
+        return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _median(values: list[float] | None) -> str:
+    if not values:
+        return ""
+    median = statistics.median(values)
+    return f"{median:,.0f}" if median >= 100 else f"{median:.2f}"

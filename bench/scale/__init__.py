@@ -1,0 +1,1 @@
+"""Control path benchmarks, run by `python -m bench.scale.NAME`. They reuse the test fixtures."""

@@ -1,0 +1,105 @@
+"""Measure read latency and watch gaps of the etcd client while one of three members fails."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import tempfile
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from controlplane.store import kv
+from controlplane.store.client import EtcdClient
+from controlplane.store.errors import StoreError
+from controlplane.store.watch import Changes, Watch
+from tests.support.etcd import EtcdCluster, run_etcd
+
+PREFIX = b"/bench/"
+
+
+@dataclass
+class Measurements:
+    """Results of one fault. Times are in seconds, and `last_failure` counts from the fault."""
+
+    longest_read: float = 0.0
+    last_failure: float = 0.0
+    failed_reads: int = 0
+    watch_gap: float = 0.0
+    seen: set[bytes] = field(default_factory=set)
+
+
+async def read(client: EtcdClient, measured: Measurements, fault_time: float) -> None:
+    while True:
+        start = time.monotonic()
+        try:
+            await client.get(PREFIX)
+        except StoreError:
+            measured.failed_reads += 1
+            measured.last_failure = time.monotonic() - fault_time
+        measured.longest_read = max(measured.longest_read, time.monotonic() - start)
+        await asyncio.sleep(0.01)
+
+
+async def write(endpoints: list[str]) -> None:
+    """Write a new key every 20 ms, ignoring failures."""
+    async with EtcdClient(endpoints) as client:
+        number = 0
+        while True:
+            number += 1
+            with contextlib.suppress(StoreError):
+                await client.txn([], [kv.put(PREFIX + str(number).encode(), b"x")])
+            await asyncio.sleep(0.02)
+
+
+async def watch(client: EtcdClient, start: int, measured: Measurements) -> None:
+    """Record the keys that a watch delivers and the longest gap between its events."""
+    async with Watch(client, [PREFIX], start) as items:
+        last_event = time.monotonic()
+        async for item in items:
+            now = time.monotonic()
+            measured.watch_gap = max(measured.watch_gap, now - last_event)
+            last_event = now
+            if isinstance(item, Changes):
+                measured.seen.update(change.key for change in item.changes)
+
+
+async def measure(cluster: EtcdCluster, role: str, fault: str, seconds: float) -> None:
+    """Kill or suspend the member that the client uses, and print the results."""
+    victim = cluster.leader() if role == "leader" else cluster.follower()
+    endpoints = [victim.endpoint, *(m.endpoint for m in cluster.members if m is not victim)]
+    measured = Measurements()
+    async with EtcdClient(endpoints) as client:
+        start = (await client.range(PREFIX)).header.revision + 1
+        tasks = [asyncio.create_task(write(endpoints)), asyncio.create_task(watch(client, start, measured))]
+        await asyncio.sleep(1.0)
+        (victim.running.kill if fault == "kill" else victim.running.suspend)()
+        tasks.append(asyncio.create_task(read(client, measured, time.monotonic())))
+        await asyncio.sleep(seconds)
+        tasks[0].cancel()
+        await asyncio.sleep(1.0)
+        written = {pair.key for pair in (await client.range(PREFIX, kv.prefix_end(PREFIX))).kvs}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    print(
+        f"{role:8} {fault:8} longest read {measured.longest_read * 1000:4.0f} ms, "
+        f"{measured.failed_reads} failed, the last after {measured.last_failure:.2f} s, "
+        f"longest watch gap {measured.watch_gap:.2f} s, "
+        f"lost {len(written - measured.seen)} of {len(written)}"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=5.0, help="how long to measure after each fault")
+    seconds = parser.parse_args().seconds
+    for role in ("follower", "leader"):
+        for fault in ("kill", "suspend"):
+            with tempfile.TemporaryDirectory() as directory, run_etcd(Path(directory), 3) as cluster:
+                asyncio.run(measure(cluster, role, fault, seconds))
+
+
+if __name__ == "__main__":
+    main()

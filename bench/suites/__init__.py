@@ -1,0 +1,1 @@
+"""Data path benchmarks, run by `python -m bench NAME`."""

@@ -1,0 +1,104 @@
+"""Isolation of healthy cards from failing ones."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from itertools import cycle
+
+from akv_client import Client, Status
+
+from bench.measure import percentile
+from bench.options import Options
+from bench.results import Result, require
+from controlplane.local import LocalCard, LocalCluster, LocalGateway
+
+PROBES_PER_SECOND = 1000
+_BLOCK_BYTES = 64 << 10
+_BACKGROUND_PAUSE = 0.02
+_SETTINGS = {"read_cache_size": 0, "io_timeout_ms": 500}
+# The gateway backs off from a card that fails within 10 s of connecting, so each repeat waits that out.
+_SETTLE_SECONDS = 11.0
+
+
+def run(options: Options, result: Result) -> None:
+    """GET latency on two healthy cards while a third hangs and a fourth keeps dropping its connection."""
+    probes = 200 if options.quick else 5000
+    result.conditions = {"block_bytes": _BLOCK_BYTES, "probes_per_second": PROBES_PER_SECOND, **_SETTINGS}
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(cards=4, settings=_SETTINGS))
+        client = stack.enter_context(cluster.gateway.connect(timeout=60.0))
+        keys = _store_blocks(cluster, client)
+        *healthy, hung, flapping = cluster.cards
+        for card in (hung, flapping):
+            stack.enter_context(_background_reads(cluster.gateway, keys[card]))
+        probe_keys = cycle(key for card in healthy for key in keys[card])
+        buffer = client.allocate(_BLOCK_BYTES).view
+
+        def probe() -> None:
+            require(client.get([next(probe_keys)], [buffer])[0].status == Status.OK, "a healthy card missed")
+
+        def sample(case: str) -> None:
+            latencies = open_loop_latencies(probe, probes)
+            for column, percent in (("p50", 50), ("p99", 99), ("max", 100)):
+                result.add(case, column, "GET latency, µs", 1e6 * percentile(latencies, percent))
+
+        for _ in range(options.repeats):
+            time.sleep(0 if options.quick else _SETTLE_SECONDS)
+            sample("no faults")
+            flapping.control("fault io drop")
+            hung.suspend()
+            sample("one card hangs, one flaps")
+            hung.resume()
+            flapping.control("fault clear")
+            cluster.wait_active()
+    # A median over repeats would hide a single stall.
+    for case, columns in result.samples["GET latency, µs"].items():
+        result.add(case, "max of all repeats", "GET latency, µs", max(columns["max"]))
+
+
+def open_loop_latencies(
+    probe: Callable[[], None],
+    count: int,
+    clock: Callable[[], float] = time.perf_counter,
+    sleep: Callable[[float], None] = time.sleep,
+) -> list[float]:
+    """Return seconds from each probe's scheduled start to its end, which avoids coordinated omission."""
+    started, latencies = clock(), []
+    for number in range(count):
+        due = started + number / PROBES_PER_SECOND
+        sleep(max(0.0, due - clock()))
+        probe()
+        latencies.append(clock() - due)
+    return latencies
+
+
+def _store_blocks(cluster: LocalCluster, client: Client) -> dict[LocalCard, list[bytes]]:
+    keys: dict[LocalCard, list[bytes]] = {card: [] for card in cluster.cards}
+    for _ in range(256):
+        key = os.urandom(32)
+        require(client.put([key], [bytes(_BLOCK_BYTES)]) == [Status.OK], "a block was not stored")
+        card = next(card for card in keys if card.stats()["keys"] > len(keys[card]))
+        keys[card].append(key)
+    return keys
+
+
+@contextmanager
+def _background_reads(gateway: LocalGateway, keys: list[bytes]) -> Iterator[None]:
+    stopping, pending = threading.Event(), cycle(keys)
+
+    def read(client: Client) -> None:
+        while not stopping.wait(_BACKGROUND_PAUSE):
+            client.get([next(pending)], [bytearray(_BLOCK_BYTES)])
+
+    with gateway.connect(timeout=1.0) as client, ThreadPoolExecutor(1) as pool:
+        reader = pool.submit(read, client)
+        try:
+            yield
+        finally:
+            stopping.set()
+        reader.result()

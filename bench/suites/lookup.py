@@ -1,0 +1,54 @@
+"""Cost of a prefix lookup as the number of cards grows."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from contextlib import ExitStack
+from itertools import product
+
+from akv_client import Client
+
+from bench.measure import shuffled
+from bench.options import Options
+from bench.results import Result, require
+from controlplane.local import LocalCluster
+
+_KEYS = 2048
+_STORED_KEYS = {"all stored": _KEYS, "half stored": _KEYS // 2, "none stored": 0}
+
+
+def run(options: Options, result: Result) -> None:
+    """Latency of match_prefix for 2,048 keys on 1 card and on 8 cards.
+
+    One gateway writes and another looks up, and each prompt is looked up only once, so neither location
+    hints nor the read cache can help.
+    """
+    calls = 2 if options.quick else 20
+    result.conditions = {"keys": _KEYS, "calls_per_sample": calls}
+    with ExitStack() as stack:
+        clients = {}
+        for cards in (1, 8):
+            cluster = stack.enter_context(LocalCluster(cards=cards, gateways=2))
+            clients[cards] = [
+                stack.enter_context(gateway.connect(timeout=60.0)) for gateway in cluster.gateways
+            ]
+        for repeat, (case, stored) in product(range(options.repeats), _STORED_KEYS.items()):
+            medians = {
+                cards: statistics.median(_lookup_ms(stored, *clients[cards]) for _ in range(calls))
+                for cards in shuffled(clients, repeat, case)
+            }
+            result.add(case, "1 card, ms", "match_prefix", medians[1])
+            result.add(case, "8 cards, ms", "match_prefix", medians[8])
+            result.add(case, "ratio", "match_prefix", medians[8] / medians[1])
+
+
+def _lookup_ms(stored: int, writer: Client, reader: Client) -> float:
+    keys = [os.urandom(32) for _ in range(_KEYS)]
+    writer.put(keys[:stored], [bytes(64)] * stored)
+    started = time.perf_counter()
+    matched = reader.match_prefix(keys)
+    elapsed = time.perf_counter() - started
+    require(matched == stored, f"matched {matched} keys, expected {stored}; is the machine overloaded?")
+    return elapsed * 1e3

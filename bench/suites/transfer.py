@@ -1,0 +1,74 @@
+"""PUT and GET throughput from one client to one in-memory server over loopback TCP."""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from itertools import product
+from pathlib import Path
+
+from bench.measure import format_size, shuffled
+from bench.options import Options
+from bench.peers.install import LMCACHE, WHEELS
+from bench.peers.systems import AKV_PATHS, BASELINE, PEERS, Launcher
+from bench.results import Result, require
+
+_SIZES = (256 << 10, 1 << 20, 2 << 20, 4 << 20)
+_BATCHES = (1, 32)
+_CAPACITY_IN_SAMPLES = 8
+
+
+def run(options: Options, result: Result) -> None:
+    """Throughput of every transfer path of the client, next to a raw TCP socket."""
+    _measure(options.systems or (BASELINE, *AKV_PATHS), options, result)
+
+
+def run_peers(options: Options, result: Result) -> None:
+    """Throughput of akv, Mooncake, LMCache's RESP client and redis-py (downloads the peers)."""
+    _measure(list(dict.fromkeys(["akv", *(options.systems or PEERS)])), options, result)
+    result.conditions["packages"] = [LMCACHE, *(wheel for wheels in WHEELS.values() for wheel in wheels)]
+    add_speedups(result)
+
+
+def add_speedups(result: Result) -> None:
+    """Add akv's worst and best speedup over the block sizes. Each is a median of same-repeat ratios."""
+    by_size: dict[tuple[str, str], list[float]] = {}
+    for case, systems in result.samples["GB/s"].items():
+        operation, *_, batch = case.split()
+        for peer in (name for name in systems if name != "akv"):
+            ratios = (ours / theirs for ours, theirs in zip(systems["akv"], systems[peer], strict=True))
+            by_size.setdefault((f"{operation} {batch}", peer), []).append(statistics.median(ratios))
+    for (case, peer), speedups in by_size.items():
+        result.add(case, f"{peer}, worst", "akv speedup", min(speedups))
+        result.add(case, f"{peer}, best", "akv speedup", max(speedups))
+
+
+def _measure(names: Sequence[str], options: Options, result: Result) -> None:
+    sizes = options.sizes or (_SIZES[:1] if options.quick else _SIZES)
+    batches = options.batches or _BATCHES
+    memory = max(sizes) * max(batches)
+    sample_bytes = max((16 if options.quick else 256) << 20, memory)
+    result.conditions = {"bytes_per_sample": sample_bytes, "cards": 1}
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="akv-bench-")))
+        launcher = Launcher(stack, directory, options.peers_dir, memory, _CAPACITY_IN_SAMPLES * sample_bytes)
+        systems = {name: launcher.start(name) for name in names}
+        for system in systems.values():  # Warm up.
+            system.run_case(max(sizes), max(batches), sample_bytes // memory)
+        for repeat, size, batch in product(range(options.repeats), sizes, batches):
+            calls = sample_bytes // (size * batch)
+            gigabytes = calls * batch * size / 1e9
+            samples = {
+                name: systems[name].run_case(size, batch, calls)
+                for name in shuffled(names, repeat, size, batch)
+            }
+            for name, operation in product(names, ("PUT", "GET")):
+                require(
+                    name == BASELINE or not samples[name]["wrong_blocks"], f"{name} returned wrong blocks"
+                )
+                seconds, cpu = samples[name][operation]
+                case = f"{operation} {format_size(size)} x{batch}"
+                result.add(case, name, "GB/s", gigabytes / seconds)
+                result.add(case, name, "CPU s/GB, client and servers", cpu / gigabytes)

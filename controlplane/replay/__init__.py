@@ -1,0 +1,1 @@
+"""Replays request traces through a gateway the way an inference engine would."""

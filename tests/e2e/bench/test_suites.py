@@ -1,0 +1,38 @@
+"""Every benchmark that needs no download runs to completion."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from bench.__main__ import SUITES, main
+from bench.peers.install import run_command
+from bench.results import BenchmarkError, Result
+from controlplane.local import LocalCluster
+from controlplane.local.process import find_program
+
+
+@pytest.mark.parametrize("name", [name for name in SUITES if name != "peers"])
+def test_quick_run(name: str, tmp_path: Path) -> None:
+    main([name, "--quick", "--output", str(tmp_path)])
+    result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())
+    assert result.quick
+    assert result.samples
+
+
+def test_initiator_program_measures_or_reports_why_it_cannot() -> None:
+    with LocalCluster(gateways=0) as cluster:
+        [card] = cluster.cards
+        command = (find_program("akv-initiator"), "--target", f"{card.address}:{card.port}", "--seconds", 0.2)
+        output = json.loads(run_command(*command, "--nqn", card.nqn, "--digests", "--qd", 8))
+        assert output["kind"] == "kv"
+        assert output["gb_per_s"] > 0
+        with pytest.raises(BenchmarkError, match=str(card.stats()["max_value_bytes"])):
+            run_command(*command, "--nqn", card.nqn, "--io-size", "16M")
+        with pytest.raises(BenchmarkError, match=r"Connect to nqn\.other"):
+            run_command(*command, "--nqn", "nqn.other")
+        card.stop()
+        with pytest.raises(BenchmarkError, match=r"(?i)connect"):
+            run_command(*command, "--nqn", card.nqn)

@@ -1,0 +1,229 @@
+"""The failure table of the operator's manual, on three hosts with traffic through two gateways."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.netns_cluster.checks import (
+    CARD_IN,
+    CARD_OUT,
+    RECOVERED,
+    STALE,
+    LogCursor,
+    active_in_status,
+    expect_no_impact,
+    is_stale,
+    logged_at,
+)
+from tests.support.netns_cluster.console import cards_of
+from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
+from tests.support.netns_cluster.gateway import SICK_POLLS
+from tests.support.netns_cluster.host import CardSpec, StorageHost
+from tests.support.softcard import card_cli
+
+pytestmark = list(REQUIRES_NETNS)
+MONITORED = True
+
+VICTIM = "L1P0"
+OTHERS = {"L0P0", "L2P0"}
+
+
+def member_ids(cluster: ClusterFixture, via: StorageHost) -> dict[str, str]:
+    document = cluster.wait(lambda: cluster.console.get_members(via), "get_members succeeds")
+    return {member["host"]: member["member_id"] for member in document["members"]}
+
+
+def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic) as logs:
+        for host in cluster.members:
+            host.suspend(host.wait_etcd())
+        logs.wait_all(STALE)
+        traffic.wait_pass()
+        cluster.wait(lambda: all(map(is_stale, cluster.gateways)), "the status files say stale")
+        refused = cluster.console.cli(cluster.members[0], "get_cluster", seconds=10.0)
+        assert refused.code != 0
+        assert "etcd" in refused.err
+        cached = cluster.console.get_members(cluster.members[0])
+        assert cached is not None
+        assert len(cached["members"]) == 3
+        for host in cluster.members:
+            host.resume()
+        logs.wait_all(RECOVERED)
+
+
+def test_lost_quorum_recovers_with_the_same_members(cluster: ClusterFixture) -> None:
+    survivor, *victims = cluster.members
+    before = member_ids(cluster, survivor)
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic) as logs:
+        for host in victims:
+            assert host.service is not None
+            host.service.kill()  # This also kills its etcd.
+        logs.wait_all(STALE)
+        assert cluster.console.cli(survivor, "get_cluster", seconds=10.0).code != 0
+        traffic.wait_pass()
+        for host in victims:
+            host.start()
+        logs.wait_all(RECOVERED)
+        cluster.wait_healthy()
+    assert member_ids(cluster, survivor) == before
+
+
+def test_killed_etcd_member_is_restarted(cluster: ClusterFixture) -> None:
+    host = cluster.hosts["storage-1"]
+    before = member_ids(cluster, host)
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
+        killed = host.kill_etcd()
+        host.wait_etcd(other_than=killed)
+        cluster.wait_healthy()
+    assert member_ids(cluster, host) == before
+
+
+def test_etcd_member_that_lost_its_data_is_replaced(cluster: ClusterFixture) -> None:
+    host, observer = cluster.hosts["storage-1"], cluster.hosts["storage-3"]
+    before = member_ids(cluster, observer)
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
+        host.lose_disk()
+        cluster.wait(
+            lambda: member_ids(cluster, observer).get(host.name) not in {None, before[host.name]},
+            "the member is replaced",
+        )
+        cluster.wait_healthy()
+    now = member_ids(cluster, observer)
+    assert {name for name in now if now[name] != before[name]} == {host.name}
+    document = cluster.get_cluster()
+    assert document is not None
+    assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+
+
+@pytest.mark.parametrize("fault", ["exporters killed", "Prometheus suspended"])
+def test_missing_metrics_take_no_card_out_of_service(cluster: ClusterFixture, fault: str) -> None:
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
+        for host in cluster.monitored_hosts():
+            assert host.exporter is not None
+            assert host.prometheus is not None
+            if fault == "exporters killed":
+                host.exporter.kill()
+            else:
+                host.suspend(host.prometheus.pid)
+        cluster.wait_health(dict.fromkeys(cluster.serials, 2))
+        traffic.wait_pass()
+        cluster.heal()
+
+
+def test_packet_loss_marks_a_card_sick_only_when_two_hosts_see_it(cluster: ClusterFixture) -> None:
+    first, victim, second = cluster.monitored_hosts()
+
+    def loss_reported() -> bool:
+        lines = [line for host in cluster.members for line in tuple(host.running.lines)]
+        return any(f"packet loss seen by {first.name}" in line for line in lines)
+
+    with cluster.traffic() as traffic:
+        with expect_no_impact(cluster, traffic):
+            victim.drop_pings(first.net)
+            cluster.wait(loss_reported, "the leader reports the loss")
+            traffic.wait_pass()
+            cluster.wait_health({VICTIM: 0})
+        with traffic.expect_card_lost(VICTIM):
+            victim.drop_pings(second.net)
+            cluster.wait_health({VICTIM: 1, "L0P0": 0, "L2P0": 0})
+            cluster.wait_in_use(OTHERS)
+        victim.allow_pings()
+        cluster.wait_in_use(cluster.serials)
+        traffic.assert_all_hits()
+
+
+def test_sick_card_leaves_service_until_healthy(cluster: ClusterFixture) -> None:
+    host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
+    with cluster.traffic() as traffic:
+        logs = LogCursor(cluster)
+        with traffic.expect_card_lost(VICTIM):
+            host.report_sick(VICTIM)
+            card = cards_of(cluster.wait_health({VICTIM: 1}))[VICTIM]
+            out = logs.wait_all(CARD_OUT, VICTIM)
+            cluster.wait_in_use(OTHERS)
+        assert "storage service" in card["reason"]
+        for event in out:
+            assert event["reason"] == "sick"
+            assert logged_at(event) - card["since"] >= (SICK_POLLS - 1) * cluster.intervals.poll_ms / 1000
+        cluster.wait(
+            lambda: all(active_in_status(g) == OTHERS for g in cluster.gateways),
+            "the status files are updated",
+        )
+        host.restore_card_cli()
+        logs.wait_all(CARD_IN, VICTIM)
+        cluster.wait_in_use(cluster.serials)
+        traffic.assert_all_hits()
+    assert cluster.wait_same_plan() == fingerprint
+
+
+def test_card_keeps_its_slot_under_a_new_device_name_and_port(cluster: ClusterFixture) -> None:
+    host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
+    first = host.specs[VICTIM]
+    try:
+        with cluster.traffic() as traffic:
+            with traffic.expect_card_lost(VICTIM):
+                host.cards[VICTIM].kill()
+                cluster.wait_in_use(OTHERS)
+                cluster.wait_health({VICTIM: 1})
+            host.start_card(CardSpec(VICTIM, "xdp7", first.port + 1))
+            cluster.wait_in_use(cluster.serials)
+            traffic.assert_all_hits()
+        assert cluster.wait_same_plan() == fingerprint
+        document = cluster.wait(cluster.get_cluster, "get_cluster succeeds")
+        assert cards_of(document)[VICTIM]["device"] == "xdp7"
+    finally:
+        host.cards[VICTIM].stop()
+        host.specs[VICTIM] = first
+
+
+def test_absent_card_is_disconnected_but_keeps_its_slot(cluster: ClusterFixture) -> None:
+    host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
+    state = ("--state-dir", str(host.card_state), "--id", host.specs[VICTIM].device)
+
+    def no_controllers() -> bool:
+        return '"controllers":0' in card_cli("ctl", *state, "stats").stdout.replace(" ", "")
+
+    with cluster.traffic() as traffic:
+        logs = LogCursor(cluster)
+        with traffic.expect_card_lost(VICTIM):
+            host.hide_cards(VICTIM)
+            out = logs.wait_all(CARD_OUT, VICTIM)
+            cluster.wait_in_use(OTHERS)
+            cluster.wait(no_controllers, "the gateways removed their controllers")
+        assert {event["reason"] for event in out} == {"absent"}
+        document = cluster.get_cluster()
+        assert document is not None
+        assert VICTIM not in cards_of(document)
+        assert cluster.wait_same_plan() == fingerprint, "the card keeps its slot"
+        host.restore_card_cli()
+        cluster.wait_in_use(cluster.serials)
+        traffic.assert_all_hits()
+
+
+def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> None:
+    host, via = cluster.hosts["storage-2"], cluster.hosts["storage-1"]
+    with cluster.traffic() as traffic:
+        with traffic.expect_card_lost(VICTIM):
+            host.kill_all()
+            cluster.wait_in_use(OTHERS)
+            cluster.wait_health({VICTIM: 2, "L0P0": 0, "L2P0": 0}, via)
+        document = cluster.console.get_cluster(via)
+        assert document is not None
+        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+        host.start_all()
+        cluster.wait_in_use(cluster.serials)
+        traffic.assert_all_hits()
+
+
+@pytest.mark.parametrize("fault", ["card suspended", "host isolated"])
+def test_silent_card_is_detected_by_timeouts(cluster: ClusterFixture, fault: str) -> None:
+    host = cluster.hosts["storage-2"]
+    with cluster.traffic() as traffic:
+        with traffic.expect_card_lost(VICTIM):
+            if fault == "card suspended":
+                host.suspend(host.cards[VICTIM].pid)
+            else:
+                cluster.network.isolate(host.net)
+            cluster.wait_in_use(OTHERS)
+        cluster.heal()
+        traffic.assert_all_hits()

@@ -1,0 +1,27 @@
+"""Random faults with a fixed seed. `make soak` runs more, with a new seed.
+
+AKV_FAULTS and AKV_FAULT_SEED set the count and the seed. AKV_FAULT_FULL=1 adds Prometheus, ping exporters
+and mutual TLS.
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
+from tests.support.netns_cluster.random_run import RandomRun
+
+FAULTS = int(os.environ.get("AKV_FAULTS", "20"))
+SEED = int(os.environ.get("AKV_FAULT_SEED", "4"))
+
+MONITORED = SECURE = os.environ.get("AKV_FAULT_FULL") == "1"
+
+pytestmark = [*REQUIRES_NETNS, pytest.logs.timeout(120 + 30 * FAULTS)]
+
+
+def test_no_fault_takes_a_healthy_card_away(cluster: ClusterFixture) -> None:
+    with cluster.traffic() as traffic:
+        print(f"seed {SEED}, {FAULTS} faults", flush=True)
+        RandomRun(cluster, traffic, SEED).run(FAULTS)

@@ -1,0 +1,160 @@
+"""Hosts and cards join and leave while two gateways serve traffic."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+
+from controlplane.model.slots import match_slots
+from tests.support.netns_cluster.checks import CARD_IN, CARD_OUT, PLAN_CHANGED, LogCursor, expect_no_impact
+from tests.support.netns_cluster.console import cards_of
+from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
+from tests.support.netns_cluster.gateway import Gateway
+from tests.support.netns_cluster.host import CardSpec, StorageHost
+
+pytestmark = list(REQUIRES_NETNS)
+SECURE = True
+# Time for a learner to catch up.
+HOST_SETTINGS = {"AWC_LEARNER_SECONDS": "5"}
+
+SLOTS = 8
+# etcd treats a learner with 90 % of the raft log as caught up, so it must miss more than 10 %.
+WRITES = 2000
+
+
+@pytest.fixture
+def extra_host(cluster: ClusterFixture) -> Iterator[StorageHost]:
+    """A running host without cards that has not joined. It is removed from the cluster afterwards."""
+    host = cluster.hosts.get("storage-4") or cluster.add_host("storage-4")
+    yield host
+    if host in cluster.members:
+        cluster.members.remove(host)
+        result = cluster.console.cli(cluster.members[0], "remove_node", "-n", host.name, "--forget-cards")
+        assert result.code == 0, result.err
+    host.remove_cards()
+
+
+def new_serial(serials: set[str], *, displaces: bool) -> str:
+    """Find a serial that does or does not take the slot of an existing card."""
+    before = match_slots(serials).items()
+    candidates = (f"L3P{number}" for number in range(1000))
+    return next(
+        serial for serial in candidates if (before <= match_slots([*serials, serial]).items()) != displaces
+    )
+
+
+def assert_expected_slots(cluster: ClusterFixture) -> None:
+    expected = match_slots(cluster.serials)
+    cluster.wait_same_plan()
+    assert {slot_of(cluster, serial): serial for serial in cluster.serials} == expected
+    for gateway in cluster.gateways:
+        assert {slot.slot: slot.card.serial for slot in gateway.plan().slots} == expected
+
+
+def slot_of(cluster: ClusterFixture, serial: str) -> int | None:
+    document = cluster.get_cluster()
+    card = cards_of(document).get(serial) if document else None
+    return int(card["slot"]) if card else None
+
+
+def test_host_joining_with_a_card_costs_no_hits(cluster: ClusterFixture, extra_host: StorageHost) -> None:
+    extra_host.start_card(CardSpec(new_serial(cluster.serials, displaces=False)))
+    logs = LogCursor(cluster)
+    with cluster.traffic() as traffic, traffic.expect_all_hits():
+        cluster.join(extra_host)
+        cluster.wait_in_use(cluster.serials)
+    assert_expected_slots(cluster)
+    logs.assert_none(PLAN_CHANGED, CARD_OUT)
+    cluster.wait_healthy()
+
+
+def test_slot_move_is_the_same_on_all_gateways_and_costs_no_hits(
+    cluster: ClusterFixture, extra_host: StorageHost
+) -> None:
+    cluster.join(extra_host)
+    logs = LogCursor(cluster)
+    with cluster.traffic() as traffic, traffic.expect_all_hits():
+        extra_host.start_card(CardSpec(new_serial(cluster.serials, displaces=True)))
+        moved = logs.wait_all(PLAN_CHANGED)
+        cluster.wait_in_use(cluster.serials)
+    assert_expected_slots(cluster)
+    assert len({str(event["moved"]) for event in moved}) == 1
+    for gateway in cluster.gateways:
+        assert gateway.metrics()["xkv_gateway_cluster_slots_moved", ""] >= 1
+
+
+def test_removed_host_keeps_its_slots_and_data(cluster: ClusterFixture) -> None:
+    host, via, fingerprint = cluster.hosts["storage-3"], cluster.hosts["storage-1"], cluster.wait_same_plan()
+    with cluster.traffic() as traffic:
+        logs = LogCursor(cluster)
+        with traffic.expect_card_lost("L2P0"):
+            cluster.console.cli(via, "remove_node", "-n", host.name).document()
+            out = logs.wait_all(CARD_OUT, "L2P0")
+            cluster.wait_in_use({"L0P0", "L1P0"})
+        assert {event["reason"] for event in out} == {"host disabled"}
+        document = cluster.wait(lambda: cluster.console.get_cluster(via), "get_cluster succeeds")
+        assert {h["host"]: h["enabled"] for h in document["hosts"]}[host.name] == 0
+        assert cluster.wait_same_plan() == fingerprint, "a removed host's cards keep their slots"
+        cluster.add_node(host, via)
+        logs.wait_all(CARD_IN, "L2P0")
+        cluster.wait_in_use(cluster.serials)
+        traffic.assert_all_hits()
+    cluster.wait_healthy()
+
+
+def removal_reason(cluster: ClusterFixture, learner: str) -> str | None:
+    events = [event for host in cluster.members for event in host.logged("learner given up")]
+    return next((str(event["reason"]) for event in events if event["host"] == learner), None)
+
+
+def member_id(cluster: ClusterFixture, name: str) -> str | None:
+    document = cluster.console.get_members(cluster.members[0])
+    members = document["members"] if document else []
+    return next((str(member["member_id"]) for member in members if member["host"] == name), None)
+
+
+def test_lagging_learner_is_removed_and_rejoins(cluster: ClusterFixture, extra_host: StorageHost) -> None:
+    cluster.join(extra_host)
+    cluster.wait_healthy()
+    before = cluster.wait(lambda: member_id(cluster, extra_host.name), "the learner")
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
+        for other in cluster.members:
+            if other is not extra_host:
+                cluster.network.cut_raft(extra_host.net, other.net)
+        cluster.console.write_keys(cluster.members[0], WRITES)
+        reason = cluster.wait(
+            lambda: removal_reason(cluster, extra_host.name), "the leader removes the learner"
+        )
+        assert "did not catch up in the time allowed" in reason
+        cluster.wait(lambda: not member_id(cluster, extra_host.name), "the learner is gone")
+        document = cluster.wait(cluster.get_cluster, "get_cluster succeeds")
+        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+        assert {host["host"]: host["enabled"] for host in document["hosts"]}[extra_host.name] == 1
+        cluster.network.heal()
+        cluster.wait(lambda: member_id(cluster, extra_host.name) not in {None, before}, "the host rejoins")
+        cluster.wait_healthy()
+
+
+def counts_one_without_slot(gateway: Gateway) -> bool:
+    return gateway.metrics().get(("xkv_gateway_cluster_cards_without_slot", "")) == 1.0
+
+
+def test_ninth_card_is_reported_but_not_used(cluster: ClusterFixture, extra_host: StorageHost) -> None:
+    known = len(cluster.serials)
+    cluster.join(extra_host)
+    for number in range(SLOTS - known):
+        extra_host.start_card(CardSpec(f"L4P{number}", f"xdp{number}", 4420 + number))
+    cluster.wait_in_use(cluster.serials)
+    plan, logs = cluster.wait_same_plan(), LogCursor(cluster)
+    used = set(cluster.serials)
+    extra_host.start_card(CardSpec("L5P0", "xdp90", 4490))
+    problems = logs.wait_all("Cluster problem")
+    assert all("L5P0" in event["problem"] for event in problems)
+    cluster.wait(lambda: slot_of(cluster, "L5P0") == -1, "clustercli shows that it has no slot")
+    for gateway in cluster.gateways:
+        cluster.wait(partial(counts_one_without_slot, gateway), "the status file counts it")
+    assert cluster.all_gateways_use(used)
+    assert cluster.wait_same_plan() == plan
+    logs.assert_none(PLAN_CHANGED, CARD_OUT)

@@ -1,0 +1,48 @@
+"""Runs the `akv` command in tests."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+
+import psutil
+import pytest
+
+from controlplane.apps.akv.cli import main
+from tests.support.procs import Program, python_environment, python_module
+
+START_TIMEOUT = 180.0
+
+
+def run_akv(*arguments: object) -> object:
+    """Run the command in this process and return its exit code."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        with pytest.raises(SystemExit) as exit_info:
+            main([str(argument) for argument in arguments])
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    return exit_info.value.code
+
+
+def start_akv(*arguments: object, **environment: str) -> Program:
+    command = python_module("controlplane.apps.akv", *map(str, arguments))
+    return Program(command, name="akv", env=python_environment(environment))
+
+
+def processes_using(directory: Path) -> list[str]:
+    """Return the command lines that mention the directory."""
+    lines = (" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"]))
+    return [line for line in lines if str(directory) in line]
+
+
+def write_trace(path: Path, prompts: Sequence[Sequence[int]]) -> Path:
+    rows = (
+        {"timestamp": 0, "input_length": 512 * len(ids), "output_length": 1, "hash_ids": ids}
+        for ids in prompts
+    )
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path

@@ -1,0 +1,1 @@
+"""A cluster with one network namespace per host, for faults such as partitions and clock skew."""

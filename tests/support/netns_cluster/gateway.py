@@ -1,0 +1,75 @@
+"""A gateway whose dataplane and control process run in a network namespace."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from controlplane.local.gateway import GatewayMonitor
+from tests.hosts import NetHost
+from tests.support.clock import SkewedClock
+from tests.support.netns_cluster.host import running, wait_for
+from tests.support.procs import Program, python_environment, python_module
+
+SICK_POLLS = 3
+DATAPLANE_READY = "Dataplane ready"
+
+
+class Gateway(GatewayMonitor):
+    def __init__(self, net: NetHost, directory: Path, settings: dict[str, Any]) -> None:
+        super().__init__(directory)
+        self.net = net
+        self.name = net.name
+        self.clock = SkewedClock(directory / "clock")
+        self.control: Program | None = None
+        self.dataplane: Program | None = None
+        self._earlier_events: list[dict[str, Any]] = []
+        defaults = {
+            "cluster_sick_polls": SICK_POLLS,
+            "bind_address": net.address,
+            "shared_memory_size": 64 << 20,
+            # Tests count hits exactly, so a lookup must not skip a card just because the machine is busy.
+            "lookup_timeout_ms": 2000,
+        }
+        self.config_file.write_text(yaml.safe_dump(defaults | self.path_settings() | settings))
+
+    def start(self) -> None:
+        """Start whichever process is not running."""
+        wait_for(DATAPLANE_READY, self.spawn_dataplane())
+        if not running(self.control):
+            self._earlier_events = self.events()
+            self.control = self._spawn("controlplane.apps.akv_gateway", "gateway")
+
+    def spawn_dataplane(self) -> list[Program]:
+        """Start the dataplane if necessary, without waiting, and return the started processes."""
+        if running(self.dataplane):
+            return []
+        self.dataplane = self._spawn("dataplane.main", "dataplane")
+        return [self.dataplane]
+
+    def close(self) -> None:
+        super().close()
+        for program in (self.control, self.dataplane):
+            if program is not None:
+                program.kill()
+
+    def events(self) -> list[dict[str, Any]]:
+        """Return the log events of the control process, across restarts."""
+        return self._earlier_events + (self.control.events() if self.control else [])
+
+    def fingerprint(self) -> str | None:
+        """Return the plan fingerprint in the status file."""
+        return next(
+            (label for name, label in self.metrics() if name == "xkv_gateway_cluster_slot_plan_info"), None
+        )
+
+    def _spawn(self, module: str, role: str) -> Program:
+        command = self.net.command(python_module(module, "--config", str(self.config_file)))
+        return Program(command, env=python_environment(self.clock.environment), name=f"{self.name}-{role}")
+
+
+def is_fresh(gateway: Gateway) -> bool:
+    """Return True if the gateway's last poll of the cluster succeeded."""
+    return gateway.metrics().get(("xkv_gateway_cluster_answered", "")) == 1.0

@@ -1,0 +1,93 @@
+"""Assertions on the requests that run through all gateways while a fault is injected."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from uuid import uuid4
+
+import akv_client
+
+from controlplane.local.process import wait_until
+from controlplane.replay.replayer import Replayer, unlimited_cache_hits
+from controlplane.replay.synthetic import load_prompts
+from controlplane.replay.traffic import Observation, Traffic
+from tests.support.netns_cluster.gateway import Gateway
+
+_REQUESTS = 60
+_BLOCK_BYTES = 1024
+_PAUSE_SECONDS = 0.01
+
+
+class ClusterTraffic:
+    """One request stream per gateway, each in its own namespace."""
+
+    def __init__(self, streams: Sequence[Traffic]) -> None:
+        self.streams = streams
+
+    def wait_pass(self) -> None:
+        with self._observe():
+            pass
+
+    def wait_connected(self) -> None:
+        wait_until(
+            lambda: all(stream.replayer.client.connected for stream in self.streams), "clients to connect"
+        )
+
+    @contextmanager
+    def expect_all_hits(self) -> Iterator[None]:
+        """Assert that every request hits in full, inside the block and for one more pass."""
+        with self._observe() as observations:
+            yield
+        for observed in observations:
+            assert not observed.missed, observed
+            assert not observed.stats.client_errors, observed
+
+    def assert_all_hits(self) -> None:
+        """Assert that a whole pass hits, which requires every card to have kept its data."""
+        with self.expect_all_hits():
+            pass
+
+    @contextmanager
+    def expect_card_lost(self, serial: str) -> Iterator[None]:
+        """Assert that exactly this card's dialogs miss, and that they hit once they are stored again."""
+        with self._observe() as during:
+            yield
+        with self._observe() as after:
+            pass
+        for stream, first, second in zip(self.streams, during, after, strict=True):
+            lost = stream.dialogs_by_card.get(serial, set())
+            assert 0 < len(lost) < len(stream.dialogs), f"uneven placement: {stream.dialogs_by_card}"
+            assert first.missed == lost, f"dialogs {first.missed} missed, but {serial} held {lost}"
+            assert second.missed == lost & stream.read_only, f"dialogs {second.missed} still miss"
+
+    def assert_no_wrong_blocks(self) -> None:
+        for stream in self.streams:
+            assert not stream.replayer.totals.wrong_blocks, stream.replayer.totals
+
+    @contextmanager
+    def _observe(self) -> Iterator[list[Observation]]:
+        with ExitStack() as stack:
+            yield [stack.enter_context(stream.observe()) for stream in self.streams]
+
+
+@contextmanager
+def run_traffic(gateways: Sequence[Gateway], *, populate: bool) -> Iterator[ClusterTraffic]:
+    prompts = load_prompts(None, _REQUESTS)
+    with ExitStack() as stack:
+        streams = []
+        for gateway in gateways:
+            client = akv_client.connect(
+                str(gateway.socket), namespace=uuid4().hex, timeout=30.0, arena_bytes=8 << 20
+            )
+            streams.append(
+                Traffic(Replayer(stack.enter_context(client), _BLOCK_BYTES), prompts, _PAUSE_SECONDS)
+            )
+        traffic = ClusterTraffic(streams)
+        traffic.wait_connected()
+        for stream, gateway in zip(streams, gateways, strict=True):
+            if populate:
+                assert stream.populate(gateway) == unlimited_cache_hits(prompts), "hits differ from one cache"
+            stack.enter_context(stream)
+        yield traffic
+    traffic.assert_no_wrong_blocks()

@@ -1,0 +1,105 @@
+"""The benchmarks detect wrong blocks and stalls, and compare systems fairly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from bench.__main__ import main
+from bench.measure import LruCache, shuffled
+from bench.peers.clients.base import CacheClient
+from bench.peers.install import run_command
+from bench.peers.spdk import total_mib_per_s
+from bench.peers.worker import run_case
+from bench.results import BenchmarkError, Result
+from bench.suites.faults import PROBES_PER_SECOND, open_loop_latencies
+from bench.suites.transfer import add_speedups
+
+SIZE, BATCH = 4096, 3
+Substitute = Callable[[list[str], list[str]], list[str]]
+
+
+class DictCache(CacheClient):
+    """Answers a GET with the values of `substitute(requested_keys, stored_keys)`."""
+
+    def __init__(self, substitute: Substitute) -> None:
+        super().__init__(SIZE * BATCH)
+        self.values: dict[str, bytes] = {}
+        self._substitute = substitute
+
+    def put(self, keys: list[str]) -> None:
+        self.values.update(zip(keys, map(bytes, self.blocks), strict=True))
+
+    def get(self, keys: list[str]) -> None:
+        for key, block in zip(self._substitute(keys, list(self.values)), self.blocks, strict=False):
+            block[:] = self.values[key]
+
+    def delete(self, keys: list[str]) -> None:
+        for key in keys:
+            del self.values[key]
+
+
+@pytest.mark.parametrize(
+    ("substitute", "calls", "wrong"),
+    [
+        pytest.param(lambda keys, _: keys, 4, 0, id="correct"),
+        pytest.param(lambda keys, _: keys[::-1], 4, 8, id="reordered"),
+        pytest.param(lambda _, stored: stored[:BATCH], 4, 9, id="from another call"),
+        pytest.param(lambda *_: [], 1, BATCH, id="buffers untouched"),
+    ],
+)
+def test_worker_counts_wrong_blocks(substitute: Substitute, calls: int, wrong: int) -> None:
+    cache = DictCache(substitute)
+    assert run_case(cache, SIZE, BATCH, calls, [])["wrong_blocks"] == wrong
+    assert not cache.values
+
+
+def test_stall_counts_against_every_probe_that_was_due() -> None:
+    now = 0.0
+    durations = iter([1e-4] * 1000 + [2.0] + [1e-4] * 3999)
+
+    def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+
+    latencies = open_loop_latencies(lambda: sleep(next(durations)), 5 * PROBES_PER_SECOND, lambda: now, sleep)
+    assert max(latencies) == pytest.approx(2.0)
+    assert sum(latency > 0.01 for latency in latencies) > 0.4 * len(latencies)
+    assert [latencies[0], latencies[-1]] == pytest.approx([1e-4, 1e-4])
+
+
+def test_speedup_pairs_repeats_and_shows_the_worst_size() -> None:
+    result = Result(suite="peers")
+    result.samples["GB/s"] = {
+        "GET 1 MiB x32": {"akv": [1, 2, 9], "peer": [2, 4, 1]},
+        "GET 2 MiB x32": {"akv": [3, 3, 3], "peer": [1, 1, 1]},
+    }
+    add_speedups(result)
+    assert result.samples["akv speedup"] == {"GET x32": {"peer, worst": [0.5], "peer, best": [3.0]}}
+
+
+def test_every_system_gets_to_run_first_and_last() -> None:
+    orders = [shuffled("abc", repeat) for repeat in range(30)]
+    assert {order[0] for order in orders} == {order[-1] for order in orders} == set("abc")
+
+
+def test_lru_evicts_the_least_recently_used_key() -> None:
+    assert list(map(LruCache(2).access, "abacab")) == [False, False, True, False, True, False]
+
+
+def test_spdk_total_is_parsed() -> None:
+    assert total_mib_per_s("TCP from core 1: 1.00 2.00\nTotal    :  1200.00  2400.50  833.10") == 2400.5
+    assert total_mib_per_s("Total latency: unknown\n") is None
+
+
+def test_hung_command_times_out() -> None:
+    with pytest.raises(BenchmarkError, match="timed out"):
+        run_command("sleep", 60, timeout=0.1)
+
+
+@pytest.mark.parametrize("option", ["--repeats=0", "--sizes=64K,0", "--sizes=", "--batches=x"])
+def test_invalid_numbers_are_rejected(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["transfer", option])
+    assert "expected a positive integer" in capsys.readouterr().err

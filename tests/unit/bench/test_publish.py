@@ -1,0 +1,48 @@
+"""docs/performance.md shows exactly the committed raw results."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench.publish import publish, render_page
+from bench.results import Result
+from tests.support.paths import REPO_ROOT
+
+
+def example(*, quick: bool = False) -> Result:
+    result = Result(suite="transfer", quick=quick)
+    for case in ("PUT 1 MiB x32", "GET 1 MiB x32", "PUT 2 MiB x32", "GET 2 MiB x32"):
+        for value in (1.0, 4.0, 2.0):
+            result.add(case, "region", "GB/s", value)
+    return result
+
+
+def test_page_matches_the_committed_results() -> None:
+    assert (REPO_ROOT / "docs/performance.md").read_text() == render_page(REPO_ROOT / "docs"), (
+        "run `make performance`"
+    )
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_only_full_runs_are_published(tmp_path: Path, quick: bool) -> None:
+    page = tmp_path / "performance.md"
+    page.write_text("before\n<!-- benchmark transfer -->\noutdated\n<!-- end -->\nafter\n")
+    example(quick=quick).save(tmp_path / "build")
+    publish(tmp_path / "build", tmp_path)
+    text = page.read_text()
+    assert text.startswith("before\n")
+    assert text.endswith("after\n")
+    assert "outdated" not in text
+    assert ("| GET 2 MiB x32 | 2.00 |" in text) != quick
+    assert (tmp_path / "benchmarks/transfer.json").exists() != quick
+
+
+def test_plot_is_reproducible(tmp_path: Path) -> None:
+    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
+    for name in ("first.svg", "second.svg"):
+        plot.draw(example(), tmp_path / name)
+    svg = (tmp_path / "first.svg").read_text()
+    assert all(label in svg for label in ("GET, 32 per call", "2 MiB", "region"))
+    assert svg == (tmp_path / "second.svg").read_text()
