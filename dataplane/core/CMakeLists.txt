@@ -15,13 +15,10 @@ function(akv_add_python_module name)
   endif()
 endfunction()
 
-# Each folder is one static library that may link only the folders named before it (DESIGN.md);
-# softcard links nvme alone, probe the initiator's part, client base alone.
-foreach(part base nvme fabric card kv arena gateway softcard probe client)
-  if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
-    add_subdirectory(${part})
-  endif()
+# One static library per folder. tools/check_includes.py enforces the dependency order.
+foreach(part base nvme fabric card kv arena gateway softcard probe)
+  add_subdirectory(${part})
 endforeach()
-if(AKV_PYTHON AND EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/python/CMakeLists.txt)
+if(AKV_PYTHON)
   add_subdirectory(python)
 endif()

@@ -1,34 +1,33 @@
-// A hostile controller's answers to Connect, properties and Identify: bring-up ends, and never with facts
-// that would break an I/O queue.
+// Fuzzes BringUp with arbitrary completions. It must terminate and never produce unusable controller limits.
 #include "card/bring_up.hpp"
 #include "input.hpp"
 
 namespace akv::fuzz {
 namespace {
 
-constexpr int kMostCommands = 2000;  // a controller lists at most 1,024 namespaces
+constexpr int kMaxCommands = 2000;  // a controller lists at most 1,024 namespaces
 
-// The answer: a status, a result, and data that is taken from the input or kept from before.
-fabric::Response answer(const fabric::Command& command, Input& input) {
+// Builds a completion and its Identify data from the fuzz input.
+fabric::Response make_response(const fabric::Command& command, Input& input) {
   fabric::Response response;
-  const auto how = input.number<std::uint8_t>();
-  if ((how & 1U) != 0) response.cqe.set_status(input.number<std::uint16_t>() & 0x7FFFU);
+  const auto flags = input.number<std::uint8_t>();
+  if ((flags & 1U) != 0) response.cqe.set_status(input.number<std::uint16_t>() & 0x7FFFU);
   response.cqe.dw0 = input.number<std::uint32_t>();
   response.cqe.dw1 = input.number<std::uint32_t>();
-  response.synthetic = (how & 2U) != 0;
-  if (command.direction != fabric::Direction::from_target) return response;
-  std::uint32_t room = 0;
+  response.synthetic = (flags & 2U) != 0;
+  if (command.direction != fabric::Direction::controller_to_host) return response;
+  std::uint32_t capacity = 0;
   for (const iovec& part : command.data) {
-    room += static_cast<std::uint32_t>(part.iov_len);
-    if ((how & 4U) != 0) std::memset(part.iov_base, static_cast<int>(how), part.iov_len);
-    while ((how & 8U) != 0 && !input.empty()) {
+    capacity += static_cast<std::uint32_t>(part.iov_len);
+    if ((flags & 4U) != 0) std::memset(part.iov_base, static_cast<int>(flags), part.iov_len);
+    while ((flags & 8U) != 0 && !input.empty()) {
       const std::size_t at = input.number<std::uint16_t>() % part.iov_len;
       const auto patch = input.bytes(std::min<std::size_t>(input.number<std::uint8_t>(), part.iov_len - at));
       std::memcpy(static_cast<std::byte*>(part.iov_base) + at, patch.data(), patch.size());
       if (patch.size() % 2 == 1) break;
     }
   }
-  response.received = (how & 16U) != 0 ? input.number<std::uint32_t>() % (room + 1) : room;
+  response.received = (flags & 16U) != 0 ? input.number<std::uint32_t>() % (capacity + 1) : capacity;
   return response;
 }
 
@@ -40,21 +39,21 @@ void run(Input& input) {
                           .namespace_uuid = {}};
   if ((input.number<std::uint8_t>() & 1U) != 0) identity.namespace_uuid.emplace();
   card::BringUp bring_up(identity, 5000, 128, 2);
-  for (int i = 0; i < kMostCommands; ++i) {
-    const auto next = bring_up.on_response(answer(bring_up.command(), input));
+  for (int i = 0; i < kMaxCommands; ++i) {
+    const auto next = bring_up.on_response(make_response(bring_up.command(), input));
     if (next == card::BringUp::Next::failed)
       return check(!bring_up.reason().empty(), "a failure has a reason");
     if (next == card::BringUp::Next::done) {
-      const auto& facts = bring_up.facts();
-      check(facts.queues >= 1 && facts.queues <= 2, "no more queues than wanted");
-      check(facts.queue_depth >= 1 && facts.queue_depth <= 128, "no deeper than wanted");
-      check(facts.nsid != 0 && facts.max_value_bytes > 0, "a namespace with values");
+      const auto& info = bring_up.info();
+      check(info.queues >= 1 && info.queues <= 2, "queue count is within the request");
+      check(info.queue_depth >= 1 && info.queue_depth <= 128, "queue depth is within the request");
+      check(info.nsid != 0 && info.max_value_bytes > 0, "the namespace is usable");
       return;
     }
-    // Without more input the controller says "not ready" for ever: its owner has a deadline for that.
+    // Exhausted input reads as CSTS.RDY = 0 forever. In production, connect_timeout handles that.
     if (input.empty() && next == card::BringUp::Next::wait_and_send) return;
   }
-  check(input.empty(), "bring-up ends");
+  check(input.empty(), "bring-up terminates");
 }
 
 }  // namespace

@@ -1,6 +1,5 @@
-// A card's file: stores, removals and reopenings, then damage; what is still there is the newest version. And
-// forgery, with right checksums: what is there then is anybody's, but nothing breaks and no number in the
-// file takes memory.
+// Fuzzes FileStore with puts, deletes, restarts and corruption. Any value returned must be the latest
+// version. Once headers are forged with valid CRCs, the store only has to avoid crashes and huge allocations.
 #include <fcntl.h>
 #include <unistd.h>
 
@@ -13,7 +12,7 @@
 
 #include "base/events.hpp"
 #include "input.hpp"
-#include "softcard/file_store.hpp"
+#include "softcard/store/file_store.hpp"
 
 namespace akv::fuzz {
 namespace {
@@ -23,7 +22,7 @@ using softcard::Value;
 
 constexpr std::uint64_t kCapacity = 160 << 10;
 
-// Every version of a pair is told from the others by its bytes.
+// Identifies a value. Each version has distinct bytes.
 struct Version {
   std::uint32_t number;
   std::uint32_t size;
@@ -43,25 +42,25 @@ class Card {
   Card(const Card&) = delete;
   Card& operator=(const Card&) = delete;
 
-  void live(Input& input) {
+  void open_and_run(Input& input) {
     try {
       FileStore store(spec());
-      live_with(store, input);
+      run_operations(store, input);
     } catch (const std::runtime_error&) {
       check(forged_, "only a forged file is refused");
     }
   }
-  void live_with(FileStore& store, Input& input) {
+  void run_operations(FileStore& store, Input& input) {
     check_all(store);
     for (unsigned steps = input.number<std::uint8_t>(); steps > 0 && !input.empty(); --steps) {
-      const auto what = input.number<std::uint8_t>();
-      const auto name = static_cast<std::uint8_t>(what & 7U);
-      if ((what & 0x40U) != 0) {
-        store_together(store, input);
-      } else if ((what & 0x18U) == 0) {
+      const auto selector = input.number<std::uint8_t>();
+      const auto name = static_cast<std::uint8_t>(selector & 7U);
+      if ((selector & 0x40U) != 0) {
+        store_batch(store, input);
+      } else if ((selector & 0x18U) == 0) {
         static_cast<void>(store.remove(key_of(name)));
         newest_.erase(name);
-      } else if ((what & 0x20U) != 0) {
+      } else if ((selector & 0x20U) != 0) {
         check_one(store, name);
       } else {
         const Version version{++last_, input.number<std::uint16_t>() % 9000U};
@@ -70,7 +69,7 @@ class Card {
     }
     check_all(store);
   }
-  // Any header with any fields, as only who can write to the file and knows its salt could make it.
+  // Mutates a header and recomputes its CRC, as an attacker with access to the file could.
   void forge(Input& input) {
     const UniqueFd file(::open(path_.c_str(), O_RDWR | O_CLOEXEC));
     const auto block = read<softcard::Superblock>(file.get(), 0);
@@ -80,7 +79,7 @@ class Card {
     forged_ = true;
     switch (input.number<std::uint8_t>() % 5U) {
       case 0:
-        return write(file.get(), 0, changed(block, input), 0, true);
+        return write(file.get(), 0, mutated(block, input), 0, true);
       case 1:
         return forge<softcard::SegmentHeader>(file.get(), begin, block.salt, input);
       case 2:
@@ -92,16 +91,16 @@ class Card {
       default: {
         const auto trailer = read<softcard::SegmentTrailer>(file.get(), end - block.align);
         const auto number = input.number<std::uint8_t>() % std::max(trailer.records, 1U);
-        // The superblock may be a forged one, with an alignment of 0.
-        const auto table = end - softcard::tail_bytes(trailer.records, std::max(block.align, 1U));
+        // A forged superblock may have an alignment of 0.
+        const auto table = end - softcard::footer_bytes(trailer.records, std::max(block.align, 1U));
         return forge<softcard::TableEntry>(file.get(), table + number * sizeof(softcard::TableEntry),
                                            block.salt + trailer.sequence, input);
       }
     }
   }
-  void damage(Input& input) {
+  void corrupt(Input& input) {
     const UniqueFd file(::open(path_.c_str(), O_RDWR | O_CLOEXEC));
-    for (unsigned wounds = input.number<std::uint8_t>() % 16; wounds > 0; --wounds) {
+    for (unsigned corruptions = input.number<std::uint8_t>() % 16; corruptions > 0; --corruptions) {
       const auto at = softcard::kSuperblockBytes + input.number<std::uint32_t>() % (kCapacity - 16'384);
       const auto bytes = input.bytes(input.number<std::uint16_t>() % 4096U);
       static_cast<void>(!::pwrite(file.get(), bytes.data(), bytes.size(), static_cast<off_t>(at)));
@@ -121,9 +120,9 @@ class Card {
     static_cast<void>(!::pread(file, raw.data(), raw.size(), static_cast<off_t>(at)));
     return nvme::read_wire<T>(raw);
   }
-  // Some bytes of it are the input's.
+  // Overwrites a few bytes of `header` with fuzz input.
   template <nvme::WireStruct T>
-  static T changed(const T& header, Input& input) {
+  static T mutated(const T& header, Input& input) {
     std::array<std::byte, sizeof(T)> raw{};
     nvme::write_wire(std::span(raw), header);
     const auto at = input.number<std::uint8_t>() % sizeof(T);
@@ -133,7 +132,7 @@ class Card {
   }
   template <nvme::WireStruct T>
   static void forge(int file, std::uint64_t at, std::uint64_t salt, Input& input) {
-    write(file, at, changed(read<T>(file, at), input), salt, false);
+    write(file, at, mutated(read<T>(file, at), input), salt, false);
   }
   template <nvme::WireStruct T>
   static void write(int file, std::uint64_t at, T header, std::uint64_t salt, bool plain) {
@@ -144,15 +143,15 @@ class Card {
     static_cast<void>(!::pwrite(file, raw.data(), raw.size(), static_cast<off_t>(at)));
   }
   void check_one(FileStore& store, std::uint8_t name) {
-    Value got;
-    if (store.get(key_of(name), got) != nvme::kSuccess || forged_) return;
+    Value actual;
+    if (store.get(key_of(name), actual) != nvme::kSuccess || forged_) return;
     const auto newest = newest_.find(name);
-    check(newest != newest_.end(), "a pair that was removed does not come back");
-    const Value wanted = value_of(newest->second);
-    check(got.size == wanted.size && std::ranges::equal(got.view(), wanted.view()),
-          "only the newest version");
+    check(newest != newest_.end(), "a deleted key stays deleted");
+    const Value expected = value_of(newest->second);
+    check(actual.size == expected.size && std::ranges::equal(actual.view(), expected.view()),
+          "the value is the latest version");
   }
-  void store_together(FileStore& store, Input& input) {
+  void store_batch(FileStore& store, Input& input) {
     std::vector<softcard::PutRequest> puts;
     std::vector<std::pair<std::uint8_t, Version>> versions;
     for (unsigned left = 1 + input.number<std::uint8_t>() % 9U; left > 0; --left) {
@@ -160,7 +159,7 @@ class Card {
       versions.emplace_back(name, Version{++last_, input.number<std::uint16_t>() % 3000U});
       puts.push_back({key_of(name), value_of(versions.back().second)});
     }
-    store.put_all(puts);
+    store.put_batch(puts);
     for (std::size_t i = 0; i < puts.size(); ++i) {
       if (puts[i].status == nvme::kSuccess) newest_[versions[i].first] = versions[i].second;
     }
@@ -180,17 +179,18 @@ class Card {
 }  // namespace akv::fuzz
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  [[maybe_unused]] static const auto said_before = akv::set_event_sink(std::make_shared<akv::EventQueue>(1));
+  [[maybe_unused]] static const auto previous_sink =
+      akv::set_event_sink(std::make_shared<akv::EventQueue>(1));
   akv::fuzz::Input input(data, size);
   akv::fuzz::Card card;
-  const auto how = input.number<std::uint8_t>();
-  for (unsigned lives = 1 + how % 4U; lives > 0; --lives) {
-    card.live(input);
-    const unsigned forgeries = (how & 4U) != 0 ? input.number<std::uint8_t>() % 8U : 0U;
+  const auto flags = input.number<std::uint8_t>();
+  for (unsigned restarts = 1 + flags % 4U; restarts > 0; --restarts) {
+    card.open_and_run(input);
+    const unsigned forgeries = (flags & 4U) != 0 ? input.number<std::uint8_t>() % 8U : 0U;
     for (unsigned i = 0; i < forgeries; ++i)
       card.forge(input);
-    card.damage(input);
+    card.corrupt(input);
   }
-  card.live(input);
+  card.open_and_run(input);
   return 0;
 }

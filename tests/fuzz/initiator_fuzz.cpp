@@ -1,5 +1,5 @@
-// The NVMe/TCP initiator against a hostile target. Each command is answered at most once, nothing is written
-// outside its buffer (the sanitizer sees that) or after its answer, and the connection ends once.
+// Fuzzes the NVMe/TCP initiator with a malicious target. Each command must complete at most once, with no
+// writes outside its buffer or after completion (checked by ASan), and on_closed() must run exactly once.
 #include <map>
 #include <vector>
 
@@ -7,18 +7,17 @@
 #include "input.hpp"
 #include "loopback.hpp"
 #include "nvme/kv.hpp"
-#include "pdu_wire.hpp"
 
 namespace akv::fuzz {
 namespace {
 
 constexpr std::size_t kBuffer = 20'000;
 
-class Host final : public fabric::QueuePairClient {
+class Host final : public fabric::QueuePairListener {
  public:
   explicit Host(const fabric::TcpQueuePairConfig& config) : queue_pair(reactor_, config, *this) {}
 
-  void turn(int times) {
+  void pump(int times) {
     for (int i = 0; i < times; ++i)
       reactor_.run_once(std::chrono::milliseconds(0));
   }
@@ -43,16 +42,16 @@ class Host final : public fabric::QueuePairClient {
     check(!open && !closed, "opened once");
     open = true;
   }
-  void on_arrived(std::uint32_t tag, std::uint32_t bytes) noexcept override {
+  void on_data_received(std::uint32_t tag, std::uint32_t bytes) noexcept override {
     check(!closed && outstanding.contains(tag), "data arrives for an outstanding command");
     check(bytes <= kBuffer, "no more than the buffer arrives");
   }
   void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override {
-    check(!closed, "no response after the end");
+    check(!closed, "no response after close");
     check(response.received <= kBuffer, "no more than the buffer was received");
-    check(outstanding.erase(tag) == 1, "each command is answered once");
+    check(outstanding.erase(tag) == 1, "each command completes once");
   }
-  void on_closed(fabric::Ending /*how*/, const std::string& reason) noexcept override {
+  void on_closed(fabric::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
     check(!closed && !reason.empty(), "closed once, and for a reason");
     closed = true;
     outstanding.clear();
@@ -65,26 +64,26 @@ class Host final : public fabric::QueuePairClient {
   fabric::TcpQueuePair queue_pair;
 };
 
-// Sends PDUs of every kind, mostly about commands that exist.
+// Sends arbitrary PDUs, mostly with valid command IDs.
 class Target {
  public:
-  Target(Wire wire, std::uint8_t digests) noexcept : wire_(std::move(wire)) {
+  Target(Socket socket, std::uint8_t digests) noexcept : socket_(std::move(socket)) {
     framing_ = {.hdgst = (digests & 1U) != 0, .ddgst = (digests & 2U) != 0};
   }
 
-  void greet() {
+  void handshake() {
     nvme::IcResp response;
     response.maxh2cdata = 8192;
     response.dgst = static_cast<std::uint8_t>((framing_.hdgst ? nvme::kDigestHeader : 0U) |
                                               (framing_.ddgst ? nvme::kDigestData : 0U));
-    wire_.send(nvme::wire_bytes(response));
+    socket_.send(nvme::wire_bytes(response));
   }
-  void step(Input& input, std::uint8_t what) {
-    wire_.receive([this](std::span<const std::byte> bytes) { learn(bytes); });
-    const std::uint16_t cid = cids_.empty() ? what : cids_[what / 8U % cids_.size()];
-    switch (what % 8) {
+  void step(Input& input, std::uint8_t selector) {
+    socket_.receive([this](std::span<const std::byte> bytes) { record_cid(bytes); });
+    const std::uint16_t cid = cids_.empty() ? selector : cids_[selector / 8U % cids_.size()];
+    switch (selector % 8) {
       case 0:
-        return wire_.send(input.bytes(input.number<std::uint16_t>() % 2048U));
+        return socket_.send(input.bytes(input.number<std::uint16_t>() % 2048U));
       case 1:
       case 2:
         return data(input, cid);
@@ -94,7 +93,7 @@ class Target {
         nvme::CapsuleResp response;
         response.cqe.cid = cid;
         response.cqe.status_phase = input.number<std::uint8_t>();
-        return send_pdu(wire_, response, {}, framing_);
+        return send_pdu(socket_, response, {}, framing_);
       }
       default:
         return;
@@ -102,8 +101,8 @@ class Target {
   }
 
  private:
-  // Command ids of whatever looks like a capsule; a fuzzer's target need not parse all.
-  void learn(std::span<const std::byte> bytes) {
+  // Records the CID if the bytes start with a command capsule. Missing some is harmless.
+  void record_cid(std::span<const std::byte> bytes) {
     if (bytes.size() < sizeof(nvme::CapsuleCmd) || bytes[0] != std::byte{0x04}) return;
     cids_.push_back(nvme::read_wire<nvme::CapsuleCmd>(bytes).sqe.cid);
   }
@@ -118,7 +117,7 @@ class Target {
     const auto bytes = input.bytes((1U + input.number<std::uint16_t>() % 1024U) * 4U);
     pdu.datal = static_cast<std::uint32_t>(bytes.size());
     offset += pdu.datal;
-    send_pdu(wire_, pdu, bytes, framing_);
+    send_pdu(socket_, pdu, bytes, framing_);
   }
   void r2t(Input& input, std::uint16_t cid) {
     nvme::R2t pdu;
@@ -129,10 +128,10 @@ class Target {
     auto& granted = granted_[cid];
     if (pdu.ttag % 4U != 0) pdu.r2to = granted;
     granted += pdu.r2tl;
-    send_pdu(wire_, pdu, {}, framing_);
+    send_pdu(socket_, pdu, {}, framing_);
   }
 
-  Wire wire_;
+  Socket socket_;
   nvme::Framing framing_;
   std::vector<std::uint16_t> cids_;
   std::map<std::uint16_t, std::uint32_t> sent_;
@@ -141,24 +140,24 @@ class Target {
 
 void run(Input& input) {
   static const LoopbackListener listener;
-  const auto how = input.number<std::uint8_t>();
-  const auto policy = (how & 4U) != 0 ? fabric::DigestPolicy::prefer : fabric::DigestPolicy::off;
+  const auto flags = input.number<std::uint8_t>();
+  const auto policy = (flags & 4U) != 0 ? fabric::DigestPolicy::prefer : fabric::DigestPolicy::off;
   Host host({.address = {"127.0.0.1", std::to_string(listener.port())},
-             .in_capsule_bytes = (how & 8U) != 0 ? 8192U : 0U,
+             .in_capsule_bytes = (flags & 8U) != 0 ? 8192U : 0U,
              .header_digest = policy,
              .data_digest = policy,
-             .hpda = static_cast<std::uint8_t>((how & 16U) != 0 ? 7 : 0)});
+             .hpda = static_cast<std::uint8_t>((flags & 16U) != 0 ? 7 : 0)});
   host.queue_pair.start();
-  Target target(listener.accept(), (how & 4U) != 0 ? how & 3U : 0);
-  host.turn(2);
-  if ((how & 32U) == 0) target.greet();
+  Target target(listener.accept(), (flags & 4U) != 0 ? flags & 3U : 0);
+  host.pump(2);
+  if ((flags & 32U) == 0) target.handshake();
   while (!input.empty() && !host.closed) {
-    const auto what = input.number<std::uint8_t>();
-    if (what % 8U == 7) host.submit(static_cast<fabric::Direction>(what / 8U % 3U));
-    target.step(input, what);
-    host.turn(2);
+    const auto selector = input.number<std::uint8_t>();
+    if (selector % 8U == 7) host.submit(static_cast<fabric::Direction>(selector / 8U % 3U));
+    target.step(input, selector);
+    host.pump(2);
   }
-  host.queue_pair.close("the end");
+  host.queue_pair.close("done");
   check(host.closed && host.outstanding.empty(), "the connection has ended");
 }
 

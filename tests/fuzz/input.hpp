@@ -1,4 +1,4 @@
-// A fuzzer's bytes, read piece by piece; at the end everything is zero and empty.
+// Cursor over fuzz input. Yields zeros and empty spans once exhausted.
 #pragma once
 
 #include <algorithm>
@@ -15,9 +15,9 @@ namespace akv::fuzz {
 class Input {
  public:
   Input(const std::uint8_t* data, std::size_t size) noexcept
-      : left_(reinterpret_cast<const std::byte*>(data), size) {}
+      : remaining_(reinterpret_cast<const std::byte*>(data), size) {}
 
-  [[nodiscard]] bool empty() const noexcept { return left_.empty(); }
+  [[nodiscard]] bool empty() const noexcept { return remaining_.empty(); }
   template <std::unsigned_integral T>
   [[nodiscard]] T number() noexcept {
     T value{0};
@@ -25,22 +25,22 @@ class Input {
     if (!part.empty()) std::memcpy(&value, part.data(), part.size());
     return value;
   }
-  // At most `size` bytes.
+  // Consumes up to `size` bytes.
   [[nodiscard]] std::span<const std::byte> bytes(std::size_t size) noexcept {
-    const auto part = left_.first(std::min(size, left_.size()));
-    left_ = left_.subspan(part.size());
+    const auto part = remaining_.first(std::min(size, remaining_.size()));
+    remaining_ = remaining_.subspan(part.size());
     return part;
   }
-  [[nodiscard]] std::span<const std::byte> rest() noexcept { return bytes(left_.size()); }
+  [[nodiscard]] std::span<const std::byte> rest() noexcept { return bytes(remaining_.size()); }
 
  private:
-  std::span<const std::byte> left_;
+  std::span<const std::byte> remaining_;
 };
 
-// What must hold for every input.
-inline void check(bool holds, const char* what) noexcept {
-  if (holds) return;
-  std::fprintf(stderr, "does not hold: %s\n", what);
+// Aborts if an invariant is violated.
+inline void check(bool condition, const char* invariant) noexcept {
+  if (condition) return;
+  std::fprintf(stderr, "invariant violated: %s\n", invariant);
   std::abort();
 }
 

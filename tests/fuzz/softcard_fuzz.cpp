@@ -1,5 +1,5 @@
-// The software card against hostile hosts: up to three connections of one host that send anything. When they
-// are gone the card has no connection, no controller and no memory of theirs.
+// Fuzzes the software target over up to three connections. After they close, it must not leak connections,
+// controllers or receive budget.
 #include <optional>
 #include <vector>
 
@@ -7,16 +7,15 @@
 #include "input.hpp"
 #include "loopback.hpp"
 #include "nvme/kv.hpp"
-#include "pdu_wire.hpp"
-#include "softcard/memory_store.hpp"
-#include "softcard/target.hpp"
+#include "softcard/store/memory_store.hpp"
+#include "softcard/target/target.hpp"
 
 namespace akv::fuzz {
 namespace {
 
 constexpr const char* kNqn = "nqn.2024-01.org.akv:fuzz";
 
-softcard::CardConfig config(std::uint8_t how) {
+softcard::CardConfig config(std::uint8_t flags) {
   softcard::CardConfig config;
   config.id = "xdp0";
   config.serial = "L0P0";
@@ -25,22 +24,22 @@ softcard::CardConfig config(std::uint8_t how) {
   config.max_value_bytes = 64U << 10U;
   config.max_queues = 2;
   config.max_connections = 4;
-  config.in_capsule_bytes = (how & 8U) != 0 ? 4096U : 128U << 10U;
-  config.receive_bytes = (how & 1U) != 0 ? 64U << 10U : 1U << 20U;
+  config.in_capsule_bytes = (flags & 8U) != 0 ? 4096U : 128U << 10U;
+  config.receive_bytes = (flags & 1U) != 0 ? 64U << 10U : 1U << 20U;
   return config;
 }
 
-// One connection, as a host that knows the protocol and does not always keep to it.
+// A host connection that sends mostly well-formed PDUs.
 class Host {
  public:
-  explicit Host(std::uint16_t port) : wire_(connect_to(port)) {}
+  explicit Host(std::uint16_t port) : socket_(connect_to(port)) {}
 
-  void greet(std::uint8_t how) {
+  void handshake(std::uint8_t flags) {
     nvme::IcReq request;
-    request.dgst = how & 3U;
-    request.hpda = static_cast<std::uint8_t>((how & 4U) != 0 ? 3 : 0);
-    framing_ = {.hdgst = (how & 1U) != 0, .ddgst = (how & 2U) != 0};
-    wire_.send(nvme::wire_bytes(request));
+    request.dgst = flags & 3U;
+    request.hpda = static_cast<std::uint8_t>((flags & 4U) != 0 ? 3 : 0);
+    framing_ = {.hdgst = (flags & 1U) != 0, .ddgst = (flags & 2U) != 0};
+    socket_.send(nvme::wire_bytes(request));
   }
   void connect(std::uint16_t qid, std::uint16_t cntlid) {
     nvme::ConnectData data;
@@ -55,27 +54,27 @@ class Host {
             {});
   }
   void key_value(Input& input) {
-    const auto what = input.number<std::uint8_t>();
+    const auto selector = input.number<std::uint8_t>();
     constexpr std::array kOpcodes{nvme::KvOpcode::store, nvme::KvOpcode::retrieve, nvme::KvOpcode::list,
                                   nvme::KvOpcode::remove, nvme::KvOpcode::exist};
-    nvme::KvCommand command{.opcode = kOpcodes[what % kOpcodes.size()],
-                            .options = static_cast<std::uint8_t>(what / 8U % 8U)};
-    command.size = input.number<std::uint16_t>() * ((what & 0x80U) != 0 ? 3U : 1U);
-    command.key = *nvme::make_kv_key(std::array{static_cast<std::byte>(1 + what % 4U)});
+    nvme::KvCommand command{.opcode = kOpcodes[selector % kOpcodes.size()],
+                            .options = static_cast<std::uint8_t>(selector / 8U % 8U)};
+    command.size = input.number<std::uint16_t>() * ((selector & 0x80U) != 0 ? 3U : 1U);
+    command.key = *nvme::make_kv_key(std::array{static_cast<std::byte>(1 + selector % 4U)});
     const bool store = command.opcode == nvme::KvOpcode::store;
-    const bool in_capsule = store && command.size <= 4096 && (what & 0x40U) == 0;
-    const std::vector<std::byte> value(in_capsule ? command.size : 0, static_cast<std::byte>(what));
+    const bool in_capsule = store && command.size <= 4096 && (selector & 0x40U) == 0;
+    const std::vector<std::byte> value(in_capsule ? command.size : 0, static_cast<std::byte>(selector));
     const auto sgl = in_capsule ? nvme::in_capsule_sgl(command.size) : nvme::transport_sgl(command.size);
     capsule(nvme::make_kv(command, softcard::kNamespaceId, sgl), value);
   }
-  // Any command with data in its capsule, which may be longer than what goes out of it, or than allowed.
+  // Sends in-capsule data whose length may disagree with the command or exceed IOCCSZ.
   void large_capsule(Input& input) {
-    const auto what = input.number<std::uint8_t>();
+    const auto selector = input.number<std::uint8_t>();
     const std::uint32_t size = input.number<std::uint16_t>() * 3U;
-    nvme::KvCommand command{.opcode = (what & 7U) != 0 ? nvme::KvOpcode::store : nvme::KvOpcode::exist};
-    command.size = (what & 8U) != 0 ? size : input.number<std::uint16_t>();
-    command.key = *nvme::make_kv_key(std::array{static_cast<std::byte>(1 + what % 4U)});
-    const auto sgl = (what & 0x10U) != 0 ? nvme::in_capsule_sgl(size) : nvme::transport_sgl(size);
+    nvme::KvCommand command{.opcode = (selector & 7U) != 0 ? nvme::KvOpcode::store : nvme::KvOpcode::exist};
+    command.size = (selector & 8U) != 0 ? size : input.number<std::uint16_t>();
+    command.key = *nvme::make_kv_key(std::array{static_cast<std::byte>(1 + selector % 4U)});
+    const auto sgl = (selector & 0x10U) != 0 ? nvme::in_capsule_sgl(size) : nvme::transport_sgl(size);
     capsule(nvme::make_kv(command, softcard::kNamespaceId, sgl), std::vector<std::byte>(size));
   }
   void command(Input& input) {
@@ -87,7 +86,7 @@ class Host {
     std::ranges::copy(patch, raw.begin() + static_cast<long>(at));
     capsule(nvme::read_wire<nvme::Sqe>(raw), {});
   }
-  // Data for an R2T; tags are small numbers.
+  // Sends H2CData with a small TTAG, which is likely to be valid.
   void data(Input& input) {
     nvme::DataPdu pdu;
     pdu.common.flags = input.number<std::uint8_t>() & nvme::kPduLast;
@@ -96,49 +95,49 @@ class Host {
     pdu.datao = input.number<std::uint16_t>();
     const std::vector<std::byte> bytes(input.number<std::uint16_t>());
     pdu.datal = static_cast<std::uint32_t>(bytes.size());
-    send_pdu(wire_, pdu, bytes, framing_);
+    send_pdu(socket_, pdu, bytes, framing_);
   }
-  void raw(Input& input) { wire_.send(input.bytes(input.number<std::uint16_t>() % 2048U)); }
+  void raw(Input& input) { socket_.send(input.bytes(input.number<std::uint16_t>() % 2048U)); }
   void drain() {
-    wire_.receive([](std::span<const std::byte>) {});
+    socket_.receive([](std::span<const std::byte>) {});
   }
 
  private:
   void capsule(nvme::Sqe sqe, std::span<const std::byte> data) {
     sqe.cid = ++last_cid_ % 16U;
-    send_pdu(wire_, nvme::CapsuleCmd{.sqe = sqe}, data, framing_);
+    send_pdu(socket_, nvme::CapsuleCmd{.sqe = sqe}, data, framing_);
   }
 
-  Wire wire_;
+  Socket socket_;
   nvme::Framing framing_;
   std::uint16_t last_cid_{0};
 };
 
 class Run {
  public:
-  explicit Run(std::uint8_t how)
-      : config_(config(how)),
+  explicit Run(std::uint8_t flags)
+      : config_(config(flags)),
         store_(config_.capacity, config_.max_value_bytes),
         access_(store_),
         target_(reactor_, config_, access_, faults_) {
     target_.listen(softcard::parse_endpoint("127.0.0.1:0"));
-    if ((how & 2U) != 0) return;
+    if ((flags & 2U) != 0) return;
     for (std::uint16_t qid = 0; qid < 2; ++qid)
-      set_up(qid, how);
+      set_up(qid, flags);
   }
 
   void step(Input& input) {
-    const auto what = input.number<std::uint8_t>();
-    auto& host = hosts_[what / 16U % hosts_.size()];
+    const auto selector = input.number<std::uint8_t>();
+    auto& host = hosts_[selector / 16U % hosts_.size()];
     if (!host) {
       host.emplace(target_.endpoint().port);
-      turn();
+      pump();
     }
-    switch (what % 16) {
+    switch (selector % 16) {
       case 0:
         return host->raw(input);
       case 1:
-        host->greet(input.number<std::uint8_t>());
+        host->handshake(input.number<std::uint8_t>());
         break;
       case 2:
         host->connect(input.number<std::uint8_t>() % 4U, input.number<std::uint8_t>());
@@ -161,7 +160,7 @@ class Run {
       default:
         host->key_value(input);
     }
-    turn();
+    pump();
   }
 
   void finish() {
@@ -169,26 +168,26 @@ class Run {
       host.reset();
     for (int i = 0; i < 1000 && target_.connections() != 0; ++i)
       reactor_.run_once(std::chrono::milliseconds(1));
-    check(target_.connections() == 0, "no connection is left");
-    check(target_.controllers() == 0, "no controller is left");
-    check(target_.budget().used() == 0, "no memory is left");
-    check(store_.stats().bytes <= config_.capacity, "the store keeps to its capacity");
+    check(target_.connections() == 0, "no leaked connection");
+    check(target_.controllers() == 0, "no leaked controller");
+    check(target_.budget().used() == 0, "no leaked receive budget");
+    check(store_.stats().bytes <= config_.capacity, "the store is within its capacity");
   }
 
  private:
-  void set_up(std::uint16_t qid, std::uint8_t how) {
+  void set_up(std::uint16_t qid, std::uint8_t flags) {
     auto& host = hosts_[qid];
     host.emplace(target_.endpoint().port);
-    host->greet(how >> 4U);
+    host->handshake(flags >> 4U);
     host->connect(qid, 1);
     if (qid == 0) host->enable();
-    turn();
+    pump();
   }
-  void turn() {
+  void pump() {
     for (int i = 0; i < 2; ++i)
       reactor_.run_once(std::chrono::milliseconds(0));
-    const std::uint64_t most = config_.max_value_bytes + config_.in_capsule_bytes;
-    check(target_.budget().used() <= config_.receive_bytes + most * config_.max_connections,
+    const std::uint64_t limit = config_.max_value_bytes + config_.in_capsule_bytes;
+    check(target_.budget().used() <= config_.receive_bytes + limit * config_.max_connections,
           "memory of values being received is bounded");
     for (auto& host : hosts_) {
       if (host) host->drain();
@@ -198,8 +197,8 @@ class Run {
   Reactor reactor_;
   softcard::CardConfig config_;
   softcard::MemoryStore store_;
-  softcard::Faults faults_;
-  softcard::DirectAccess access_;
+  softcard::FaultInjector faults_;
+  softcard::InlineStore access_;
   softcard::Target target_;
   std::array<std::optional<Host>, 3> hosts_;
 };
@@ -208,7 +207,8 @@ class Run {
 }  // namespace akv::fuzz
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  [[maybe_unused]] static const auto said_before = akv::set_event_sink(std::make_shared<akv::EventQueue>(1));
+  [[maybe_unused]] static const auto previous_sink =
+      akv::set_event_sink(std::make_shared<akv::EventQueue>(1));
   akv::fuzz::Input input(data, size);
   akv::fuzz::Run run(input.number<std::uint8_t>());
   while (!input.empty())

@@ -1,4 +1,4 @@
-// Where this build has what tests need besides their own code.
+// Build-specific paths used by the tests.
 #pragma once
 
 namespace akv::test {

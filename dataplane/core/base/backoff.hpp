@@ -7,21 +7,21 @@
 
 namespace akv {
 
-// A uniform draw from [0, 1).
+// Returns a uniform random number in [0, 1).
 using UniformFunction = std::function<double()>;
 
-// Seeded from the system's entropy; one generator for each caller, not thread-safe.
+// Creates a generator, seeded from system entropy unless a seed is given. Not thread-safe.
 [[nodiscard]] UniformFunction make_uniform();
 [[nodiscard]] UniformFunction make_uniform(std::uint64_t seed);
 
-// The n-th delay is drawn from [base/2, base) with base = min(cap, first * 2^n): spread, but never near zero.
+// Delay n is uniform in [base/2, base), where base = min(cap, first * 2^n) ("equal jitter").
 class Backoff {
  public:
   // Throws std::invalid_argument unless 0 < first <= cap.
   Backoff(std::chrono::milliseconds first, std::chrono::milliseconds cap, UniformFunction uniform);
 
   [[nodiscard]] std::chrono::milliseconds next();
-  // After a success: the next delay is the first again.
+  // Restarts from the initial delay. Call after a success.
   void reset() noexcept { base_ = first_; }
 
  private:

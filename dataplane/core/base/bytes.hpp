@@ -1,4 +1,4 @@
-// Little-endian loads and stores on raw bytes, without alignment demands. Bounds are the caller's.
+// Unaligned little-endian loads and stores. The caller checks bounds.
 #pragma once
 
 #include <bit>

@@ -12,7 +12,7 @@
 namespace akv {
 namespace {
 
-// A descriptor that polls writable takes PIPE_BUF (4,096) bytes without blocking, so no line is longer.
+// A writable pipe accepts PIPE_BUF bytes without blocking, so lines are limited to that size.
 constexpr std::size_t kMaxLine = 4096;
 
 std::string to_json_line(const Event& event, std::uint64_t dropped) {
@@ -24,7 +24,8 @@ std::string to_json_line(const Event& event, std::uint64_t dropped) {
     std::visit([&](const auto& value) { line[field.key] = value; }, field.value);
   }
   if (dropped > 0) line["dropped_events"] = dropped;
-  // Foreign bytes (a card's serial) may not be UTF-8: they are replaced, never thrown over.
+  // Fields from a peer, such as a serial number, may be invalid UTF-8. Replace those bytes instead of
+  // throwing.
   return line.dump(-1, ' ', false, nlohmann::json::error_handler_t::replace) + "\n";
 }
 
@@ -36,20 +37,20 @@ std::string bounded_line(const Event& event, std::uint64_t dropped) {
   return to_json_line(shortened, dropped);
 }
 
-bool write_at_once(int fd, std::string_view line) noexcept {
+bool try_write(int fd, std::string_view line) noexcept {
   pollfd ready{fd, POLLOUT, 0};
   if (::poll(&ready, 1, 0) != 1 || (ready.revents & POLLOUT) == 0) return false;
   return ::write(fd, line.data(), line.size()) == static_cast<ssize_t>(line.size());
 }
 
-struct SinkHolder {
+struct GlobalSink {
   std::mutex mutex;
   std::shared_ptr<EventSink> sink{std::make_shared<JsonLinesSink>(STDERR_FILENO)};
 };
 
-// Never destroyed: threads may log while the process ends.
-SinkHolder& holder() {
-  static auto* const instance = new SinkHolder;
+// Leaked on purpose, because threads may log during process exit.
+GlobalSink& global_sink() {
+  static auto* const instance = new GlobalSink;
   return *instance;
 }
 
@@ -76,12 +77,12 @@ std::string_view to_string(Level level) noexcept {
 void JsonLinesSink::emit(Event&& event) noexcept {
   const std::lock_guard lock(mutex_);
   try {
-    if (write_at_once(fd_, bounded_line(event, dropped_))) {
+    if (try_write(fd_, bounded_line(event, dropped_))) {
       dropped_ = 0;
       return;
     }
   } catch (const std::exception&) {
-    // Out of memory while logging: counted below like a line that did not fit.
+    // Out of memory: count the event as dropped.
   }
   ++dropped_;
 }
@@ -93,28 +94,28 @@ EventQueue::EventQueue(std::size_t capacity)
 
 void EventQueue::emit(Event&& event) noexcept {
   const std::lock_guard lock(mutex_);
-  if (waiting_.size() >= capacity_) {
+  if (pending_.size() >= capacity_) {
     ++dropped_;
     return;
   }
   try {
-    waiting_.push_back(std::move(event));
+    pending_.push_back(std::move(event));
   } catch (const std::bad_alloc&) {
     ++dropped_;
     return;
   }
   const std::uint64_t one = 1;
-  // Fails only when the counter is full, and then the reader is awake already.
+  // Fails only on counter overflow, in which case the eventfd is already readable.
   [[maybe_unused]] const auto written = ::write(wakeup_.get(), &one, sizeof one);
 }
 
 std::vector<Event> EventQueue::take() {
   const std::lock_guard lock(mutex_);
   std::uint64_t count = 0;
-  [[maybe_unused]] const auto got = ::read(wakeup_.get(), &count, sizeof count);
-  std::vector<Event> events(std::make_move_iterator(waiting_.begin()),
-                            std::make_move_iterator(waiting_.end()));
-  waiting_.clear();
+  [[maybe_unused]] const auto bytes_read = ::read(wakeup_.get(), &count, sizeof count);
+  std::vector<Event> events(std::make_move_iterator(pending_.begin()),
+                            std::make_move_iterator(pending_.end()));
+  pending_.clear();
   if (dropped_ > 0) {
     events.push_back(Event{Level::warning, "events_dropped", unix_now(), {Field("count", dropped_)}});
     dropped_ = 0;
@@ -123,15 +124,15 @@ std::vector<Event> EventQueue::take() {
 }
 
 std::shared_ptr<EventSink> set_event_sink(std::shared_ptr<EventSink> sink) {
-  const std::lock_guard lock(holder().mutex);
-  return std::exchange(holder().sink, std::move(sink));
+  const std::lock_guard lock(global_sink().mutex);
+  return std::exchange(global_sink().sink, std::move(sink));
 }
 
 void log_event(Level level, std::string_view name, std::initializer_list<Field> fields) {
   std::shared_ptr<EventSink> sink;
   {
-    const std::lock_guard lock(holder().mutex);
-    sink = holder().sink;
+    const std::lock_guard lock(global_sink().mutex);
+    sink = global_sink().sink;
   }
   if (sink) sink->emit(Event{level, std::string(name), unix_now(), std::vector<Field>(fields)});
 }

@@ -1,4 +1,4 @@
-// Log events of the native code: a stable name with keys and values, handed to one process-wide sink.
+// Structured logging. Each event has a stable name and key-value fields, and goes to one process-wide sink.
 #pragma once
 
 #include <concepts>
@@ -52,22 +52,22 @@ struct Field {
 struct Event {
   Level level{Level::info};
   std::string name;
-  double unix_seconds{0};  // wall clock, for people only
+  double unix_seconds{0};  // wall clock, for display only
   std::vector<Field> fields;
 };
 
-// Takes events from any thread and must not block its caller.
+// Destination of log events. Implementations must be thread-safe and must not block.
 class EventSink {
  public:
   virtual ~EventSink() = default;
   virtual void emit(Event&& event) noexcept = 0;
 };
 
-// One JSON object a line: {"timestamp", "level", "event", keys...}. A line that the descriptor can't take at
-// once is dropped and counted; the next line that passes carries the count as "dropped_events".
+// Writes one JSON object per line: {"timestamp", "level", "event", fields...}. Lines that would block are
+// dropped, and the next line written reports their number as "dropped_events".
 class JsonLinesSink final : public EventSink {
  public:
-  // `fd` stays the caller's.
+  // Does not take ownership of `fd`.
   explicit JsonLinesSink(int fd) noexcept : fd_(fd) {}
   void emit(Event&& event) noexcept override;
 
@@ -77,27 +77,27 @@ class JsonLinesSink final : public EventSink {
   std::uint64_t dropped_{0};
 };
 
-// Keeps events for another consumer (the Python shell): bounded, the newest are dropped and counted.
+// Bounded buffer of events for the Python logger. New events are dropped and counted when it is full.
 class EventQueue final : public EventSink {
  public:
-  // Throws std::system_error when no eventfd can be had.
+  // Throws std::system_error if eventfd() fails.
   explicit EventQueue(std::size_t capacity);
   void emit(Event&& event) noexcept override;
 
-  // Readable while events wait; for poll or asyncio's add_reader.
+  // Returns a descriptor that is readable while events are pending.
   [[nodiscard]] int fd() const noexcept { return wakeup_.get(); }
-  // All waiting events, oldest first; dropped ones are told by a last event "events_dropped" with "count".
+  // Drains the queue, oldest first. Appends an "events_dropped" event if it overflowed.
   [[nodiscard]] std::vector<Event> take();
 
  private:
   std::size_t capacity_;
   UniqueFd wakeup_;
   std::mutex mutex_;
-  std::deque<Event> waiting_;
+  std::deque<Event> pending_;
   std::uint64_t dropped_{0};
 };
 
-// Replaces the process-wide sink (at first JSON lines on stderr) and gives back the one before.
+// Installs the process-wide sink and returns the previous one. The default writes JSON lines to stderr.
 std::shared_ptr<EventSink> set_event_sink(std::shared_ptr<EventSink> sink);
 
 void log_event(Level level, std::string_view name, std::initializer_list<Field> fields = {});

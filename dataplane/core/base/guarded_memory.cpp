@@ -17,8 +17,7 @@ namespace {
 constexpr std::size_t kSlots = 4096;
 constexpr std::size_t kPage = 4096;
 
-// What the signal handler knows of one mapping. Static, so that it may read it whenever it comes; `version`
-// is odd while another thread changes the place.
+// A mapping's address range, readable from the signal handler. `version` is a seqlock: odd during an update.
 struct Slot {
   std::atomic<std::uint64_t> version{0};
   std::atomic<std::uintptr_t> begin{0};
@@ -28,7 +27,7 @@ struct Slot {
 
 std::array<Slot, kSlots> slots;
 std::mutex slots_mutex;
-struct sigaction former_action;
+struct sigaction previous_action;
 
 static_assert(std::atomic<std::uintptr_t>::is_always_lock_free && std::atomic<bool>::is_always_lock_free);
 
@@ -39,16 +38,15 @@ void write_slot(Slot& slot, std::uintptr_t begin, std::size_t size) noexcept {
   slot.version.fetch_add(1);
 }
 
-// The whole mapping becomes private memory at its place. A system call and nothing else: it runs in the
-// signal handler, also under sanitizers, which wrap mmap().
-bool replace(std::uintptr_t begin, std::size_t size) noexcept {
+// Runs in the signal handler. Uses the raw system call because sanitizers intercept mmap().
+bool remap_anonymous(std::uintptr_t begin, std::size_t size) noexcept {
   // NOLINTNEXTLINE(performance-no-int-to-ptr)
   const long at = ::syscall(SYS_mmap, begin, size, PROT_READ | PROT_WRITE,
                             MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED | MAP_NORESERVE, -1, 0L);
   return static_cast<std::uintptr_t>(at) == begin;
 }
 
-// A mapping that is being accessed is not released meanwhile, so its slot is stable; others may change.
+// The faulting mapping is in use, so its slot is stable. Other slots may change concurrently.
 bool break_mapping_at(std::uintptr_t address) noexcept {
   for (Slot& slot : slots) {
     const std::uint64_t version = slot.version.load();
@@ -57,25 +55,25 @@ bool break_mapping_at(std::uintptr_t address) noexcept {
     if (size == 0 || address < begin || address - begin >= size) continue;
     if (version % 2 != 0 || slot.version.load() != version) continue;
     slot.broken.store(true);
-    return replace(begin, size);
+    return remap_anonymous(begin, size);
   }
   return false;
 }
 
-void pass_on(int number, siginfo_t* info, void* context) noexcept {
-  if ((former_action.sa_flags & SA_SIGINFO) != 0) return former_action.sa_sigaction(number, info, context);
-  if (former_action.sa_handler != SIG_DFL && former_action.sa_handler != SIG_IGN)
-    return former_action.sa_handler(number);
-  // The access is repeated after this returns, and ends the process as it would have without us.
-  std::signal(number, SIG_DFL);
+void chain_handler(int signo, siginfo_t* info, void* context) noexcept {
+  if ((previous_action.sa_flags & SA_SIGINFO) != 0) return previous_action.sa_sigaction(signo, info, context);
+  if (previous_action.sa_handler != SIG_DFL && previous_action.sa_handler != SIG_IGN)
+    return previous_action.sa_handler(signo);
+  // The faulting instruction runs again on return and triggers the default action.
+  std::signal(signo, SIG_DFL);
 }
 
-void on_bus_error(int number, siginfo_t* info, void* context) noexcept {
-  const int kept = errno;
-  // si_code > 0: of the kernel, about an address, and not sent by somebody.
-  const bool ours = info->si_code > 0 && break_mapping_at(reinterpret_cast<std::uintptr_t>(info->si_addr));
-  if (!ours) pass_on(number, info, context);
-  errno = kept;
+void on_bus_error(int signo, siginfo_t* info, void* context) noexcept {
+  const int saved_errno = errno;
+  // si_code > 0 means a real fault rather than kill().
+  const bool handled = info->si_code > 0 && break_mapping_at(reinterpret_cast<std::uintptr_t>(info->si_addr));
+  if (!handled) chain_handler(signo, info, context);
+  errno = saved_errno;
 }
 
 void install_handler() {
@@ -85,12 +83,12 @@ void install_handler() {
     action.sa_sigaction = on_bus_error;
     action.sa_flags = SA_SIGINFO | SA_ONSTACK;
     sigemptyset(&action.sa_mask);
-    if (::sigaction(SIGBUS, &action, &former_action) != 0)
+    if (::sigaction(SIGBUS, &action, &previous_action) != 0)
       throw std::system_error(errno, std::generic_category(), "sigaction");
   });
 }
 
-std::size_t take_slot(std::span<std::byte> bytes) {
+std::size_t allocate_slot(std::span<std::byte> bytes) {
   const std::scoped_lock lock(slots_mutex);
   for (std::size_t i = 0; i < kSlots; ++i) {
     if (slots[i].size.load() != 0) continue;
@@ -114,7 +112,7 @@ GuardedMapping::GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes) 
   install_handler();
   bytes_ = map_shared(fd, offset, bytes);
   try {
-    slot_ = take_slot(bytes_);
+    slot_ = allocate_slot(bytes_);
   } catch (...) {
     ::munmap(bytes_.data(), bytes_.size());
     throw;
@@ -122,7 +120,7 @@ GuardedMapping::GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes) 
 }
 
 GuardedMapping::~GuardedMapping() {
-  // The slot first: it must never name memory that is mapped for somebody else by then.
+  // Clear the slot before unmapping, so that it never covers a reused address range.
   const std::scoped_lock lock(slots_mutex);
   write_slot(slots[slot_], 0, 0);
   ::munmap(bytes_.data(), bytes_.size());

@@ -1,5 +1,4 @@
-// Shared mappings of files that another process may shrink. Touching memory behind a file's end raises
-// SIGBUS, which would end this process; here it only costs the mapping its content (docs/decisions/0013).
+// SIGBUS protection for shared mappings of files that another process may truncate.
 #pragma once
 
 #include <sys/uio.h>
@@ -10,20 +9,20 @@
 
 namespace akv {
 
-// From the first access that the file can't satisfy, the whole mapping is private memory that begins as
-// zeros: every access to it goes on to work, and nothing of it reaches the file any more. So whoever reads a
-// mapping must ask broken() afterwards, and use what was read only where it is false.
+// A MAP_SHARED mapping that survives truncation of its file. On the first SIGBUS, the whole mapping is
+// replaced by anonymous zero pages. Readers must check broken() after reading and discard the data if it is
+// true.
 class GuardedMapping {
  public:
-  // Maps `bytes` (>= 1) of the file from `offset` on, shared, for reading and writing. Throws
-  // std::system_error when the kernel refuses, or (ENOSPC) when 4,096 mappings are guarded already.
+  // Maps `bytes` (at least 1) at `offset`, read-write. Throws std::system_error if mmap() fails, or with
+  // ENOSPC if 4,096 guarded mappings already exist.
   GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes);
   ~GuardedMapping();
   GuardedMapping(const GuardedMapping&) = delete;
   GuardedMapping& operator=(const GuardedMapping&) = delete;
 
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return bytes_; }
-  // Some access failed. Any thread may ask.
+  // Returns true once an access has raised SIGBUS. Thread-safe.
   [[nodiscard]] bool broken() const noexcept;
 
  private:
@@ -31,8 +30,8 @@ class GuardedMapping {
   std::size_t slot_;
 };
 
-// Reads a byte of every page, so that mappings whose file shrank break now. For after a system call that
-// answered EFAULT, since the kernel's own accesses raise no signal: it can then be repeated.
+// Reads one byte per page to trigger the SIGBUS handler on truncated mappings. System calls fail with EFAULT
+// instead of raising the signal, so call this before retrying one.
 void touch_pages(std::span<const iovec> vectors) noexcept;
 
 }  // namespace akv

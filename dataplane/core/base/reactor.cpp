@@ -9,24 +9,22 @@
 #include <atomic>
 #include <cerrno>
 #include <mutex>
-#include <optional>
 #include <system_error>
 #include <unordered_map>
 #include <utility>
 #include <vector>
 
-#include "base/short_wakeups.hpp"
 #include "base/unique_fd.hpp"
 
 namespace akv {
 namespace {
 
 constexpr std::size_t kMailboxLimit = 65536;
-constexpr int kEventsPerTurn = 64;
+constexpr int kMaxEvents = 64;
 constexpr auto kIdleWait = std::chrono::milliseconds(1000);
 constexpr std::uint64_t kMailboxTag = ~std::uint64_t{0};
 
-[[noreturn]] void fail(const char* what) {
+[[noreturn]] void throw_errno(const char* what) {
   throw std::system_error(errno, std::generic_category(), what);
 }
 
@@ -34,7 +32,7 @@ std::uint64_t tag_of(int fd, std::uint32_t generation) noexcept {
   return (std::uint64_t{generation} << 32U) | static_cast<std::uint32_t>(fd);
 }
 
-// Handlers by descriptor. A generation tells a descriptor from a later one of the same number.
+// Handlers indexed by descriptor. A generation number filters out stale events after a descriptor is reused.
 class HandlerTable {
  public:
   std::uint64_t add(int fd, FdHandler& handler) {
@@ -64,7 +62,7 @@ class HandlerTable {
   std::vector<Entry> entries_;
 };
 
-// Timers by due time; a cancelled one stays in the heap until it surfaces or a sweep takes it.
+// Min-heap of timers. Cancelled timers are removed lazily.
 class TimerHeap {
  public:
   TimerId add(TimePoint when, std::function<void()> callback) {
@@ -76,15 +74,15 @@ class TimerHeap {
   }
   void cancel(TimerId id) noexcept {
     callbacks_.erase(id);
-    if (heap_.size() > 2 * callbacks_.size() + kSlack) sweep();
+    if (heap_.size() > 2 * callbacks_.size() + kSlack) compact();
   }
-  // Due time of the next timer that was not cancelled; TimePoint::max() without one.
+  // Returns the earliest expiry, or TimePoint::max() if no timer is active.
   [[nodiscard]] TimePoint next_due() noexcept {
     while (!heap_.empty() && !callbacks_.contains(heap_.front().id))
       pop();
     return heap_.empty() ? TimePoint::max() : heap_.front().when;
   }
-  // Takes the next timer's callback out.
+  // Removes the earliest timer and returns its callback.
   [[nodiscard]] std::function<void()> take_next() {
     auto node = callbacks_.extract(heap_.front().id);
     pop();
@@ -106,7 +104,7 @@ class TimerHeap {
     std::pop_heap(heap_.begin(), heap_.end(), later);
     heap_.pop_back();
   }
-  void sweep() noexcept {
+  void compact() noexcept {
     std::erase_if(heap_, [this](const Entry& entry) { return !callbacks_.contains(entry.id); });
     std::make_heap(heap_.begin(), heap_.end(), later);
   }
@@ -124,15 +122,14 @@ struct Reactor::Impl {
   HandlerTable handlers;
   TimerHeap timers;
   std::vector<std::function<void()>> deferred;
-  std::vector<AfterEvent*> after_event;
+  std::vector<DeferredTask*> deferred_tasks;
   TimePoint now{Clock::now()};
-  Patience answers;   // waits for what is expected
-  Patience requests;  // other waits
-  int expected{0};
+  AdaptivePoller io_poller;  // used while inflight > 0
+  AdaptivePoller idle_poller;
+  int inflight{0};
   bool woken_by_event{false};  // the last wait ended with an event
   std::chrono::nanoseconds busy{0};
-  std::atomic<std::uint64_t>* told_busy{nullptr};
-  std::optional<ShortWakeups> wakeups;
+  std::atomic<std::uint64_t>* busy_counter{nullptr};
   std::atomic<bool> stopping{false};
 
   std::mutex mailbox_mutex;
@@ -142,38 +139,38 @@ struct Reactor::Impl {
     epoll_event event{};
     event.events = events;
     event.data.u64 = tag;
-    if (::epoll_ctl(epoll.get(), operation, fd, &event) != 0) fail("epoll_ctl");
+    if (::epoll_ctl(epoll.get(), operation, fd, &event) != 0) throw_errno("epoll_ctl");
   }
 
   void wake() noexcept {
     const std::uint64_t one = 1;
-    // Fails only when the counter is full, and then the loop wakes up anyway.
+    // Fails only on counter overflow, in which case the eventfd is already readable.
     [[maybe_unused]] const auto written = ::write(wakeup.get(), &one, sizeof one);
   }
 
-  // What callbacks asked to run after the event, until nothing is left.
-  void settle() {
-    while (!deferred.empty() || !after_event.empty()) {
+  // Runs deferred work, including any that it schedules.
+  void run_deferred() {
+    while (!deferred.empty() || !deferred_tasks.empty()) {
       for (auto& task : std::exchange(deferred, {}))
         task();
-      run_after_event();
+      run_deferred_tasks();
     }
   }
 
-  void run_after_event() {
-    // By index: work may request more, and a destroyed object leaves a null behind.
-    for (std::size_t i = 0; i < after_event.size(); ++i) {
-      AfterEvent* const item = std::exchange(after_event[i], nullptr);
+  void run_deferred_tasks() {
+    // Iterate by index because tasks may append. Destroyed tasks leave null entries.
+    for (std::size_t i = 0; i < deferred_tasks.size(); ++i) {
+      DeferredTask* const item = std::exchange(deferred_tasks[i], nullptr);
       if (item == nullptr) continue;
       item->requested_ = false;
       item->work_();
     }
-    after_event.clear();
+    deferred_tasks.clear();
   }
 
   void drain_mailbox() {
     std::uint64_t count = 0;
-    [[maybe_unused]] const auto got = ::read(wakeup.get(), &count, sizeof count);
+    [[maybe_unused]] const auto bytes_read = ::read(wakeup.get(), &count, sizeof count);
     std::vector<std::function<void()>> tasks;
     {
       const std::lock_guard lock(mailbox_mutex);
@@ -181,62 +178,59 @@ struct Reactor::Impl {
     }
     for (auto& task : tasks) {
       task();
-      settle();
+      run_deferred();
     }
   }
 
-  // Timers that were due when the turn began; one that a callback adds waits for the next turn.
+  // Runs expired timers. Timers added by these callbacks wait for the next iteration.
   void run_timers() {
     const TimerId newest = timers.last_id();
     while (timers.next_due() <= now && timers.next_id() <= newest) {
       timers.take_next()();
-      settle();
+      run_deferred();
     }
   }
 
-  using Events = std::array<epoll_event, kEventsPerTurn>;
+  using Events = std::array<epoll_event, kMaxEvents>;
 
-  [[nodiscard]] int look(Events& events, std::chrono::milliseconds at_most) const {
-    const int ready =
-        ::epoll_wait(epoll.get(), events.data(), kEventsPerTurn, static_cast<int>(at_most.count()));
-    if (ready < 0 && errno != EINTR) fail("epoll_wait");
+  [[nodiscard]] int poll_events(Events& events, std::chrono::milliseconds timeout) const {
+    const int ready = ::epoll_wait(epoll.get(), events.data(), kMaxEvents, static_cast<int>(timeout.count()));
+    if (ready < 0 && errno != EINTR) throw_errno("epoll_wait");
     return std::max(ready, 0);
   }
 
-  // How long a wait that begins at `start` may sleep.
-  [[nodiscard]] std::chrono::milliseconds longest_sleep(TimePoint start, std::chrono::milliseconds at_most) {
+  // Clamps `timeout` to the next timer expiry.
+  [[nodiscard]] std::chrono::milliseconds sleep_timeout(TimePoint start, std::chrono::milliseconds timeout) {
     const TimePoint due = timers.next_due();
-    if (due == TimePoint::max()) return at_most;
+    if (due == TimePoint::max()) return timeout;
     const auto left = std::chrono::ceil<std::chrono::milliseconds>(due - start);
-    return std::clamp(left, std::chrono::milliseconds(0), at_most);
+    return std::clamp(left, std::chrono::milliseconds(0), timeout);
   }
 
-  // Since the last wait ended.
-  void count_busy_until(TimePoint start) {
+  void account_busy_time(TimePoint start) {
     busy += start - now;
-    if (told_busy != nullptr)
-      told_busy->store(static_cast<std::uint64_t>(busy.count()), std::memory_order_relaxed);
-    if (wakeups) wakeups->look(start, busy);
+    if (busy_counter != nullptr)
+      busy_counter->store(static_cast<std::uint64_t>(busy.count()), std::memory_order_relaxed);
   }
 
-  [[nodiscard]] int wait(Events& events, std::chrono::milliseconds at_most) {
+  [[nodiscard]] int wait(Events& events, std::chrono::milliseconds timeout) {
     const TimePoint start = Clock::now();
-    count_busy_until(start);
-    Patience& patience = expected > 0 ? answers : requests;
-    const auto longest = longest_sleep(start, at_most);
-    const auto polled = std::min<Patience::Time>(patience.window(woken_by_event), longest);
+    account_busy_time(start);
+    AdaptivePoller& poller = inflight > 0 ? io_poller : idle_poller;
+    const auto max_sleep = sleep_timeout(start, timeout);
+    const auto spin_time = std::min<AdaptivePoller::Time>(poller.window(woken_by_event), max_sleep);
     int ready = 0;
-    const auto found = [&] { return (ready = look(events, std::chrono::milliseconds(0))) > 0; };
-    if (patience.poll(start, polled, found)) return ready;
-    ready = look(events, longest);
-    if (longest.count() > 0) patience.slept(Clock::now() - start);
+    const auto found = [&] { return (ready = poll_events(events, std::chrono::milliseconds(0))) > 0; };
+    if (poller.poll(start, spin_time, found)) return ready;
+    ready = poll_events(events, max_sleep);
+    if (max_sleep.count() > 0) poller.record_sleep(Clock::now() - start);
     return ready;
   }
 
-  void turn(std::chrono::milliseconds at_most) {
-    settle();
+  void iterate(std::chrono::milliseconds timeout) {
+    run_deferred();
     Events events;
-    const int ready = wait(events, at_most);
+    const int ready = wait(events, timeout);
     woken_by_event = ready > 0;
     now = Clock::now();
     for (int i = 0; i < ready; ++i) {
@@ -250,13 +244,13 @@ struct Reactor::Impl {
       drain_mailbox();
     } else if (FdHandler* const handler = handlers.find(event.data.u64)) {
       handler->on_events(event.events);
-      settle();
+      run_deferred();
     }
   }
 };
 
 Reactor::Reactor() : impl_(std::make_unique<Impl>()) {
-  if (!impl_->epoll || !impl_->wakeup) fail("reactor needs epoll and eventfd");
+  if (!impl_->epoll || !impl_->wakeup) throw_errno("cannot create the reactor's epoll or eventfd descriptor");
   impl_->control(EPOLL_CTL_ADD, impl_->wakeup.get(), EPOLLIN, kMailboxTag);
 }
 
@@ -310,12 +304,12 @@ TimePoint Reactor::now() const noexcept {
 void Reactor::run() {
   impl_->now = Clock::now();
   while (!impl_->stopping.load(std::memory_order_acquire)) {
-    impl_->turn(kIdleWait);
+    impl_->iterate(kIdleWait);
   }
 }
 
-void Reactor::run_once(std::chrono::milliseconds at_most) {
-  impl_->turn(at_most);
+void Reactor::run_once(std::chrono::milliseconds timeout) {
+  impl_->iterate(timeout);
 }
 
 void Reactor::stop() noexcept {
@@ -323,33 +317,29 @@ void Reactor::stop() noexcept {
   impl_->wake();
 }
 
-void Reactor::set_waiting(Waiting how) noexcept {
-  impl_->answers = Patience(how);
-  impl_->requests = Patience(how, Patience::kMostUnasked);
+void Reactor::set_poll_mode(PollMode mode) noexcept {
+  impl_->io_poller = AdaptivePoller(mode);
+  impl_->idle_poller = AdaptivePoller(mode, AdaptivePoller::kMaxIdleWindow);
 }
 
-void Reactor::count_busy(std::atomic<std::uint64_t>& nanoseconds) noexcept {
-  impl_->told_busy = &nanoseconds;
+void Reactor::export_busy_time(std::atomic<std::uint64_t>& nanoseconds) noexcept {
+  impl_->busy_counter = &nanoseconds;
 }
 
-void Reactor::shorten_wakeups() {
-  impl_->wakeups.emplace();
+void Reactor::add_inflight(int delta) noexcept {
+  impl_->inflight += delta;
 }
 
-void Reactor::expect(int more) noexcept {
-  impl_->expected += more;
-}
-
-AfterEvent::AfterEvent(Reactor& reactor, std::function<void()> work)
+DeferredTask::DeferredTask(Reactor& reactor, std::function<void()> work)
     : reactor_(reactor), work_(std::move(work)) {}
 
-AfterEvent::~AfterEvent() {
-  if (requested_) std::ranges::replace(reactor_.impl_->after_event, this, nullptr);
+DeferredTask::~DeferredTask() {
+  if (requested_) std::ranges::replace(reactor_.impl_->deferred_tasks, this, nullptr);
 }
 
-void AfterEvent::request() {
+void DeferredTask::request() {
   if (std::exchange(requested_, true)) return;
-  reactor_.impl_->after_event.push_back(this);
+  reactor_.impl_->deferred_tasks.push_back(this);
 }
 
 }  // namespace akv

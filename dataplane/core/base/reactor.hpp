@@ -1,4 +1,4 @@
-// One thread's event loop: file descriptors, timers, and a bounded mailbox from other threads.
+// Single-threaded epoll event loop with timers and a bounded cross-thread mailbox.
 #pragma once
 
 #include <atomic>
@@ -7,8 +7,8 @@
 #include <functional>
 #include <memory>
 
+#include "base/adaptive_poller.hpp"
 #include "base/clock.hpp"
-#include "base/patience.hpp"
 
 namespace akv {
 
@@ -20,18 +20,18 @@ struct FdHandler {
   ~FdHandler() = default;
 };
 
-using TimerId = std::uint64_t;  // 0 is never a timer
+using TimerId = std::uint64_t;  // 0 means no timer
 
-// Not thread-safe but for post() and stop(). Callbacks may add and remove anything, themselves included;
-// they must not throw.
+// Only post() and stop() are thread-safe. Callbacks may add or remove any handler or timer, including their
+// own, and must not throw.
 class Reactor {
  public:
-  Reactor();  // throws std::system_error when epoll or eventfd can't be had
+  Reactor();  // throws std::system_error
   ~Reactor();
   Reactor(const Reactor&) = delete;
   Reactor& operator=(const Reactor&) = delete;
 
-  // Throws std::system_error when the kernel refuses.
+  // Throws std::system_error if epoll_ctl() fails.
   void add(int fd, std::uint32_t events, FdHandler& handler);
   void modify(int fd, std::uint32_t events);
   // After remove() the handler is not called again, not even for events already fetched.
@@ -41,39 +41,36 @@ class Reactor {
   [[nodiscard]] TimerId call_after(std::chrono::nanoseconds delay, std::function<void()> callback);
   void cancel(TimerId id) noexcept;
 
-  // Runs `task` on this reactor's thread; from any thread. False when the mailbox (65,536 tasks) is full.
+  // Queues `task` for the reactor's thread. Returns false if the mailbox (65,536 tasks) is full.
   [[nodiscard]] bool post(std::function<void()> task);
-  // Runs `task` after the current event, on this thread (for callbacks that must not nest).
+  // Runs `task` after the current callback returns. Use it to avoid re-entrancy.
   void defer(std::function<void()> task);
 
-  [[nodiscard]] TimePoint now() const noexcept;  // cached once per turn
+  [[nodiscard]] TimePoint now() const noexcept;  // cached once per loop iteration
   void run();                                    // until stop()
-  void run_once(std::chrono::milliseconds at_most);
+  void run_once(std::chrono::milliseconds timeout);
   void stop() noexcept;  // from any thread
-  // At first: sleep.
-  void set_waiting(Waiting how) noexcept;
-  // From now on says in it for how many nanoseconds of run() it did not wait, by sleeping or polling. CPU
-  // time does not tell how busy a thread is that polls.
-  void count_busy(std::atomic<std::uint64_t>& nanoseconds) noexcept;
-  // While it is busy, cores wake up soon.
-  void shorten_wakeups();
-  // So many more answers (less where negative) are under way: the adaptive way polls longer for those.
-  void expect(int more) noexcept;
+  // The default is PollMode::sleep.
+  void set_poll_mode(PollMode mode) noexcept;
+  // Publishes the cumulative time spent in callbacks. Unlike CPU time, this excludes busy polling.
+  void export_busy_time(std::atomic<std::uint64_t>& nanoseconds) noexcept;
+  // Adjusts the count of in-flight I/Os. Adaptive mode polls longer while it is positive.
+  void add_inflight(int delta) noexcept;
 
  private:
-  friend class AfterEvent;
+  friend class DeferredTask;
   struct Impl;
   std::unique_ptr<Impl> impl_;
 };
 
-// Work that an object wants done once after the current event, however often it asks, without an allocation
-// for each time (a queue's flush). Its destruction takes the request back.
-class AfterEvent {
+// A reusable, allocation-free Reactor::defer(). Repeated request() calls coalesce into one run after the
+// current callback. Destruction cancels a pending run.
+class DeferredTask {
  public:
-  AfterEvent(Reactor& reactor, std::function<void()> work);
-  ~AfterEvent();
-  AfterEvent(const AfterEvent&) = delete;
-  AfterEvent& operator=(const AfterEvent&) = delete;
+  DeferredTask(Reactor& reactor, std::function<void()> work);
+  ~DeferredTask();
+  DeferredTask(const DeferredTask&) = delete;
+  DeferredTask& operator=(const DeferredTask&) = delete;
 
   void request();
 

@@ -1,4 +1,4 @@
-// Owner of one file descriptor.
+// RAII wrapper for a file descriptor.
 #pragma once
 
 #include <unistd.h>
@@ -23,7 +23,7 @@ class UniqueFd {
   [[nodiscard]] int get() const noexcept { return fd_; }
   [[nodiscard]] explicit operator bool() const noexcept { return fd_ >= 0; }
   [[nodiscard]] int release() noexcept { return std::exchange(fd_, -1); }
-  // close() is not repeated on EINTR: on Linux the descriptor is gone by then.
+  // close() is not retried on EINTR, because Linux has already released the descriptor.
   void reset(int fd = -1) noexcept {
     const int old = std::exchange(fd_, fd);
     if (old >= 0) ::close(old);

@@ -1,5 +1,5 @@
-add_library(akv_card STATIC bring_up.cpp card_status.cpp controller.cpp controller_start.cpp identify.cpp io_queue.cpp memory_card_set.cpp nvme_card.cpp
-            nvme_card_set.cpp registry.cpp spec.cpp trouble.cpp uuid.cpp)
+add_library(akv_card STATIC bring_up.cpp card_status.cpp controller.cpp identify.cpp io_queue.cpp
+            memory_card_set.cpp nvme_card.cpp nvme_card_set.cpp registry.cpp)
 target_link_libraries(akv_card PUBLIC akv_fabric)
 
 add_executable(akv-nvme nvme_main.cpp)

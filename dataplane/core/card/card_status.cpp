@@ -1,9 +1,109 @@
 #include "card/card_status.hpp"
 
 #include "base/events.hpp"
-#include "card/trouble.hpp"
 
 namespace akv::card {
+
+std::string_view to_string(CardFault fault) noexcept {
+  switch (fault) {
+    case CardFault::none:
+      return "";
+    case CardFault::slow:
+      return "slow";
+    case CardFault::command_errors:
+      return "command-errors";
+    case CardFault::corrupt_values:
+      return "corrupt-values";
+    case CardFault::wrong_length:
+      return "wrong-length";
+    case CardFault::no_path:
+      return "no-path";
+    case CardFault::path_removed:
+      return "path-removed";
+    case CardFault::unreachable:
+      return "unreachable";
+    case CardFault::hung:
+      return "hung";
+    case CardFault::reset:
+      return "reset";
+    case CardFault::closed:
+      return "closed";
+    case CardFault::refused:
+      return "refused";
+    case CardFault::terminated:
+      return "terminated";
+    case CardFault::wrong_id:
+      return "wrong-id";
+    case CardFault::wrong_digest:
+      return "wrong-digest";
+    case CardFault::protocol_error:
+      return "protocol-error";
+    case CardFault::controller_fatal:
+      return "controller-fatal";
+    case CardFault::namespaces_changed:
+      return "namespaces-changed";
+    case CardFault::wrong_serial:
+      return "wrong-serial";
+    case CardFault::no_kv_namespace:
+      return "no-kv-namespace";
+    case CardFault::too_few_queues:
+      return "too-few-queues";
+    case CardFault::local_error:
+      return "local-error";
+  }
+  return "";
+}
+
+CardState state_for(CardFault fault) noexcept {
+  switch (fault) {
+    case CardFault::wrong_serial:
+      return CardState::wrong_serial;
+    case CardFault::no_kv_namespace:
+      return CardState::no_kv_namespace;
+    case CardFault::too_few_queues:
+      return CardState::too_few_queues;
+    default:
+      return CardState::backoff;
+  }
+}
+
+CardFault to_card_fault(fabric::DisconnectReason cause) noexcept {
+  using fabric::DisconnectReason;
+  switch (cause) {
+    case DisconnectReason::requested:
+      return CardFault::none;
+    case DisconnectReason::unreachable:
+      return CardFault::unreachable;
+    case DisconnectReason::handshake_timeout:
+      return CardFault::hung;
+    case DisconnectReason::reset:
+      return CardFault::reset;
+    case DisconnectReason::closed:
+      return CardFault::closed;
+    case DisconnectReason::wrong_id:
+      return CardFault::wrong_id;
+    case DisconnectReason::wrong_length:
+      return CardFault::wrong_length;
+    case DisconnectReason::wrong_digest:
+      return CardFault::wrong_digest;
+    case DisconnectReason::protocol:
+      return CardFault::protocol_error;
+    case DisconnectReason::terminated:
+      return CardFault::terminated;
+    case DisconnectReason::local:
+      return CardFault::local_error;
+  }
+  return CardFault::none;
+}
+
+CardFault RecentFault::at(TimePoint now) const noexcept {
+  constexpr auto kRetentionMs =
+      static_cast<std::uint64_t>(std::chrono::duration_cast<std::chrono::milliseconds>(kRetention).count());
+  const std::uint64_t last = last_.load(std::memory_order_relaxed);
+  const bool expired = milliseconds_of(now) > (last >> kFaultBits) + kRetentionMs;
+  return expired ? CardFault::none : static_cast<CardFault>(last & ((1U << kFaultBits) - 1));
+}
+
 namespace {
 
 Level level_of(CardState state) noexcept {
@@ -17,16 +117,16 @@ void CardStatus::set_connecting() {
   set(CardState::connecting, std::nullopt, "");
 }
 
-void CardStatus::set_live(const std::string& remark) {
-  set(CardState::live, Trouble::none, remark);
+void CardStatus::set_live(const std::string& detail) {
+  set(CardState::live, CardFault::none, detail);
 }
 
-void CardStatus::set_trouble(Trouble trouble, const std::string& reason) {
-  set(state_after(trouble), trouble, reason);
+void CardStatus::set_fault(CardFault fault, const std::string& reason) {
+  set(state_for(fault), fault, reason);
 }
 
 void CardStatus::set_stopped() {
-  set(CardState::stopped, Trouble::none, "");
+  set(CardState::stopped, CardFault::none, "");
 }
 
 void CardStatus::set_path(const std::string& path) {
@@ -44,39 +144,39 @@ void CardStatus::count_reconnect() {
   ++reconnects_;
 }
 
-bool CardStatus::worth_a_line(CardState state, const std::string& reason) const {
+bool CardStatus::should_log(CardState state, const std::string& reason) const {
   if (!logged_) return true;
   if (state == CardState::connecting) return false;
   return state != logged_state_ || reason != logged_reason_;
 }
 
-void CardStatus::set(CardState state, std::optional<Trouble> trouble, const std::string& reason) {
+void CardStatus::set(CardState state, std::optional<CardFault> fault, const std::string& reason) {
   std::string path;
-  std::string_view named;
+  std::string_view fault_name;
   {
     const std::lock_guard lock(mutex_);
     state_ = state;
-    if (trouble) trouble_ = *trouble;
+    if (fault) fault_ = *fault;
     if (state != CardState::live && !reason.empty()) last_error_ = reason;
-    if (!worth_a_line(state, reason)) return;
+    if (!should_log(state, reason)) return;
     logged_ = true;
     logged_state_ = state;
     logged_reason_ = reason;
     path = path_;
-    named = to_string(trouble_);
+    fault_name = to_string(fault_);
   }
   log_event(level_of(state), "card_state",
             {{"serial", serial_},
              {"state", to_string(state)},
              {"path", path},
              {"reason", reason},
-             {"trouble", named}});
+             {"fault", fault_name}});
 }
 
 void CardStatus::add_to(CardSnapshot& snapshot) const {
   const std::lock_guard lock(mutex_);
   snapshot.state = state_;
-  snapshot.trouble = trouble_;
+  snapshot.fault = fault_;
   snapshot.last_error = last_error_;
   snapshot.path = path_;
   snapshot.attempts = attempts_;

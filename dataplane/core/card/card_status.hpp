@@ -1,42 +1,73 @@
-// State of one card as others see it, and the log line at each change.
+// Per-card state, fault and I/O counters, as reported in CardSnapshot.
 #pragma once
 
+#include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <mutex>
 #include <optional>
 #include <string>
+#include <string_view>
 
+#include "base/clock.hpp"
 #include "card/card_set.hpp"
+#include "fabric/transport_error.hpp"
 
 namespace akv::card {
 
-// Written by the card's controller, read by any thread. A card that is tried again and again with the same
-// outcome is logged once: attempts (connecting) are not logged after the first, and a state is only when it
-// or its reason differs from the one logged last.
+// Returns the state of a card that is out of service because of `fault`.
+[[nodiscard]] CardState state_for(CardFault fault) noexcept;
+[[nodiscard]] CardFault to_card_fault(fabric::DisconnectReason cause) noexcept;
+
+// A card's most recent fault. Thread-safe; the last writer wins.
+class RecentFault {
+ public:
+  // A fault stays visible this long, so that status polling sees intermittent ones.
+  static constexpr std::chrono::seconds kRetention{10};
+
+  void record(CardFault fault, TimePoint now) noexcept {
+    last_.store(milliseconds_of(now) << kFaultBits | static_cast<std::uint64_t>(fault),
+                std::memory_order_relaxed);
+  }
+  [[nodiscard]] CardFault at(TimePoint now) const noexcept;
+
+ private:
+  static constexpr unsigned kFaultBits = 8;
+
+  [[nodiscard]] static std::uint64_t milliseconds_of(TimePoint time) noexcept {
+    return static_cast<std::uint64_t>(
+        std::chrono::duration_cast<std::chrono::milliseconds>(time.time_since_epoch()).count());
+  }
+
+  std::atomic<std::uint64_t> last_{0};  // timestamp in ms << kFaultBits | fault
+};
+
+// Connection state, written by the controller and readable from any thread. Logs state changes, but not
+// repeated attempts that fail for the same reason.
 class CardStatus {
  public:
   explicit CardStatus(std::string serial) : serial_(std::move(serial)) {}
 
   void set_path(const std::string& path);
   void set_connecting();
-  // `remark` is for the log alone.
-  void set_live(const std::string& remark);
-  // Out of service; `reason` is kept as last_error.
-  void set_trouble(Trouble trouble, const std::string& reason);
+  // `detail` is only logged.
+  void set_live(const std::string& detail);
+  // Marks the card out of service and saves `reason` as last_error.
+  void set_fault(CardFault fault, const std::string& reason);
   void set_stopped();
   void count_attempt();
   void count_reconnect();
-  // Fills state, trouble, last_error, path, attempts and reconnects.
+  // Fills state, fault, last_error, path, attempts and reconnects.
   void add_to(CardSnapshot& snapshot) const;
 
  private:
-  void set(CardState state, std::optional<Trouble> trouble, const std::string& reason);
-  [[nodiscard]] bool worth_a_line(CardState state, const std::string& reason) const;
+  void set(CardState state, std::optional<CardFault> fault, const std::string& reason);
+  [[nodiscard]] bool should_log(CardState state, const std::string& reason) const;
 
   const std::string serial_;
   mutable std::mutex mutex_;
   CardState state_{CardState::connecting};
-  Trouble trouble_{Trouble::none};  // stays while it is tried again
+  CardFault fault_{CardFault::none};  // retained during reconnect attempts
   std::string last_error_;
   std::string path_;
   std::uint64_t attempts_{0};
@@ -44,6 +75,70 @@ class CardStatus {
   bool logged_{false};
   CardState logged_state_{CardState::connecting};
   std::string logged_reason_;
+};
+
+// Single-writer counter that any thread may read. A plain load and store avoids a locked read-modify-write.
+class Counter {
+ public:
+  void add(std::uint64_t amount = 1) noexcept {
+    value_.store(value_.load(std::memory_order_relaxed) + amount, std::memory_order_relaxed);
+  }
+  void subtract(std::uint64_t amount) noexcept {
+    value_.store(value_.load(std::memory_order_relaxed) - amount, std::memory_order_relaxed);
+  }
+  [[nodiscard]] std::uint64_t get() const noexcept { return value_.load(std::memory_order_relaxed); }
+
+ private:
+  std::atomic<std::uint64_t> value_{0};
+};
+
+struct alignas(64) QueueCounters {
+  Counter timeouts;
+  Counter retrieves;
+  Counter hits;
+  Counter stores;
+  Counter exists;
+  Counter removes;
+  Counter errors;
+  Counter bytes_in;
+  Counter bytes_out;
+  Counter inflight;
+
+  // Counts one completion that transferred `bytes` of payload.
+  void count(IoOp op, IoStatus status, std::uint64_t bytes) noexcept {
+    const bool ok = status == IoStatus::ok;
+    if (status == IoStatus::error) errors.add();
+    switch (op) {
+      case IoOp::retrieve:
+        retrieves.add();
+        if (ok) hits.add();
+        bytes_in.add(bytes);
+        break;
+      case IoOp::store:
+        if (ok) stores.add();
+        if (ok) bytes_out.add(bytes);
+        break;
+      case IoOp::exist:
+        exists.add();
+        break;
+      case IoOp::remove:
+        removes.add();
+        break;
+    }
+  }
+
+  void add_to(CardSnapshot& snapshot) const noexcept {
+    snapshot.timeouts += timeouts.get();
+    snapshot.retrieves += retrieves.get();
+    snapshot.hits += hits.get();
+    snapshot.stores += stores.get();
+    snapshot.exists += exists.get();
+    snapshot.removes += removes.get();
+    snapshot.errors += errors.get();
+    snapshot.bytes_in += bytes_in.get();
+    snapshot.bytes_out += bytes_out.get();
+    snapshot.inflight += inflight.get();
+  }
 };
 
 }  // namespace akv::card

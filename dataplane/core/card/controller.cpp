@@ -6,9 +6,9 @@
 #include <utility>
 
 #include "base/events.hpp"
+#include "card/card_status.hpp"
 #include "card/io_queue.hpp"
 #include "card/nvme_card.hpp"
-#include "card/trouble.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::card {
@@ -16,12 +16,12 @@ namespace {
 
 enum Tag : std::uint32_t { kBringUp, kKeepAlive, kAsyncEvent, kControllerStatus, kLogPage, kAbort };
 
-constexpr std::uint32_t kMostAborts = 16;
-static_assert(kMostAborts + 4 < kAdminDepth);
-// A card that was live for less is flapping: its backoff goes on growing.
-constexpr std::chrono::seconds kSteady{10};
+constexpr std::uint32_t kMaxAborts = 16;
+static_assert(kMaxAborts + 4 < kAdminDepth);
+// Backoff resets only after this much uptime, so a flapping card is retried less and less often.
+constexpr std::chrono::seconds kStableUptime{10};
 
-std::string text_of(const CardPath& path) {
+std::string format_path(const CardPath& path) {
   const bool v6 = path.traddr.find(':') != std::string::npos;
   return path.transport + "://" + (v6 ? "[" + path.traddr + "]" : path.traddr) + ":" + path.trsvcid;
 }
@@ -39,7 +39,7 @@ Controller::~Controller() = default;
 
 void Controller::start(std::vector<CardPath> paths) {
   paths_ = std::move(paths);
-  if (!stopping_) attempt();
+  if (!stopping_) connect();
 }
 
 void Controller::set_paths(std::vector<CardPath> paths) {
@@ -49,51 +49,51 @@ void Controller::set_paths(std::vector<CardPath> paths) {
   if (phase_ == Phase::waiting) {
     backoff_.reset();
     cancel_timers();
-    return attempt();
+    return connect();
   }
-  if (phase_ == Phase::closing) retry_at_once_ = true;
+  if (phase_ == Phase::closing) skip_backoff_ = true;
   const bool in_use = phase_ == Phase::admin || phase_ == Phase::queues || phase_ == Phase::live;
   if (!in_use || std::ranges::find(paths_, *path_) != paths_.end()) return;
-  retry_at_once_ = true;
-  fail(Trouble::path_removed, "the path is not listed any more");
+  skip_backoff_ = true;
+  fail(CardFault::path_removed, "the path was removed from the plan");
 }
 
 void Controller::stop() {
   if (std::exchange(stopping_, true)) return;
   if (phase_ == Phase::idle || phase_ == Phase::waiting) {
-    close_all("the card was taken out of the set");
+    close_all("the card was removed");
   } else if (phase_ != Phase::closing && phase_ != Phase::stopped) {
-    fail(Trouble::none, "the card was taken out of the set");
+    fail(CardFault::none, "the card was removed");
   }
 }
 
-// The next listed path that this transport can use; says in the card's status why there is none.
+// Selects the next usable path. If there is none, fails the attempt with CardFault::no_path.
 std::optional<fabric::TcpAddress> Controller::next_address() {
   std::string reason = "no path is listed";
   for (std::size_t tries = 0; tries < paths_.size(); ++tries) {
     path_ = paths_[path_index_ % paths_.size()];
-    card_.status.set_path(text_of(*path_));
+    card_.status.set_path(format_path(*path_));
     if (path_->transport == "tcp") {
       try {
         return fabric::TcpAddress(path_->traddr, path_->trsvcid);
-      } catch (const std::invalid_argument& bad) {
-        reason = bad.what();
+      } catch (const std::invalid_argument& error) {
+        reason = error.what();
       }
     } else {
-      reason = "transport \"" + path_->transport + "\" is not one of this build (tcp)";
+      reason = "transport \"" + path_->transport + "\" is not supported; use tcp";
     }
     ++path_index_;
   }
-  fail(Trouble::no_path, reason);
+  fail(CardFault::no_path, reason);
   return std::nullopt;
 }
 
-void Controller::attempt() {
+void Controller::connect() {
   ++generation_;
   phase_ = Phase::admin;
-  queues_asked_ = queues_answered_ = 0;
+  queues_requested_ = queues_completed_ = 0;
   connected_mask_ = 0;
-  status_asked_ = false;
+  csts_pending_ = false;
   aborts_outstanding_ = 0;
   card_.status.count_attempt();
   card_.status.set_connecting();
@@ -111,17 +111,19 @@ void Controller::attempt() {
                                                                   .data_digest = config_.data_digest},
                                        *this);
   admin_->start();
-  // A connection that does not come about has a timer of its own, which is the earlier one.
+  // Armed after the queue pair's own timer, so a TCP connect timeout is reported as unreachable rather than
+  // hung.
   if (phase_ != Phase::admin) return;
   attempt_timer_ = reactor_.call_after(config_.connect_timeout, [this] {
     attempt_timer_ = 0;
-    fail(Trouble::hung, "not live within " + std::to_string(config_.connect_timeout.count()) + " ms");
+    fail(CardFault::hung, "controller initialization timed out after " +
+                              std::to_string(config_.connect_timeout.count()) + " ms");
   });
 }
 
 void Controller::send(const fabric::Command& command, std::uint32_t tag) {
-  // Keep-alive, status, event request, log page and kMostAborts are the most that are outstanding.
-  [[maybe_unused]] const bool taken = admin_->submit(command, tag);
+  // The queue cannot be full: it holds at most Keep Alive, Property Get, AER, Get Log Page and kMaxAborts.
+  [[maybe_unused]] const bool accepted = admin_->submit(command, tag);
 }
 
 void Controller::on_open() noexcept {
@@ -139,9 +141,9 @@ void Controller::on_response(std::uint32_t tag, const fabric::Response& response
     case kControllerStatus:
       return on_controller_status(response.cqe);
     case kLogPage:
-      event_request_due_ = true;
+      aer_due_ = true;
       return;
-    case kAbort:  // whether it was aborted is told by the command's own answer
+    case kAbort:  // the aborted command's own completion carries the outcome
       --aborts_outstanding_;
       return;
   }
@@ -150,7 +152,7 @@ void Controller::on_response(std::uint32_t tag, const fabric::Response& response
 void Controller::on_keep_alive(nvme::Status status) {
   keep_alive_sent_.reset();
   if (status != nvme::kSuccess)
-    fail(Trouble::refused, "keep-alive was refused: " + nvme::describe_status(status));
+    fail(CardFault::refused, "Keep Alive failed: " + nvme::describe_status(status));
 }
 
 void Controller::on_bring_up(const fabric::Response& response) {
@@ -160,7 +162,7 @@ void Controller::on_bring_up(const fabric::Response& response) {
       send(bring_up_->command(), kBringUp);
       break;
     case BringUp::Next::wait_and_send:
-      step_timer_ = reactor_.call_after(kReadyPoll, [this] {
+      step_timer_ = reactor_.call_after(kReadyPollInterval, [this] {
         step_timer_ = 0;
         send(bring_up_->command(), kBringUp);
         admin_->flush();
@@ -171,41 +173,41 @@ void Controller::on_bring_up(const fabric::Response& response) {
     case BringUp::Next::failed:
       return fail(bring_up_->failure(), bring_up_->reason());
   }
-  // The controller counts from Connect on.
+  // The controller starts its keep-alive timer at Connect.
   if (first) keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
 }
 
 void Controller::open_queues() {
   phase_ = Phase::queues;
-  const ControllerFacts& facts = bring_up_->facts();
-  queues_asked_ = facts.queues;
-  for (std::size_t worker = 0; worker < queues_asked_; ++worker) {
-    const QueueOrder order{generation_, static_cast<std::uint16_t>(worker + 1), facts, *address_};
+  const ControllerInfo& info = bring_up_->info();
+  queues_requested_ = info.queues;
+  for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
+    const QueueParams params{generation_, static_cast<std::uint16_t>(worker + 1), info, *address_};
     card_.post(card_.owner, worker,
-               [card = card_.shared_from_this(), worker, order] { card->queues[worker]->open(order); });
+               [card = card_.shared_from_this(), worker, params] { card->queues[worker]->open(params); });
   }
 }
 
 void Controller::on_queue_open(std::size_t worker, std::uint64_t generation) {
   if (generation != generation_ || phase_ != Phase::queues) return;
   connected_mask_ |= std::uint64_t{1} << worker;
-  on_queue_answer();
+  on_queue_connect_done();
 }
 
-void Controller::on_queue_lost(std::size_t worker, std::uint64_t generation, Trouble trouble,
+void Controller::on_queue_lost(std::size_t worker, std::uint64_t generation, CardFault fault,
                                const std::string& reason) {
   if (generation != generation_) return;
-  if (phase_ == Phase::queues && trouble == Trouble::refused) {
-    refusal_ = reason;
-    on_queue_answer();
+  if (phase_ == Phase::queues && fault == CardFault::refused) {
+    queue_connect_error_ = reason;
+    on_queue_connect_done();
   } else if (phase_ == Phase::queues || phase_ == Phase::live) {
-    fail(trouble, "I/O queue " + std::to_string(worker + 1) + ": " + reason);
+    fail(fault, "I/O queue " + std::to_string(worker + 1) + ": " + reason);
   }
 }
 
-void Controller::on_queue_answer() {
-  if (++queues_answered_ < queues_asked_) return;
-  if (connected_mask_ == 0) return fail(Trouble::too_few_queues, refusal_);
+void Controller::on_queue_connect_done() {
+  if (++queues_completed_ < queues_requested_) return;
+  if (connected_mask_ == 0) return fail(CardFault::too_few_queues, queue_connect_error_);
   go_live();
 }
 
@@ -214,10 +216,10 @@ void Controller::go_live() {
   live_since_ = reactor_.now();
   tried_paths_ = 0;
   reactor_.cancel(std::exchange(attempt_timer_, 0));
-  event_request_due_ = true;
+  aer_due_ = true;
   card_.strikes.store(0);
-  told_trouble_ = card_.recent.at(live_since_);
-  card_.max_value_bytes.store(bring_up_->facts().max_value_bytes);
+  logged_fault_ = card_.recent_fault.at(live_since_);
+  card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   card_.serving.store(connected_mask_);
   card_.live_generation.store(generation_);
   if (std::exchange(was_live_, true)) card_.status.count_reconnect();
@@ -231,94 +233,93 @@ void Controller::go_live() {
 void Controller::keep_alive_tick() {
   keep_alive_timer_ = 0;
   if (keep_alive_sent_ && reactor_.now() - *keep_alive_sent_ >= config_.keep_alive) {
-    return fail(Trouble::hung,
-                "keep-alive lost: no answer within " + std::to_string(config_.keep_alive.count()) + " ms");
+    return fail(CardFault::hung,
+                "Keep Alive timed out after " + std::to_string(config_.keep_alive.count()) + " ms");
   }
   keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
   if (!keep_alive_sent_) {
     keep_alive_sent_ = reactor_.now();
     send({.sqe = nvme::make_keep_alive()}, kKeepAlive);
   }
-  ask_for_status();
-  tell_trouble();
-  // Asked for again with the tick only, so that a controller that answers at once can't keep us busy.
-  if (phase_ == Phase::live && std::exchange(event_request_due_, false)) {
+  poll_csts();
+  log_fault_change();
+  // Resubmit the AER only on a tick, so that a controller that completes it immediately cannot cause a busy
+  // loop.
+  if (phase_ == Phase::live && std::exchange(aer_due_, false)) {
     send({.sqe = nvme::make_async_event_request()}, kAsyncEvent);
   }
   admin_->flush();
 }
 
-// Once for each change, for as long as the card stays in service.
-void Controller::tell_trouble() {
-  const Trouble trouble = card_.recent.at(reactor_.now());
-  if (phase_ != Phase::live || std::exchange(told_trouble_, trouble) == trouble) return;
-  log_event(trouble == Trouble::none ? Level::info : Level::warning, "card_trouble",
-            {{"serial", card_.serial}, {"trouble", to_string(trouble)}});
+void Controller::log_fault_change() {
+  const CardFault fault = card_.recent_fault.at(reactor_.now());
+  if (phase_ != Phase::live || std::exchange(logged_fault_, fault) == fault) return;
+  log_event(fault == CardFault::none ? Level::info : Level::warning, "card_fault",
+            {{"serial", card_.serial}, {"fault", to_string(fault)}});
 }
 
-// A controller that answers keep-alives may have failed all the same (Base 2.0, 9.6.1 "Controller Fatal
-// Status").
-void Controller::ask_for_status() {
-  if (phase_ != Phase::live || std::exchange(status_asked_, true)) return;
+// A controller can still complete Keep Alive after it has set Controller Fatal Status (Base 2.0, 3.1.3.6).
+void Controller::poll_csts() {
+  if (phase_ != Phase::live || std::exchange(csts_pending_, true)) return;
   send({.sqe = nvme::make_property_get(nvme::Property::csts)}, kControllerStatus);
 }
 
 void Controller::on_controller_status(const nvme::Cqe& cqe) {
-  status_asked_ = false;
+  csts_pending_ = false;
   if (cqe.status() != nvme::kSuccess) {
-    return fail(Trouble::refused, "CSTS can't be read: " + nvme::describe_status(cqe.status()));
+    return fail(CardFault::refused, "cannot read CSTS: " + nvme::describe_status(cqe.status()));
   }
   const nvme::Csts status{cqe.dw0};
   if (status.fatal())
-    return fail(Trouble::controller_fatal, "the controller reports a fatal status (CSTS.CFS)");
+    return fail(CardFault::controller_fatal, "the controller reports a fatal status (CSTS.CFS)");
   if (!status.ready())
-    return fail(Trouble::controller_fatal, "the controller is not ready any more (CSTS.RDY)");
+    return fail(CardFault::controller_fatal, "the controller is no longer ready (CSTS.RDY)");
 }
 
 void Controller::on_async_event(const fabric::Response& response) {
-  if (response.cqe.status() != nvme::kSuccess) return;  // this controller has no events
+  if (response.cqe.status() != nvme::kSuccess) return;  // AER is not supported
   const nvme::AsyncEvent event = nvme::parse_async_event(response.cqe.dw0);
   log_event(Level::warning, "card_async_event",
             {{"serial", card_.serial}, {"type", event.type}, {"info", event.info}});
   if (event.namespace_changed()) {
-    retry_at_once_ = true;
-    return fail(Trouble::namespaces_changed, "the controller's namespaces changed");
+    skip_backoff_ = true;
+    return fail(CardFault::namespaces_changed, "the controller's namespaces changed");
   }
   read_log_page(event.log_page);
 }
 
-// For its effect alone: until then the controller tells no further event of this kind (Base 2.0, 5.2).
+// Reading the page unmasks further events of this type (Base 2.0, 5.2). The content is ignored.
 void Controller::read_log_page(std::uint8_t page) {
   const iovec vector{log_page_.data(), log_page_.size()};
   send({.sqe = nvme::make_get_log_page(page, static_cast<std::uint32_t>(log_page_.size())),
-        .direction = fabric::Direction::from_target,
+        .direction = fabric::Direction::controller_to_host,
         .data = std::span(&vector, 1)},
        kLogPage);
 }
 
 void Controller::abort(std::size_t worker, std::uint64_t generation, std::uint16_t cid) {
   if (generation != generation_ || phase_ != Phase::live) return;
-  if (aborts_outstanding_ >= std::min<std::uint32_t>(bring_up_->facts().aborts, kMostAborts)) return;
+  if (aborts_outstanding_ >= std::min<std::uint32_t>(bring_up_->info().aborts, kMaxAborts)) return;
   ++aborts_outstanding_;
   send({.sqe = nvme::make_abort(static_cast<std::uint16_t>(worker + 1), cid)}, kAbort);
   admin_->flush();
 }
 
-void Controller::on_closed(fabric::Ending how, const std::string& reason) noexcept {
-  drop_admin();
-  if (phase_ != Phase::closing) fail(trouble_of(how), reason);
+void Controller::on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept {
+  release_admin_queue();
+  if (phase_ != Phase::closing) fail(to_card_fault(cause), reason);
 }
 
-// Out of service now; every socket is closed next, then comes the pause.
-void Controller::fail(Trouble trouble, const std::string& reason) {
-  if (phase_ == Phase::live && reactor_.now() - live_since_ >= kSteady) backoff_.reset();
+// Takes the card out of service, closes its queues and schedules a reconnect.
+void Controller::fail(CardFault fault, const std::string& reason) {
+  if (phase_ == Phase::live && reactor_.now() - live_since_ >= kStableUptime) backoff_.reset();
   if (phase_ != Phase::live) {
     ++path_index_;
     ++tried_paths_;
   }
   if (!stopping_) {
-    card_.status.set_trouble(trouble, reason);
-    card_.recent.note(trouble, reactor_.now());
+    card_.status.set_fault(fault, reason);
+    card_.recent_fault.record(fault, reactor_.now());
   }
   close_all(reason);
 }
@@ -330,39 +331,39 @@ void Controller::close_all(const std::string& reason) {
   cancel_timers();
   keep_alive_sent_.reset();
   if (admin_) admin_->close(reason);
-  queues_to_shut_ = queues_asked_ + 1;
-  for (std::size_t worker = 0; worker < queues_asked_; ++worker) {
+  queues_closing_ = queues_requested_ + 1;
+  for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
     card_.post(card_.owner, worker,
                [card = card_.shared_from_this(), worker, generation = generation_, reason] {
                  card->queues[worker]->close(reason);
                  card->post(worker, card->owner,
-                            [card, generation] { card->controller->on_queue_shut(generation); });
+                            [card, generation] { card->controller->on_queue_closed(generation); });
                });
   }
-  on_queue_shut(generation_);
+  on_queue_closed(generation_);
 }
 
-void Controller::on_queue_shut(std::uint64_t generation) {
-  if (generation != generation_ || --queues_to_shut_ > 0) return;
+void Controller::on_queue_closed(std::uint64_t generation) {
+  if (generation != generation_ || --queues_closing_ > 0) return;
   if (stopping_) {
     phase_ = Phase::stopped;
     card_.status.set_stopped();
     on_stopped_();
     return;
   }
-  wait_for_next_attempt();
+  schedule_reconnect();
 }
 
-void Controller::wait_for_next_attempt() {
+void Controller::schedule_reconnect() {
   phase_ = Phase::waiting;
-  const auto delay = std::exchange(retry_at_once_, false) ? std::chrono::milliseconds(0) : next_delay();
+  const auto delay = std::exchange(skip_backoff_, false) ? std::chrono::milliseconds(0) : next_delay();
   step_timer_ = reactor_.call_after(delay, [this] {
     step_timer_ = 0;
-    attempt();
+    connect();
   });
 }
 
-// Paths of one round follow each other quickly; rounds are apart by the backoff.
+// Fails over between paths quickly, and backs off once all of them have been tried.
 std::chrono::milliseconds Controller::next_delay() {
   const bool round_done = paths_.empty() || tried_paths_ % paths_.size() == 0;
   return round_done ? backoff_.next() : config_.backoff_first;
@@ -374,9 +375,9 @@ void Controller::cancel_timers() {
   }
 }
 
-// It may be on the stack now; it goes when the event is over.
-void Controller::drop_admin() {
-  reactor_.defer([doomed = std::move(admin_)]() mutable { doomed.reset(); });
+// Destruction is deferred because the queue pair may be on the call stack.
+void Controller::release_admin_queue() {
+  reactor_.defer([retired = std::move(admin_)]() mutable { retired.reset(); });
   admin_.reset();
 }
 

@@ -1,4 +1,4 @@
-// Life of one card: connects, identifies, keeps alive, takes out of service, tries again.
+// Host-side controller state machine: connect, bring-up, keep-alive, failure handling and reconnect.
 #pragma once
 
 #include <array>
@@ -20,25 +20,24 @@ namespace akv::card {
 
 class NvmeCard;
 
-// The admin queue pair and the card's state. Used on the owner's thread alone; queues of other workers are
-// reached through NvmeCard::post(). Each attempt to connect has a generation, so that news of an older one is
-// told apart.
-class Controller final : private fabric::QueuePairClient {
+// Owns a card's admin queue pair. Runs only on the card's owner thread and reaches the I/O queues through
+// NvmeCard::post(). Each connection attempt has a generation number, used to ignore stale notifications.
+class Controller final : private fabric::QueuePairListener {
  public:
   Controller(NvmeCard& card, std::function<void()> on_stopped);
   ~Controller();
 
   void start(std::vector<CardPath> paths);
-  // Keeps the connection when its path is still listed; else connects anew at once.
+  // Reconnects immediately unless the current path is still listed.
   void set_paths(std::vector<CardPath> paths);
-  // Ends with on_stopped(), when every socket of the card is closed.
+  // Closes all of the card's sockets asynchronously, then calls on_stopped.
   void stop();
 
-  // A command of worker `worker`'s queue passed its deadline: Abort is sent if the controller takes one more.
+  // Sends Abort for a timed-out command, unless the Abort Command Limit is reached.
   void abort(std::size_t worker, std::uint64_t generation, std::uint16_t cid);
-  // News of worker `worker`'s queue.
+  // Notifications from a worker's I/O queue.
   void on_queue_open(std::size_t worker, std::uint64_t generation);
-  void on_queue_lost(std::size_t worker, std::uint64_t generation, Trouble trouble,
+  void on_queue_lost(std::size_t worker, std::uint64_t generation, CardFault fault,
                      const std::string& reason);
 
  private:
@@ -46,29 +45,29 @@ class Controller final : private fabric::QueuePairClient {
 
   void on_open() noexcept override;
   void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override;
-  void on_closed(fabric::Ending how, const std::string& reason) noexcept override;
+  void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
 
-  void attempt();
+  void connect();
   [[nodiscard]] std::optional<fabric::TcpAddress> next_address();
   void send(const fabric::Command& command, std::uint32_t tag);
   void on_bring_up(const fabric::Response& response);
   void open_queues();
-  void on_queue_answer();
+  void on_queue_connect_done();
   void go_live();
   void keep_alive_tick();
-  void tell_trouble();
+  void log_fault_change();
   void on_keep_alive(nvme::Status status);
-  void ask_for_status();
+  void poll_csts();
   void on_controller_status(const nvme::Cqe& cqe);
   void on_async_event(const fabric::Response& response);
   void read_log_page(std::uint8_t page);
-  void fail(Trouble trouble, const std::string& reason);
+  void fail(CardFault fault, const std::string& reason);
   void close_all(const std::string& reason);
-  void on_queue_shut(std::uint64_t generation);
-  void wait_for_next_attempt();
+  void on_queue_closed(std::uint64_t generation);
+  void schedule_reconnect();
   [[nodiscard]] std::chrono::milliseconds next_delay();
   void cancel_timers();
-  void drop_admin();
+  void release_admin_queue();
 
   NvmeCard& card_;
   Reactor& reactor_;
@@ -78,10 +77,10 @@ class Controller final : private fabric::QueuePairClient {
 
   Phase phase_{Phase::idle};
   bool stopping_{false};
-  bool retry_at_once_{false};
+  bool skip_backoff_{false};
   std::vector<CardPath> paths_;
   std::size_t path_index_{0};
-  std::size_t tried_paths_{0};  // since the card was live last
+  std::size_t tried_paths_{0};  // since the card was last live
   std::optional<CardPath> path_;
   std::uint64_t generation_{0};
   bool was_live_{false};
@@ -90,20 +89,20 @@ class Controller final : private fabric::QueuePairClient {
   std::optional<fabric::TcpAddress> address_;
   std::shared_ptr<fabric::QueuePair> admin_;
   std::unique_ptr<BringUp> bring_up_;
-  std::size_t queues_asked_{0};
-  std::size_t queues_answered_{0};
-  std::size_t queues_to_shut_{0};
+  std::size_t queues_requested_{0};
+  std::size_t queues_completed_{0};
+  std::size_t queues_closing_{0};
   std::uint64_t connected_mask_{0};
-  std::string refusal_;
+  std::string queue_connect_error_;
 
-  TimerId attempt_timer_{0};  // the whole attempt, from connect to live
-  TimerId step_timer_{0};     // readiness of the controller, or the pause before an attempt
+  TimerId attempt_timer_{0};  // connect_timeout
+  TimerId step_timer_{0};     // CSTS.RDY poll or reconnect delay
   TimerId keep_alive_timer_{0};
   std::optional<TimePoint> keep_alive_sent_;
-  bool status_asked_{false};
-  bool event_request_due_{false};
+  bool csts_pending_{false};
+  bool aer_due_{false};
   std::uint32_t aborts_outstanding_{0};
-  Trouble told_trouble_{Trouble::none};  // of the card in service
+  CardFault logged_fault_{CardFault::none};
   std::array<std::byte, 512> log_page_{};
 };
 

@@ -1,4 +1,4 @@
-// Asks one NVMe-oF subsystem who it is: one admin connection that is closed again.
+// One-shot identification of an NVMe-oF subsystem over a temporary admin connection.
 #pragma once
 
 #include <array>
@@ -9,27 +9,26 @@
 #include <string>
 #include <vector>
 
-#include "card/controller_start.hpp"
+#include "card/bring_up.hpp"
 #include "fabric/address.hpp"
 #include "fabric/queue_pair.hpp"
-#include "nvme/descriptors.hpp"
 #include "nvme/identify.hpp"
 
 namespace akv::card {
 
-struct NamespaceFacts {
+struct NamespaceInfo {
   std::uint32_t nsid{0};
   nvme::NamespaceIdentifiers identifiers;
 };
 
-// What a subsystem says of itself. Texts are printable ASCII: other bytes became '?'.
-struct SubsystemFacts {
+// Identify data of a subsystem. Non-printable bytes in strings are replaced with '?'.
+struct SubsystemInfo {
   std::string serial;
   std::string model;
   std::string firmware;
   std::string nqn;
-  bool many_controllers{false};  // CMIC bit 1
-  std::vector<NamespaceFacts> namespaces;
+  bool multi_controller{false};  // CMIC bit 1
+  std::vector<NamespaceInfo> namespaces;
 };
 
 struct IdentifyTarget {
@@ -39,55 +38,55 @@ struct IdentifyTarget {
   nvme::Uuid host_id{};
 };
 
-// Nobody answered in time, or the connection was lost.
+// The connection failed, timed out or was lost.
 struct Unreachable : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-// Somebody answered, and refused or broke the protocol.
+// The target rejected a command or returned an invalid response.
 struct Refused : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-// The questions, one command at a time, as a state machine without I/O.
-class IdentifyWalk {
+// Enables the controller and identifies it and its namespaces. A state machine that performs no I/O.
+class IdentifySequence {
  public:
   using Next = NextStep;
 
-  explicit IdentifyWalk(const IdentifyTarget& target);
-  IdentifyWalk(const IdentifyWalk&) = delete;
-  IdentifyWalk& operator=(const IdentifyWalk&) = delete;
+  explicit IdentifySequence(const IdentifyTarget& target);
+  IdentifySequence(const IdentifySequence&) = delete;
+  IdentifySequence& operator=(const IdentifySequence&) = delete;
 
-  // The command to send now. Its buffer is this object's.
+  // Returns the next command. This object owns its data buffer.
   [[nodiscard]] fabric::Command command();
-  // Judges the answer to it.
+  // Processes that command's completion.
   [[nodiscard]] Next on_response(const fabric::Response& response);
 
-  [[nodiscard]] const SubsystemFacts& facts() const noexcept { return facts_; }
-  [[nodiscard]] const std::string& reason() const noexcept { return reason_; }  // after failed
+  [[nodiscard]] const SubsystemInfo& info() const noexcept { return info_; }
+  [[nodiscard]] const std::string& reason() const noexcept { return reason_; }  // valid after Next::failed
 
  private:
   enum class Step : std::uint8_t { start, controller, namespaces, descriptors };
 
-  Next on_start(const fabric::Response& response);
+  Next on_enable_response(const fabric::Response& response);
   Next on_controller();
   Next on_namespaces();
   Next on_descriptors();
   Next next_descriptors();
   Next fail(std::string reason);
-  Next go(Step step) noexcept;
+  Next advance_to(Step step) noexcept;
 
-  ControllerStart start_;
+  ControllerEnabler enabler_;
   Step step_{Step::start};
-  std::size_t index_{0};  // of the namespace that is asked for
-  SubsystemFacts facts_;
+  std::size_t index_{0};  // namespace being identified
+  SubsystemInfo info_;
   std::string reason_;
   std::array<iovec, 1> vector_{};
   std::array<std::byte, nvme::kIdentifyBytes> buffer_{};
 };
 
 // Blocks for at most `deadline`. Throws Unreachable or Refused.
-[[nodiscard]] SubsystemFacts identify_subsystem(const IdentifyTarget& target,
-                                                std::chrono::milliseconds deadline);
+[[nodiscard]] SubsystemInfo identify_subsystem(const IdentifyTarget& target,
+                                               std::chrono::milliseconds deadline);
 
 }  // namespace akv::card

@@ -1,4 +1,4 @@
-// Backend kv-memory: cards as maps in this process.
+// The kv-memory backend: each card is an in-process map.
 #include <cstring>
 #include <list>
 #include <mutex>
@@ -6,21 +6,20 @@
 #include <utility>
 
 #include "base/bytes.hpp"
+#include "base/wait_group.hpp"
 #include "card/card_set.hpp"
-#include "card/counters.hpp"
-#include "card/outstanding.hpp"
+#include "card/card_status.hpp"
 #include "card/registry.hpp"
-#include "card/spec.hpp"
 
 namespace akv::card {
 namespace {
 
-// Keys are digests already: their first bytes are as good as any hash.
+// Keys are already digests, so their first bytes serve as the hash.
 struct KeyHash {
   std::size_t operator()(const CardKey& key) const noexcept { return load_le<std::uint64_t>(key.data()); }
 };
 
-// The values of one card, shared by all workers; the oldest leave first.
+// One card's values, shared by all workers, with FIFO eviction.
 class ValueMap {
  public:
   explicit ValueMap(std::uint64_t capacity) : capacity_(capacity) {}
@@ -48,11 +47,11 @@ class ValueMap {
     const std::lock_guard lock(mutex_);
     const auto found = values_.find(key);
     if (found == values_.end()) return {IoStatus::not_found, 0, 0};
-    std::span<const std::byte> left = found->second.bytes;
+    std::span<const std::byte> remaining = found->second.bytes;
     for (const iovec& vector : data) {
-      const auto piece = left.first(std::min(left.size(), vector.iov_len));
+      const auto piece = remaining.first(std::min(remaining.size(), vector.iov_len));
       if (!piece.empty()) std::memcpy(vector.iov_base, piece.data(), piece.size());
-      left = left.subspan(piece.size());
+      remaining = remaining.subspan(piece.size());
     }
     return {IoStatus::ok, 0, static_cast<std::uint32_t>(found->second.bytes.size())};
   }
@@ -90,13 +89,13 @@ class ValueMap {
   std::uint64_t used_{0};
 };
 
-// Answers after the event in which a request was submitted, as a real card would.
+// Completes requests asynchronously, after the submitting callback returns.
 class MemoryQueue final : public IoQueue {
  public:
   MemoryQueue(Reactor& reactor, ValueMap& values, const MemoryCardConfig& config)
-      : values_(values), config_(config), answer_(reactor, [this] { answer_waiting(); }) {
-    waiting_.reserve(config.queue_depth);
-    answering_.reserve(config.queue_depth);
+      : values_(values), config_(config), complete_task_(reactor, [this] { complete_pending(); }) {
+    pending_.reserve(config.queue_depth);
+    completing_.reserve(config.queue_depth);
   }
 
   [[nodiscard]] bool ready() const noexcept override { return open_; }
@@ -104,36 +103,37 @@ class MemoryQueue final : public IoQueue {
   [[nodiscard]] std::uint32_t inflight() const noexcept override {
     return static_cast<std::uint32_t>(counters_.inflight.get());
   }
-  void report_corrupt() noexcept override {}  // no card is to blame: the memory is this process' own
+  void report_corrupt() noexcept override {}  // in-memory cards have no fault state
   [[nodiscard]] bool submit(IoRequest& request) noexcept override {
     if (!open_ || inflight() >= config_.queue_depth) return false;
-    waiting_.push_back(&request);
+    pending_.push_back(&request);
     counters_.inflight.add();
-    answer_.request();
+    complete_task_.request();
     return true;
   }
 
-  // On the queue's thread: everything that waits is answered with disconnected.
+  // Fails pending requests with IoStatus::disconnected. Call on the queue's thread.
   void close() noexcept {
     open_ = false;
-    answer_waiting();
+    complete_pending();
   }
   [[nodiscard]] const QueueCounters& counters() const noexcept { return counters_; }
 
  private:
-  void answer_waiting() noexcept {
-    std::swap(answering_, waiting_);
-    for (IoRequest* const request : answering_) {
+  void complete_pending() noexcept {
+    std::swap(completing_, pending_);
+    for (IoRequest* const request : completing_) {
       const IoResult result = open_ ? execute(*request) : IoResult{IoStatus::disconnected, 0, 0};
-      if (open_) counters_.count(request->op, result.status, moved_bytes(*request, result));
+      if (open_) counters_.count(request->op, result.status, transferred_bytes(*request, result));
       request->completed(result);
       counters_.inflight.subtract(1);
       request->released();
     }
-    answering_.clear();
+    completing_.clear();
   }
 
-  [[nodiscard]] static std::uint64_t moved_bytes(const IoRequest& request, const IoResult& result) noexcept {
+  [[nodiscard]] static std::uint64_t transferred_bytes(const IoRequest& request,
+                                                       const IoResult& result) noexcept {
     const std::uint64_t size = request.bytes();
     return request.op == IoOp::retrieve ? std::min<std::uint64_t>(size, result.value_size) : size;
   }
@@ -166,14 +166,14 @@ class MemoryQueue final : public IoQueue {
   const MemoryCardConfig& config_;
   QueueCounters counters_;
   bool open_{true};
-  std::vector<IoRequest*> waiting_;
-  std::vector<IoRequest*> answering_;
-  AfterEvent answer_;
+  std::vector<IoRequest*> pending_;
+  std::vector<IoRequest*> completing_;
+  DeferredTask complete_task_;
 };
 
 struct MemoryCard {
-  MemoryCard(CardSpec wanted, const std::vector<Reactor*>& workers, const MemoryCardConfig& settings)
-      : spec(std::move(wanted)), config(settings), values(settings.capacity_bytes) {
+  MemoryCard(CardSpec desired, const std::vector<Reactor*>& workers, const MemoryCardConfig& settings)
+      : spec(std::move(desired)), config(settings), values(settings.capacity_bytes) {
     for (Reactor* const worker : workers) {
       queues.push_back(std::make_unique<MemoryQueue>(*worker, values, config));
     }
@@ -191,24 +191,24 @@ class MemoryCardSet final : public CardSet {
       : workers_(std::move(workers)),
         config_(config),
         registry_(std::make_shared<Registry<MemoryCard>>(workers_.size())),
-        closing_(std::make_shared<Outstanding>()) {}
+        closing_(std::make_shared<WaitGroup>()) {}
   ~MemoryCardSet() override { stop_at_destruction(*this); }
 
   void apply(const std::vector<CardSpec>& cards) override {
     check_specs(cards);
-    std::map<std::string, CardSpec> wanted;
+    std::map<std::string, CardSpec> desired;
     for (const CardSpec& card : cards)
-      wanted.emplace(card.serial, card);
+      desired.emplace(card.serial, card);
     const std::lock_guard lock(mutex_);
     std::erase_if(cards_, [&](const auto& entry) {
-      const auto found = wanted.find(entry.first);
-      const bool keep = found != wanted.end() && found->second.nqn == entry.second->spec.nqn &&
+      const auto found = desired.find(entry.first);
+      const bool keep = found != desired.end() && found->second.nqn == entry.second->spec.nqn &&
                         found->second.uuid == entry.second->spec.uuid;
-      if (!keep) take_out(entry.second);
+      if (!keep) remove_card(entry.second);
       return !keep;
     });
-    for (const auto& [serial, spec] : wanted) {
-      if (!cards_.contains(serial)) put_in(spec);
+    for (const auto& [serial, spec] : desired) {
+      if (!cards_.contains(serial)) add_card(spec);
       cards_.at(serial)->spec.paths = spec.paths;
     }
   }
@@ -242,24 +242,24 @@ class MemoryCardSet final : public CardSet {
 
   [[nodiscard]] bool stop(std::chrono::milliseconds deadline) override {
     apply({});
-    return closing_->wait_for_none(deadline);
+    return closing_->wait_for(deadline);
   }
 
  private:
-  void put_in(const CardSpec& spec) {
+  void add_card(const CardSpec& spec) {
     const auto card = std::make_shared<MemoryCard>(spec, workers_, config_);
     cards_.emplace(spec.serial, card);
     for (std::size_t worker = 0; worker < workers_.size(); ++worker) {
-      post_patiently(*workers_[worker], [registry = registry_, worker, serial = spec.serial, card] {
+      post_blocking(*workers_[worker], [registry = registry_, worker, serial = spec.serial, card] {
         registry->insert(worker, serial, card);
       });
     }
   }
 
-  void take_out(const std::shared_ptr<MemoryCard>& card) {
+  void remove_card(const std::shared_ptr<MemoryCard>& card) {
     for (std::size_t worker = 0; worker < workers_.size(); ++worker) {
       closing_->add();
-      post_patiently(*workers_[worker], [registry = registry_, closing = closing_, worker, card] {
+      post_blocking(*workers_[worker], [registry = registry_, closing = closing_, worker, card] {
         registry->erase(worker, card->spec.serial, card.get());
         card->queues[worker]->close();
         closing->done();
@@ -270,8 +270,8 @@ class MemoryCardSet final : public CardSet {
   const std::vector<Reactor*> workers_;
   const MemoryCardConfig config_;
   const std::shared_ptr<Registry<MemoryCard>> registry_;
-  const std::shared_ptr<Outstanding> closing_;
-  mutable std::mutex mutex_;  // control thread and status readers
+  const std::shared_ptr<WaitGroup> closing_;
+  mutable std::mutex mutex_;  // guards cards_
   std::map<std::string, std::shared_ptr<MemoryCard>> cards_;
 };
 

@@ -6,17 +6,17 @@
 
 #include "card/controller.hpp"
 #include "card/io_queue.hpp"
-#include "card/uuid.hpp"
+#include "nvme/uuid.hpp"
 
 namespace akv::card {
 namespace {
 
 Identity identity_of(const CardSpec& spec, const NvmeCardConfig& config) {
   return {.host_nqn = config.host_nqn,
-          .host_id = parse_uuid(config.host_uuid).value_or(nvme::Uuid{}),
+          .host_id = nvme::parse_uuid(config.host_uuid).value_or(nvme::Uuid{}),
           .subsystem_nqn = spec.nqn,
           .serial = spec.serial,
-          .namespace_uuid = parse_uuid(spec.uuid)};
+          .namespace_uuid = nvme::parse_uuid(spec.uuid)};
 }
 
 void post_or_retry(Reactor& from, Reactor& to, std::function<void()> task) {
@@ -57,7 +57,7 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.queues = static_cast<std::uint32_t>(std::popcount(serving.load(std::memory_order_relaxed)));
   snapshot.max_value_bytes = max_value_bytes.load(std::memory_order_relaxed);
   status.add_to(snapshot);
-  if (snapshot.state == CardState::live) snapshot.trouble = recent.at(monotonic_now());
+  if (snapshot.state == CardState::live) snapshot.fault = recent_fault.at(monotonic_now());
   for (const auto& queue : queues)
     queue->counters().add_to(snapshot);
   return snapshot;

@@ -1,4 +1,4 @@
-// One card of the set: what its controller, on one worker, and its queues, on every worker, share.
+// State shared by a card's controller and its per-worker I/O queues.
 #pragma once
 
 #include <atomic>
@@ -12,15 +12,14 @@
 #include "card/bring_up.hpp"
 #include "card/card_set.hpp"
 #include "card/card_status.hpp"
-#include "card/trouble.hpp"
 
 namespace akv::card {
 
 class Controller;
 class NvmeIoQueue;
 
-// Held by shared pointers of the set and of every posted task. The controller is touched on the owner's
-// thread alone, queues[w] on worker w's; between them there are only posted tasks and the atomics below.
+// Kept alive by the card set and by posted tasks. Only the owner thread uses `controller`, and only worker w
+// uses queues[w]. They communicate through post() and the atomics below.
 class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
  public:
   NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> config, std::vector<Reactor*> workers,
@@ -29,8 +28,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   NvmeCard(const NvmeCard&) = delete;
   NvmeCard& operator=(const NvmeCard&) = delete;
 
-  // Runs `task` on worker `to`, called on worker `from`: tried again a little later while the mailbox is
-  // full.
+  // Posts `task` from worker `from` to worker `to`, retrying while the mailbox is full.
   void post(std::size_t from, std::size_t to, std::function<void()> task);
 
   [[nodiscard]] CardSnapshot snapshot() const;
@@ -43,12 +41,12 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   const std::size_t owner;
   const Identity identity;
 
-  // The attempt that is in service; 0: none, and every queue refuses from this moment on.
+  // Generation of the live connection. Storing 0 makes every queue reject submissions immediately.
   std::atomic<std::uint64_t> live_generation{0};
-  std::atomic<std::uint32_t> strikes{0};  // timeouts in a row, over all queues
+  std::atomic<std::uint32_t> strikes{0};  // consecutive timeouts across all queues
   std::atomic<std::uint64_t> serving{0};  // bit w: worker w's queue is connected
   std::atomic<std::uint32_t> max_value_bytes{0};
-  RecentTrouble recent;
+  RecentFault recent_fault;
   CardStatus status;
 
   std::unique_ptr<Controller> controller;

@@ -1,18 +1,17 @@
-// Cards over NVMe/TCP: one controller a card, one I/O queue a worker and card.
+// The kv-nvme backend: one controller per card and one I/O queue per worker and card.
 #include <bit>
 #include <map>
 #include <mutex>
 #include <stdexcept>
 #include <utility>
 
+#include "base/wait_group.hpp"
 #include "card/card_set.hpp"
 #include "card/controller.hpp"
 #include "card/io_queue.hpp"
 #include "card/nvme_card.hpp"
-#include "card/outstanding.hpp"
 #include "card/registry.hpp"
-#include "card/spec.hpp"
-#include "card/uuid.hpp"
+#include "nvme/uuid.hpp"
 
 namespace akv::card {
 namespace {
@@ -21,22 +20,22 @@ constexpr std::size_t kMaxWorkers = 64;  // bits of NvmeCard::serving
 constexpr std::uint32_t kMaxDepth = 1023;
 
 void check_config(const std::vector<Reactor*>& workers, const NvmeCardConfig& config) {
-  const auto demand = [](bool holds, const char* what) {
-    if (!holds) throw std::invalid_argument(what);
+  const auto require = [](bool condition, const char* message) {
+    if (!condition) throw std::invalid_argument(message);
   };
-  demand(!workers.empty() && workers.size() <= kMaxWorkers, "cards need 1 to 64 workers");
-  demand(!config.host_nqn.empty() && config.host_nqn.size() <= nvme::kNqnMaxBytes,
-         "host_nqn must have 1 to 223 bytes");
-  demand(parse_uuid(config.host_uuid).has_value(), "host_uuid is not a UUID");
-  demand(config.queue_depth >= 1 && config.queue_depth <= kMaxDepth, "queue_depth must be 1 to 1023");
-  demand(config.io_timeout.count() > 0, "io_timeout must be positive");
-  demand(config.io_timeout_strikes > 0, "io_timeout_strikes must be positive");
-  demand(config.connect_timeout.count() > 0, "connect_timeout must be positive");
-  demand(config.keep_alive.count() >= 2 && config.keep_alive.count() <= UINT32_MAX,
-         "keep_alive must be 2 ms to 49 days");
-  demand(config.max_inflight_bytes > 0, "max_inflight_bytes must be positive");
-  demand(config.backoff_first.count() > 0 && config.backoff_first <= config.backoff_cap,
-         "backoff_first must be positive and at most backoff_cap");
+  require(!workers.empty() && workers.size() <= kMaxWorkers, "the worker count must be 1 to 64");
+  require(!config.host_nqn.empty() && config.host_nqn.size() <= nvme::kNqnMaxBytes,
+          "host_nqn must have 1 to 223 bytes");
+  require(nvme::parse_uuid(config.host_uuid).has_value(), "host_uuid is not a UUID");
+  require(config.queue_depth >= 1 && config.queue_depth <= kMaxDepth, "queue_depth must be 1 to 1023");
+  require(config.io_timeout.count() > 0, "io_timeout must be positive");
+  require(config.io_timeout_strikes > 0, "io_timeout_strikes must be positive");
+  require(config.connect_timeout.count() > 0, "connect_timeout must be positive");
+  require(config.keep_alive.count() >= 2 && config.keep_alive.count() <= UINT32_MAX,
+          "keep_alive must be 2 ms to 49 days");
+  require(config.max_inflight_bytes > 0, "max_inflight_bytes must be positive");
+  require(config.backoff_first.count() > 0 && config.backoff_first <= config.backoff_cap,
+          "backoff_first must be positive and at most backoff_cap");
 }
 
 class NvmeCardSet final : public CardSet {
@@ -45,29 +44,29 @@ class NvmeCardSet final : public CardSet {
       : workers_(std::move(workers)),
         config_(std::make_shared<const NvmeCardConfig>(std::move(config))),
         registry_(std::make_shared<Registry<NvmeCard>>(workers_.size())),
-        closing_(std::make_shared<Outstanding>()) {}
+        closing_(std::make_shared<WaitGroup>()) {}
   ~NvmeCardSet() override { stop_at_destruction(*this); }
 
   void apply(const std::vector<CardSpec>& cards) override {
     check_specs(cards);
-    std::map<std::string, CardSpec> wanted;
+    std::map<std::string, CardSpec> desired;
     for (const CardSpec& card : cards)
-      wanted.emplace(card.serial, card);
+      desired.emplace(card.serial, card);
     const std::lock_guard lock(mutex_);
     for (auto entry = cards_.begin(); entry != cards_.end();) {
-      const auto found = wanted.find(entry->first);
-      if (found != wanted.end() && same_identity(found->second, *entry->second.card)) {
+      const auto found = desired.find(entry->first);
+      if (found != desired.end() && same_identity(found->second, *entry->second.card)) {
         ++entry;
         continue;
       }
       const auto card = entry->second.card;
       entry = cards_.erase(entry);
-      take_out(card);
+      remove_card(card);
     }
-    for (const auto& [serial, spec] : wanted) {
+    for (const auto& [serial, spec] : desired) {
       const auto found = cards_.find(serial);
       if (found == cards_.end()) {
-        put_in(spec);
+        add_card(spec);
       } else if (found->second.paths != spec.paths) {
         change_paths(found->second, spec.paths);
       }
@@ -86,7 +85,7 @@ class NvmeCardSet final : public CardSet {
     std::uint64_t serving = card->serving.load(std::memory_order_relaxed);
     if (serving == 0) return std::nullopt;
     if ((serving >> worker & 1U) != 0) return worker;
-    // Workers without a queue spread over those that have one.
+    // Distribute workers without a queue over those that have one.
     for (std::size_t skip = worker % static_cast<std::size_t>(std::popcount(serving)); skip > 0; --skip) {
       serving &= serving - 1;
     }
@@ -103,7 +102,7 @@ class NvmeCardSet final : public CardSet {
 
   [[nodiscard]] bool stop(std::chrono::milliseconds deadline) override {
     apply({});
-    return closing_->wait_for_none(deadline);
+    return closing_->wait_for(deadline);
   }
 
  private:
@@ -116,42 +115,42 @@ class NvmeCardSet final : public CardSet {
     return spec.nqn == card.nqn && spec.uuid == card.uuid;
   }
 
-  void put_in(const CardSpec& spec) {
+  void add_card(const CardSpec& spec) {
     const std::size_t owner = next_owner_++ % workers_.size();
     const auto card =
         std::make_shared<NvmeCard>(spec, config_, workers_, owner, [closing = closing_] { closing->done(); });
     for (std::size_t worker = 0; worker < workers_.size(); ++worker) {
-      post_patiently(*workers_[worker],
-                     [registry = registry_, worker, card] { registry->insert(worker, card->serial, card); });
+      post_blocking(*workers_[worker],
+                    [registry = registry_, worker, card] { registry->insert(worker, card->serial, card); });
     }
-    post_patiently(*workers_[owner], [card, paths = spec.paths] { card->controller->start(paths); });
+    post_blocking(*workers_[owner], [card, paths = spec.paths] { card->controller->start(paths); });
     cards_.emplace(spec.serial, Member{card, spec.paths});
   }
 
   void change_paths(Member& member, const std::vector<CardPath>& paths) {
-    post_patiently(*workers_[member.card->owner],
-                   [card = member.card, paths] { card->controller->set_paths(paths); });
+    post_blocking(*workers_[member.card->owner],
+                  [card = member.card, paths] { card->controller->set_paths(paths); });
     member.paths = paths;
   }
 
-  void take_out(const std::shared_ptr<NvmeCard>& card) {
+  void remove_card(const std::shared_ptr<NvmeCard>& card) {
     for (std::size_t worker = 0; worker < workers_.size(); ++worker) {
       closing_->add();
-      post_patiently(*workers_[worker], [registry = registry_, closing = closing_, worker, card] {
+      post_blocking(*workers_[worker], [registry = registry_, closing = closing_, worker, card] {
         registry->erase(worker, card->serial, card.get());
         closing->done();
       });
     }
-    closing_->add();  // taken back by the card's on_stopped
-    post_patiently(*workers_[card->owner], [card] { card->controller->stop(); });
+    closing_->add();  // matched by done() in the card's on_stopped callback
+    post_blocking(*workers_[card->owner], [card] { card->controller->stop(); });
   }
 
   const std::vector<Reactor*> workers_;
   const std::shared_ptr<const NvmeCardConfig> config_;
   const std::shared_ptr<Registry<NvmeCard>> registry_;
-  const std::shared_ptr<Outstanding> closing_;
+  const std::shared_ptr<WaitGroup> closing_;
   std::size_t next_owner_{0};
-  mutable std::mutex mutex_;  // control thread and status readers
+  mutable std::mutex mutex_;  // guards cards_
   std::map<std::string, Member> cards_;
 };
 

@@ -1,4 +1,4 @@
-// akv-nvme: asks an NVMe-oF subsystem who it is, as a gateway would see it. A JSON object on stdout.
+// akv-nvme: prints the Identify data of an NVMe-oF subsystem.
 #include <CLI/CLI.hpp>
 #include <cstdio>
 #include <exception>
@@ -8,8 +8,8 @@
 #include <string>
 
 #include "card/identify.hpp"
-#include "card/uuid.hpp"
 #include "nvme/connect.hpp"
+#include "nvme/uuid.hpp"
 
 namespace {
 
@@ -29,8 +29,7 @@ struct Arguments {
   bool json{false};
 };
 
-// The host id of this machine, so that a target's list of hosts knows us; random ones would look like many
-// hosts.
+// Derives a stable host ID from /etc/machine-id, so that a target's host allowlist can include this machine.
 akv::nvme::Uuid host_id() {
   std::ifstream file("/etc/machine-id");
   std::string id;
@@ -39,16 +38,16 @@ akv::nvme::Uuid host_id() {
     for (const std::size_t at : {8U, 13U, 18U, 23U})
       id.insert(at, "-");
   }
-  return akv::card::parse_uuid(id).value_or(akv::nvme::Uuid{0x61, 0x6B, 0x76});
+  return akv::nvme::parse_uuid(id).value_or(akv::nvme::Uuid{0x61, 0x6B, 0x76});
 }
 
-akv::card::IdentifyTarget to_target(const Arguments& arguments) {
+akv::card::IdentifyTarget host_to_controller(const Arguments& arguments) {
   if (arguments.nqn.empty() || arguments.nqn.size() > akv::nvme::kNqnMaxBytes) {
     throw std::invalid_argument("nqn must have 1 to 223 bytes");
   }
   const auto id = host_id();
   const std::string host = arguments.host_nqn.empty()
-                               ? "nqn.2014-08.org.nvmexpress:uuid:" + akv::card::format_uuid(id)
+                               ? "nqn.2014-08.org.nvmexpress:uuid:" + akv::nvme::format_uuid(id)
                                : arguments.host_nqn;
   if (host.size() > akv::nvme::kNqnMaxBytes)
     throw std::invalid_argument("host-nqn must have at most 223 bytes");
@@ -68,30 +67,30 @@ std::string hex(const std::array<std::uint8_t, 16>& bytes) {
   return text;
 }
 
-Json to_json(const akv::card::SubsystemFacts& facts) {
+Json to_json(const akv::card::SubsystemInfo& info) {
   Json namespaces = Json::array();
-  for (const auto& entry : facts.namespaces) {
+  for (const auto& entry : info.namespaces) {
     const auto& ids = entry.identifiers;
     namespaces.push_back({{"nsid", entry.nsid},
                           {"csi", ids.csi ? Json(*ids.csi) : Json()},
-                          {"uuid", ids.uuid ? Json(akv::card::format_uuid(*ids.uuid)) : Json()},
+                          {"uuid", ids.uuid ? Json(akv::nvme::format_uuid(*ids.uuid)) : Json()},
                           {"nguid", ids.nguid ? Json(hex(*ids.nguid)) : Json()}});
   }
-  return {{"serial", facts.serial},
-          {"nqn", facts.nqn},
-          {"model", facts.model},
-          {"firmware", facts.firmware},
-          {"multi_controller", facts.many_controllers},
+  return {{"serial", info.serial},
+          {"nqn", info.nqn},
+          {"model", info.model},
+          {"firmware", info.firmware},
+          {"multi_controller", info.multi_controller},
           {"namespaces", namespaces}};
 }
 
-void print(const akv::card::SubsystemFacts& facts, bool json) {
-  const Json answer = to_json(facts);
+void print(const akv::card::SubsystemInfo& info, bool json) {
+  const Json output = to_json(info);
   if (json) {
-    std::cout << answer.dump() << "\n";
+    std::cout << output.dump() << "\n";
     return;
   }
-  for (const auto& [key, value] : answer.items()) {
+  for (const auto& [key, value] : output.items()) {
     std::cout << key << ": " << (value.is_string() ? value.get<std::string>() : value.dump()) << "\n";
   }
 }
@@ -105,31 +104,31 @@ int fail(int code, const std::exception& error) {
 
 int main(int argc, char** argv) {
   CLI::App app{
-      "Asks an NVMe-oF subsystem who it is. Exit codes: 0 answered, 1 refused, 2 wrong usage, 3 no answer"};
+      "Identify an NVMe-oF subsystem. Exit codes: 0 success, 1 refused, 2 usage error, 3 unreachable"};
   app.set_version_flag("--version", "akv-nvme " AKV_VERSION);
   app.require_subcommand(1);
   Arguments arguments;
-  auto& identify = *app.add_subcommand("identify", "Serial number, NQN and namespaces of a subsystem");
-  identify.add_option("--transport", arguments.transport, "How to reach it")
+  auto& identify = *app.add_subcommand("identify", "Print a subsystem's serial number, NQN and namespaces");
+  identify.add_option("--transport", arguments.transport, "Transport type")
       ->check(CLI::IsMember({"tcp"}))
       ->capture_default_str();
   identify.add_option("--traddr", arguments.traddr, "IPv4 or IPv6 address literal")->required();
   identify.add_option("--trsvcid", arguments.trsvcid, "Port")->capture_default_str();
   identify.add_option("--nqn", arguments.nqn, "NVMe qualified name of the subsystem")->required();
-  identify.add_option("--host-nqn", arguments.host_nqn, "Own name (default: from /etc/machine-id)");
-  identify.add_option("--timeout-ms", arguments.timeout_ms, "Deadline of all steps together")
+  identify.add_option("--host-nqn", arguments.host_nqn, "Host NQN (default: derived from /etc/machine-id)");
+  identify.add_option("--timeout-ms", arguments.timeout_ms, "Overall timeout in milliseconds")
       ->check(CLI::Range(10, 60000))
       ->capture_default_str();
-  identify.add_flag("--json", arguments.json, "As JSON");
+  identify.add_flag("--json", arguments.json, "Print JSON");
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
     return app.exit(error) == 0 ? 0 : kUsageError;
   }
   try {
-    const auto facts =
-        akv::card::identify_subsystem(to_target(arguments), std::chrono::milliseconds(arguments.timeout_ms));
-    print(facts, arguments.json);
+    const auto info = akv::card::identify_subsystem(host_to_controller(arguments),
+                                                    std::chrono::milliseconds(arguments.timeout_ms));
+    print(info, arguments.json);
     return 0;
   } catch (const std::invalid_argument& error) {
     return fail(kUsageError, error);

@@ -1,4 +1,4 @@
-// The workers' own tables of queues, filled by tasks that the control thread posts.
+// Helpers shared by the CardSet backends: spec validation and per-worker lookup tables.
 #pragma once
 
 #include <cstddef>
@@ -14,15 +14,14 @@
 
 namespace akv::card {
 
-// Posts from a control thread that may wait: tries again until the mailbox takes the task, for five seconds.
-// Throws std::runtime_error after that: the worker's loop stands still.
-void post_patiently(Reactor& reactor, const std::function<void()>& task);
+// Posts `task`, blocking while the mailbox is full. Throws std::runtime_error after five seconds.
+void post_blocking(Reactor& reactor, const std::function<void()>& task);
 
-// For destructors: stops within five seconds, or logs that it could not.
+// Stops `set` from a destructor. Logs an error if that takes more than five seconds.
 void stop_at_destruction(CardSet& set) noexcept;
 
-// Card objects by serial, one table for each worker, touched on that worker's thread alone. Shared by pointer
-// with the posted tasks, so it outlives a set that is destroyed while tasks wait.
+// One serial-to-card table per worker, accessed only on that worker's thread. Posted tasks share ownership,
+// so the registry can outlive its card set.
 template <typename Card>
 class Registry {
  public:
@@ -36,7 +35,7 @@ class Registry {
   void insert(std::size_t worker, const std::string& serial, std::shared_ptr<Card> card) {
     tables_[worker].cards.insert_or_assign(serial, std::move(card));
   }
-  // Leaves a newer card of the same serial alone.
+  // Does nothing if a newer card has replaced `card` under the same serial.
   void erase(std::size_t worker, const std::string& serial, const Card* card) noexcept {
     auto& table = tables_[worker].cards;
     const auto found = table.find(serial);
@@ -49,5 +48,9 @@ class Registry {
   };
   std::vector<Table> tables_;
 };
+
+// Throws std::invalid_argument unless serials are unique and 1 to 20 bytes long, and NQNs are 1 to 223 bytes
+// long. Paths are checked at connect time, so that one bad path cannot affect other cards.
+void check_specs(const std::vector<CardSpec>& cards);
 
 }  // namespace akv::card

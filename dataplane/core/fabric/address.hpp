@@ -1,4 +1,4 @@
-// Transport addresses: where a card listens.
+// NVMe/TCP transport addresses.
 #pragma once
 
 #include <sys/socket.h>
@@ -9,17 +9,17 @@
 
 namespace akv::fabric {
 
-// A socket address from literals; names are never resolved on the data path.
+// A numeric socket address. The data path never resolves host names.
 class TcpAddress {
  public:
-  // `traddr`: IPv4 or IPv6 literal without brackets, link-local with %scope; `trsvcid`: decimal
-  // port 1..65535. Throws std::invalid_argument that names the bad part.
+  // `traddr` is an IPv4 or IPv6 literal without brackets, with %scope if link-local. `trsvcid` is a decimal
+  // port. Throws std::invalid_argument if either is invalid.
   TcpAddress(std::string_view traddr, std::string_view trsvcid);
 
   [[nodiscard]] const sockaddr* get() const noexcept { return reinterpret_cast<const sockaddr*>(&storage_); }
   [[nodiscard]] socklen_t size() const noexcept { return size_; }
   [[nodiscard]] int family() const noexcept { return storage_.ss_family; }
-  // "tcp://127.0.0.11:4420", "tcp://[fd00::1]:4420".
+  // Returns a URL such as "tcp://127.0.0.11:4420" or "tcp://[fd00::1]:4420".
   [[nodiscard]] const std::string& text() const noexcept { return text_; }
 
  private:

@@ -1,4 +1,4 @@
-// A command's data buffer: a short list of vectors that is read and written by offset.
+// A command's scatter-gather list, addressable by byte offset.
 #pragma once
 
 #include <sys/uio.h>
@@ -17,7 +17,7 @@ class IovecList {
  public:
   IovecList() noexcept = default;
 
-  // False, and the list is empty, when there are too many vectors or 4 GiB and more.
+  // Returns false and clears the list if it would exceed kMaxVectors or UINT32_MAX bytes.
   [[nodiscard]] bool assign(std::span<const iovec> vectors) noexcept {
     clear();
     if (vectors.size() > kMaxVectors) return false;
@@ -37,8 +37,8 @@ class IovecList {
   }
   [[nodiscard]] std::uint32_t bytes() const noexcept { return bytes_; }
 
-  // Writes the vectors of [offset, offset + length) to `out` as far as they fit; gives how many were written.
-  // The range must lie inside the list.
+  // Fills `out` with the vectors covering [offset, offset + length), which must be in range. Returns the
+  // number written, at most out.size().
   std::size_t slice(std::uint32_t offset, std::uint32_t length, std::span<iovec> out) const noexcept {
     std::size_t used = 0;
     for (std::size_t i = 0; i < count_ && length > 0 && used < out.size(); ++i) {

@@ -8,7 +8,7 @@
 #include <cerrno>
 #include <cstddef>
 
-#include "base/card_socket.hpp"
+#include "base/socket_options.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::fabric {
@@ -16,90 +16,93 @@ namespace {
 
 using nvme::FatalStatus;
 
-constexpr std::uint32_t kWorthWaiting = 64U << 10U;
-constexpr std::uint32_t kMostAwaited = 128U << 10U;
+constexpr std::uint32_t kMinLowWatermark = 64U << 10U;
+constexpr std::uint32_t kMaxLowWatermark = 128U << 10U;
 
-Fault refuse(std::string reason, FatalStatus status, std::size_t info = 0, Ending ending = Ending::protocol) {
-  return {"the target broke the protocol: " + std::move(reason),
-          nvme::FatalError{status, static_cast<std::uint32_t>(info)}, ending};
+TransportError protocol_error(std::string reason, FatalStatus status, std::size_t info = 0,
+                              DisconnectReason cause = DisconnectReason::protocol) {
+  return {"protocol violation by the target: " + std::move(reason),
+          nvme::FatalError{status, static_cast<std::uint32_t>(info)}, cause};
 }
 
-Fault unknown_command(std::uint16_t cid, std::size_t offset) {
-  return refuse("no outstanding command has id " + std::to_string(cid), FatalStatus::invalid_header_field,
-                offset, Ending::wrong_id);
+TransportError unknown_command(std::uint16_t cid, std::size_t offset) {
+  return protocol_error("no outstanding command has id " + std::to_string(cid),
+                        FatalStatus::invalid_header_field, offset, DisconnectReason::wrong_id);
 }
 
-std::uint8_t wanted_digests(const TcpQueuePairConfig& config) {
+std::uint8_t requested_digests(const TcpQueuePairConfig& config) {
   const unsigned header = config.header_digest == DigestPolicy::off ? 0U : nvme::kDigestHeader;
   const unsigned data = config.data_digest == DigestPolicy::off ? 0U : nvme::kDigestData;
   return static_cast<std::uint8_t>(header | data);
 }
 
 std::uint32_t allowed_r2ts(const TcpQueuePairConfig& config) {
-  return std::clamp<std::uint32_t>(config.max_r2ts, 1, Grants::kMost);
+  return std::clamp<std::uint32_t>(config.max_r2ts, 1, R2tQueue::kCapacity);
 }
 
 }  // namespace
 
-TcpQueuePair::TcpQueuePair(Reactor& reactor, const TcpQueuePairConfig& config, QueuePairClient& client)
+TcpQueuePair::TcpQueuePair(Reactor& reactor, const TcpQueuePairConfig& config, QueuePairListener& listener)
     : reactor_(reactor),
       config_(config),
-      client_(client),
-      slots_(std::clamp<std::uint32_t>(config.depth, 1, SlotTable::kMaxSlots - 1)),
-      sender_(*this, slots_.size() + 1),
+      listener_(listener),
+      requests_(std::clamp<std::uint32_t>(config.depth, 1, TcpRequestPool::kMaxRequests - 1)),
+      sender_(*this, requests_.size() + 1),
       receiver_(*this, config.hpda) {}
 
 TcpQueuePair::~TcpQueuePair() {
-  shut();
+  close_socket();
 }
 
 void TcpQueuePair::start() {
   const auto& address = config_.address;
   socket_.reset(::socket(address.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, IPPROTO_TCP));
-  if (!socket_) return end(system_fault("socket", errno));
+  if (!socket_) return disconnect(error_from_errno("socket", errno));
   set_card_socket_options(socket_.get());
   if (::connect(socket_.get(), address.get(), address.size()) != 0 && errno != EINPROGRESS) {
-    return end(system_fault("connect to " + address.text(), errno));
+    return disconnect(error_from_errno("connect to " + address.text(), errno));
   }
   state_ = State::connecting;
   reactor_.add(socket_.get(), EPOLLOUT, *this);
   connect_timer_ = reactor_.call_after(config_.connect_timeout, [this] {
     connect_timer_ = 0;
-    end({config_.address.text() + " did not answer within " +
+    disconnect(
+        {config_.address.text() + " did not respond within " +
              std::to_string(config_.connect_timeout.count()) + " ms",
-         std::nullopt, state_ == State::connecting ? Ending::unreachable : Ending::unanswered});
+         std::nullopt,
+         state_ == State::connecting ? DisconnectReason::unreachable : DisconnectReason::handshake_timeout});
   });
 }
 
 void TcpQueuePair::on_events(std::uint32_t events) noexcept {
   if (state_ == State::connecting) return finish_connect();
   if ((events & (EPOLLIN | EPOLLERR | EPOLLHUP)) != 0) {
-    if (const auto fault = receiver_.receive(socket_.get())) return fail(*fault);
-    if (state_ == State::open) await_payload();
+    if (const auto failure = receiver_.receive(socket_.get())) return fail(*failure);
+    if (state_ == State::open) update_low_watermark();
   }
   flush();
 }
 
-// Of a long payload half of what is missing is waited for, within bounds: reads are few, go on beside the
-// target's sending, and leave little to copy when the last byte comes. A target that stops before that is
-// noticed by its deadlines.
-void TcpQueuePair::await_payload() noexcept {
-  const std::uint32_t half = receiver_.missing() / 2;
-  await_bytes(half < kWorthWaiting ? 1 : std::min(half, kMostAwaited));
+// Sets SO_RCVLOWAT to half of the remaining payload, within limits. This cuts the number of reads but still
+// overlaps copying with the transfer. Command timeouts detect a target that stalls below the watermark.
+void TcpQueuePair::update_low_watermark() noexcept {
+  const std::uint32_t half = receiver_.payload_remaining() / 2;
+  set_low_watermark(half < kMinLowWatermark ? 1 : std::min(half, kMaxLowWatermark));
 }
 
-void TcpQueuePair::await_bytes(std::uint32_t bytes) noexcept {
-  if (bytes == awaited_) return;
+void TcpQueuePair::set_low_watermark(std::uint32_t bytes) noexcept {
+  if (bytes == low_watermark_) return;
   const int wanted = static_cast<int>(bytes);
-  if (::setsockopt(socket_.get(), SOL_SOCKET, SO_RCVLOWAT, &wanted, sizeof wanted) == 0) awaited_ = bytes;
+  if (::setsockopt(socket_.get(), SOL_SOCKET, SO_RCVLOWAT, &wanted, sizeof wanted) == 0)
+    low_watermark_ = bytes;
 }
 
 void TcpQueuePair::finish_connect() noexcept {
   int error = 0;
   socklen_t size = sizeof error;
   ::getsockopt(socket_.get(), SOL_SOCKET, SO_ERROR, &error, &size);
-  if (error != 0) return end(system_fault("connect to " + config_.address.text(), error));
-  state_ = State::greeting;
+  if (error != 0) return disconnect(error_from_errno("connect to " + config_.address.text(), error));
+  state_ = State::initializing;
   reactor_.modify(socket_.get(), EPOLLIN);
   send_ic_req();
 }
@@ -107,17 +110,17 @@ void TcpQueuePair::finish_connect() noexcept {
 void TcpQueuePair::send_ic_req() noexcept {
   nvme::IcReq request;
   request.hpda = config_.hpda;
-  request.dgst = wanted_digests(config_);
+  request.dgst = requested_digests(config_);
   request.maxr2t = allowed_r2ts(config_) - 1;
-  handshake_.prepare_bare(request);
-  handshake_.owner = SlotTable::kMaxSlots;
+  handshake_.prepare_handshake(request);
+  handshake_.owner = TcpRequestPool::kMaxRequests;
   sender_.push(handshake_);
   flush();
 }
 
-TcpQueuePair::Judgement TcpQueuePair::on_ic_resp(const nvme::IcResp& response) {
+TcpQueuePair::MaybeError TcpQueuePair::on_ic_resp(const nvme::IcResp& response) {
   const auto bad = [](std::string what, std::size_t offset) {
-    return refuse("ICResp with " + std::move(what), FatalStatus::unsupported_parameter, offset);
+    return protocol_error("ICResp with " + std::move(what), FatalStatus::unsupported_parameter, offset);
   };
   if (response.pfv != 0) return bad("PFV " + std::to_string(response.pfv), offsetof(nvme::IcResp, pfv));
   if (response.cpda > nvme::kPdaMax) {
@@ -126,192 +129,195 @@ TcpQueuePair::Judgement TcpQueuePair::on_ic_resp(const nvme::IcResp& response) {
   if (response.maxh2cdata < nvme::kMinMaxH2cData || response.maxh2cdata % 4 != 0) {
     return bad("MAXH2CDATA " + std::to_string(response.maxh2cdata), offsetof(nvme::IcResp, maxh2cdata));
   }
-  if ((response.dgst & ~wanted_digests(config_)) != 0) {
-    return bad("digests that were not asked for", offsetof(nvme::IcResp, dgst));
+  if ((response.dgst & ~requested_digests(config_)) != 0) {
+    return bad("digests that were not requested", offsetof(nvme::IcResp, dgst));
   }
   framing_ = {(response.dgst & nvme::kDigestHeader) != 0, (response.dgst & nvme::kDigestData) != 0,
               response.cpda};
   if ((config_.header_digest == DigestPolicy::require && !framing_.hdgst) ||
       (config_.data_digest == DigestPolicy::require && !framing_.ddgst)) {
-    return Fault{"the target does not agree to a digest that is required"};
+    return TransportError{"the target did not enable a required digest"};
   }
   max_h2c_ = response.maxh2cdata;
-  // Linux nvmet (6.1) compares the data digest of every H2CData with one over the whole transfer, so with
-  // data digests a transfer is not cut into more pieces than the target asks for.
+  // Linux nvmet 6.1 checks each H2CData digest against the whole transfer. With data digests, split a
+  // transfer only where MAXH2CDATA requires it.
   if (!framing_.ddgst) {
     max_h2c_ = std::min(max_h2c_, std::max(config_.h2c_bytes & ~3U, nvme::kMinMaxH2cData));
   }
   receiver_.use_digests(framing_.hdgst, framing_.ddgst);
   reactor_.cancel(std::exchange(connect_timer_, 0));
   state_ = State::open;
-  client_.on_open();
+  listener_.on_open();
   return std::nullopt;
 }
 
 bool TcpQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
-  if (state_ != State::open || slots_.full()) return false;
-  CommandSlot& slot = slots_.take();
-  if (!slot.data.assign(command.data)) {
-    slots_.release(slot);
+  if (state_ != State::open || requests_.full()) return false;
+  TcpRequest& req = requests_.allocate();
+  if (!req.data.assign(command.data)) {
+    requests_.release(req);
     return false;
   }
-  slot.tag = tag;
-  if (slot.data.bytes() > 0) slot.direction = command.direction;
-  slot.in_capsule =
-      slot.direction == Direction::to_target && (command.must_be_in_capsule || in_capsule(slot.data.bytes()));
-  push_capsule(slot, command.sqe);
+  req.tag = tag;
+  if (req.data.bytes() > 0) req.direction = command.direction;
+  req.in_capsule = req.direction == Direction::host_to_controller &&
+                   (command.must_be_in_capsule || in_capsule(req.data.bytes()));
+  push_capsule(req, command.sqe);
   return true;
 }
 
 std::optional<std::uint16_t> TcpQueuePair::command_id(std::uint32_t tag) const noexcept {
-  const CommandSlot* const slot = slots_.find_tag(tag);
-  return slot == nullptr ? std::nullopt : std::optional(slot->cid);
+  const TcpRequest* const req = requests_.find_tag(tag);
+  return req == nullptr ? std::nullopt : std::optional(req->cid);
 }
 
-void TcpQueuePair::push_capsule(CommandSlot& slot, nvme::Sqe sqe) noexcept {
-  const std::uint32_t bytes = slot.direction == Direction::none ? 0 : slot.data.bytes();
+void TcpQueuePair::push_capsule(TcpRequest& req, nvme::Sqe sqe) noexcept {
+  const std::uint32_t bytes = req.direction == Direction::none ? 0 : req.data.bytes();
   sqe.flags = nvme::kFlagSgl;
-  sqe.cid = slot.cid;
-  sqe.sgl = slot.in_capsule ? nvme::in_capsule_sgl(bytes) : nvme::transport_sgl(bytes);
+  sqe.cid = req.cid;
+  sqe.sgl = req.in_capsule ? nvme::in_capsule_sgl(bytes) : nvme::transport_sgl(bytes);
   nvme::CapsuleCmd capsule;
   capsule.sqe = sqe;
-  slot.out.prepare(capsule, slot.data, 0, slot.in_capsule ? bytes : 0, framing_);
-  slot.queued = true;
-  sender_.push(slot.out);
+  req.out.prepare(capsule, req.data, 0, req.in_capsule ? bytes : 0, framing_);
+  req.queued = true;
+  sender_.push(req.out);
 }
 
-// The next H2CData PDU of what the oldest open R2T asked for.
-void TcpQueuePair::push_data(CommandSlot& slot) noexcept {
-  const Grant& grant = slot.grants.front();
-  const std::uint32_t bytes = std::min(max_h2c_, grant.end - slot.pushed);
+// Queues the next H2CData PDU for the oldest outstanding R2T.
+void TcpQueuePair::push_data(TcpRequest& req) noexcept {
+  const PendingR2t& r2t = req.r2ts.front();
+  const std::uint32_t bytes = std::min(max_h2c_, r2t.end - req.h2c_bytes);
   nvme::DataPdu pdu;
-  pdu.cccid = slot.cid;
-  pdu.ttag = grant.ttag;
-  pdu.datao = slot.pushed;
+  pdu.cccid = req.cid;
+  pdu.ttag = r2t.ttag;
+  pdu.datao = req.h2c_bytes;
   pdu.datal = bytes;
-  if (slot.pushed + bytes == grant.end) pdu.common.flags = nvme::kPduLast;
-  slot.out.prepare(pdu, slot.data, slot.pushed, bytes, framing_);
-  slot.pushed += bytes;
-  slot.queued = true;
-  sender_.push(slot.out);
+  if (req.h2c_bytes + bytes == r2t.end) pdu.common.flags = nvme::kPduLast;
+  req.out.prepare(pdu, req.data, req.h2c_bytes, bytes, framing_);
+  req.h2c_bytes += bytes;
+  req.queued = true;
+  sender_.push(req.out);
 }
 
 void TcpQueuePair::on_sent(OutgoingPdu& pdu) noexcept {
-  if (pdu.owner == SlotTable::kMaxSlots) return;
-  CommandSlot& slot = slots_[pdu.owner];
-  slot.queued = false;
-  slot.capsule_sent = true;
-  if (slot.held) return complete(slot);
-  if (slot.grants.count() > 0 && slot.grants.front().end == slot.pushed) slot.grants.pop();
-  if (slot.grants.count() > 0) push_data(slot);
+  if (pdu.owner == TcpRequestPool::kMaxRequests) return;
+  TcpRequest& req = requests_[pdu.owner];
+  req.queued = false;
+  req.capsule_sent = true;
+  if (req.completion_deferred) return complete(req);
+  if (req.r2ts.count() > 0 && req.r2ts.front().end == req.h2c_bytes) req.r2ts.pop();
+  if (req.r2ts.count() > 0) push_data(req);
 }
 
-TcpQueuePair::Judgement TcpQueuePair::on_response(const nvme::Cqe& cqe) {
-  CommandSlot* const slot = slots_.find(cqe.cid);
-  if (slot == nullptr || slot->held) {
+TcpQueuePair::MaybeError TcpQueuePair::on_response(const nvme::Cqe& cqe) {
+  TcpRequest* const req = requests_.find(cqe.cid);
+  if (req == nullptr || req->completion_deferred) {
     return unknown_command(cqe.cid, sizeof(nvme::CommonHeader) + offsetof(nvme::Cqe, cid));
   }
-  if (!slot->capsule_sent) return refuse("response to a command not sent yet", FatalStatus::sequence_error);
-  slot->response = {.cqe = cqe, .received = slot->received};
-  if (slot->queued) {
-    // A PDU of it is in line or partly sent: the buffer is free only when that has left.
-    slot->held = true;
-    slot->out.cancelled = true;
+  if (!req->capsule_sent)
+    return protocol_error("response to a command not sent yet", FatalStatus::sequence_error);
+  req->response = {.cqe = cqe, .received = req->received};
+  if (req->queued) {
+    // A queued or partly sent PDU still references the buffer. Complete the command from on_sent().
+    req->completion_deferred = true;
+    req->out.cancelled = true;
     return std::nullopt;
   }
-  complete(*slot);
+  complete(*req);
   return std::nullopt;
 }
 
-// What the target holds for a success fails when its data did not come whole (TCP 3.3.1.1).
-void TcpQueuePair::complete(CommandSlot& slot) noexcept {
-  Response response = slot.response;
-  response.wrong_digest = slot.wrong_digest;
-  if (slot.wrong_digest && response.cqe.status() == nvme::kSuccess) {
+// A data digest error turns success into Transient Transport Error (TCP 1.0, 3.3.1.1).
+void TcpQueuePair::complete(TcpRequest& req) noexcept {
+  Response response = req.response;
+  response.wrong_digest = req.wrong_digest;
+  if (req.wrong_digest && response.cqe.status() == nvme::kSuccess) {
     response.cqe.set_status(nvme::kTransientTransportError);
   }
-  const std::uint32_t tag = slot.tag;
-  slots_.release(slot);
-  client_.on_response(tag, response);
+  const std::uint32_t tag = req.tag;
+  requests_.release(req);
+  listener_.on_response(tag, response);
 }
 
-TcpQueuePair::Judgement TcpQueuePair::on_r2t(const nvme::R2t& r2t) {
-  CommandSlot* const slot = slots_.find(r2t.cccid);
-  if (slot == nullptr) return unknown_command(r2t.cccid, offsetof(nvme::R2t, cccid));
-  if (slot->direction != Direction::to_target || slot->in_capsule || !slot->capsule_sent || slot->held) {
-    return refuse("R2T for a command that has no data to send", FatalStatus::sequence_error);
+TcpQueuePair::MaybeError TcpQueuePair::on_r2t(const nvme::R2t& r2t) {
+  TcpRequest* const req = requests_.find(r2t.cccid);
+  if (req == nullptr) return unknown_command(r2t.cccid, offsetof(nvme::R2t, cccid));
+  if (req->direction != Direction::host_to_controller || req->in_capsule || !req->capsule_sent ||
+      req->completion_deferred) {
+    return protocol_error("R2T for a command that has no data to send", FatalStatus::sequence_error);
   }
-  if (slot->grants.count() == allowed_r2ts(config_)) {
-    return refuse("more R2Ts at once than were allowed", FatalStatus::data_limit_exceeded);
+  if (req->r2ts.count() == allowed_r2ts(config_)) {
+    return protocol_error("outstanding R2Ts exceed MAXR2T", FatalStatus::data_limit_exceeded);
   }
-  if (r2t.r2to != slot->granted) {
-    return refuse("R2T out of order", FatalStatus::invalid_header_field, offsetof(nvme::R2t, r2to));
+  if (r2t.r2to != req->r2t_bytes) {
+    return protocol_error("R2T out of order", FatalStatus::invalid_header_field, offsetof(nvme::R2t, r2to));
   }
-  if (r2t.r2tl == 0 || r2t.r2tl > slot->data.bytes() - slot->granted) {
-    return refuse("R2T beyond the command's data", FatalStatus::data_out_of_range, offsetof(nvme::R2t, r2tl),
-                  Ending::wrong_length);
+  if (r2t.r2tl == 0 || r2t.r2tl > req->data.bytes() - req->r2t_bytes) {
+    return protocol_error("R2T beyond the command's data", FatalStatus::data_out_of_range,
+                          offsetof(nvme::R2t, r2tl), DisconnectReason::wrong_length);
   }
-  slot->granted += r2t.r2tl;
-  slot->grants.push({.end = slot->granted, .ttag = r2t.ttag});
-  if (!slot->queued) push_data(*slot);
+  req->r2t_bytes += r2t.r2tl;
+  req->r2ts.push({.end = req->r2t_bytes, .ttag = r2t.ttag});
+  if (!req->queued) push_data(*req);
   return std::nullopt;
 }
 
-TcpQueuePair::Judgement TcpQueuePair::on_c2h_data(const nvme::DataPdu& pdu, std::uint32_t bytes,
-                                                  PayloadTarget& target) {
-  CommandSlot* const slot = slots_.find(pdu.cccid);
-  if (slot == nullptr) return unknown_command(pdu.cccid, offsetof(nvme::DataPdu, cccid));
-  if (slot->direction != Direction::from_target || !slot->capsule_sent || slot->data_ended) {
-    return refuse("C2HData for a command that expects none", FatalStatus::sequence_error);
+TcpQueuePair::MaybeError TcpQueuePair::on_c2h_data(const nvme::DataPdu& pdu, std::uint32_t bytes,
+                                                   PayloadDestination& destination) {
+  TcpRequest* const req = requests_.find(pdu.cccid);
+  if (req == nullptr) return unknown_command(pdu.cccid, offsetof(nvme::DataPdu, cccid));
+  if (req->direction != Direction::controller_to_host || !req->capsule_sent || req->data_ended) {
+    return protocol_error("C2HData for a command that expects none", FatalStatus::sequence_error);
   }
-  if (pdu.datao != slot->received) {
-    return refuse("C2HData out of order", FatalStatus::invalid_header_field, offsetof(nvme::DataPdu, datao));
+  if (pdu.datao != req->received) {
+    return protocol_error("C2HData out of order", FatalStatus::invalid_header_field,
+                          offsetof(nvme::DataPdu, datao));
   }
-  if (bytes > slot->data.bytes() - slot->received) {
-    return refuse("C2HData beyond the command's buffer", FatalStatus::data_out_of_range,
-                  offsetof(nvme::DataPdu, datal), Ending::wrong_length);
+  if (bytes > req->data.bytes() - req->received) {
+    return protocol_error("C2HData beyond the command's buffer", FatalStatus::data_out_of_range,
+                          offsetof(nvme::DataPdu, datal), DisconnectReason::wrong_length);
   }
-  target = {&slot->data, slot->received};
+  destination = {&req->data, req->received};
   return std::nullopt;
 }
 
 void TcpQueuePair::on_payload(std::uint16_t cid, std::uint32_t end) noexcept {
-  if (const CommandSlot* const slot = slots_.find(cid)) client_.on_arrived(slot->tag, end);
+  if (const TcpRequest* const req = requests_.find(cid)) listener_.on_data_received(req->tag, end);
 }
 
-TcpQueuePair::Judgement TcpQueuePair::on_c2h_data_end(const nvme::DataPdu& pdu, bool digest_holds) {
-  CommandSlot* const slot = slots_.find(pdu.cccid);
-  if (slot == nullptr) return unknown_command(pdu.cccid, offsetof(nvme::DataPdu, cccid));
-  slot->received += pdu.datal;
-  if (!digest_holds) slot->wrong_digest = true;
-  slot->data_ended = (pdu.common.flags & nvme::kPduLast) != 0;
+TcpQueuePair::MaybeError TcpQueuePair::on_c2h_data_end(const nvme::DataPdu& pdu, bool digest_ok) {
+  TcpRequest* const req = requests_.find(pdu.cccid);
+  if (req == nullptr) return unknown_command(pdu.cccid, offsetof(nvme::DataPdu, cccid));
+  req->received += pdu.datal;
+  if (!digest_ok) req->wrong_digest = true;
+  req->data_ended = (pdu.common.flags & nvme::kPduLast) != 0;
   if ((pdu.common.flags & nvme::kPduDataSuccess) == 0) return std::nullopt;
-  slot->response = {.cqe = {.cid = slot->cid}, .received = slot->received, .synthetic = true};
-  complete(*slot);
+  req->response = {.cqe = {.cid = req->cid}, .received = req->received, .synthetic = true};
+  complete(*req);
   return std::nullopt;
 }
 
 void TcpQueuePair::flush() noexcept {
-  if (state_ != State::open && state_ != State::greeting) return;
+  if (state_ != State::open && state_ != State::initializing) return;
   bool blocked = false;
-  const auto fault = sender_.flush(socket_.get(), blocked);
-  if (fault) return fail(*fault);
-  if (state_ != State::closed) watch(blocked);
+  const auto failure = sender_.flush(socket_.get(), blocked);
+  if (failure) return fail(*failure);
+  if (state_ != State::closed) watch_writable(blocked);
 }
 
-void TcpQueuePair::watch(bool writable) noexcept {
+void TcpQueuePair::watch_writable(bool writable) noexcept {
   if (watching_writable_ == writable) return;
   watching_writable_ = writable;
   reactor_.modify(socket_.get(), writable ? EPOLLIN | EPOLLOUT : EPOLLIN);
 }
 
-void TcpQueuePair::fail(const Fault& fault) noexcept {
+void TcpQueuePair::fail(const TransportError& failure) noexcept {
   if (state_ == State::closed) return;
-  if (fault.fatal && !sender_.within_pdu()) send_term_req(*fault.fatal);
-  end({config_.address.text() + ": " + fault.reason, std::nullopt, fault.ending});
+  if (failure.fatal && !sender_.mid_pdu()) send_term_req(*failure.fatal);
+  disconnect({config_.address.text() + ": " + failure.reason, std::nullopt, failure.cause});
 }
 
-// Best effort: the connection ends either way.
+// Best effort: the connection closes either way.
 void TcpQueuePair::send_term_req(const nvme::FatalError& error) noexcept {
   const auto header = receiver_.offending_header();
   nvme::TermReq request;
@@ -327,7 +333,7 @@ void TcpQueuePair::send_term_req(const nvme::FatalError& error) noexcept {
       ::send(socket_.get(), bytes.data(), request.common.plen, MSG_NOSIGNAL | MSG_DONTWAIT);
 }
 
-void TcpQueuePair::shut() noexcept {
+void TcpQueuePair::close_socket() noexcept {
   receiver_.stop();
   sender_.stop();
   reactor_.cancel(std::exchange(connect_timer_, 0));
@@ -337,19 +343,19 @@ void TcpQueuePair::shut() noexcept {
 }
 
 void TcpQueuePair::close(const std::string& reason) noexcept {
-  end({reason, std::nullopt, Ending::asked});
+  disconnect({reason, std::nullopt, DisconnectReason::requested});
 }
 
-void TcpQueuePair::end(const Fault& fault) noexcept {
+void TcpQueuePair::disconnect(const TransportError& failure) noexcept {
   if (state_ == State::closed) return;
   state_ = State::closed;
-  shut();
-  client_.on_closed(fault.ending, fault.reason);
+  close_socket();
+  listener_.on_closed(failure.cause, failure.reason);
 }
 
 std::shared_ptr<QueuePair> make_tcp_queue_pair(Reactor& reactor, const TcpQueuePairConfig& config,
-                                               QueuePairClient& client) {
-  return std::make_shared<TcpQueuePair>(reactor, config, client);
+                                               QueuePairListener& listener) {
+  return std::make_shared<TcpQueuePair>(reactor, config, listener);
 }
 
 }  // namespace akv::fabric

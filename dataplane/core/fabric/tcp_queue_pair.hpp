@@ -13,8 +13,8 @@
 #include "fabric/address.hpp"
 #include "fabric/queue_pair.hpp"
 #include "fabric/tcp_receiver.hpp"
+#include "fabric/tcp_request.hpp"
 #include "fabric/tcp_sender.hpp"
-#include "fabric/tcp_slots.hpp"
 
 namespace akv::fabric {
 
@@ -22,19 +22,19 @@ struct TcpQueuePairConfig {
   TcpAddress address;
   std::chrono::milliseconds connect_timeout{3000};  // TCP connect and ICReq/ICResp together
   std::uint32_t depth{32};                          // commands outstanding, 1..1023
-  std::uint32_t in_capsule_bytes{0};                // that the target takes in a command's capsule (IOCCSZ)
-  // Largest H2CData made without data digests, and largest write that goes in its capsule: either holds up
-  // whatever is behind it. The target's bounds may be lower.
+  std::uint32_t in_capsule_bytes{0};                // the target's in-capsule data limit, from IOCCSZ
+  // Limits in-capsule data, and H2CData PDUs without a data digest, to reduce head-of-line blocking. The
+  // target's limits also apply.
   std::uint32_t h2c_bytes{512U << 10U};
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};
   std::uint8_t hpda{0};
-  std::uint32_t max_r2ts{Grants::kMost};  // that a target may have open for one command, 1..4
+  std::uint32_t max_r2ts{R2tQueue::kCapacity};  // outstanding R2Ts per command (MAXR2T + 1), 1..4
 };
 
-class TcpQueuePair final : public QueuePair, private FdHandler, private ReceiverClient, private SenderClient {
+class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandler, private SendListener {
  public:
-  TcpQueuePair(Reactor& reactor, const TcpQueuePairConfig& config, QueuePairClient& client);
+  TcpQueuePair(Reactor& reactor, const TcpQueuePairConfig& config, QueuePairListener& listener);
   ~TcpQueuePair() override;
 
   void start() override;
@@ -47,42 +47,43 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private Receiver
   void close(const std::string& reason) noexcept override;
 
  private:
-  enum class State : std::uint8_t { idle, connecting, greeting, open, closed };
-  using Judgement = std::optional<Fault>;
+  enum class State : std::uint8_t { idle, connecting, initializing, open, closed };
+  using MaybeError = std::optional<TransportError>;
 
   void on_events(std::uint32_t events) noexcept override;
   void finish_connect() noexcept;
   void send_ic_req() noexcept;
-  Judgement on_ic_resp(const nvme::IcResp& response) override;
-  Judgement on_response(const nvme::Cqe& cqe) override;
-  Judgement on_r2t(const nvme::R2t& r2t) override;
-  Judgement on_c2h_data(const nvme::DataPdu& pdu, std::uint32_t bytes, PayloadTarget& target) override;
+  MaybeError on_ic_resp(const nvme::IcResp& response) override;
+  MaybeError on_response(const nvme::Cqe& cqe) override;
+  MaybeError on_r2t(const nvme::R2t& r2t) override;
+  MaybeError on_c2h_data(const nvme::DataPdu& pdu, std::uint32_t bytes,
+                         PayloadDestination& destination) override;
   void on_payload(std::uint16_t cid, std::uint32_t end) noexcept override;
-  Judgement on_c2h_data_end(const nvme::DataPdu& pdu, bool digest_holds) override;
+  MaybeError on_c2h_data_end(const nvme::DataPdu& pdu, bool digest_ok) override;
   void on_sent(OutgoingPdu& pdu) noexcept override;
 
-  void push_capsule(CommandSlot& slot, nvme::Sqe sqe) noexcept;
-  void push_data(CommandSlot& slot) noexcept;
-  void complete(CommandSlot& slot) noexcept;
-  void fail(const Fault& fault) noexcept;
-  void end(const Fault& fault) noexcept;
+  void push_capsule(TcpRequest& req, nvme::Sqe sqe) noexcept;
+  void push_data(TcpRequest& req) noexcept;
+  void complete(TcpRequest& req) noexcept;
+  void fail(const TransportError& failure) noexcept;
+  void disconnect(const TransportError& failure) noexcept;
   void send_term_req(const nvme::FatalError& error) noexcept;
-  void watch(bool writable) noexcept;
-  void await_bytes(std::uint32_t bytes) noexcept;
-  void await_payload() noexcept;
-  void shut() noexcept;
+  void watch_writable(bool writable) noexcept;
+  void set_low_watermark(std::uint32_t bytes) noexcept;
+  void update_low_watermark() noexcept;
+  void close_socket() noexcept;
 
   Reactor& reactor_;
   const TcpQueuePairConfig config_;
-  QueuePairClient& client_;
+  QueuePairListener& listener_;
   State state_{State::idle};
   UniqueFd socket_;
   TimerId connect_timer_{0};
   bool watching_writable_{false};
-  std::uint32_t awaited_{1};  // bytes that the socket must have to be readable
+  std::uint32_t low_watermark_{1};  // current SO_RCVLOWAT
   std::uint32_t max_h2c_{0};
-  nvme::Framing framing_;  // of what is sent
-  SlotTable slots_;
+  nvme::Framing framing_;  // for outgoing PDUs
+  TcpRequestPool requests_;
   OutgoingPdu handshake_{};
   TcpSender sender_;
   TcpReceiver receiver_;
@@ -90,6 +91,6 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private Receiver
 
 [[nodiscard]] std::shared_ptr<QueuePair> make_tcp_queue_pair(Reactor& reactor,
                                                              const TcpQueuePairConfig& config,
-                                                             QueuePairClient& client);
+                                                             QueuePairListener& listener);
 
 }  // namespace akv::fabric

@@ -10,49 +10,49 @@
 
 #include "base/bytes.hpp"
 #include "base/guarded_memory.hpp"
-#include "nvme/data_digest.hpp"
+#include "nvme/pdu.hpp"
 
 namespace akv::fabric {
 namespace {
 
 constexpr int kReadsPerCall = 16;
-// Of a payload at most so much is read at once, so that it is still in the CPU's cache for on_payload().
-constexpr std::uint32_t kPayloadPiece = std::uint32_t{256} << 10U;
-constexpr int kMaxMends = 64;  // as for the sender
+// Keeps each read small enough to still be in the CPU cache when on_payload() checksums it.
+constexpr std::uint32_t kMaxReadBytes = std::uint32_t{256} << 10U;
+constexpr int kMaxEfaultRetries = 64;  // see touch_pages()
 
-// By where in the header the fault is.
-Ending ending_of(const nvme::FatalError& error) noexcept {
-  if (error.status == nvme::FatalStatus::header_digest) return Ending::wrong_digest;
-  if (error.status == nvme::FatalStatus::data_limit_exceeded) return Ending::wrong_length;
-  if (error.status != nvme::FatalStatus::invalid_header_field) return Ending::protocol;
+// Classifies a header error by its FES and the field offset in its FEI.
+DisconnectReason classify_error(const nvme::FatalError& error) noexcept {
+  if (error.status == nvme::FatalStatus::header_digest) return DisconnectReason::wrong_digest;
+  if (error.status == nvme::FatalStatus::data_limit_exceeded) return DisconnectReason::wrong_length;
+  if (error.status != nvme::FatalStatus::invalid_header_field) return DisconnectReason::protocol;
   switch (error.info) {
     case offsetof(nvme::CommonHeader, hlen):
     case offsetof(nvme::CommonHeader, pdo):
     case offsetof(nvme::CommonHeader, plen):
     case offsetof(nvme::DataPdu, datal):
-      return Ending::wrong_length;
+      return DisconnectReason::wrong_length;
     default:
-      return Ending::protocol;
+      return DisconnectReason::protocol;
   }
 }
 
-Fault broken(const nvme::FatalError& error) {
-  return {"the target broke the protocol: " + std::string(to_string(error.status)) + " (" +
+TransportError header_error(const nvme::FatalError& error) {
+  return {"protocol violation by the target: " + std::string(to_string(error.status)) + " (" +
               std::to_string(error.info) + ")",
-          error, ending_of(error)};
+          error, classify_error(error)};
 }
 
-Fault out_of_sequence(nvme::PduType type) {
-  return {"the target sent out of sequence a PDU of type " + std::to_string(static_cast<unsigned>(type)),
+TransportError out_of_sequence(nvme::PduType type) {
+  return {"the target sent an out-of-sequence PDU of type " + std::to_string(static_cast<unsigned>(type)),
           nvme::FatalError{nvme::FatalStatus::sequence_error}};
 }
 
 }  // namespace
 
-TcpReceiver::TcpReceiver(ReceiverClient& client, std::uint8_t hpda) noexcept : client_(client) {
+TcpReceiver::TcpReceiver(PduHandler& listener, std::uint8_t hpda) noexcept : listener_(listener) {
   rules_.role = nvme::Role::host;
   rules_.framing.pda = hpda;
-  rules_.max_data = std::numeric_limits<std::uint32_t>::max();  // each command's own buffer is the bound
+  rules_.max_data = std::numeric_limits<std::uint32_t>::max();  // checked per command against its buffer
 }
 
 void TcpReceiver::use_digests(bool header, bool data) noexcept {
@@ -68,56 +68,58 @@ std::span<const std::byte> TcpReceiver::offending_header() const noexcept {
   return staged().first(std::min(staged().size(), sizeof(nvme::R2t)));
 }
 
-void TcpReceiver::make_room() noexcept {
+void TcpReceiver::compact_staging() noexcept {
   if (begin_ == end_) {
     begin_ = end_ = 0;
-  } else if (kStaging - begin_ < kMaxHeader) {
+  } else if (kStagingBytes - begin_ < kMaxHeader) {
     std::memmove(staging_.data(), staging_.data() + begin_, end_ - begin_);
     end_ -= begin_;
     begin_ = 0;
   }
 }
 
-// Payload first, then room for its digest and the next headers, all in one system call.
+// Builds one readv() that covers the payload and then the staging buffer, for the digest and following
+// headers.
 std::size_t TcpReceiver::gather(std::span<iovec> out) noexcept {
-  make_room();
+  compact_staging();
   std::size_t count = 0;
   if (state_ == State::payload) {
-    const std::uint32_t piece = std::min(remaining_, kPayloadPiece);
-    count = target_.buffer->slice(target_.offset, piece, out.first(kMaxVectors));
+    const std::uint32_t piece = std::min(remaining_, kMaxReadBytes);
+    count = destination_.buffer->slice(destination_.offset, piece, out.first(kMaxVectors));
     if (piece < remaining_) return count;
   }
-  out[count++] = {staging_.data() + end_, kStaging - end_};
+  out[count++] = {staging_.data() + end_, kStagingBytes - end_};
   return count;
 }
 
-std::optional<Fault> TcpReceiver::receive(int fd) {
-  int mends = 0;
+std::optional<TransportError> TcpReceiver::receive(int fd) {
+  int efault_retries = 0;
   for (int reads = 0; reads < kReadsPerCall && !stopped_; ++reads) {
     std::array<iovec, kMaxVectors + 1> vectors;
     const std::size_t count = gather(vectors);
-    std::size_t room = 0;
+    std::size_t space = 0;
     for (const iovec& vector : std::span(vectors).first(count))
-      room += vector.iov_len;
-    const ssize_t got = ::readv(fd, vectors.data(), static_cast<int>(count));
-    if (got == 0) return Fault{"the target closed the connection", {}, Ending::closed};
-    if (got < 0) {
+      space += vector.iov_len;
+    const ssize_t bytes_read = ::readv(fd, vectors.data(), static_cast<int>(count));
+    if (bytes_read == 0)
+      return TransportError{"the target closed the connection", {}, DisconnectReason::closed};
+    if (bytes_read < 0) {
       if (errno == EINTR) continue;
       if (errno == EAGAIN) return std::nullopt;
-      if (errno == EFAULT && ++mends <= kMaxMends) {
+      if (errno == EFAULT && ++efault_retries <= kMaxEfaultRetries) {
         touch_pages(std::span(vectors).first(count));
         --reads;
         continue;
       }
-      return system_fault("receive", errno);
+      return error_from_errno("receive", errno);
     }
-    if (auto fault = take(static_cast<std::size_t>(got))) return fault;
-    if (static_cast<std::size_t>(got) < room) return std::nullopt;  // the socket is empty for now
+    if (auto failure = consume(static_cast<std::size_t>(bytes_read))) return failure;
+    if (static_cast<std::size_t>(bytes_read) < space) return std::nullopt;  // socket drained
   }
   return std::nullopt;
 }
 
-std::optional<Fault> TcpReceiver::take(std::size_t bytes) {
+std::optional<TransportError> TcpReceiver::consume(std::size_t bytes) {
   if (state_ == State::payload) {
     const auto direct = static_cast<std::uint32_t>(std::min<std::size_t>(bytes, remaining_));
     payload_arrived(direct);
@@ -127,24 +129,24 @@ std::optional<Fault> TcpReceiver::take(std::size_t bytes) {
   return parse();
 }
 
-// `bytes` of payload are in place at the target's offset.
+// Accounts for `bytes` just written to the destination.
 void TcpReceiver::payload_arrived(std::uint32_t bytes) noexcept {
   if (rules_.framing.ddgst) {
     std::array<iovec, kMaxVectors> pieces;
-    const std::size_t count = target_.buffer->slice(target_.offset, bytes, pieces);
+    const std::size_t count = destination_.buffer->slice(destination_.offset, bytes, pieces);
     for (const iovec& piece : std::span(pieces).first(count)) {
       crc_.update({static_cast<const std::byte*>(piece.iov_base), piece.iov_len});
     }
   }
-  target_.offset += bytes;
+  destination_.offset += bytes;
   remaining_ -= bytes;
-  if (bytes > 0) client_.on_payload(data_.cccid, target_.offset);
+  if (bytes > 0) listener_.on_payload(data_.cccid, destination_.offset);
 }
 
 void TcpReceiver::copy_staged_payload() noexcept {
   const auto bytes = static_cast<std::uint32_t>(std::min<std::size_t>(staged().size(), remaining_));
   std::array<iovec, kMaxVectors> pieces;
-  const std::size_t count = target_.buffer->slice(target_.offset, bytes, pieces);
+  const std::size_t count = destination_.buffer->slice(destination_.offset, bytes, pieces);
   const std::byte* from = staged().data();
   for (const iovec& piece : std::span(pieces).first(count)) {
     std::memcpy(piece.iov_base, from, piece.iov_len);
@@ -154,69 +156,69 @@ void TcpReceiver::copy_staged_payload() noexcept {
   begin_ += bytes;
 }
 
-std::optional<Fault> TcpReceiver::parse() {
-  bool starved = false;
-  while (!stopped_ && !starved) {
-    if (auto fault = step(starved)) return fault;
+std::optional<TransportError> TcpReceiver::parse() {
+  bool need_more = false;
+  while (!stopped_ && !need_more) {
+    if (auto failure = step(need_more)) return failure;
   }
   return std::nullopt;
 }
 
-std::optional<Fault> TcpReceiver::step(bool& starved) {
-  if (state_ == State::header) return parse_header(starved);
+std::optional<TransportError> TcpReceiver::step(bool& need_more) {
+  if (state_ == State::header) return parse_header(need_more);
   if (state_ == State::payload) {
     copy_staged_payload();
-    starved = remaining_ > 0;
-    if (!starved) state_ = State::data_digest;
+    need_more = remaining_ > 0;
+    if (!need_more) state_ = State::data_digest;
     return std::nullopt;
   }
-  starved = rules_.framing.ddgst && staged().size() < nvme::kDigestBytes;
-  return starved ? std::nullopt : end_data();
+  need_more = rules_.framing.ddgst && staged().size() < nvme::kDigestBytes;
+  return need_more ? std::nullopt : end_data();
 }
 
-std::optional<Fault> TcpReceiver::parse_header(bool& starved) {
+std::optional<TransportError> TcpReceiver::parse_header(bool& need_more) {
   const nvme::ParseResult result = nvme::parse_pdu(staged(), rules_);
-  if (result.kind == nvme::ParseResult::Kind::error) return broken(result.error);
-  starved = result.kind == nvme::ParseResult::Kind::need_more;
-  return starved ? std::nullopt : dispatch(result.header);
+  if (result.kind == nvme::ParseResult::Kind::error) return header_error(result.error);
+  need_more = result.kind == nvme::ParseResult::Kind::need_more;
+  return need_more ? std::nullopt : dispatch(result.header);
 }
 
-// Before the ICResp the place at fault can only be in our ICReq.
-Fault TcpReceiver::ended_by(const nvme::TermReq& request) const {
+// Before ICResp, the FEI can only refer to a field of the ICReq.
+TransportError TcpReceiver::termination_error(const nvme::TermReq& request) const {
   const auto status = static_cast<nvme::FatalStatus>(request.fes);
-  std::string text = "the target ended the connection: " + std::string(to_string(status));
-  if (!greeted_ && request.fei() == offsetof(nvme::IcReq, dgst)) {
-    text += "; it takes no host with the header and data digests that were asked for";
+  std::string text = "the target terminated the connection: " + std::string(to_string(status));
+  if (!initialized_ && request.fei() == offsetof(nvme::IcReq, dgst)) {
+    text += "; it does not support the requested header and data digests";
   }
-  return Fault{std::move(text), {}, Ending::terminated};
+  return TransportError{std::move(text), {}, DisconnectReason::terminated};
 }
 
-std::optional<Fault> TcpReceiver::dispatch(const nvme::PduHeader& header) {
+std::optional<TransportError> TcpReceiver::dispatch(const nvme::PduHeader& header) {
   using nvme::PduType;
   if (header.type == PduType::c2h_term_req) {
-    return ended_by(nvme::read_wire<nvme::TermReq>(staged()));
+    return termination_error(nvme::read_wire<nvme::TermReq>(staged()));
   }
-  if ((header.type == PduType::ic_resp) == greeted_) return out_of_sequence(header.type);
+  if ((header.type == PduType::ic_resp) == initialized_) return out_of_sequence(header.type);
   if (header.type == PduType::c2h_data) return begin_data(header);
-  std::optional<Fault> fault;
+  std::optional<TransportError> failure;
   if (header.type == PduType::capsule_resp) {
-    fault = client_.on_response(nvme::read_wire<nvme::CapsuleResp>(staged()).cqe);
+    failure = listener_.on_response(nvme::read_wire<nvme::CapsuleResp>(staged()).cqe);
   } else if (header.type == PduType::r2t) {
-    fault = client_.on_r2t(nvme::read_wire<nvme::R2t>(staged()));
+    failure = listener_.on_r2t(nvme::read_wire<nvme::R2t>(staged()));
   } else {
-    greeted_ = true;
-    fault = client_.on_ic_resp(nvme::read_wire<nvme::IcResp>(staged()));
+    initialized_ = true;
+    failure = listener_.on_ic_resp(nvme::read_wire<nvme::IcResp>(staged()));
   }
-  if (!fault) begin_ += header.prefix;
-  return fault;
+  if (!failure) begin_ += header.prefix;
+  return failure;
 }
 
-std::optional<Fault> TcpReceiver::begin_data(const nvme::PduHeader& header) {
+std::optional<TransportError> TcpReceiver::begin_data(const nvme::PduHeader& header) {
   data_ = nvme::read_wire<nvme::DataPdu>(staged());
   if (data_.datal != header.data) {
-    return broken({nvme::FatalStatus::invalid_header_field, offsetof(nvme::DataPdu, datal)});
+    return header_error({nvme::FatalStatus::invalid_header_field, offsetof(nvme::DataPdu, datal)});
   }
-  if (auto fault = client_.on_c2h_data(data_, header.data, target_)) return fault;
+  if (auto failure = listener_.on_c2h_data(data_, header.data, destination_)) return failure;
   begin_ += header.prefix;
   remaining_ = header.data;
   crc_ = Crc32c();
@@ -224,17 +226,17 @@ std::optional<Fault> TcpReceiver::begin_data(const nvme::PduHeader& header) {
   return std::nullopt;
 }
 
-// A wrong digest says nothing against the bytes that follow, so it is the command's matter (TCP 3.3.1.1).
-std::optional<Fault> TcpReceiver::end_data() {
-  bool digest_holds = true;
+// A data digest error leaves the framing intact, so it fails only the command (TCP 1.0, 3.3.1.1).
+std::optional<TransportError> TcpReceiver::end_data() {
+  bool digest_ok = true;
   if (rules_.framing.ddgst) {
     const auto received = load_le<std::uint32_t>(staged().data());
-    digest_holds = nvme::judge_data_digest(received, crc_, data_.datal) != nvme::DataDigest::wrong;
+    digest_ok = nvme::verify_data_digest(received, crc_, data_.datal) != nvme::DataDigest::wrong;
     begin_ += nvme::kDigestBytes;
   }
   state_ = State::header;
-  target_ = {};
-  return client_.on_c2h_data_end(data_, digest_holds);
+  destination_ = {};
+  return listener_.on_c2h_data_end(data_, digest_ok);
 }
 
 }  // namespace akv::fabric

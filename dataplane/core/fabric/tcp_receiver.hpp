@@ -1,4 +1,4 @@
-// The receive side of an NVMe/TCP connection of the initiator: PDUs in, payload straight into its buffers.
+// NVMe/TCP initiator receive path. Parses PDUs and reads payloads directly into command buffers.
 #pragma once
 
 #include <array>
@@ -8,88 +8,89 @@
 #include <span>
 
 #include "base/crc32c.hpp"
-#include "fabric/ending.hpp"
 #include "fabric/iovec_list.hpp"
+#include "fabric/transport_error.hpp"
 #include "nvme/pdu.hpp"
 
 namespace akv::fabric {
 
-// Where the payload of one C2HData PDU goes. The list must stay until on_c2h_data_end() or stop().
-struct PayloadTarget {
+// Destination of a C2HData payload. The list must stay valid until on_c2h_data_end() or stop().
+struct PayloadDestination {
   const IovecList* buffer{nullptr};
   std::uint32_t offset{0};
 };
 
-// Judges every PDU once its form was checked. A Fault ends the connection.
-class ReceiverClient {
+// Receives PDUs whose framing is valid. Returning an error closes the connection.
+class PduHandler {
  public:
-  virtual std::optional<Fault> on_ic_resp(const nvme::IcResp& response) = 0;
-  virtual std::optional<Fault> on_response(const nvme::Cqe& cqe) = 0;
-  virtual std::optional<Fault> on_r2t(const nvme::R2t& r2t) = 0;
-  // `bytes` of payload follow.
-  virtual std::optional<Fault> on_c2h_data(const nvme::DataPdu& pdu, std::uint32_t bytes,
-                                           PayloadTarget& target) = 0;
-  // Payload for the command `cid` is in place up to `end` in its buffer.
+  virtual std::optional<TransportError> on_ic_resp(const nvme::IcResp& response) = 0;
+  virtual std::optional<TransportError> on_response(const nvme::Cqe& cqe) = 0;
+  virtual std::optional<TransportError> on_r2t(const nvme::R2t& r2t) = 0;
+  // Must set `destination` for the `bytes` of payload that follow.
+  virtual std::optional<TransportError> on_c2h_data(const nvme::DataPdu& pdu, std::uint32_t bytes,
+                                                    PayloadDestination& destination) = 0;
+  // Reports that command `cid` has received data up to offset `end`.
   virtual void on_payload(std::uint16_t cid, std::uint32_t end) noexcept = 0;
-  // `digest_holds` is false where the data in place is not what its digest says.
-  virtual std::optional<Fault> on_c2h_data_end(const nvme::DataPdu& pdu, bool digest_holds) = 0;
+  // `digest_ok` is false on a data digest mismatch.
+  virtual std::optional<TransportError> on_c2h_data_end(const nvme::DataPdu& pdu, bool digest_ok) = 0;
 
  protected:
-  ~ReceiverClient() = default;
+  ~PduHandler() = default;
 };
 
 class TcpReceiver {
  public:
-  // `hpda` as in the ICReq.
-  TcpReceiver(ReceiverClient& client, std::uint8_t hpda) noexcept;
+  // `hpda` must match the ICReq.
+  TcpReceiver(PduHandler& listener, std::uint8_t hpda) noexcept;
 
-  // From the next PDU on.
+  // Takes effect with the next PDU.
   void use_digests(bool header, bool data) noexcept;
-  // Nothing is written to any buffer after this, though receive() may still be on the stack.
+  // Prevents further buffer writes. May be called from within receive().
   void stop() noexcept { stopped_ = true; }
 
-  // Reads what the socket has, up to a bound that keeps other sockets of the reactor served.
-  [[nodiscard]] std::optional<Fault> receive(int fd);
+  // Reads available data. The number of reads is limited for fairness to other sockets.
+  [[nodiscard]] std::optional<TransportError> receive(int fd);
 
-  // Bytes of the present payload that are still to come.
-  [[nodiscard]] std::uint32_t missing() const noexcept { return state_ == State::payload ? remaining_ : 0; }
+  [[nodiscard]] std::uint32_t payload_remaining() const noexcept {
+    return state_ == State::payload ? remaining_ : 0;
+  }
 
-  // The header that a Fault with a termination PDU was about.
+  // Returns the header bytes to include in H2CTermReq.
   [[nodiscard]] std::span<const std::byte> offending_header() const noexcept;
 
  private:
   enum class State : std::uint8_t { header, payload, data_digest };
 
-  [[nodiscard]] std::optional<Fault> take(std::size_t bytes);
-  [[nodiscard]] std::optional<Fault> parse();
-  [[nodiscard]] std::optional<Fault> step(bool& starved);
-  [[nodiscard]] std::optional<Fault> parse_header(bool& starved);
-  [[nodiscard]] Fault ended_by(const nvme::TermReq& request) const;
-  [[nodiscard]] std::optional<Fault> dispatch(const nvme::PduHeader& header);
-  [[nodiscard]] std::optional<Fault> begin_data(const nvme::PduHeader& header);
-  [[nodiscard]] std::optional<Fault> end_data();
+  [[nodiscard]] std::optional<TransportError> consume(std::size_t bytes);
+  [[nodiscard]] std::optional<TransportError> parse();
+  [[nodiscard]] std::optional<TransportError> step(bool& need_more);
+  [[nodiscard]] std::optional<TransportError> parse_header(bool& need_more);
+  [[nodiscard]] TransportError termination_error(const nvme::TermReq& request) const;
+  [[nodiscard]] std::optional<TransportError> dispatch(const nvme::PduHeader& header);
+  [[nodiscard]] std::optional<TransportError> begin_data(const nvme::PduHeader& header);
+  [[nodiscard]] std::optional<TransportError> end_data();
   [[nodiscard]] std::size_t gather(std::span<iovec> out) noexcept;
-  void make_room() noexcept;
+  void compact_staging() noexcept;
   void payload_arrived(std::uint32_t bytes) noexcept;
   void copy_staged_payload() noexcept;
   [[nodiscard]] std::span<const std::byte> staged() const noexcept;
 
-  // Headers are read through here; so are the first bytes of a payload that came with its header.
-  static constexpr std::size_t kStaging = 4096;
+  // The staging buffer holds headers and any payload bytes read along with them.
+  static constexpr std::size_t kStagingBytes = 4096;
   static constexpr std::size_t kMaxHeader = 255;
 
-  ReceiverClient& client_;
+  PduHandler& listener_;
   nvme::ReceiveRules rules_;
   State state_{State::header};
   bool stopped_{false};
-  bool greeted_{false};  // the ICResp came
+  bool initialized_{false};  // ICResp was received
   nvme::DataPdu data_{};
-  PayloadTarget target_{};
+  PayloadDestination destination_{};
   std::uint32_t remaining_{0};
   Crc32c crc_;
   std::size_t begin_{0};
   std::size_t end_{0};
-  alignas(64) std::array<std::byte, kStaging> staging_{};
+  alignas(64) std::array<std::byte, kStagingBytes> staging_{};
 };
 
 }  // namespace akv::fabric

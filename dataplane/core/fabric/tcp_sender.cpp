@@ -13,11 +13,11 @@
 namespace akv::fabric {
 namespace {
 
-// More in one call only pins the thread to one socket.
+// Larger writes would only delay the reactor's other sockets.
 constexpr std::size_t kBytesPerCall = std::size_t{1} << 20U;
 constexpr std::size_t kVectorsPerPdu = kMaxVectors + 2;
-// Once is enough unless the owner of the memory takes it away and gives it back all the time.
-constexpr int kMaxMends = 64;
+// One retry is enough unless a client keeps truncating and extending its region.
+constexpr int kMaxEfaultRetries = 64;
 
 }  // namespace
 
@@ -39,14 +39,14 @@ void OutgoingPdu::attach(const IovecList& from, std::uint32_t offset, std::uint3
   digest_bytes = nvme::kDigestBytes;
 }
 
-TcpSender::TcpSender(SenderClient& client, std::size_t capacity) : client_(client), ring_(capacity) {}
+TcpSender::TcpSender(SendListener& listener, std::size_t capacity) : listener_(listener), ring_(capacity) {}
 
 void TcpSender::push(OutgoingPdu& pdu) noexcept {
   ring_[(first_ + count_) % ring_.size()] = &pdu;
   ++count_;
 }
 
-// False when the batch has no room for the PDU's vectors.
+// Returns false if the batch is full.
 bool TcpSender::add_pdu(const OutgoingPdu& pdu, Batch& batch) noexcept {
   if (pdu.bytes() == 0) return true;
   if (batch.vectors.size() - batch.count < kVectorsPerPdu) return false;
@@ -61,8 +61,8 @@ bool TcpSender::add_pdu(const OutgoingPdu& pdu, Batch& batch) noexcept {
   const std::uint32_t skipped = std::min(skip, pdu.data_bytes);
   skip -= skipped;
   if (pdu.data_bytes > skipped) {
-    const auto room = std::span(batch.vectors).subspan(batch.count);
-    batch.count += pdu.data->slice(pdu.data_offset + skipped, pdu.data_bytes - skipped, room);
+    const auto space = std::span(batch.vectors).subspan(batch.count);
+    batch.count += pdu.data->slice(pdu.data_offset + skipped, pdu.data_bytes - skipped, space);
   }
   add(pdu.digest.data(), pdu.digest_bytes);
   batch.bytes += pdu.bytes() - pdu.sent;
@@ -75,7 +75,7 @@ void TcpSender::gather(Batch& batch) const noexcept {
   }
 }
 
-// Books what was sent on all PDUs first: the client, called for complete ones, may push, cancel and stop.
+// Updates all PDUs before any callback, because on_sent() may push, cancel or stop.
 void TcpSender::advance(std::size_t bytes) noexcept {
   for (std::size_t i = 0; i < count_ && bytes > 0; ++i) {
     OutgoingPdu& pdu = *ring_[(first_ + i) % ring_.size()];
@@ -87,13 +87,13 @@ void TcpSender::advance(std::size_t bytes) noexcept {
     OutgoingPdu& pdu = front();
     first_ = (first_ + 1) % ring_.size();
     --count_;
-    client_.on_sent(pdu);
+    listener_.on_sent(pdu);
   }
 }
 
-std::optional<Fault> TcpSender::flush(int fd, bool& blocked) noexcept {
+std::optional<TransportError> TcpSender::flush(int fd, bool& blocked) noexcept {
   blocked = false;
-  int mends = 0;
+  int efault_retries = 0;
   while (count_ > 0) {
     Batch batch;
     gather(batch);
@@ -103,15 +103,15 @@ std::optional<Fault> TcpSender::flush(int fd, bool& blocked) noexcept {
     const ssize_t sent = batch.bytes == 0 ? 0 : ::sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
     if (sent < 0) {
       if (errno == EINTR) continue;
-      // A client's memory is gone: once that is noticed, the bytes go out as zeros, which no checksum
-      // matches.
-      if (errno == EFAULT && ++mends <= kMaxMends) {
+      // A client truncated its region. touch_pages() replaces it with zeros, which fail the value's checksum
+      // on read.
+      if (errno == EFAULT && ++efault_retries <= kMaxEfaultRetries) {
         touch_pages(std::span(batch.vectors).first(batch.count));
         continue;
       }
       blocked = errno == EAGAIN;
       if (blocked) return std::nullopt;
-      return system_fault("send", errno);
+      return error_from_errno("send", errno);
     }
     advance(static_cast<std::size_t>(sent));
     blocked = static_cast<std::size_t>(sent) < batch.bytes && count_ > 0;

@@ -1,4 +1,4 @@
-// The send side of an NVMe/TCP connection: PDUs in line, several of them in one system call.
+// NVMe/TCP initiator send path. Batches queued PDUs into sendmsg() calls.
 #pragma once
 
 #include <array>
@@ -14,7 +14,7 @@
 
 namespace akv::fabric {
 
-// One PDU on its way out. Its owner keeps it, and the data, until on_sent().
+// A queued PDU. The owner keeps it and its data alive until on_sent().
 struct OutgoingPdu {
   std::array<std::byte, 256> header;
   std::uint32_t header_bytes{0};  // with digest and padding
@@ -25,22 +25,22 @@ struct OutgoingPdu {
   std::uint32_t digest_bytes{0};
   std::uint32_t sent{0};
   std::uint32_t owner{0};
-  bool cancelled{false};  // not sent unless sending has begun
+  bool cancelled{false};  // skip this PDU unless it is partly sent
 
   [[nodiscard]] std::uint32_t bytes() const noexcept {
     return cancelled && sent == 0 ? 0 : header_bytes + data_bytes + digest_bytes;
   }
 
-  // Encodes `pdu` with `bytes` of `from` at `offset` behind it, under the connection's framing.
+  // Encodes `pdu` and attaches `bytes` of payload, starting at `offset` in `from`.
   template <nvme::WireStruct T>
   void prepare(const T& pdu, const IovecList& from, std::uint32_t offset, std::uint32_t bytes,
                const nvme::Framing& framing) noexcept {
     header_bytes = static_cast<std::uint32_t>(nvme::encode_pdu(std::span(header), pdu, bytes, framing));
     attach(from, offset, bytes, framing.ddgst && bytes > 0);
   }
-  // A PDU of the handshake: no data, no digests.
+  // Encodes an ICReq, which has no data or digests.
   template <nvme::WireStruct T>
-  void prepare_bare(const T& pdu) noexcept {
+  void prepare_handshake(const T& pdu) noexcept {
     nvme::write_wire(header, pdu);
     header_bytes = sizeof pdu;
     attach(IovecList(), 0, 0, false);
@@ -50,28 +50,28 @@ struct OutgoingPdu {
   void attach(const IovecList& from, std::uint32_t offset, std::uint32_t bytes, bool with_digest) noexcept;
 };
 
-class SenderClient {
+class SendListener {
  public:
-  // All of it is in the socket's buffer, or it was cancelled. May push.
+  // Called when the PDU is fully written to the socket or skipped as cancelled. May call push().
   virtual void on_sent(OutgoingPdu& pdu) noexcept = 0;
 
  protected:
-  ~SenderClient() = default;
+  ~SendListener() = default;
 };
 
 class TcpSender {
  public:
-  // At most `capacity` PDUs are in line at once.
-  TcpSender(SenderClient& client, std::size_t capacity);
+  // `capacity` is the maximum number of queued PDUs.
+  TcpSender(SendListener& listener, std::size_t capacity);
 
   void push(OutgoingPdu& pdu) noexcept;
   void stop() noexcept { count_ = 0; }
   [[nodiscard]] bool idle() const noexcept { return count_ == 0; }
-  // A PDU is partly sent: nothing else may be written.
-  [[nodiscard]] bool within_pdu() const noexcept { return count_ > 0 && front().sent > 0; }
+  // Returns true while a PDU is partly sent, when nothing else may be written to the socket.
+  [[nodiscard]] bool mid_pdu() const noexcept { return count_ > 0 && front().sent > 0; }
 
-  // Sends until nothing is left or the socket is full; `blocked` tells which.
-  [[nodiscard]] std::optional<Fault> flush(int fd, bool& blocked) noexcept;
+  // Sends until the queue is empty, or sets `blocked` if the socket fills up first.
+  [[nodiscard]] std::optional<TransportError> flush(int fd, bool& blocked) noexcept;
 
  private:
   struct Batch {
@@ -85,7 +85,7 @@ class TcpSender {
   [[nodiscard]] static bool add_pdu(const OutgoingPdu& pdu, Batch& batch) noexcept;
   void advance(std::size_t bytes) noexcept;
 
-  SenderClient& client_;
+  SendListener& listener_;
   std::vector<OutgoingPdu*> ring_;
   std::size_t first_{0};
   std::size_t count_{0};

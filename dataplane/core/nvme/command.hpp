@@ -29,7 +29,7 @@ inline constexpr std::uint8_t kSglTransport = 0x5A;  // transport data block, tr
   return {.length = length, .identifier = kSglTransport};
 }
 
-// Submission queue entry (Base 2.0, 3.3.3.1). NVMe over Fabrics demands PSDT = 01b (SGL) in `flags`.
+// Submission queue entry (Base 2.0, 3.3.3.1). Fabrics requires PSDT = 01b (SGL) in `flags`.
 inline constexpr std::uint8_t kFlagSgl = 0x40;
 inline constexpr std::uint8_t kFlagPsdtMask = 0xC0;
 
@@ -67,7 +67,7 @@ struct Cqe {
   constexpr void set_status(Status status) noexcept {
     status_phase = static_cast<std::uint16_t>(static_cast<unsigned>(status) << 1U);
   }
-  // Property Get answers 64 bits in DW0 and DW1.
+  // Property Get returns 64 bits in DW0 and DW1.
   [[nodiscard]] constexpr std::uint64_t result64() const noexcept {
     return (static_cast<std::uint64_t>(dw1) << 32U) | dw0;
   }
@@ -78,7 +78,7 @@ struct Cqe {
 };
 static_assert(sizeof(Cqe) == 16 && offsetof(Cqe, sqhd) == 8 && offsetof(Cqe, status_phase) == 14);
 
-// Admin command set (Base 2.0, 5). Values of opcodes share their lowest two bits with the data direction.
+// Admin command set (Base 2.0, 5). Opcode bits 1:0 give the data transfer direction.
 enum class AdminOpcode : std::uint8_t {
   get_log_page = 0x02,
   identify = 0x06,
@@ -121,15 +121,15 @@ enum class Feature : std::uint8_t {
   io_command_set_profile = 0x19,
 };
 
-// Builders of admin commands; the caller sets cid. Lengths in bytes.
+// Admin command builders. The transport assigns the CID.
 [[nodiscard]] Sqe make_identify(std::uint8_t cns, std::uint32_t nsid, std::uint8_t csi = 0);
-// `queues` is the count of I/O queues wanted, 1 to 65,535 (the command carries it 0's based).
+// Requests 1 to 65,535 I/O queues (encoded 0's based).
 [[nodiscard]] Sqe make_set_queues(std::uint16_t queues);
 [[nodiscard]] Sqe make_keep_alive();
 [[nodiscard]] Sqe make_async_event_request();
-// `events`: bits as in Identify Controller's OAES (Feature 0Bh). What is not asked for is not told.
+// Enables the given events (Feature 0Bh). `events` uses the bit layout of OAES.
 [[nodiscard]] Sqe make_set_async_events(std::uint32_t events);
-// The first `bytes`, a multiple of 4, of a log page; reading it lets events of its kind be told again.
+// Reads the first `bytes` (a multiple of 4) of a log page. RAE is clear, so this unmasks the related event.
 [[nodiscard]] Sqe make_get_log_page(std::uint8_t page, std::uint32_t bytes);
 [[nodiscard]] Sqe make_abort(std::uint16_t sqid, std::uint16_t cid);
 
@@ -137,7 +137,7 @@ enum class Feature : std::uint8_t {
 struct AsyncEvent {
   std::uint8_t type{0};
   std::uint8_t info{0};
-  std::uint8_t log_page{0};  // tells more, and is to be read
+  std::uint8_t log_page{0};  // page to read in order to clear the event
 
   [[nodiscard]] constexpr bool namespace_changed() const noexcept { return type == 2 && info == 0; }
 };
@@ -147,7 +147,7 @@ struct AsyncEvent {
           .log_page = static_cast<std::uint8_t>(dw0 >> 16U)};
 }
 
-// The smaller of the submission and completion queues granted in DW0 of Set Features (Number of Queues).
+// Returns the queue pairs allocated by Set Features (Number of Queues): min(NSQA, NCQA) + 1.
 [[nodiscard]] std::uint16_t granted_queues(std::uint32_t dw0);
 
 }  // namespace akv::nvme

@@ -1,4 +1,4 @@
-// Fabrics commands (NVMe Base 2.0, 6): Connect, Property Get and Set. They use the fields of Sqe.
+// Fabrics commands (NVMe Base 2.0, 6): Connect, Property Get and Property Set.
 #pragma once
 
 #include <array>
@@ -30,7 +30,7 @@ static_assert(sizeof(ConnectData) == 1024);
 static_assert(offsetof(ConnectData, cntlid) == 16 && offsetof(ConnectData, subnqn) == 256);
 static_assert(offsetof(ConnectData, hostnqn) == 512);
 
-// CATTR bit 2: the host does not use SQHD; the controller need not maintain it and answers FFFFh in Connect.
+// CATTR bit 2 disables SQ flow control. The controller accepts by returning SQHD = FFFFh for Connect.
 inline constexpr std::uint8_t kConnectDisableSqFlow = 0x04;
 inline constexpr std::uint16_t kSqhdDisabled = 0xFFFF;
 
@@ -42,7 +42,7 @@ struct ConnectCommand {
   std::uint32_t kato_ms{0};
 };
 
-// The data goes in the capsule, as NVMe/TCP demands of Connect (SGL type 0x01, 1,024 bytes).
+// Builds a Connect command with 1,024 bytes of in-capsule data.
 [[nodiscard]] Sqe make_connect(const ConnectCommand& command);
 [[nodiscard]] ConnectCommand parse_connect(const Sqe& sqe);
 
@@ -63,12 +63,12 @@ struct ConnectResult {
 inline constexpr std::size_t kConnectQidOffset = 42;     // in the SQE
 inline constexpr std::size_t kConnectSqsizeOffset = 44;  // in the SQE
 
-// False when `nqn` is longer than a NQN may be. `field` is filled with zeros behind it.
+// Copies `nqn` into `field` with zero padding. Returns false if it exceeds kNqnMaxBytes.
 [[nodiscard]] bool set_nqn(char (&field)[256], std::string_view nqn);
-// Empty when the field has no terminating zero or is longer than a NQN may be.
+// Returns an empty view if the field is unterminated or exceeds kNqnMaxBytes.
 [[nodiscard]] std::string_view get_nqn(const char (&field)[256]);
 
-[[nodiscard]] Sqe make_property_get(Property property);  // size follows from the property
+[[nodiscard]] Sqe make_property_get(Property property);  // 8 bytes for CAP, otherwise 4
 [[nodiscard]] Sqe make_property_set(Property property, std::uint64_t value);
 
 struct PropertyCommand {

@@ -1,8 +1,12 @@
 // Identify data structures (NVMe Base 2.0, 5.17.2; KV Command Set 1.0, 4.1.5), each 4,096 bytes.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
+#include <optional>
+#include <span>
 #include <string_view>
 
 #include "nvme/connect.hpp"
@@ -18,24 +22,24 @@ enum class Cns : std::uint8_t {
   controller = 0x01,
   active_namespaces = 0x02,
   namespace_descriptors = 0x03,
-  namespace_command_set = 0x05,          // of the CSI in CDW11 bits 31:24
-  controller_command_set = 0x06,         // likewise
-  active_namespaces_command_set = 0x07,  // likewise
+  namespace_command_set = 0x05,          // I/O command set specific; CSI in CDW11 bits 31:24
+  controller_command_set = 0x06,         // I/O command set specific
+  active_namespaces_command_set = 0x07,  // I/O command set specific
   namespace_independent = 0x08,
   command_set_combinations = 0x1C,
 };
 
-// CNS 01h (5.17.2.1). Reserved spans that neither side uses keep their place only.
+// CNS 01h (5.17.2.1). Fields that akv does not use are declared as reserved.
 struct IdentifyController {
   std::uint16_t vid{0};
   std::uint16_t ssvid{0};
-  char sn[20]{};  // ASCII, spaces behind
+  char sn[20]{};  // ASCII, space-padded
   char mn[40]{};
   char fr[8]{};
   std::uint8_t rab{0};
   std::uint8_t ieee[3]{};
   std::uint8_t cmic{0};  // bit 1: the subsystem may have two or more controllers
-  std::uint8_t mdts{0};  // longest transfer = 2^mdts pages of CAP.MPSMIN; 0: no limit
+  std::uint8_t mdts{0};  // maximum transfer = 2^mdts pages of CAP.MPSMIN; 0: no limit
   std::uint16_t cntlid{0};
   std::uint32_t ver{0};
   std::uint32_t rtd3r{0};
@@ -46,8 +50,8 @@ struct IdentifyController {
   std::uint8_t cntrltype{0};  // 1: I/O controller
   std::uint8_t reserved112[144]{};
   std::uint16_t oacs{0};
-  std::uint8_t acl{0};   // Abort commands at once, 0's based
-  std::uint8_t aerl{0};  // Asynchronous Event Requests at once, 0's based
+  std::uint8_t acl{0};   // Abort Command Limit, 0's based
+  std::uint8_t aerl{0};  // Asynchronous Event Request Limit, 0's based
   std::uint8_t frmw{0};
   std::uint8_t lpa{0};
   std::uint8_t elpe{0};
@@ -69,10 +73,9 @@ struct IdentifyController {
   std::uint8_t reserved544[224]{};
   char subnqn[256]{};
   std::uint8_t reserved1024[768]{};
-  std::uint32_t ioccsz{
-      0};  // I/O command capsule, units of 16 bytes: 4 for the SQE, the rest is in-capsule data
+  std::uint32_t ioccsz{0};  // I/O command capsule size including the SQE, in 16-byte units
   std::uint32_t iorcsz{0};
-  std::uint16_t icdoff{0};  // where in-capsule data starts, units of 16 bytes
+  std::uint16_t icdoff{0};  // in-capsule data offset, in 16-byte units
   std::uint8_t fcatt{0};
   std::uint8_t msdbd{0};
   std::uint8_t reserved1804[2292]{};
@@ -85,15 +88,15 @@ static_assert(offsetof(IdentifyController, maxcmd) == 514 && offsetof(IdentifyCo
 static_assert(offsetof(IdentifyController, sgls) == 536 && offsetof(IdentifyController, subnqn) == 768);
 static_assert(offsetof(IdentifyController, ioccsz) == 1792 && offsetof(IdentifyController, msdbd) == 1803);
 
-inline constexpr std::uint8_t kCmicManyControllers = 0x02;
-// Identify Controller, OAES: which asynchronous events there are; the same bits ask for them in Set Features.
+inline constexpr std::uint8_t kCmicMultiController = 0x02;
+// OAES bit for Namespace Attribute Notices. The same bit enables them in Set Features.
 inline constexpr std::uint32_t kOaesNamespaceAttribute = 1U << 8U;
 
 inline constexpr std::uint32_t kSglsSupported = 1U;
 inline constexpr std::uint32_t kSglsInCapsuleOffset = 1U << 20U;
 inline constexpr std::uint32_t kSglsTransport = 1U << 21U;
 
-// Bytes of in-capsule data of an I/O command (0 when IOCCSZ leaves none).
+// Returns the in-capsule data limit for I/O commands, from IOCCSZ and ICDOFF.
 [[nodiscard]] constexpr std::uint32_t in_capsule_bytes(const IdentifyController& id) noexcept {
   constexpr std::uint32_t sqe_units = sizeof(Sqe) / 16;
   const std::uint64_t units = std::uint64_t{sqe_units} + id.icdoff;
@@ -102,7 +105,7 @@ inline constexpr std::uint32_t kSglsTransport = 1U << 21U;
   return bytes > 0xFFFFFFFFU ? 0xFFFFFFFFU : static_cast<std::uint32_t>(bytes);
 }
 
-// ASCII field of fixed width without the spaces (or zeros) behind it.
+// Strips trailing spaces and NULs from a fixed-width ASCII field.
 template <std::size_t N>
 [[nodiscard]] constexpr std::string_view trimmed(const char (&field)[N]) noexcept {
   std::size_t length = N;
@@ -111,7 +114,7 @@ template <std::size_t N>
   return {field, length};
 }
 
-// Fills the field with `text` and spaces; longer text is cut.
+// Copies `text` into a fixed-width field, truncating or padding with spaces.
 template <std::size_t N>
 constexpr void set_padded(char (&field)[N], std::string_view text) noexcept {
   for (std::size_t i = 0; i < N; ++i)
@@ -148,7 +151,7 @@ struct KvFormat {
   std::uint8_t reserved2{0};
   std::uint8_t options{0};
   std::uint32_t value_max_bytes{0};
-  std::uint32_t max_keys{0};  // 0: no limit told
+  std::uint32_t max_keys{0};  // 0: no limit reported
   std::uint8_t reserved12[4]{};
 };
 static_assert(sizeof(KvFormat) == 16);
@@ -198,7 +201,7 @@ struct IdentifyNamespaceIndependent {
 };
 static_assert(sizeof(IdentifyNamespaceIndependent) == kIdentifyBytes);
 
-// CNS 02h and 07h: ascending NSIDs, zeros behind.
+// CNS 02h and 07h: ascending NSIDs, zero-terminated.
 struct NamespaceList {
   std::uint32_t nsid[1024]{};
 };
@@ -213,5 +216,34 @@ static_assert(sizeof(CommandSetCombinations) == kIdentifyBytes);
 // CNS 03h (5.17.2.3): descriptors of NIDT u8, NIDL u8, 2 reserved bytes and NIDL bytes; NIDL 0 ends the list.
 enum class IdentifierType : std::uint8_t { eui64 = 1, nguid = 2, uuid = 3, csi = 4 };
 inline constexpr std::size_t kDescriptorHeaderBytes = 4;
+
+// A parsed Namespace Identification Descriptor list. Absent descriptors are nullopt.
+struct NamespaceIdentifiers {
+  std::optional<std::uint8_t> csi;
+  std::optional<Uuid> uuid;
+  std::optional<std::array<std::uint8_t, 16>> nguid;
+};
+
+// Stops at the first zero-length or truncated descriptor.
+[[nodiscard]] inline NamespaceIdentifiers parse_descriptors(std::span<const std::byte> list) noexcept {
+  NamespaceIdentifiers found;
+  while (list.size() >= kDescriptorHeaderBytes) {
+    const auto type = static_cast<IdentifierType>(list[0]);
+    const auto length = std::to_integer<std::size_t>(list[1]);
+    list = list.subspan(kDescriptorHeaderBytes);
+    if (length == 0 || length > list.size()) break;
+    if (type == IdentifierType::csi) found.csi = std::to_integer<std::uint8_t>(list[0]);
+    if (type == IdentifierType::uuid && length == sizeof(Uuid)) {
+      found.uuid.emplace();
+      std::memcpy(found.uuid->data(), list.data(), length);
+    }
+    if (type == IdentifierType::nguid && length == 16) {
+      found.nguid.emplace();
+      std::memcpy(found.nguid->data(), list.data(), length);
+    }
+    list = list.subspan(length);
+  }
+  return found;
+}
 
 }  // namespace akv::nvme

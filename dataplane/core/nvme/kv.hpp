@@ -1,4 +1,4 @@
-// Key Value Command Set (NVMe KV 1.0, 3.2): a key of 1 to 16 bytes lies in CDW2-3 and CDW14-15.
+// Key Value Command Set (NVMe KV 1.0, 3.2). Keys are 1 to 16 bytes, carried in CDW2-3 and CDW14-15.
 #pragma once
 
 #include <algorithm>
@@ -16,7 +16,7 @@ namespace akv::nvme {
 inline constexpr std::size_t kKvKeyMaxBytes = 16;
 
 struct KvKey {
-  std::array<std::byte, kKvKeyMaxBytes> bytes{};  // zero behind `length`
+  std::array<std::byte, kKvKeyMaxBytes> bytes{};  // zero-padded after `length`
   std::uint8_t length{0};
 
   [[nodiscard]] std::span<const std::byte> view() const noexcept { return {bytes.data(), length}; }
@@ -36,13 +36,13 @@ struct KvCommand {
   KvKey key{};
 };
 
-// Key of 1 to 16 bytes (0 to 16 for list). nullopt for another length.
+// Returns nullopt for more than 16 bytes. An empty key is valid only for List.
 [[nodiscard]] std::optional<KvKey> make_kv_key(std::span<const std::byte> bytes);
 
-// The command without its cid; `sgl` as the transport chose (zero-length transport SGL where no data moves).
+// Builds a KV command. The transport assigns the CID.
 [[nodiscard]] Sqe make_kv(const KvCommand& command, std::uint32_t nsid, const SglDescriptor& sgl);
 
-// nullopt when the key length in CDW11 is over 16; a length of 0 is left to the command's own rule.
+// Returns nullopt if the key length in CDW11 exceeds 16. The caller checks for an empty key.
 [[nodiscard]] std::optional<KvCommand> parse_kv(const Sqe& sqe);
 
 // Result of List (3.2.2): NRK u32, then for each key a u16 length, the key, zeros up to a multiple of 4

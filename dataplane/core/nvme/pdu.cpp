@@ -14,13 +14,13 @@ constexpr std::size_t kHlenOffset = 2;
 constexpr std::size_t kPdoOffset = 3;
 constexpr std::size_t kPlenOffset = 4;
 
-// What the transport says about one type of PDU (TCP 1.0, 3.6.2).
+// Header constraints for one PDU type (TCP 1.0, 3.6.2).
 struct TypeRule {
   PduType type;
   Role receiver;
   std::uint8_t hlen;
-  std::uint8_t flags;  // allowed, digests apart
-  bool digests;        // carries digests where they were agreed on
+  std::uint8_t flags;  // allowed flags other than HDGSTF and DDGSTF
+  bool digests;        // carries digests if they were negotiated
   bool data;           // may carry data
 };
 
@@ -64,7 +64,6 @@ std::uint32_t data_limit(PduType type, const ReceiveRules& rules) {
   return type == PduType::capsule_cmd ? rules.max_capsule_data : rules.max_data;
 }
 
-// The digest flag that a PDU of this rule must carry under the agreed framing.
 std::uint8_t expected_hdgst(const TypeRule& rule, const Framing& framing) {
   return rule.digests && framing.hdgst ? kPduHdgst : 0;
 }
@@ -74,13 +73,13 @@ bool flags_valid(const CommonHeader& common, const TypeRule& rule, const Framing
   const unsigned allowed = rule.flags | expected_hdgst(rule, framing) | ddgst;
   if ((common.flags & ~allowed) != 0) return false;
   if ((common.flags & kPduHdgst) != expected_hdgst(rule, framing)) return false;
-  // SUCCESS without LAST has no meaning (3.6.2.9).
+  // SUCCESS requires LAST_PDU (3.6.2.9).
   return (common.flags & (kPduLast | kPduDataSuccess)) != kPduDataSuccess;
 }
 
-// Places of data and digest for a PDU that has data, or an error.
-ParseResult place_data(const CommonHeader& common, const TypeRule& rule, const ReceiveRules& rules,
-                       std::uint32_t header_bytes) {
+// Validates PDO and PLEN of a PDU that carries data.
+ParseResult compute_data_layout(const CommonHeader& common, const TypeRule& rule, const ReceiveRules& rules,
+                                std::uint32_t header_bytes) {
   PduHeader header{.type = rule.type,
                    .flags = common.flags,
                    .hlen = common.hlen,
@@ -94,9 +93,9 @@ ParseResult place_data(const CommonHeader& common, const TypeRule& rule, const R
   }
   header.has_ddgst = !term && rules.framing.ddgst;
   if (header.has_ddgst && (common.flags & kPduDdgst) == 0) return bad_field(kFlagsOffset);
-  const std::uint64_t around = std::uint64_t{header.prefix} + (header.has_ddgst ? kDigestBytes : 0);
-  if (common.plen <= around) return bad_field(kPlenOffset);
-  header.data = static_cast<std::uint32_t>(common.plen - around);
+  const std::uint64_t overhead = std::uint64_t{header.prefix} + (header.has_ddgst ? kDigestBytes : 0);
+  if (common.plen <= overhead) return bad_field(kPlenOffset);
+  header.data = static_cast<std::uint32_t>(common.plen - overhead);
   if (header.data > data_limit(rule.type, rules)) {
     return rule.type == PduType::h2c_data || rule.type == PduType::c2h_data
                ? fail(FatalStatus::data_limit_exceeded, kPlenOffset)
@@ -105,16 +104,16 @@ ParseResult place_data(const CommonHeader& common, const TypeRule& rule, const R
   return {.kind = ParseResult::Kind::header, .header = header};
 }
 
-ParseResult place(const CommonHeader& common, const TypeRule& rule, const ReceiveRules& rules) {
+ParseResult compute_layout(const CommonHeader& common, const TypeRule& rule, const ReceiveRules& rules) {
   const auto header_bytes =
       static_cast<std::uint32_t>(common.hlen + ((common.flags & kPduHdgst) != 0 ? kDigestBytes : 0));
   if (common.plen < header_bytes) return bad_field(kPlenOffset);
   if (common.plen != header_bytes) {
     if (!rule.data) return bad_field(kPlenOffset);
-    return place_data(common, rule, rules, header_bytes);
+    return compute_data_layout(common, rule, rules, header_bytes);
   }
   if (rule.type == PduType::h2c_data || rule.type == PduType::c2h_data) return bad_field(kPlenOffset);
-  // PDO is reserved without data; a DDGST flag would promise bytes that are not there.
+  // Without data, PDO is reserved and DDGSTF is invalid.
   if ((common.flags & kPduDdgst) != 0) return bad_field(kFlagsOffset);
   return {.kind = ParseResult::Kind::header,
           .header = {.type = rule.type,
@@ -151,7 +150,7 @@ ParseResult parse_pdu(std::span<const std::byte> bytes, const ReceiveRules& rule
   if (rule == nullptr) return bad_field(kTypeOffset);
   if (common.hlen != rule->hlen) return bad_field(kHlenOffset);
   if (!flags_valid(common, *rule, rules.framing)) return bad_field(kFlagsOffset);
-  auto result = place(common, *rule, rules);
+  auto result = compute_layout(common, *rule, rules);
   if (result.kind != ParseResult::Kind::header) return result;
   if (bytes.size() < result.header.prefix) return need(result.header.prefix);
   if (result.header.flag(kPduHdgst)) {
@@ -172,7 +171,7 @@ std::uint32_t frame_pdu(CommonHeader& header, std::uint32_t data, const Framing&
   if (data == 0) return prefix;
   const auto alignment = framing.alignment();
   prefix = (prefix + alignment - 1) / alignment * alignment;
-  // PDO is reserved in termination requests, whose data follows the header at once.
+  // PDO is reserved in termination requests, whose data directly follows the header.
   if (!is_term_req(static_cast<PduType>(header.type))) header.pdo = static_cast<std::uint8_t>(prefix);
   header.plen = prefix + data;
   if (framing.ddgst) {

@@ -1,11 +1,13 @@
-// NVMe/TCP PDUs (NVMe TCP Transport 1.0, 3.6) and the check of every header that comes from the other side.
+// NVMe/TCP PDU layouts, encoding and header validation. Section numbers refer to NVMe TCP Transport 1.0.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <span>
 #include <string_view>
 
+#include "base/crc32c.hpp"
 #include "nvme/command.hpp"
 #include "nvme/wire.hpp"
 
@@ -27,13 +29,12 @@ enum class PduType : std::uint8_t {
 inline constexpr std::uint8_t kPduHdgst = 0x01;        // a header digest follows the header
 inline constexpr std::uint8_t kPduDdgst = 0x02;        // a data digest follows the data
 inline constexpr std::uint8_t kPduLast = 0x04;         // H2CData, C2HData: last PDU of the transfer
-inline constexpr std::uint8_t kPduDataSuccess = 0x08;  // C2HData: stands for a successful completion as well
+inline constexpr std::uint8_t kPduDataSuccess = 0x08;  // C2HData: implies a successful completion
 
 inline constexpr std::size_t kDigestBytes = 4;
 inline constexpr std::size_t kIcPduBytes = 128;
-inline constexpr std::size_t kTermDataMax =
-    128;                                     // bytes of the offending header behind a termination request
-inline constexpr std::uint8_t kPdaMax = 31;  // HPDA and CPDA: 0's based count of dwords
+inline constexpr std::size_t kTermDataMax = 128;  // maximum offending-header bytes in a TermReq
+inline constexpr std::uint8_t kPdaMax = 31;       // HPDA and CPDA: 0's based count of dwords
 inline constexpr std::uint32_t kMinMaxH2cData = 4096;
 
 // 3.6.1 common header.
@@ -50,7 +51,7 @@ static_assert(sizeof(CommonHeader) == 8);
 inline constexpr std::uint8_t kDigestHeader = 0x01;
 inline constexpr std::uint8_t kDigestData = 0x02;
 
-// 3.6.2.2
+// Initialize Connection Request (3.6.2.2).
 struct IcReq {
   CommonHeader common{.type = 0x00, .flags = 0, .hlen = kIcPduBytes, .pdo = 0, .plen = kIcPduBytes};
   std::uint16_t pfv{0};
@@ -61,18 +62,18 @@ struct IcReq {
 };
 static_assert(sizeof(IcReq) == kIcPduBytes);
 
-// 3.6.2.3
+// Initialize Connection Response (3.6.2.3).
 struct IcResp {
   CommonHeader common{.type = 0x01, .flags = 0, .hlen = kIcPduBytes, .pdo = 0, .plen = kIcPduBytes};
   std::uint16_t pfv{0};
   std::uint8_t cpda{0};
   std::uint8_t dgst{0};
-  std::uint32_t maxh2cdata{0};  // bytes of data of one H2CData PDU, a multiple of 4, at least 4,096
+  std::uint32_t maxh2cdata{0};  // data limit per H2CData PDU; a multiple of 4, at least 4,096
   std::uint8_t reserved[112]{};
 };
 static_assert(sizeof(IcResp) == kIcPduBytes);
 
-// 3.6.2.4 and 3.6.2.5: fatal error status (FES) and, for some, where it is (FEI; split for its odd place).
+// Fatal Error Status (FES) of H2CTermReq and C2HTermReq (3.6.2.4, 3.6.2.5).
 enum class FatalStatus : std::uint16_t {
   invalid_header_field = 0x01,  // FEI: offset of the field
   sequence_error = 0x02,
@@ -96,14 +97,14 @@ struct TermReq {
 };
 static_assert(sizeof(TermReq) == 24 && offsetof(TermReq, fei_low) == 10);
 
-// 3.6.2.6
+// Command capsule (3.6.2.6).
 struct CapsuleCmd {
   CommonHeader common{.type = 0x04, .flags = 0, .hlen = 72, .pdo = 0, .plen = 72};
   Sqe sqe{};
 };
 static_assert(sizeof(CapsuleCmd) == 72);
 
-// 3.6.2.7
+// Response capsule (3.6.2.7).
 struct CapsuleResp {
   CommonHeader common{.type = 0x05, .flags = 0, .hlen = 24, .pdo = 0, .plen = 24};
   Cqe cqe{};
@@ -121,7 +122,7 @@ struct DataPdu {
 };
 static_assert(sizeof(DataPdu) == 24 && offsetof(DataPdu, datao) == 12);
 
-// 3.6.2.10
+// Ready to Transfer (3.6.2.10).
 struct R2t {
   CommonHeader common{.type = 0x09, .flags = 0, .hlen = 24, .pdo = 0, .plen = 24};
   std::uint16_t cccid{0};
@@ -132,8 +133,7 @@ struct R2t {
 };
 static_assert(sizeof(R2t) == 24);
 
-// How this connection frames PDUs in one direction: `pda` is CPDA where the controller receives, HPDA where
-// the host does.
+// Negotiated framing for one direction. `pda` is CPDA for host-to-controller PDUs and HPDA otherwise.
 struct Framing {
   bool hdgst{false};
   bool ddgst{false};
@@ -144,12 +144,12 @@ struct Framing {
 
 enum class Role : std::uint8_t { controller, host };
 
-// What the receiver allows. Data lengths beyond these bounds are a fatal error before any byte is read.
+// Receiver limits. A PDU that exceeds them is rejected before its data is read.
 struct ReceiveRules {
   Role role{Role::controller};
   Framing framing{};
   std::uint32_t max_capsule_data{0};  // CapsuleCmd: bytes of in-capsule data
-  std::uint32_t max_data{0};          // H2CData (MAXH2CDATA) or C2HData (longest transfer asked for)
+  std::uint32_t max_data{0};          // H2CData (MAXH2CDATA) or C2HData
 };
 
 struct FatalError {
@@ -159,7 +159,7 @@ struct FatalError {
   friend bool operator==(const FatalError&, const FatalError&) = default;
 };
 
-// A header that passed: where things lie in the PDU, in bytes from its start.
+// A validated PDU header.
 struct PduHeader {
   PduType type{PduType::ic_req};
   std::uint8_t flags{0};
@@ -175,21 +175,20 @@ struct PduHeader {
 struct ParseResult {
   enum class Kind : std::uint8_t { need_more, header, error };
   Kind kind{Kind::need_more};
-  std::size_t need{0};  // need_more: bytes of this PDU wanted before the next try (more are welcome)
+  std::size_t need{0};  // for need_more: total bytes of this PDU required to continue
   PduHeader header{};
   FatalError error{};
 };
 
-// Looks at the first bytes of a PDU. Needs the 8 bytes of the common header first, then everything up to the
-// data, and gives that header once with its digest verified. Never needs more than 255 bytes.
+// Validates the PDU header at the start of `bytes`, including its digest. Returns need_more until everything
+// before the data is available, which is at most 255 bytes.
 [[nodiscard]] ParseResult parse_pdu(std::span<const std::byte> bytes, const ReceiveRules& rules);
 
-// Prepares the common header of a PDU with `data` bytes and gives the bytes that come before the data. With a
-// header digest the caller appends header_digest() at hlen, and zeros up to the returned offset.
+// Sets FLAGS, PDO and PLEN for `data` bytes of payload. Returns the length of header, digest and padding.
 [[nodiscard]] std::uint32_t frame_pdu(CommonHeader& header, std::uint32_t data,
                                       const Framing& framing) noexcept;
 
-// Encodes header, digest and padding; `to` needs 255 bytes at most. Gives the bytes written.
+// Writes header, digest and padding to `to`. Returns their length, at most 255 bytes.
 template <WireStruct T>
 [[nodiscard]] std::size_t encode_pdu(std::span<std::byte> to, T pdu, std::uint32_t data,
                                      const Framing& framing);
@@ -203,6 +202,23 @@ std::size_t encode_pdu(std::span<std::byte> to, T pdu, std::uint32_t data, const
   const auto prefix = frame_pdu(pdu.common, data, framing);
   write_wire(to, pdu);
   return finish_header(to, sizeof(T), prefix, (pdu.common.flags & kPduHdgst) != 0);
+}
+
+// SPDK 26.09 zero-pads data to a dword boundary before computing DDGST, while Linux and akv do not. The two
+// differ only for KV values whose length is not a multiple of 4.
+[[nodiscard]] inline std::uint32_t padded_data_digest(Crc32c crc, std::size_t bytes) noexcept {
+  constexpr std::array<std::byte, 3> kZeros{};
+  crc.update(std::span(kZeros).first((4 - bytes % 4) % 4));
+  return crc.value();
+}
+
+enum class DataDigest : std::uint8_t { wrong, plain, padded };
+
+// Checks a received DDGST (3.3.1.1) against both conventions. `crc` covers the `bytes` of PDU data.
+[[nodiscard]] inline DataDigest verify_data_digest(std::uint32_t received, const Crc32c& crc,
+                                                   std::size_t bytes) noexcept {
+  if (received == crc.value()) return DataDigest::plain;
+  return received == padded_data_digest(crc, bytes) ? DataDigest::padded : DataDigest::wrong;
 }
 
 }  // namespace akv::nvme

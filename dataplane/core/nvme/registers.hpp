@@ -19,13 +19,13 @@ struct Cap {
   [[nodiscard]] constexpr std::uint16_t mqes() const noexcept {
     return static_cast<std::uint16_t>(raw);
   }  // 0's based
-  // Longest time of a change of CSTS.RDY, in units of 500 ms.
+  // CAP.TO: worst-case time for CSTS.RDY to change, in 500 ms units.
   [[nodiscard]] constexpr std::uint8_t timeout_500ms() const noexcept {
     return static_cast<std::uint8_t>(raw >> 24U);
   }
   [[nodiscard]] constexpr bool io_command_sets() const noexcept { return (raw & kCssIoCommandSets) != 0; }
   [[nodiscard]] constexpr bool nvm_command_set() const noexcept { return (raw & kCssNvm) != 0; }
-  // Smallest memory page: MDTS counts in powers of two of it.
+  // CAP.MPSMIN in bytes, the unit of MDTS.
   [[nodiscard]] constexpr std::uint32_t min_page_bytes() const noexcept {
     return 1U << (12U + static_cast<unsigned>((raw >> 48U) & 0xFU));
   }

@@ -16,7 +16,7 @@ enum class StatusType : std::uint8_t { generic = 0, command_specific = 1, media 
 }
 
 inline constexpr Status kStatusDnr = 1U << 14U;    // do not retry
-inline constexpr Status kStatusCodeMask = 0x07FF;  // SCT and SC: what a status means
+inline constexpr Status kStatusCodeMask = 0x07FF;  // SCT and SC
 [[nodiscard]] constexpr Status status_code(Status status) noexcept {
   return static_cast<Status>(status & kStatusCodeMask);
 }

@@ -1,5 +1,5 @@
-// Copies of wire structures out of and into byte buffers. All structures of nvme/ have natural alignment, no
-// padding of their own and little-endian fields, so that a memcpy is the whole codec.
+// Serialization of NVMe structures. They are naturally aligned, unpadded and little-endian, so memcpy is
+// sufficient.
 #pragma once
 
 #include <bit>
@@ -10,7 +10,7 @@
 
 namespace akv::nvme {
 
-static_assert(std::endian::native == std::endian::little, "NVMe structures are copied as they are");
+static_assert(std::endian::native == std::endian::little, "NVMe structures require a little-endian host");
 
 template <typename T>
 concept WireStruct = std::is_trivially_copyable_v<T> && std::is_standard_layout_v<T>;

@@ -5,8 +5,8 @@
 namespace akv::probe {
 namespace {
 
-constexpr auto kPatience = std::chrono::seconds(10);
-constexpr auto kTurn = std::chrono::milliseconds(50);
+constexpr auto kTimeout = std::chrono::seconds(10);
+constexpr auto kPollInterval = std::chrono::milliseconds(50);
 
 }  // namespace
 
@@ -17,43 +17,43 @@ Connection::Connection(Reactor& reactor, const fabric::TcpQueuePairConfig& confi
 }
 
 Connection::~Connection() {
-  client_ = nullptr;
+  listener_ = nullptr;
   queue_pair_.close("done");
 }
 
 template <typename Done>
-void Connection::run_until(Done done, const std::string& what) {
-  const Deadline deadline(monotonic_now(), kPatience);
+void Connection::run_until(Done done, const std::string& operation) {
+  const Deadline deadline(monotonic_now(), kTimeout);
   while (!done()) {
-    if (closed_) throw ProbeError(what + ": " + *closed_);
-    if (deadline.passed(monotonic_now())) throw ProbeError(what + ": no answer within 10 s");
-    reactor_.run_once(kTurn);
+    if (closed_) throw ProbeError(operation + ": " + *closed_);
+    if (deadline.passed(monotonic_now())) throw ProbeError(operation + ": timed out after 10 s");
+    reactor_.run_once(kPollInterval);
   }
 }
 
-fabric::Response Connection::call(const fabric::Command& command, const std::string& what) {
+fabric::Response Connection::call(const fabric::Command& command, const std::string& operation) {
   response_.reset();
-  if (!queue_pair_.submit(command, 0)) throw ProbeError(what + ": the queue takes no command");
+  if (!queue_pair_.submit(command, 0)) throw ProbeError(operation + ": submission failed");
   queue_pair_.flush();
-  run_until([this] { return response_.has_value(); }, what);
+  run_until([this] { return response_.has_value(); }, operation);
   const auto status = response_->cqe.status();
-  if (status != nvme::kSuccess) throw ProbeError(what + ": " + nvme::describe_status(status));
+  if (status != nvme::kSuccess) throw ProbeError(operation + ": " + nvme::describe_status(status));
   return *response_;
 }
 
-fabric::QueuePair& Connection::hand_to(fabric::QueuePairClient& client) noexcept {
-  client_ = &client;
+fabric::QueuePair& Connection::attach(fabric::QueuePairListener& listener) noexcept {
+  listener_ = &listener;
   return queue_pair_;
 }
 
 void Connection::on_response(std::uint32_t tag, const fabric::Response& response) noexcept {
-  if (client_ != nullptr) return client_->on_response(tag, response);
+  if (listener_ != nullptr) return listener_->on_response(tag, response);
   response_ = response;
 }
 
-void Connection::on_closed(fabric::Ending how, const std::string& reason) noexcept {
+void Connection::on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept {
   closed_ = reason;
-  if (client_ != nullptr) client_->on_closed(how, reason);
+  if (listener_ != nullptr) listener_->on_closed(cause, reason);
 }
 
 }  // namespace akv::probe

@@ -1,4 +1,4 @@
-// One queue pair whose commands are called one after another: what sets up a measurement.
+// Synchronous wrapper around a queue pair, used to set up a benchmark run.
 #pragma once
 
 #include <optional>
@@ -10,34 +10,34 @@
 
 namespace akv::probe {
 
-// The target can't be measured; the text says why.
+// The benchmark cannot run against this target.
 struct ProbeError : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-class Connection final : private fabric::QueuePairClient {
+class Connection final : private fabric::QueuePairListener {
  public:
-  // Throws ProbeError when the target does not answer within the configuration's time.
+  // Connects, or throws ProbeError on failure or timeout.
   Connection(Reactor& reactor, const fabric::TcpQueuePairConfig& config);
   ~Connection();
   Connection(const Connection&) = delete;
   Connection& operator=(const Connection&) = delete;
 
-  // The successful response. Throws ProbeError that begins with `what` otherwise, also after ten seconds.
-  fabric::Response call(const fabric::Command& command, const std::string& what);
+  // Runs one command. Throws ProbeError, prefixed with `operation`, on an error status or after ten seconds.
+  fabric::Response call(const fabric::Command& command, const std::string& operation);
 
-  // For a load: its responses go to `client` from now on.
-  [[nodiscard]] fabric::QueuePair& hand_to(fabric::QueuePairClient& client) noexcept;
+  // Switches to asynchronous use: further callbacks go to `listener`.
+  [[nodiscard]] fabric::QueuePair& attach(fabric::QueuePairListener& listener) noexcept;
 
  private:
   template <typename Done>
-  void run_until(Done done, const std::string& what);
+  void run_until(Done done, const std::string& operation);
   void on_open() noexcept override { open_ = true; }
   void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override;
-  void on_closed(fabric::Ending how, const std::string& reason) noexcept override;
+  void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
 
   Reactor& reactor_;
-  fabric::QueuePairClient* client_{nullptr};
+  fabric::QueuePairListener* listener_{nullptr};
   bool open_{false};
   std::optional<std::string> closed_;
   std::optional<fabric::Response> response_;

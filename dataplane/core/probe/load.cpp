@@ -14,8 +14,8 @@
 namespace akv::probe {
 namespace {
 
-constexpr std::size_t kMostLatencies = 1'000'000;
-constexpr auto kPatience = std::chrono::seconds(10);
+constexpr std::size_t kMaxLatencySamples = 1'000'000;
+constexpr auto kTimeout = std::chrono::seconds(10);
 constexpr auto kKeepAlive = std::chrono::seconds(10);
 constexpr std::uint8_t kBlockWrite = 0x01;
 constexpr std::uint8_t kBlockRead = 0x02;
@@ -29,14 +29,15 @@ std::chrono::nanoseconds cpu_time() {
   return of(usage.ru_utime) + of(usage.ru_stime);
 }
 
-// Memory for every command, all of it touched.
+// One prefaulted buffer per outstanding command.
 class Buffers {
  public:
-  Buffers(std::size_t count, std::size_t each) : bytes_(count * each), each_(each) {
+  Buffers(std::size_t count, std::size_t buffer_bytes)
+      : bytes_(count * buffer_bytes), buffer_bytes_(buffer_bytes) {
     memory_ =
         ::mmap(nullptr, bytes_, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
     if (memory_ == MAP_FAILED)
-      throw ProbeError("no memory for " + std::to_string(bytes_) + " bytes of buffers");
+      throw ProbeError("cannot allocate " + std::to_string(bytes_) + " bytes of buffers");
     for (std::size_t i = 0; i < bytes_; i += 64)
       static_cast<std::uint8_t*>(memory_)[i] = static_cast<std::uint8_t>(i >> 6U);
   }
@@ -45,41 +46,40 @@ class Buffers {
   Buffers& operator=(const Buffers&) = delete;
 
   [[nodiscard]] iovec of(std::size_t index) const noexcept {
-    return {static_cast<std::byte*>(memory_) + index * each_, each_};
+    return {static_cast<std::byte*>(memory_) + index * buffer_bytes_, buffer_bytes_};
   }
 
  private:
   std::size_t bytes_;
-  std::size_t each_;
+  std::size_t buffer_bytes_;
   void* memory_{nullptr};
 };
 
-// Commands with their places in turn.
-class Load final : private fabric::QueuePairClient {
+class Load final : private fabric::QueuePairListener {
  public:
   Load(Reactor& reactor, Target& target, const LoadConfig& config)
       : reactor_(reactor),
         config_(config),
-        facts_(target.facts()),
-        places_(std::max<std::uint64_t>(1, config.span_bytes / config.io_bytes)),
+        info_(target.info()),
+        location_count_(std::max<std::uint64_t>(1, config.span_bytes / config.io_bytes)),
         buffers_(config.depth, config.io_bytes),
-        begun_(config.depth),
-        queue_(target.queue().hand_to(*this)) {
+        submit_times_(config.depth),
+        queue_(target.queue().attach(*this)) {
     for (std::uint32_t tag = config.depth; tag > 0; --tag)
-      idle_.push_back(tag - 1);
+      free_tags_.push_back(tag - 1);
   }
 
-  // At most `count` commands until `until`; keeps going until every one is answered.
+  // Submits up to `count` commands before `until`, then waits for the outstanding ones.
   void run(Target& target, TimePoint until, std::uint64_t count) {
-    left_ = count;
+    remaining_ = count;
     until_ = until;
-    answered_ = keep_alive_ = monotonic_now();
+    last_completion_ = keep_alive_ = monotonic_now();
     submit_more();
     queue_.flush();
     while (outstanding_ > 0 && !closed_) {
       reactor_.run_once(std::chrono::milliseconds(100));
       const TimePoint now = monotonic_now();
-      if (now - answered_ > kPatience) throw ProbeError("a command stayed unanswered for 10 s");
+      if (now - last_completion_ > kTimeout) throw ProbeError("no command completed for 10 s");
       if (now - keep_alive_ > kKeepAlive) {
         keep_alive_ = now;
         target.keep_alive();
@@ -95,84 +95,86 @@ class Load final : private fabric::QueuePairClient {
  private:
   void on_open() noexcept override {}
   void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override {
-    answered_ = monotonic_now();
+    last_completion_ = monotonic_now();
     --outstanding_;
-    reactor_.expect(-1);
+    reactor_.add_inflight(-1);
     ++result_.ios;
-    const bool whole = config_.op == Op::write || response.received == config_.io_bytes;
-    if (response.cqe.status() != nvme::kSuccess || !whole) ++result_.errors;
-    if (result_.latencies_us.size() < kMostLatencies) {
-      const auto took = std::chrono::duration_cast<std::chrono::microseconds>(answered_ - begun_[tag]);
-      result_.latencies_us.push_back(static_cast<std::uint32_t>(took.count()));
+    const bool full_length = config_.op == Op::write || response.received == config_.io_bytes;
+    if (response.cqe.status() != nvme::kSuccess || !full_length) ++result_.errors;
+    if (result_.latencies_us.size() < kMaxLatencySamples) {
+      const auto latency =
+          std::chrono::duration_cast<std::chrono::microseconds>(last_completion_ - submit_times_[tag]);
+      result_.latencies_us.push_back(static_cast<std::uint32_t>(latency.count()));
     }
-    idle_.push_back(tag);
-    // Beside the data that the target asked for meanwhile, in one system call.
+    free_tags_.push_back(tag);
+    // The queue pair flushes after this callback, batching new commands with pending H2CData.
     submit_more();
   }
-  void on_closed(fabric::Ending /*how*/, const std::string& reason) noexcept override { closed_ = reason; }
+  void on_closed(fabric::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
+    closed_ = reason;
+  }
 
-  // As many as depth and bytes in flight allow.
   void submit_more() noexcept {
-    while (!idle_.empty() && left_ > 0 && may_add()) {
+    while (!free_tags_.empty() && remaining_ > 0 && below_inflight_limit()) {
       const TimePoint now = monotonic_now();
       if (now >= until_) {
-        left_ = 0;
+        remaining_ = 0;
         break;
       }
-      const std::uint32_t tag = idle_.back();
-      idle_.pop_back();
-      begun_[tag] = now;
+      const std::uint32_t tag = free_tags_.back();
+      free_tags_.pop_back();
+      submit_times_[tag] = now;
       submit(tag);
       ++outstanding_;
-      reactor_.expect(1);
-      --left_;
+      reactor_.add_inflight(1);
+      --remaining_;
     }
   }
-  [[nodiscard]] bool may_add() const noexcept {
+  [[nodiscard]] bool below_inflight_limit() const noexcept {
     const std::uint64_t bytes = (outstanding_ + std::uint64_t{1}) * config_.io_bytes;
     return config_.max_inflight_bytes == 0 || outstanding_ == 0 || bytes <= config_.max_inflight_bytes;
   }
   void submit(std::uint32_t tag) {
-    const std::uint64_t place = next_++ % places_;
+    const std::uint64_t location = next_++ % location_count_;
     const iovec vector = buffers_.of(tag);
     const bool write = config_.op == Op::write;
     fabric::Command command{
-        .sqe = facts_.kind == Kind::block ? block_command(place) : kv_command(place),
-        .direction = write ? fabric::Direction::to_target : fabric::Direction::from_target,
+        .sqe = info_.kind == CommandSet::block ? block_command(location) : kv_command(location),
+        .direction = write ? fabric::Direction::host_to_controller : fabric::Direction::controller_to_host,
         .data = std::span(&vector, 1)};
-    if (!queue_.submit(command, tag)) closed_ = "the queue takes no command";
+    if (!queue_.submit(command, tag)) closed_ = "submission failed";
   }
-  [[nodiscard]] nvme::Sqe block_command(std::uint64_t place) const noexcept {
-    const std::uint64_t block = place * (config_.io_bytes / facts_.block_bytes);
+  [[nodiscard]] nvme::Sqe block_command(std::uint64_t location) const noexcept {
+    const std::uint64_t block = location * (config_.io_bytes / info_.block_bytes);
     nvme::Sqe sqe;
     sqe.opcode = config_.op == Op::write ? kBlockWrite : kBlockRead;
-    sqe.nsid = facts_.nsid;
+    sqe.nsid = info_.nsid;
     sqe.cdw10 = static_cast<std::uint32_t>(block);
     sqe.cdw11 = static_cast<std::uint32_t>(block >> 32U);
-    sqe.cdw12 = config_.io_bytes / facts_.block_bytes - 1;  // 0's based
+    sqe.cdw12 = config_.io_bytes / info_.block_bytes - 1;  // 0's based
     return sqe;
   }
-  [[nodiscard]] nvme::Sqe kv_command(std::uint64_t place) const {
-    const auto key = nvme::make_kv_key(std::as_bytes(std::span(&place, 1)));
+  [[nodiscard]] nvme::Sqe kv_command(std::uint64_t location) const {
+    const auto key = nvme::make_kv_key(std::as_bytes(std::span(&location, 1)));
     return nvme::make_kv(
         {.opcode = config_.op == Op::write ? nvme::KvOpcode::store : nvme::KvOpcode::retrieve,
          .size = config_.io_bytes,
          .key = *key},
-        facts_.nsid, {});
+        info_.nsid, {});
   }
 
   Reactor& reactor_;
   const LoadConfig config_;
-  const Facts facts_;
-  const std::uint64_t places_;
+  const NamespaceInfo info_;
+  const std::uint64_t location_count_;
   Buffers buffers_;
-  std::vector<TimePoint> begun_;
-  std::vector<std::uint32_t> idle_;
+  std::vector<TimePoint> submit_times_;
+  std::vector<std::uint32_t> free_tags_;
   std::uint64_t next_{0};
-  std::uint64_t left_{0};
+  std::uint64_t remaining_{0};
   std::uint64_t outstanding_{0};
   TimePoint until_{};
-  TimePoint answered_{};
+  TimePoint last_completion_{};
   TimePoint keep_alive_{};
   std::optional<std::string> closed_;
   LoadResult result_;
@@ -199,7 +201,7 @@ void fill(Reactor& reactor, Target& target, const LoadConfig& config) {
   Load load(reactor, target, writes);
   load.run(target, TimePoint::max(), std::max<std::uint64_t>(1, config.span_bytes / config.io_bytes));
   if (load.take_result().errors > 0)
-    throw ProbeError("the target refuses writes, so there is nothing to read");
+    throw ProbeError("cannot prefill the working set: the target rejected writes");
 }
 
 }  // namespace akv::probe

@@ -1,4 +1,4 @@
-// akv-initiator: measures the NVMe/TCP initiator alone against any target, block or key-value; one JSON line.
+// akv-initiator: benchmarks the NVMe/TCP initiator against a block or key-value target.
 #include <CLI/CLI.hpp>
 #include <cstdio>
 #include <nlohmann/json.hpp>
@@ -33,57 +33,53 @@ void add_options(CLI::App& app, Arguments& arguments) {
       ->check(CLI::IsMember({"read", "write"}))
       ->capture_default_str();
   const auto size = CLI::AsSizeValue(false);
-  app.add_option("--io-size", arguments.io_bytes, "Bytes of a command")
+  app.add_option("--io-size", arguments.io_bytes, "Bytes per command")
       ->transform(size)
       ->capture_default_str();
-  app.add_option("--qd", arguments.depth, "Commands outstanding")
-      ->check(CLI::Range(1, 1000))
-      ->capture_default_str();
-  app.add_option("--seconds", arguments.seconds, "How long")
+  app.add_option("--qd", arguments.depth, "Queue depth")->check(CLI::Range(1, 1000))->capture_default_str();
+  app.add_option("--seconds", arguments.seconds, "Duration of the run")
       ->check(CLI::Range(0.1, 3600.0))
       ->capture_default_str();
-  app.add_option("--span", arguments.span_bytes,
-                 "Bytes of the target that are used in turn; what they held is lost")
+  app.add_option("--span", arguments.span_bytes, "Working set in bytes; existing data there is overwritten")
       ->transform(size)
       ->capture_default_str();
-  app.add_option("--max-inflight", arguments.inflight,
-                 "Payload on the wire at once; 0: no bound but the depth")
+  app.add_option("--max-inflight", arguments.inflight, "Limit on payload bytes in flight (0: unlimited)")
       ->transform(size)
       ->capture_default_str();
   app.add_option("--waiting", arguments.waiting,
-                 "While nothing is there to do: sleep, adaptive (poll first where waits are short), or poll")
+                 "Idle behavior: sleep, adaptive (poll while waits are short) or poll")
       ->check(CLI::IsMember({"sleep", "adaptive", "poll"}))
       ->capture_default_str();
-  app.add_flag("--digests", arguments.digests, "Header and data digests");
-  app.add_flag("--no-fill", arguments.no_fill, "Reads: don't write the span before");
+  app.add_flag("--digests", arguments.digests, "Require header and data digests");
+  app.add_flag("--no-fill", arguments.no_fill, "Do not prefill the working set before reading");
 }
 
-Waiting waiting_of(const std::string& text) {
-  if (text == "poll") return Waiting::poll;
-  return text == "adaptive" ? Waiting::adaptive : Waiting::sleep;
+PollMode parse_poll_mode(const std::string& text) {
+  if (text == "poll") return PollMode::poll;
+  return text == "adaptive" ? PollMode::adaptive : PollMode::sleep;
 }
 
-fabric::TcpAddress address_of(const std::string& text) {
+fabric::TcpAddress parse_address(const std::string& text) {
   const auto colon = text.rfind(':');
-  if (colon == std::string::npos) throw ProbeError("--target is HOST:PORT, not \"" + text + "\"");
+  if (colon == std::string::npos) throw ProbeError("--target must be HOST:PORT, not \"" + text + "\"");
   std::string host = text.substr(0, colon);
   if (host.size() > 2 && host.front() == '[' && host.back() == ']') host = host.substr(1, host.size() - 2);
   return {host, text.substr(colon + 1)};
 }
 
-LoadConfig load_of(const Arguments& arguments, const Facts& facts) {
-  if (arguments.io_bytes == 0 || arguments.io_bytes > facts.max_io_bytes) {
-    throw ProbeError("--io-size " + std::to_string(arguments.io_bytes) + ": this target takes 1 to " +
-                     std::to_string(facts.max_io_bytes) + " bytes in a command");
+LoadConfig make_load_config(const Arguments& arguments, const NamespaceInfo& info) {
+  if (arguments.io_bytes == 0 || arguments.io_bytes > info.max_io_bytes) {
+    throw ProbeError("--io-size " + std::to_string(arguments.io_bytes) + ": this target accepts 1 to " +
+                     std::to_string(info.max_io_bytes) + " bytes per command");
   }
   std::uint64_t span = arguments.span_bytes;
-  if (facts.kind == Kind::block) {
-    if (arguments.io_bytes % facts.block_bytes != 0) {
-      throw ProbeError("--io-size must be a multiple of the namespace's " +
-                       std::to_string(facts.block_bytes) + "-byte blocks");
+  if (info.kind == CommandSet::block) {
+    if (arguments.io_bytes % info.block_bytes != 0) {
+      throw ProbeError("--io-size must be a multiple of the namespace's " + std::to_string(info.block_bytes) +
+                       "-byte blocks");
     }
-    if (facts.capacity < arguments.io_bytes) throw ProbeError("the namespace is smaller than one command");
-    span = std::min(span, facts.capacity);
+    if (info.capacity < arguments.io_bytes) throw ProbeError("the namespace is smaller than --io-size");
+    span = std::min(span, info.capacity);
   }
   return {.op = arguments.op == "read" ? Op::read : Op::write,
           .io_bytes = arguments.io_bytes,
@@ -93,18 +89,19 @@ LoadConfig load_of(const Arguments& arguments, const Facts& facts) {
           .duration = std::chrono::milliseconds(static_cast<std::int64_t>(arguments.seconds * 1000))};
 }
 
-double percentile(const std::vector<std::uint32_t>& sorted, double part) {
+double percentile(const std::vector<std::uint32_t>& sorted, double quantile) {
   if (sorted.empty()) return 0;
-  return sorted[static_cast<std::size_t>(part * static_cast<double>(sorted.size() - 1))];
+  return sorted[static_cast<std::size_t>(quantile * static_cast<double>(sorted.size() - 1))];
 }
 
-nlohmann::ordered_json report(const Arguments& arguments, const Facts& facts, const LoadResult& result) {
+nlohmann::ordered_json report(const Arguments& arguments, const NamespaceInfo& info,
+                              const LoadResult& result) {
   const double seconds = std::chrono::duration<double>(result.elapsed).count();
   const double gigabytes = static_cast<double>(result.ios) * arguments.io_bytes / 1e9;
   const double cpu = std::chrono::duration<double>(result.cpu).count();
   return {{"target", arguments.target},
-          {"model", facts.model},
-          {"kind", facts.kind == Kind::block ? "block" : "kv"},
+          {"model", info.model},
+          {"kind", info.kind == CommandSet::block ? "block" : "kv"},
           {"op", arguments.op},
           {"io_bytes", arguments.io_bytes},
           {"qd", arguments.depth},
@@ -122,18 +119,17 @@ nlohmann::ordered_json report(const Arguments& arguments, const Facts& facts, co
 
 int run(const Arguments& arguments) {
   Reactor reactor;
-  reactor.set_waiting(waiting_of(arguments.waiting));
-  reactor.shorten_wakeups();  // as akv-dataplane does
+  reactor.set_poll_mode(parse_poll_mode(arguments.waiting));
   const auto digests = arguments.digests ? fabric::DigestPolicy::require : fabric::DigestPolicy::off;
-  Target target(reactor, {.address = address_of(arguments.target),
+  Target target(reactor, {.address = parse_address(arguments.target),
                           .nqn = arguments.nqn,
                           .host_nqn = arguments.host_nqn,
                           .depth = arguments.depth,
                           .digests = digests});
-  const LoadConfig load = load_of(arguments, target.facts());
+  const LoadConfig load = make_load_config(arguments, target.info());
   if (load.op == Op::read && !arguments.no_fill) fill(reactor, target, load);
   const LoadResult result = run_load(reactor, target, load);
-  std::printf("%s\n", report(arguments, target.facts(), result).dump().c_str());
+  std::printf("%s\n", report(arguments, target.info(), result).dump().c_str());
   return result.errors == 0 ? 0 : 3;
 }
 
@@ -141,7 +137,7 @@ int run(const Arguments& arguments) {
 }  // namespace akv::probe
 
 int main(int argc, char** argv) {
-  CLI::App app("Measures the NVMe/TCP initiator alone against any target; prints one JSON line.",
+  CLI::App app("Benchmark the NVMe/TCP initiator against a target and print the result as JSON.",
                "akv-initiator");
   akv::probe::Arguments arguments;
   akv::probe::add_options(app, arguments);

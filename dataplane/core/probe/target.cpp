@@ -36,13 +36,13 @@ Target::Target(Reactor& reactor, const TargetConfig& config)
   identify_controller();
   find_namespace();
   const auto granted = admin_.call({.sqe = nvme::make_set_queues(1)}, "Set Features (Number of Queues)");
-  if (nvme::granted_queues(granted.cqe.dw0) == 0) throw ProbeError("the controller grants no I/O queue");
-  // A queue of n + 1 entries takes n commands, and MQES is 0's based.
+  if (nvme::granted_queues(granted.cqe.dw0) == 0) throw ProbeError("the controller allocated no I/O queue");
+  // A queue of n + 1 entries holds n commands, and MQES is 0's based.
   if (config.depth > mqes_) {
-    throw ProbeError("the controller takes " + std::to_string(mqes_) + " commands on a queue, not " +
+    throw ProbeError("the controller's maximum queue depth is " + std::to_string(mqes_) + ", but --qd is " +
                      std::to_string(config.depth));
   }
-  queue_ = std::make_unique<Connection>(reactor, transport(config, config.depth, facts_.in_capsule_bytes));
+  queue_ = std::make_unique<Connection>(reactor, transport(config, config.depth, info_.in_capsule_bytes));
   connect(*queue_, 1, static_cast<std::uint16_t>(config.depth));
 }
 
@@ -55,17 +55,17 @@ void Target::connect(Connection& connection, std::uint16_t qid, std::uint16_t sq
   data.hostid = {0x61, 0x6B, 0x76, 0x2D, 0x70, 0x72, 0x6F, 0x62, 0x65, 1};
   data.cntlid = cntlid_;
   if (!nvme::set_nqn(data.subnqn, config_.nqn) || !nvme::set_nqn(data.hostnqn, config_.host_nqn)) {
-    throw ProbeError("a NQN has at most 223 bytes");
+    throw ProbeError("an NQN must be at most 223 bytes");
   }
   const iovec vector{&data, sizeof data};
   const auto response = connection.call(
       {.sqe = nvme::make_connect({.qid = qid, .sqsize = sqsize, .kato_ms = qid == 0 ? kKeepAliveMs : 0}),
-       .direction = fabric::Direction::to_target,
+       .direction = fabric::Direction::host_to_controller,
        .data = std::span(&vector, 1),
        .must_be_in_capsule = true},
       "Connect to " + config_.nqn);
   const auto result = nvme::parse_connect_result(response.cqe.dw0);
-  if (result.authentication) throw ProbeError("the subsystem demands authentication");
+  if (result.authentication) throw ProbeError("the subsystem requires authentication");
   cntlid_ = result.cntlid;
 }
 
@@ -85,62 +85,63 @@ void Target::enable() {
     if (status.fatal()) throw ProbeError("the controller reports a fatal status");
     if (status.ready()) return;
   }
-  throw ProbeError("the controller does not become ready");
+  throw ProbeError("timed out waiting for CSTS.RDY");
 }
 
 template <nvme::WireStruct T>
-T Target::identify(std::uint8_t structure, std::uint32_t nsid, std::uint8_t csi, const std::string& what) {
+T Target::identify(std::uint8_t structure, std::uint32_t nsid, std::uint8_t csi,
+                   const std::string& operation) {
   static_assert(sizeof(T) == nvme::kIdentifyBytes);
   T page{};
   const iovec vector{&page, sizeof page};
   const auto response = admin_.call({.sqe = nvme::make_identify(structure, nsid, csi),
-                                     .direction = fabric::Direction::from_target,
+                                     .direction = fabric::Direction::controller_to_host,
                                      .data = std::span(&vector, 1)},
-                                    what);
-  if (response.received != sizeof page) throw ProbeError(what + " was answered with too few bytes");
+                                    operation);
+  if (response.received != sizeof page) throw ProbeError(operation + " returned too few bytes");
   return page;
 }
 
 void Target::identify_controller() {
   const auto id = identify<nvme::IdentifyController>(cns(nvme::Cns::controller), 0, 0, "Identify Controller");
-  facts_.model = std::string(nvme::trimmed(id.mn));
-  facts_.in_capsule_bytes = id.icdoff == 0 ? nvme::in_capsule_bytes(id) : 0;
+  info_.model = std::string(nvme::trimmed(id.mn));
+  info_.in_capsule_bytes = id.icdoff == 0 ? nvme::in_capsule_bytes(id) : 0;
   constexpr unsigned kNoLimit = 20;
   const unsigned shift = id.mdts == 0 ? kNoLimit : std::min<unsigned>(id.mdts, kNoLimit);
-  facts_.max_io_bytes = std::uint64_t{page_bytes_} << shift;
+  info_.max_io_bytes = std::uint64_t{page_bytes_} << shift;
 }
 
 void Target::find_namespace() {
   if (command_sets_) {
     const auto list = identify<nvme::NamespaceList>(cns(nvme::Cns::active_namespaces_command_set), 0,
                                                     nvme::kCsiKeyValue, "listing KV namespaces");
-    if (list.nsid[0] != 0 && take_key_value(list.nsid[0])) return;
+    if (list.nsid[0] != 0 && try_kv_namespace(list.nsid[0])) return;
   }
   const auto list =
       identify<nvme::NamespaceList>(cns(nvme::Cns::active_namespaces), 0, 0, "listing namespaces");
   if (list.nsid[0] == 0) throw ProbeError("the subsystem has no namespace");
-  take_block(list.nsid[0]);
+  use_block_namespace(list.nsid[0]);
 }
 
-bool Target::take_key_value(std::uint32_t nsid) {
+bool Target::try_kv_namespace(std::uint32_t nsid) {
   const auto id = identify<nvme::IdentifyKvNamespace>(cns(nvme::Cns::namespace_command_set), nsid,
                                                       nvme::kCsiKeyValue, "Identify Namespace (KV)");
   if (id.format().value_max_bytes == 0) return false;
-  facts_.kind = Kind::key_value;
-  facts_.nsid = nsid;
-  facts_.max_io_bytes = std::min<std::uint64_t>(facts_.max_io_bytes, id.format().value_max_bytes);
+  info_.kind = CommandSet::key_value;
+  info_.nsid = nsid;
+  info_.max_io_bytes = std::min<std::uint64_t>(info_.max_io_bytes, id.format().value_max_bytes);
   return true;
 }
 
-void Target::take_block(std::uint32_t nsid) {
+void Target::use_block_namespace(std::uint32_t nsid) {
   const auto id =
       identify<nvme::IdentifyNamespace>(cns(nvme::Cns::namespace_nvm), nsid, 0, "Identify Namespace");
   const unsigned shift = id.lbaf[id.flbas & 0xFU] >> 16U & 0xFFU;
   if (shift < 9 || shift > 16 || id.nsze == 0) throw ProbeError("the namespace has no usable block format");
-  facts_.kind = Kind::block;
-  facts_.nsid = nsid;
-  facts_.block_bytes = 1U << shift;
-  facts_.capacity = id.nsze << shift;
+  info_.kind = CommandSet::block;
+  info_.nsid = nsid;
+  info_.block_bytes = 1U << shift;
+  info_.capacity = id.nsze << shift;
 }
 
 }  // namespace akv::probe

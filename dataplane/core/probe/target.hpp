@@ -1,5 +1,4 @@
-// A subsystem's controller brought up by the shortest way, and one I/O queue of it: any NVMe/TCP target will
-// do.
+// Minimal controller initialization with one I/O queue, for any NVMe/TCP target.
 #pragma once
 
 #include <cstdint>
@@ -18,15 +17,15 @@ struct TargetConfig {
   fabric::DigestPolicy digests{fabric::DigestPolicy::off};
 };
 
-enum class Kind : std::uint8_t { block, key_value };
+enum class CommandSet : std::uint8_t { block, key_value };
 
-// Of the first namespace that can be used.
-struct Facts {
-  Kind kind{Kind::block};
+// Properties of the first usable namespace.
+struct NamespaceInfo {
+  CommandSet kind{CommandSet::block};
   std::uint32_t nsid{0};
-  std::uint32_t block_bytes{0};   // block
-  std::uint64_t capacity{0};      // block: bytes of the namespace
-  std::uint64_t max_io_bytes{0};  // of one command
+  std::uint32_t block_bytes{0};   // block namespaces only
+  std::uint64_t capacity{0};      // in bytes; block namespaces only
+  std::uint64_t max_io_bytes{0};  // per command
   std::uint32_t in_capsule_bytes{0};
   std::string model;
 };
@@ -36,9 +35,9 @@ class Target {
   // Throws ProbeError.
   Target(Reactor& reactor, const TargetConfig& config);
 
-  [[nodiscard]] const Facts& facts() const noexcept { return facts_; }
+  [[nodiscard]] const NamespaceInfo& info() const noexcept { return info_; }
   [[nodiscard]] Connection& queue() noexcept { return *queue_; }
-  // Keeps the association alive; to be called every few seconds.
+  // Sends Keep Alive. Call every few seconds.
   void keep_alive();
 
  private:
@@ -46,19 +45,20 @@ class Target {
   void enable();
   void identify_controller();
   void find_namespace();
-  [[nodiscard]] bool take_key_value(std::uint32_t nsid);
-  void take_block(std::uint32_t nsid);
+  [[nodiscard]] bool try_kv_namespace(std::uint32_t nsid);
+  void use_block_namespace(std::uint32_t nsid);
   template <nvme::WireStruct T>
-  [[nodiscard]] T identify(std::uint8_t cns, std::uint32_t nsid, std::uint8_t csi, const std::string& what);
+  [[nodiscard]] T identify(std::uint8_t cns, std::uint32_t nsid, std::uint8_t csi,
+                           const std::string& operation);
 
   Connection admin_;
   std::unique_ptr<Connection> queue_;
-  Facts facts_;
+  NamespaceInfo info_;
   const TargetConfig config_;
   std::uint32_t page_bytes_{4096};
   std::uint16_t cntlid_{0xFFFF};
   std::uint16_t mqes_{0};
-  bool command_sets_{false};  // beside NVM
+  bool command_sets_{false};  // CAP.CSS reports I/O command sets
 };
 
 }  // namespace akv::probe

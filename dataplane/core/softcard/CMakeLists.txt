@@ -1,10 +1,11 @@
-add_library(akv_softcard STATIC
-  address.cpp admin_commands.cpp card.cpp card_file.cpp connection.cpp connection_answer.cpp connection_receive.cpp
-  control.cpp controller.cpp
-  fabrics_commands.cpp faults.cpp file_batch.cpp file_read.cpp file_recovery.cpp file_store.cpp identify.cpp key_index.cpp kv_commands.cpp memory_store.cpp options.cpp
-  receive_budget.cpp receiver.cpp state_dir.cpp store_access.cpp target.cpp transfers.cpp tx_queue.cpp)
+add_library(akv_softcard STATIC cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp
+            common/faults.cpp store/async_store.cpp store/card_file.cpp store/file_recovery.cpp
+            store/file_store.cpp store/key_index.cpp store/memory_store.cpp target/admin_commands.cpp
+            target/connection.cpp target/controller.cpp target/fabrics_commands.cpp target/identify.cpp
+            target/kv_commands.cpp target/target.cpp transport/address.cpp transport/receiver.cpp
+            transport/transfers.cpp transport/tx_queue.cpp)
 target_link_libraries(akv_softcard PUBLIC akv_nvme nlohmann_json::nlohmann_json PRIVATE PkgConfig::SODIUM)
 target_compile_definitions(akv_softcard PUBLIC AKV_VERSION="${PROJECT_VERSION}")
 
-add_executable(akv-softcard main.cpp)
+add_executable(akv-softcard cli/main.cpp)
 target_link_libraries(akv-softcard PRIVATE akv_softcard CLI11::CLI11)

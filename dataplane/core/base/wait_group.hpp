@@ -1,0 +1,32 @@
+// Lets one thread wait, with a timeout, for tasks running on other threads.
+#pragma once
+
+#include <chrono>
+#include <condition_variable>
+#include <cstddef>
+#include <mutex>
+
+namespace akv {
+
+class WaitGroup {
+ public:
+  void add() {
+    const std::lock_guard lock(mutex_);
+    ++count_;
+  }
+  void done() {
+    const std::lock_guard lock(mutex_);
+    if (--count_ == 0) finished_.notify_all();
+  }
+  [[nodiscard]] bool wait_for(std::chrono::milliseconds timeout) {
+    std::unique_lock lock(mutex_);
+    return finished_.wait_for(lock, timeout, [this] { return count_ == 0; });
+  }
+
+ private:
+  std::mutex mutex_;
+  std::condition_variable finished_;
+  std::size_t count_{0};
+};
+
+}  // namespace akv

@@ -1,0 +1,84 @@
+// Tracking of an I/O queue's outstanding requests in deadline order.
+#pragma once
+
+#include <cstdint>
+#include <limits>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "card/io.hpp"
+
+namespace akv::card {
+
+inline constexpr std::uint32_t kNoIndex = std::numeric_limits<std::uint32_t>::max();
+
+struct Tracker {
+  IoRequest* request{nullptr};
+  TimePoint deadline;
+  std::uint32_t bytes{0};  // payload
+  bool sent{false};
+  bool timed_out{false};
+  std::uint32_t previous{kNoIndex};
+  std::uint32_t next{kNoIndex};
+};
+
+// A fixed pool of trackers on two intrusive lists. All requests share one timeout, so submission order is
+// deadline order. Unsent requests form the tail of `pending`.
+class RequestTable {
+ public:
+  struct List {
+    std::uint32_t head{kNoIndex};
+    std::uint32_t tail{kNoIndex};
+  };
+
+  explicit RequestTable(std::uint32_t capacity) : trackers_(capacity) {
+    for (std::uint32_t i = capacity; i > 0; --i)
+      free_.push_back(i - 1);
+  }
+
+  [[nodiscard]] bool full() const noexcept { return free_.empty(); }
+  [[nodiscard]] Tracker& operator[](std::uint32_t index) noexcept { return trackers_[index]; }
+
+  // Appends a request to `pending` and returns its index. Requires !full().
+  std::uint32_t accept(IoRequest& request, TimePoint deadline, std::uint32_t bytes) noexcept {
+    const std::uint32_t index = free_.back();
+    free_.pop_back();
+    trackers_[index] = {.request = &request, .deadline = deadline, .bytes = bytes};
+    append(pending, index);
+    return index;
+  }
+  // Moves a timed-out request to `quarantined`, because the transport may still access its buffers.
+  void quarantine(std::uint32_t index, TimePoint until) noexcept {
+    unlink(pending, index);
+    trackers_[index].timed_out = true;
+    trackers_[index].deadline = until;
+    append(quarantined, index);
+  }
+  // Frees the tracker and returns its request.
+  IoRequest& remove(std::uint32_t index) noexcept {
+    unlink(trackers_[index].timed_out ? quarantined : pending, index);
+    free_.push_back(index);
+    return *trackers_[index].request;
+  }
+
+  List pending;      // queued or sent, and not timed out
+  List quarantined;  // sent and timed out
+
+ private:
+  void append(List& list, std::uint32_t index) noexcept {
+    trackers_[index].previous = list.tail;
+    trackers_[index].next = kNoIndex;
+    (list.tail == kNoIndex ? list.head : trackers_[list.tail].next) = index;
+    list.tail = index;
+  }
+  void unlink(List& list, std::uint32_t index) noexcept {
+    const Tracker& tracker = trackers_[index];
+    (tracker.previous == kNoIndex ? list.head : trackers_[tracker.previous].next) = tracker.next;
+    (tracker.next == kNoIndex ? list.tail : trackers_[tracker.next].previous) = tracker.previous;
+  }
+
+  std::vector<Tracker> trackers_;
+  std::vector<std::uint32_t> free_;
+};
+
+}  // namespace akv::card

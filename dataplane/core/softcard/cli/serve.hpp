@@ -1,0 +1,21 @@
+// The `serve` command: wires together the store, target and control socket.
+#pragma once
+
+#include <filesystem>
+
+#include "softcard/target/config.hpp"
+#include "softcard/transport/address.hpp"
+
+namespace akv::softcard {
+
+struct ServeOptions {
+  CardConfig card;
+  TcpEndpoint listen;
+  std::filesystem::path state_dir;
+};
+
+// Serves until SIGTERM, SIGINT or the "stop" control command, then syncs the store. Logs "ready" once hosts
+// can connect. Throws std::runtime_error if startup fails.
+void serve_card(const ServeOptions& options);
+
+}  // namespace akv::softcard

@@ -1,0 +1,65 @@
+// Per-host registry of software cards. Each has a JSON record, a control socket and a lock file. A card is
+// running exactly while its lock is held, which is safe against PID reuse.
+#pragma once
+
+#include <filesystem>
+#include <nlohmann/json_fwd.hpp>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/unique_fd.hpp"
+#include "softcard/transport/address.hpp"
+
+namespace akv::softcard {
+
+struct CardRecord {
+  std::string id;
+  std::string serial;
+  std::string nqn;
+  std::string uuid;
+  std::vector<TcpEndpoint> addresses;
+  bool running{false};  // derived from the lock, not stored
+
+  // Returns false during startup, before the addresses are published.
+  [[nodiscard]] bool is_serving() const noexcept { return running && !addresses.empty(); }
+};
+
+[[nodiscard]] nlohmann::ordered_json to_json(const CardRecord& record);
+
+struct UnreadableRecord {
+  std::string message;
+  bool running{false};
+};
+
+struct CardList {
+  std::vector<CardRecord> cards;  // sorted by id
+  std::vector<UnreadableRecord> unreadable;
+};
+
+// Returns an empty list if the directory does not exist.
+[[nodiscard]] CardList list_cards(const std::filesystem::path& directory);
+
+// Reserves a card's ID and serial in the state directory for the lifetime of this object.
+class CardRegistration {
+ public:
+  // Creates the directory (0700) if needed, replaces stopped cards with the same ID or serial, and publishes
+  // `record`. Throws std::runtime_error if a running card uses either.
+  CardRegistration(std::filesystem::path directory, const CardRecord& record);
+
+  // Replaces the record atomically.
+  void publish(const CardRecord& record) const;
+  // Returns the listening control socket (mode 0600). Throws std::system_error.
+  [[nodiscard]] UniqueFd listen_control() const;
+
+ private:
+  std::filesystem::path directory_;
+  std::string serial_;
+  UniqueFd lock_;
+};
+
+// Connects to a card's control socket. Throws std::runtime_error if the card is not running.
+[[nodiscard]] UniqueFd connect_control(const std::filesystem::path& directory, const std::string& id);
+[[nodiscard]] bool is_card_running(const std::filesystem::path& directory, const std::string& id);
+
+}  // namespace akv::softcard

@@ -1,0 +1,125 @@
+// On-disk format of a card file: a 4,096-byte superblock followed by equal-size log segments. A segment holds
+// a header and records (header + value). When full, it is sealed with a footer: a table of its records and a
+// trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for direct I/O.
+//
+// Recovery replays segments by sequence number and records by offset. Each record carries its segment's
+// sequence number and the previous header's CRC, which distinguishes it from data left by an earlier use of
+// the segment. Header CRCs have a per-file random salt, so a stored value cannot forge a record.
+//
+// Overwritten and deleted records are marked stale in place, so losing the newer record cannot resurrect
+// them. The table entry is marked too, because recovery reads only the tables of sealed segments.
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+
+#include "base/crc32c.hpp"
+#include "nvme/kv.hpp"
+#include "nvme/wire.hpp"
+
+namespace akv::softcard {
+
+inline constexpr std::uint64_t kSuperblockBytes = 4096;
+inline constexpr std::uint64_t kRecordAlign = 64;
+inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
+inline constexpr std::uint64_t kDirectAlign = 4096;
+inline constexpr std::uint32_t kFileVersion = 3;
+inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
+inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
+inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
+// XORed into a record's or table entry's CRC to mark it stale.
+inline constexpr std::uint32_t kStaleMask = 0x44414544;  // "DEAD"
+
+struct Superblock {
+  std::uint64_t magic{kFileMagic};
+  std::uint32_t version{kFileVersion};
+  std::uint32_t segments{0};
+  std::uint64_t segment_bytes{0};
+  std::uint64_t capacity{0};  // --capacity at creation
+  std::uint64_t salt{0};
+  std::uint32_t max_value_bytes{0};
+  char serial[20]{};                  // padded with spaces
+  std::uint32_t align{kRecordAlign};  // or kDirectAlign
+  std::uint32_t crc{0};               // covers the preceding fields
+};
+static_assert(sizeof(Superblock) == 72 && offsetof(Superblock, crc) == 68);
+
+struct SegmentHeader {
+  std::uint32_t magic{kSegmentMagic};
+  std::uint32_t reserved{0};
+  std::uint64_t sequence{0};
+  std::uint64_t previous_sequence{0};  // sequence number of the previous segment
+  std::uint64_t previous_used{0};      // end offset of that segment's records
+  std::uint8_t padding[28]{};
+  std::uint32_t crc{0};  // see header_crc()
+};
+static_assert(sizeof(SegmentHeader) == kRecordAlign && offsetof(SegmentHeader, crc) == 60);
+
+enum class RecordKind : std::uint8_t { value = 1, removed = 2 };
+
+struct RecordHeader {
+  std::uint32_t magic{kRecordMagic};
+  RecordKind kind{RecordKind::value};
+  std::uint8_t key_length{0};
+  std::uint16_t reserved{0};
+  std::uint64_t sequence{0};  // the segment's sequence number
+  std::uint32_t value_bytes{0};
+  std::uint32_t value_crc{0};
+  std::array<std::byte, nvme::kKvKeyMaxBytes> key{};
+  std::uint32_t previous{0};  // CRC of the previous header in this segment
+  std::uint8_t padding[16]{};
+  std::uint32_t crc{0};  // see header_crc() and kStaleMask
+};
+static_assert(sizeof(RecordHeader) == kRecordAlign && offsetof(RecordHeader, crc) == 60);
+
+// Footer entry for one record. Entries are sorted by offset.
+struct TableEntry {
+  std::array<std::byte, nvme::kKvKeyMaxBytes> key{};
+  std::uint32_t unit{0};  // the record's offset in the segment / kRecordAlign
+  std::uint32_t value_bytes{0};
+  std::uint8_t key_length{0};
+  RecordKind kind{RecordKind::value};
+  std::uint16_t reserved{0};
+  std::uint32_t crc{0};  // salted with salt + segment sequence; see kStaleMask
+};
+static_assert(sizeof(TableEntry) == 32 && offsetof(TableEntry, crc) == 28);
+
+struct SegmentTrailer {
+  std::uint32_t magic{kTrailerMagic};
+  std::uint32_t records{0};
+  std::uint64_t sequence{0};
+  std::uint64_t used{0};  // end offset of the records
+  std::uint8_t padding[36]{};
+  std::uint32_t crc{0};  // see header_crc()
+};
+static_assert(sizeof(SegmentTrailer) == kRecordAlign && offsetof(SegmentTrailer, crc) == 60);
+
+template <nvme::WireStruct T>
+[[nodiscard]] std::uint32_t header_crc(const T& header, std::uint64_t salt) noexcept {
+  Crc32c crc;
+  crc.update(nvme::wire_bytes(salt));
+  crc.update(nvme::wire_bytes(header).first(offsetof(T, crc)));
+  return crc.value();
+}
+
+template <nvme::WireStruct T>
+void seal(T& header, std::uint64_t salt) noexcept {
+  header.crc = header_crc(header, salt);
+}
+
+[[nodiscard]] constexpr std::uint64_t round_up(std::uint64_t value, std::uint64_t unit) noexcept {
+  return (value + unit - 1) / unit * unit;
+}
+
+[[nodiscard]] constexpr std::uint64_t record_bytes(std::uint64_t value_bytes,
+                                                   std::uint64_t align = kRecordAlign) noexcept {
+  return round_up(sizeof(RecordHeader) + value_bytes, align);
+}
+
+// Returns the size of the table and trailer for `records` entries.
+[[nodiscard]] constexpr std::uint64_t footer_bytes(std::uint64_t records, std::uint64_t align) noexcept {
+  return round_up(records * sizeof(TableEntry), align) + align;
+}
+
+}  // namespace akv::softcard

@@ -1,0 +1,186 @@
+// Persistent log-structured store. Verifies every read and evicts one segment at a time. See file_format.hpp.
+#pragma once
+
+#include <atomic>
+#include <bit>
+#include <deque>
+#include <mutex>
+#include <optional>
+#include <vector>
+
+#include "softcard/store/card_file.hpp"
+#include "softcard/store/key_index.hpp"
+#include "softcard/store/store.hpp"
+
+namespace akv::softcard {
+
+// Limits logging to the 1st, 2nd, 4th, 8th, ... occurrence of an error. Thread-safe.
+class LogRateLimiter {
+ public:
+  // Counts an occurrence. Returns the total if it should be logged, or else 0.
+  [[nodiscard]] std::uint64_t count() noexcept {
+    const std::uint64_t occurrences = occurrences_.fetch_add(1, std::memory_order_relaxed) + 1;
+    return std::has_single_bit(occurrences) ? occurrences : 0;
+  }
+
+ private:
+  std::atomic<std::uint64_t> occurrences_{0};
+};
+
+// One element of a put_batch() call.
+struct PutRequest {
+  nvme::KvKey key;
+  Value value;
+  std::uint8_t options{0};
+  nvme::Status status{nvme::kInternalError};  // output
+};
+
+// get(), find(), walk() and stats() are thread-safe. All other operations require a single writer.
+class FileStore final : public Store {
+ public:
+  // Opens the file and rebuilds the index. Throws the same exceptions as CardFile.
+  explicit FileStore(const CardFileSpec& spec);
+
+  [[nodiscard]] std::uint32_t max_value_bytes() const noexcept override;
+  [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const override;
+  [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
+  // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
+  void put_batch(std::span<PutRequest> puts);
+  [[nodiscard]] nvme::Status get(const nvme::KvKey& key, Value& value) override;
+  [[nodiscard]] nvme::Status remove(const nvme::KvKey& key) override;
+  void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const override;
+  [[nodiscard]] StoreStats stats() const noexcept override;
+  void flush() override;
+
+  // Returns the total bytes read from the file, including recovery.
+  [[nodiscard]] std::uint64_t bytes_read() const noexcept { return file_.bytes_read(); }
+
+  // Marks the records that failed verification in get() as stale on disk.
+  void invalidate_corrupt();
+
+ private:
+  struct Segment {
+    std::uint64_t sequence{0};  // 0: free
+    std::uint64_t used{0};      // append offset
+    std::uint32_t last_crc{0};  // CRC of the last header written
+    std::uint32_t records{0};   // table entries, once sealed
+    std::uint32_t live{0};      // index entries that point here
+    bool sealed{false};
+  };
+  struct DecodedRecord {
+    RecordHeader record;  // kStaleMask is removed from its CRC
+    bool stale{false};
+  };
+  struct RecoveredSegment {
+    SegmentHeader header;
+    std::uint32_t index{0};
+  };
+  struct NewRecord {
+    RecordHeader header;
+    TableEntry entry;
+  };
+  // A record with reserved space that is not yet written.
+  struct Staged {
+    NewRecord record;
+    PutRequest* put{nullptr};
+  };
+  // A record's position. The sequence number detects reuse of the segment.
+  struct Location {
+    IndexEntry entry;
+    std::uint64_t sequence{0};
+  };
+
+  // Layout.
+  [[nodiscard]] std::uint64_t align() const noexcept { return file_.superblock().align; }
+  [[nodiscard]] std::uint64_t segment_bytes() const noexcept { return file_.superblock().segment_bytes; }
+  [[nodiscard]] std::uint64_t salt() const noexcept { return file_.superblock().salt; }
+  [[nodiscard]] std::uint64_t file_offset(std::uint32_t segment, std::uint64_t offset) const noexcept {
+    return file_.segment_offset(segment) + offset;
+  }
+  // Returns the size of a record plus its table entry.
+  [[nodiscard]] std::uint64_t disk_footprint(std::uint32_t value_bytes) const noexcept {
+    return record_bytes(value_bytes, align()) + sizeof(TableEntry);
+  }
+  [[nodiscard]] std::uint64_t table_offset(std::uint32_t records) const noexcept {
+    return segment_bytes() - footer_bytes(records, align());
+  }
+
+  // Recovery (file_recovery.cpp).
+  void recover();
+  [[nodiscard]] std::vector<RecoveredSegment> find_segments();
+  [[nodiscard]] bool replay_table(std::uint32_t segment);
+  void replay_segment(const std::vector<RecoveredSegment>& found, std::size_t number);
+  void replay_records(std::uint32_t segment, std::uint64_t end, bool newest);
+  void replay_record(const DecodedRecord& found, std::uint32_t segment, std::uint64_t offset, bool newest);
+  [[nodiscard]] std::optional<std::uint64_t> find_record(std::uint32_t segment, std::uint64_t from,
+                                                         std::uint64_t end) const;
+  [[nodiscard]] bool value_verifies(const RecordHeader& record, std::uint32_t segment,
+                                    std::uint64_t offset) const;
+
+  // Reads.
+  [[nodiscard]] std::optional<DecodedRecord> decode(std::span<const std::byte> raw, std::uint64_t sequence,
+                                                    std::uint64_t offset) const;
+  [[nodiscard]] std::optional<DecodedRecord> read_record(std::uint32_t segment, std::uint64_t sequence,
+                                                         std::uint64_t offset) const;
+  [[nodiscard]] std::optional<DecodedRecord> read_and_verify(const Location& location, Value& value) const;
+  [[nodiscard]] bool read_value(const Location& location, Value& value) const;
+  [[nodiscard]] std::optional<std::vector<TableEntry>> read_table(std::uint32_t segment) const;
+  [[nodiscard]] std::vector<TableEntry> list_records(std::uint32_t segment) const;
+  [[nodiscard]] std::optional<Location> locate(const nvme::KvKey& key) const;
+
+  // Batched writes.
+  [[nodiscard]] bool try_stage(PutRequest& put);
+  void commit();
+  void retry_individually(std::span<const Staged> staged);
+
+  // Writes and eviction.
+  void log_write_error(int error);
+  [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
+                                      std::span<const std::byte> value) const;
+  void reserve_space(const NewRecord& record);
+  [[nodiscard]] nvme::Status write_record(RecordKind kind, const nvme::KvKey& key,
+                                          std::span<const std::byte> value);
+  [[nodiscard]] bool append(RecordKind kind, const nvme::KvKey& key, std::span<const std::byte> value,
+                            std::uint8_t frequency);
+  void apply(const TableEntry& entry, std::uint32_t segment, std::uint8_t frequency);
+  [[nodiscard]] bool fits(std::uint64_t bytes) const noexcept;
+  [[nodiscard]] bool ensure_space(std::uint64_t bytes);
+  [[nodiscard]] bool index_has_space() const;
+  [[nodiscard]] bool ensure_index_space();
+  [[nodiscard]] bool next_segment(int& relocation_rounds);
+  void seal_active();
+  [[nodiscard]] bool open_segment(std::uint32_t segment);
+  [[nodiscard]] bool reclaim_oldest(bool relocate);
+  [[nodiscard]] bool try_relocate(const TableEntry& record, std::uint32_t segment, bool sparse);
+  void purge(std::uint32_t segment);
+  [[nodiscard]] std::optional<Location> first_unreadable() const;
+  void mark_stale(const Location& location);
+  [[nodiscard]] bool mark_in_table(const Location& location);
+  void erase_entry(const IndexEntry& entry) noexcept;
+
+  CardFile file_;
+  const std::uint64_t max_keys_;
+  std::deque<std::uint32_t> in_use_;  // oldest first; the last is the active segment
+  std::deque<std::uint32_t> free_;
+  std::size_t spare_segments_{1};         // free segments to maintain
+  std::vector<TableEntry> active_table_;  // footer table of the active segment
+  std::vector<Staged> staged_;            // unwritten tail of active_table_
+  std::uint64_t last_sequence_{0};
+  std::uint64_t gaps_{0};  // unreadable ranges skipped by recovery
+
+  LogRateLimiter write_error_log_;
+  LogRateLimiter mark_error_log_;
+  LogRateLimiter corruption_log_;
+
+  mutable std::mutex mutex_;  // guards the members below
+  std::vector<Segment> segments_;
+  KeyIndex index_;
+  std::deque<Location> unreadable_;
+  std::uint64_t bytes_{0};
+  std::uint64_t live_disk_bytes_{0};  // sum of disk_footprint()
+  std::uint64_t evictions_{0};
+  std::uint64_t moves_{0};
+  std::uint64_t corrupt_{0};
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,62 @@
+// Compact ordered index for FileStore: a map of sorted leaf blocks, each with up to 127 entries of 32 bytes.
+#pragma once
+
+#include <array>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+
+#include "nvme/kv.hpp"
+#include "softcard/store/store.hpp"
+
+namespace akv::softcard {
+
+// A record's location and its access frequency for eviction.
+struct IndexEntry {
+  nvme::KvKey key;
+  std::uint8_t frequency{0};
+  std::uint32_t segment{0};
+  std::uint32_t unit{0};  // offset of the record in its segment, in units of kRecordAlign bytes
+  std::uint32_t value_bytes{0};
+
+  [[nodiscard]] bool same_location(const IndexEntry& other) const noexcept {
+    return segment == other.segment && unit == other.unit;
+  }
+};
+static_assert(sizeof(IndexEntry) == 32);
+
+class KeyIndex {
+ public:
+  KeyIndex();
+
+  // Returns null if absent. The pointer is valid until the next insert() or erase().
+  [[nodiscard]] IndexEntry* find(const nvme::KvKey& key) noexcept;
+  [[nodiscard]] const IndexEntry* find(const nvme::KvKey& key) const noexcept;
+  // Requires that the key is absent.
+  void insert(const IndexEntry& entry);
+  void erase(const nvme::KvKey& key) noexcept;
+  [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
+  // Visits entries with key >= `start` in order until `visit` returns false.
+  void walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const;
+  [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
+
+ private:
+  static constexpr std::size_t kBlockEntries = 127;
+  struct Block {
+    std::size_t count{0};
+    std::array<IndexEntry, kBlockEntries> entries;
+  };
+  // Keyed by a lower bound of each block's keys. The first block uses the empty key.
+  using Blocks = std::map<nvme::KvKey, std::unique_ptr<Block>, KeyOrder>;
+
+  [[nodiscard]] Blocks::const_iterator block_of(const nvme::KvKey& key) const noexcept;
+  [[nodiscard]] static std::size_t position_in(const Block& block, const nvme::KvKey& key) noexcept;
+  void split(Block& block);
+  void merge_neighbors(Blocks::const_iterator block);
+
+  Blocks blocks_;
+  std::uint64_t size_{0};
+};
+
+}  // namespace akv::softcard

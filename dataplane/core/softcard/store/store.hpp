@@ -1,0 +1,73 @@
+// Synchronous key-value store interface. A full store evicts in FIFO order with reinsertion of recently read
+// values.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <optional>
+
+#include "base/bytes.hpp"
+#include "nvme/kv.hpp"
+#include "nvme/status.hpp"
+#include "softcard/common/value.hpp"
+
+namespace akv::softcard {
+
+// Same order as KvKey::operator<=>, but faster because it compares 64-bit words.
+struct KeyOrder {
+  [[nodiscard]] bool operator()(const nvme::KvKey& left, const nvme::KvKey& right) const noexcept {
+    for (std::size_t at = 0; at < nvme::kKvKeyMaxBytes; at += sizeof(std::uint64_t)) {
+      const auto a = __builtin_bswap64(load_le<std::uint64_t>(left.bytes.data() + at));
+      const auto b = __builtin_bswap64(load_le<std::uint64_t>(right.bytes.data() + at));
+      if (a != b) return a < b;
+    }
+    return left.length < right.length;
+  }
+};
+
+struct StoreStats {
+  std::uint64_t keys{0};
+  std::uint64_t bytes{0};        // total size of live values
+  std::uint64_t capacity{0};     // bytes, as configured
+  std::uint64_t evictions{0};    // entries dropped to free space
+  std::uint64_t moves{0};        // entries reinserted instead of evicted
+  std::uint64_t corrupt{0};      // entries dropped after failing verification
+  std::uint64_t index_bytes{0};  // RAM used by the index
+  std::uint64_t max_keys{0};     // 0: limited only by capacity
+};
+
+// Each read increments an entry's frequency up to this cap, and each reinsertion decrements it (2-bit CLOCK).
+inline constexpr std::uint8_t kMaxFrequency = 3;
+
+// Applies the Store options (KV 1.0, 3.2.5). Returns kSuccess, kKvKeyDoesNotExist or kKvKeyExists.
+[[nodiscard]] constexpr nvme::Status check_store_options(bool exists, std::uint8_t options) noexcept {
+  if (!exists && (options & nvme::kStoreOnlyIfKeyExists) != 0) return nvme::kKvKeyDoesNotExist;
+  if (exists && (options & nvme::kStoreOnlyIfKeyIsNew) != 0) return nvme::kKvKeyExists;
+  return nvme::kSuccess;
+}
+
+class Store {
+ public:
+  Store() = default;
+  Store(const Store&) = delete;
+  Store& operator=(const Store&) = delete;
+  virtual ~Store() = default;
+
+  [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
+  // Returns the value's size, or nullopt if the key is absent.
+  [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
+  [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }
+  // Returns a check_store_options() status, kCapacityExceeded, or kInternalError on an I/O error.
+  [[nodiscard]] virtual nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) = 0;
+  // Returns kSuccess, kKvKeyDoesNotExist, or kKvUnrecoveredError, which also drops the entry.
+  [[nodiscard]] virtual nvme::Status get(const nvme::KvKey& key, Value& value) = 0;
+  // Returns kSuccess, kKvKeyDoesNotExist, or kInternalError on an I/O error.
+  [[nodiscard]] virtual nvme::Status remove(const nvme::KvKey& key) = 0;
+  // Visits keys >= `start` in bytewise order until `visit` returns false.
+  virtual void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const = 0;
+  [[nodiscard]] virtual StoreStats stats() const noexcept = 0;
+  // Makes all writes durable. Throws std::system_error on failure.
+  virtual void flush() = 0;
+};
+
+}  // namespace akv::softcard

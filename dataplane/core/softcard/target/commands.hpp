@@ -1,0 +1,33 @@
+// NVMe command handlers. Each completes its command through the connection, immediately or asynchronously.
+#pragma once
+
+#include <cstdint>
+
+#include "nvme/kv.hpp"
+#include "softcard/common/value.hpp"
+
+namespace akv::softcard {
+
+class Connection;
+class Target;
+struct Request;
+
+// Rejects everything except Connect.
+void execute_unconnected(Connection& connection, const Request& request);
+void execute_admin(Connection& connection, const Request& request);
+void execute_io(Connection& connection, const Request& request);
+
+// Returns true if `sqe` is a well-formed Store whose value is exactly `bytes` of in-capsule data.
+[[nodiscard]] bool is_valid_in_capsule_store(const Target& target, const nvme::Sqe& sqe, std::uint32_t bytes);
+
+// Writes a fully received value, then releases `budgeted` bytes of the receive budget.
+void finish_store(Connection& connection, std::uint16_t cid, const nvme::KvCommand& command, Value value,
+                  std::uint32_t budgeted);
+
+// Fabrics commands on a connected queue (NVMe Base 2.0, 6).
+void execute_fabrics(Connection& connection, const Request& request);
+
+// Identify (Base 2.0, 5.17).
+void execute_identify(Connection& connection, const Request& request);
+
+}  // namespace akv::softcard

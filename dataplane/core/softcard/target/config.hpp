@@ -1,0 +1,42 @@
+// Software card configuration and protocol limits.
+#pragma once
+
+#include <chrono>
+#include <cstdint>
+#include <filesystem>
+#include <optional>
+#include <string>
+
+#include "nvme/connect.hpp"
+
+namespace akv::softcard {
+
+inline constexpr std::uint16_t kMaxQueueEntries = 1024;  // MQES + 1
+// NVMe/TCP fixes the in-capsule data limit of admin and Fabrics commands. IOCCSZ does not apply to them.
+inline constexpr std::uint32_t kAdminInCapsuleBytes = 8192;
+inline constexpr std::uint32_t kMaxH2cDataBytes = 1U << 20U;
+inline constexpr std::uint32_t kNamespaceId = 1;
+
+struct CardConfig {
+  std::string id;      // host-local name, such as "xdp0"
+  std::string serial;  // subsystem serial number, at most 20 characters
+  std::string nqn;
+  nvme::Uuid uuid{};          // namespace UUID
+  std::uint64_t capacity{0};  // bytes
+  std::optional<std::filesystem::path> file;
+  bool direct{false};             // use O_DIRECT
+  std::uint16_t file_readers{8};  // threads that read the file
+  std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
+  std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
+  std::uint16_t max_queues{64};  // I/O queues per controller
+  std::uint32_t max_connections{1024};
+  // In-capsule data limit for I/O queues (IOCCSZ), a multiple of 16. The default fits a 256 KiB block and its
+  // envelope.
+  std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};
+  bool require_digests{false};
+  std::uint64_t receive_bytes{std::uint64_t{128} << 20U};  // ReceiveBudget limit
+  std::chrono::milliseconds handshake_timeout{5000};       // from accept to a successful Connect
+  std::chrono::milliseconds stall_timeout{30000};          // per PDU or MiB transferred
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,65 @@
+// NVMe/TCP target receive path. Buffers headers and reads payloads directly into their destination.
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "base/crc32c.hpp"
+#include "nvme/pdu.hpp"
+
+namespace akv::softcard {
+
+class Receiver {
+ public:
+  enum class Read : std::uint8_t { more, drained, would_block, end, failed };
+
+  Receiver() : buffer_(kBufferBytes) {}
+
+  // Issues one readv() covering the expected payload and then the header buffer.
+  [[nodiscard]] Read read(int socket) noexcept;
+
+  // Returns unconsumed bytes. Valid only while !expecting_data().
+  [[nodiscard]] std::span<const std::byte> buffered() const noexcept {
+    return std::span(buffer_).subspan(begin_, end_ - begin_);
+  }
+  void consume(std::size_t bytes) noexcept { begin_ += bytes; }
+
+  // Directs the next payload into `to`. `digest` is true if a DDGST follows it.
+  void expect_data(std::span<std::byte> to, bool digest) noexcept {
+    add_inflight(to.data(), to.size(), digest);
+  }
+  // Discards the next payload without allocating memory.
+  void skip_data(std::size_t bytes, bool digest) noexcept { add_inflight(nullptr, bytes, digest); }
+  // Consumes buffered payload. Returns true once the payload and its digest are complete.
+  [[nodiscard]] bool advance_data() noexcept;
+  [[nodiscard]] bool expecting_data() const noexcept { return expecting_; }
+  // Verifies the digest of the last complete payload.
+  [[nodiscard]] nvme::DataDigest digest() const noexcept;
+
+  // Returns true while a PDU is partly received.
+  [[nodiscard]] bool partial() const noexcept { return expecting_ || begin_ != end_; }
+
+ private:
+  static constexpr std::size_t kBufferBytes = std::size_t{32} << 10U;
+
+  void add_inflight(std::byte* to, std::size_t bytes, bool digest) noexcept;
+  void account_data(std::span<const std::byte> chunk) noexcept;
+
+  std::vector<std::byte> buffer_;
+  std::size_t begin_{0};
+  std::size_t end_{0};
+
+  bool expecting_{false};
+  bool with_digest_{false};
+  std::byte* destination_{nullptr};  // null while discarding
+  std::size_t remaining_{0};         // payload bytes still expected
+  std::size_t data_bytes_{0};
+  Crc32c crc_;
+  std::array<std::byte, nvme::kDigestBytes> digest_{};
+  std::size_t digest_received_{0};
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,99 @@
+// R2T-based host-to-controller transfers and the memory budget that limits them.
+//
+// A Store gets its R2T only when its buffer fits in the target-wide ReceiveBudget. Each connection may always
+// run one transfer, so a stalled host cannot starve the others, and memory is bounded by the limit plus one
+// value per connection. In-capsule data cannot be delayed and is charged unconditionally.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "nvme/kv.hpp"
+#include "softcard/common/value.hpp"
+
+namespace akv::softcard {
+
+struct BudgetWaiter {
+  // Starts as many waiting transfers as the budget allows. Returns true if none remain.
+  virtual bool on_budget_available() = 0;
+
+ protected:
+  ~BudgetWaiter() = default;
+};
+
+class ReceiveBudget {
+ public:
+  // `on_free` must schedule a call to serve() outside of release().
+  ReceiveBudget(std::uint64_t limit, std::function<void()> on_free)
+      : limit_(limit), on_free_(std::move(on_free)) {}
+
+  // Tries to reserve `bytes` for a connection that already holds `held`.
+  [[nodiscard]] bool take(std::uint64_t bytes, std::uint64_t held) noexcept;
+  void charge(std::uint64_t bytes) noexcept { used_ += bytes; }
+  void release(std::uint64_t bytes);
+  [[nodiscard]] std::uint64_t used() const noexcept { return used_; }
+
+  void add_waiter(BudgetWaiter& waiter) { waiters_.push_back(&waiter); }
+  void remove_waiter(BudgetWaiter& waiter) { std::erase(waiters_, &waiter); }
+  // Offers the free budget to all waiters in FIFO order.
+  void serve();
+
+ private:
+  std::uint64_t limit_;
+  std::uint64_t used_{0};
+  std::function<void()> on_free_;
+  std::deque<BudgetWaiter*> waiters_;
+};
+
+struct Transfer {
+  std::uint16_t cid{0};
+  nvme::KvCommand command{};
+  SharedBytes bytes;          // allocated when the transfer starts
+  std::uint32_t received{0};  // bytes; data comes in order (one R2T covers the value)
+  bool digest_failed{false};
+  std::optional<TimePoint> deadline;  // set when the R2T is sent
+};
+
+class TransferTable {
+ public:
+  explicit TransferTable(ReceiveBudget& budget) noexcept : budget_(budget) {}
+  TransferTable(const TransferTable&) = delete;
+  TransferTable& operator=(const TransferTable&) = delete;
+  ~TransferTable() { clear(); }
+
+  // Returns the TTAG, or nullopt if the transfer was queued to wait for budget.
+  [[nodiscard]] std::optional<std::uint16_t> start(std::uint16_t cid, const nvme::KvCommand& command);
+  // Starts the oldest queued transfer if the budget allows, and returns its TTAG.
+  [[nodiscard]] std::optional<std::uint16_t> start_waiting();
+  [[nodiscard]] bool any_waiting() const noexcept { return !waiting_.empty(); }
+
+  // Returns null for an unknown TTAG.
+  [[nodiscard]] Transfer* find(std::uint16_t tag) noexcept;
+  // Removes a completed transfer. Its bytes stay charged until release().
+  [[nodiscard]] Transfer finish(std::uint16_t tag);
+  void release(std::uint32_t bytes);
+  // Removes a queued transfer. Returns false if none has this CID.
+  [[nodiscard]] bool cancel_waiting(std::uint16_t cid);
+  void clear();
+
+  [[nodiscard]] bool contains_cid(std::uint16_t cid) const noexcept;
+  [[nodiscard]] std::size_t size() const noexcept { return active_ + waiting_.size(); }
+  [[nodiscard]] bool has_expired(TimePoint now) const noexcept;
+
+ private:
+  [[nodiscard]] std::optional<std::uint16_t> try_start(Transfer transfer);
+
+  ReceiveBudget& budget_;
+  std::vector<std::optional<Transfer>> slots_;  // indexed by TTAG
+  std::vector<std::uint16_t> free_;
+  std::deque<Transfer> waiting_;
+  std::size_t active_{0};
+  std::uint64_t held_{0};  // bytes charged to the budget
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,93 @@
+// NVMe/TCP target send path. Batches PDUs into sendmsg() calls without copying their payloads.
+#pragma once
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <span>
+
+#include "base/crc32c.hpp"
+#include "nvme/pdu.hpp"
+#include "softcard/common/value.hpp"
+
+namespace akv::softcard {
+
+class TxQueue {
+ public:
+  enum class Result : std::uint8_t { done, blocked, failed };
+
+  // `owner` keeps `bytes` alive until sent. `memory` is the size of that allocation, if it is larger.
+  struct Payload {
+    std::shared_ptr<const std::byte[]> owner;
+    std::span<const std::byte> bytes;
+    std::size_t memory{0};
+  };
+
+  template <nvme::WireStruct T>
+  void push(const T& pdu, const nvme::Framing& framing, Payload payload);
+  template <nvme::WireStruct T>
+  void push(const T& pdu, const nvme::Framing& framing) {
+    push(pdu, framing, Payload{});
+  }
+
+  // Fault injection: invalidates the data digest of the last PDU pushed.
+  void corrupt_last_digest() noexcept { items_.back().digest[0] ^= std::byte{1}; }
+
+  // Sends queued PDUs. The bytes per call are limited for fairness to other connections.
+  [[nodiscard]] Result flush(int socket) noexcept;
+
+  // Switches to SPDK's digest convention; see nvme::padded_data_digest().
+  void pad_digests() noexcept { pad_digests_ = true; }
+
+  [[nodiscard]] bool empty() const noexcept { return items_.empty(); }
+  // Returns the memory pinned by queued PDUs.
+  [[nodiscard]] std::uint64_t held() const noexcept { return held_; }
+  // Returns the number of PDUs fully sent, for stall detection.
+  [[nodiscard]] std::uint64_t sent() const noexcept { return sent_; }
+  [[nodiscard]] std::uint64_t head_bytes() const noexcept {
+    return items_.empty() ? 0 : items_.front().size();
+  }
+
+ private:
+  // Fits ICResp, or a 24-byte header and digest padded to the maximum HPDA.
+  static constexpr std::size_t kPrefixMax = 128;
+
+  struct Item {
+    std::array<std::byte, kPrefixMax> prefix;
+    std::size_t prefix_bytes{0};
+    Payload payload;
+    std::array<std::byte, nvme::kDigestBytes> digest{};
+    std::size_t digest_bytes{0};
+
+    [[nodiscard]] std::size_t size() const noexcept {
+      return prefix_bytes + payload.bytes.size() + digest_bytes;
+    }
+    [[nodiscard]] std::size_t held() const noexcept {
+      return sizeof(Item) + std::max(payload.bytes.size(), payload.memory);
+    }
+  };
+
+  void finish_push(Item& item, bool ddgst) noexcept;
+  void consume(std::size_t bytes) noexcept;
+
+  std::deque<Item> items_;
+  bool pad_digests_{false};
+  std::size_t head_sent_{0};  // bytes of the first item already sent
+  std::uint64_t held_{0};
+  std::uint64_t sent_{0};
+};
+
+template <nvme::WireStruct T>
+void TxQueue::push(const T& pdu, const nvme::Framing& framing, Payload payload) {
+  static_assert(sizeof(T) <= kPrefixMax);
+  auto& item = items_.emplace_back();
+  const auto data = static_cast<std::uint32_t>(payload.bytes.size());
+  item.payload = std::move(payload);
+  item.prefix_bytes = nvme::encode_pdu(item.prefix, pdu, data, framing);
+  finish_push(item, framing.ddgst && data != 0);
+}
+
+}  // namespace akv::softcard

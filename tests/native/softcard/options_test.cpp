@@ -1,0 +1,43 @@
+#include <gtest/gtest.h>
+
+#include "softcard/cli/options.hpp"
+#include "softcard/transport/address.hpp"
+
+namespace akv::softcard {
+namespace {
+
+TEST(Options, Bytes) {
+  EXPECT_EQ(parse_bytes("capacity", "1"), 1U);
+  EXPECT_EQ(parse_bytes("capacity", "512M"), 512U << 20U);
+  EXPECT_EQ(parse_bytes("capacity", "4g"), std::uint64_t{4} << 30U);
+  for (const auto* text : {"", "0", "K", "-1", "1KB", "1.5G", " 1", "99999999999T", "18446744073709551616"}) {
+    EXPECT_THROW(static_cast<void>(parse_bytes("capacity", text)), std::invalid_argument) << text;
+  }
+}
+
+TEST(Options, Uuids) {
+  const std::string text = "0f8fad5b-d9cb-469f-a165-70867728950e";
+  EXPECT_EQ(nvme::format_uuid(parse_uuid(text)), text);
+  for (const auto* bad : {"", "0f8fad5b-d9cb-469f-a165-70867728950", "0f8fad5b+d9cb-469f-a165-70867728950e",
+                          "0g8fad5b-d9cb-469f-a165-70867728950e", "0f8fad5bd9cb-469f-a165-70867728950e-"}) {
+    EXPECT_THROW(static_cast<void>(parse_uuid(bad)), std::invalid_argument) << bad;
+  }
+  EXPECT_EQ(derive_uuid("nqn.a", "L0P0"), derive_uuid("nqn.a", "L0P0"));
+  EXPECT_NE(derive_uuid("nqn.a", "L0P0"), derive_uuid("nqn.a", "L0P1"));
+  EXPECT_NE(derive_uuid("nqn.aL", "0P0"), derive_uuid("nqn.a", "L0P0"));
+  EXPECT_EQ(nvme::format_uuid(derive_uuid("nqn.a", "L0P0"))[14], '8');
+}
+
+TEST(Options, Endpoints) {
+  EXPECT_EQ(parse_endpoint("127.0.0.11:4420").text(), "127.0.0.11:4420");
+  EXPECT_EQ(parse_endpoint("[::1]:0").text(), "[::1]:0");
+  EXPECT_TRUE(is_loopback(parse_endpoint("127.9.8.7:1")));
+  EXPECT_FALSE(is_loopback(parse_endpoint("0.0.0.0:1")));
+  for (const auto* bad : {"", ":1", "127.0.0.1", "127.0.0.1:", "127.0.0.1:65536", "127.0.0.1:x", "::1:4420",
+                          "[127.0.0.1]:1", "host:1", "127.0.0.1:-1"}) {
+    EXPECT_THROW(static_cast<void>(parse_endpoint(bad)), std::invalid_argument) << bad;
+  }
+}
+
+}  // namespace
+}  // namespace akv::softcard
