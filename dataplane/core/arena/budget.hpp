@@ -1,4 +1,4 @@
-// A number of bytes that many owners share; thread-safe.
+// A thread-safe byte limit with RAII reservations.
 #pragma once
 
 #include <algorithm>
@@ -9,9 +9,11 @@
 
 namespace akv::arena {
 
+inline constexpr std::uint32_t kPageBytes = 4096;
+
 class Budget;
 
-// Bytes taken from a budget; they go back when it is destroyed.
+// Returns its bytes to the budget on destruction.
 class Reservation {
  public:
   Reservation() noexcept = default;
@@ -30,7 +32,9 @@ class Reservation {
   [[nodiscard]] explicit operator bool() const noexcept { return bytes_ != 0; }
 
  private:
-  friend class Budget;
+  friend inline constexpr std::uint32_t kPageBytes = 4096;
+
+  class Budget;
   Reservation(std::shared_ptr<Budget> budget, std::uint64_t bytes) noexcept
       : budget_(std::move(budget)), bytes_(bytes) {}
 
@@ -47,15 +51,15 @@ class Budget : public std::enable_shared_from_this<Budget> {
   [[nodiscard]] std::uint64_t limit() const noexcept { return limit_; }
   [[nodiscard]] std::uint64_t used() const noexcept { return used_.load(std::memory_order_relaxed); }
 
-  // All of `bytes`, or an empty reservation.
-  [[nodiscard]] Reservation take(std::uint64_t bytes) { return take_up_to(bytes, bytes); }
+  // Reserves exactly `bytes`, or returns an empty reservation.
+  [[nodiscard]] Reservation reserve(std::uint64_t bytes) { return reserve_up_to(bytes, bytes); }
 
-  // At most `wanted` bytes in multiples of `unit`, as many as there are; empty when less than a unit is left.
-  [[nodiscard]] Reservation take_up_to(std::uint64_t wanted, std::uint64_t unit) {
+  // Reserves the largest available multiple of `unit` up to `requested`, which may be nothing.
+  [[nodiscard]] Reservation reserve_up_to(std::uint64_t requested, std::uint64_t unit) {
     if (unit == 0) return {};
     std::uint64_t used = used_.load(std::memory_order_relaxed);
     while (true) {
-      const std::uint64_t granted = std::min(wanted, limit_ - used) / unit * unit;
+      const std::uint64_t granted = std::min(requested, limit_ - used) / unit * unit;
       if (granted == 0) return {};
       if (used_.compare_exchange_weak(used, used + granted, std::memory_order_relaxed)) {
         return Reservation(shared_from_this(), granted);
@@ -66,14 +70,14 @@ class Budget : public std::enable_shared_from_this<Budget> {
  private:
   friend class Reservation;
   explicit Budget(std::uint64_t limit) noexcept : limit_(limit) {}
-  void give_back(std::uint64_t bytes) noexcept { used_.fetch_sub(bytes, std::memory_order_relaxed); }
+  void release(std::uint64_t bytes) noexcept { used_.fetch_sub(bytes, std::memory_order_relaxed); }
 
   std::uint64_t limit_;
   std::atomic<std::uint64_t> used_{0};
 };
 
 Reservation::~Reservation() {
-  if (bytes_ != 0) budget_->give_back(bytes_);
+  if (bytes_ != 0) budget_->release(bytes_);
 }
 
 }  // namespace akv::arena

@@ -5,20 +5,20 @@
 namespace akv::arena {
 namespace {
 
-constexpr std::uint64_t kSmallShare = 2;  // one part in so many is `small`
-constexpr std::size_t kLeastMemory = 64;  // hashes that are remembered in any case
+constexpr std::uint64_t kSmallShare = 2;  // the small queue gets half the capacity
+constexpr std::size_t kMinGhosts = 64;
 
 }  // namespace
 
 void S3Fifo::insert(Slot slot, std::uint64_t hash, std::uint32_t weight) {
   if (slot >= nodes_.size()) nodes_.resize(std::size_t{slot} + 1);
-  nodes_[slot] = {.hash = hash, .weight = weight, .in_main = remembered(hash)};
+  nodes_[slot] = {.hash = hash, .weight = weight, .in_main = take_ghost(hash)};
   append(slot);
 }
 
 void S3Fifo::hit(Slot slot) noexcept {
   Node& node = nodes_[slot];
-  node.uses = std::min<std::uint8_t>(kMostUses, static_cast<std::uint8_t>(node.uses + 1));
+  node.uses = std::min<std::uint8_t>(kMaxUses, static_cast<std::uint8_t>(node.uses + 1));
 }
 
 void S3Fifo::erase(Slot slot) noexcept {
@@ -33,13 +33,13 @@ std::optional<S3Fifo::Slot> S3Fifo::evict() {
   return small_.count != 0 ? evict_small() : std::nullopt;
 }
 
-// Nothing when the oldest block was used and moved on instead.
+// Returns nullopt if the oldest block was promoted instead.
 std::optional<S3Fifo::Slot> S3Fifo::evict_small() {
   const Slot slot = small_.oldest;
   Node& node = nodes_[slot];
   unlink(slot);
   if (node.uses == 0) {
-    remember(node.hash);
+    add_ghost(node.hash);
     return slot;
   }
   node.uses = 0;
@@ -48,7 +48,7 @@ std::optional<S3Fifo::Slot> S3Fifo::evict_small() {
   return std::nullopt;
 }
 
-// Ends: each block that stays has lost one of its uses.
+// Terminates because every reinsertion decrements a use count.
 S3Fifo::Slot S3Fifo::evict_main() noexcept {
   while (true) {
     const Slot slot = main_.oldest;
@@ -80,21 +80,21 @@ void S3Fifo::unlink(Slot slot) noexcept {
   --queue.count;
 }
 
-void S3Fifo::remember(std::uint64_t hash) {
-  when_[hash] = first_number_ + past_.size();
-  past_.push_back(hash);
-  const std::size_t most = std::max(kLeastMemory, size());
-  while (past_.size() > most) {
-    const auto found = when_.find(past_.front());
-    // A newer note of the same hash stays.
-    if (found != when_.end() && found->second == first_number_) when_.erase(found);
-    past_.pop_front();
-    ++first_number_;
+void S3Fifo::add_ghost(std::uint64_t hash) {
+  ghost_index_[hash] = first_sequence_ + ghosts_.size();
+  ghosts_.push_back(hash);
+  const std::size_t limit = std::max(kMinGhosts, size());
+  while (ghosts_.size() > limit) {
+    const auto found = ghost_index_.find(ghosts_.front());
+    // Keep a newer ghost of the same hash.
+    if (found != ghost_index_.end() && found->second == first_sequence_) ghost_index_.erase(found);
+    ghosts_.pop_front();
+    ++first_sequence_;
   }
 }
 
-bool S3Fifo::remembered(std::uint64_t hash) {
-  return when_.erase(hash) != 0;
+bool S3Fifo::take_ghost(std::uint64_t hash) {
+  return ghost_index_.erase(hash) != 0;
 }
 
 }  // namespace akv::arena

@@ -1,4 +1,4 @@
-// Which blocks a bounded memory keeps: S3-FIFO, which one pass over many blocks can't flush.
+// S3-FIFO, a scan-resistant eviction policy (Yang et al., SOSP 2023).
 #pragma once
 
 #include <cstdint>
@@ -9,36 +9,33 @@
 
 namespace akv::arena {
 
-// Three queues, first in, first out. New blocks enter `small`; those used again before they reach its end
-// move to `main`, the others leave and are remembered by their hash alone. A block that comes back while it
-// is remembered enters `main` at once, and leaves that when a whole round went by without use. Source: Yang
-// et al., "FIFO queues are all you need for cache eviction", SOSP 2023. The share of `small` is larger here
-// than there (10 %): dialogs come back after minutes, docs/dataplane.md has the measurement.
+// New blocks enter the small queue. Those that are hit there move to the main queue; the others are evicted
+// and their hashes enter the ghost queue. A block whose hash is a ghost goes straight to the main queue. The
+// small queue gets half the capacity instead of the paper's 10 %, because dialogs return only after minutes.
 //
-// Weights and the capacity are in one unit of the owner's choice. Not thread-safe; holds no blocks itself.
+// Weights and capacity use any one unit. The class tracks slots and stores no data. Not thread-safe.
 class S3Fifo {
  public:
-  using Slot = std::uint32_t;  // the owner's number for a block; small numbers, used again
+  using Slot = std::uint32_t;  // a dense, reusable index chosen by the caller
 
   explicit S3Fifo(std::uint64_t capacity) noexcept : capacity_(capacity) {}
 
-  // The owner evicts until used() fits.
+  // Does not evict; the caller does until used() fits.
   void set_capacity(std::uint64_t capacity) noexcept { capacity_ = capacity; }
   [[nodiscard]] std::uint64_t used() const noexcept { return small_.weight + main_.weight; }
   [[nodiscard]] std::size_t size() const noexcept { return small_.count + main_.count; }
 
-  // A block that is not in. `hash` stands for its name when it is remembered.
+  // `slot` must not be tracked. `hash` identifies the block in the ghost queue.
   void insert(Slot slot, std::uint64_t hash, std::uint32_t weight);
-  // A block that is in was used.
   void hit(Slot slot) noexcept;
-  // A block is not worth anything any more; it is not remembered.
+  // Removes a slot without leaving a ghost.
   void erase(Slot slot) noexcept;
-  // Takes out the block that is worth least; nothing when none is in.
+  // Removes and returns the next victim, or nullopt if there are no slots.
   [[nodiscard]] std::optional<Slot> evict();
 
  private:
   static constexpr Slot kNone = ~Slot{0};
-  static constexpr std::uint8_t kMostUses = 3;
+  static constexpr std::uint8_t kMaxUses = 3;
 
   struct Node {
     std::uint64_t hash{0};
@@ -60,16 +57,17 @@ class S3Fifo {
   void unlink(Slot slot) noexcept;
   [[nodiscard]] std::optional<Slot> evict_small();
   [[nodiscard]] Slot evict_main() noexcept;
-  void remember(std::uint64_t hash);
-  [[nodiscard]] bool remembered(std::uint64_t hash);
+  void add_ghost(std::uint64_t hash);
+  [[nodiscard]] bool take_ghost(std::uint64_t hash);
 
   std::uint64_t capacity_;
   std::vector<Node> nodes_;
   Queue small_;
   Queue main_;
-  std::deque<std::uint64_t> past_;                         // hashes, oldest first
-  std::unordered_map<std::uint64_t, std::uint64_t> when_;  // hash -> its last number in past_
-  std::uint64_t first_number_{0};                          // of past_.front()
+  std::deque<std::uint64_t> ghosts_;  // hashes, oldest first
+  std::unordered_map<std::uint64_t, std::uint64_t>
+      ghost_index_;                  // hash -> sequence number of its newest ghost
+  std::uint64_t first_sequence_{0};  // of ghosts_.front()
 };
 
 }  // namespace akv::arena

@@ -290,6 +290,7 @@ BringUp::Next BringUp::on_kv_namespace() {
   const nvme::KvFormat format = id.format();
   if (format.key_max_bytes < nvme::kKvKeyMaxBytes || format.value_max_bytes == 0) return try_next_namespace();
   info_.nsid = namespaces_.nsid[namespace_index_];
+  info_.capacity_bytes = id.nsze;
   info_.max_value_bytes =
       static_cast<std::uint32_t>(std::min<std::uint64_t>(format.value_max_bytes, transfer_limit_));
   return advance_to(Step::queues);

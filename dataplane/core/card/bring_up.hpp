@@ -86,6 +86,7 @@ struct ControllerInfo {
   std::uint16_t cntlid{0};
   std::uint32_t nsid{0};
   std::uint32_t max_value_bytes{0};
+  std::uint64_t capacity_bytes{0};  // NSZE of the KV namespace
   std::uint32_t in_capsule_bytes{0};
   std::uint32_t queue_depth{0};  // maximum outstanding commands per I/O queue
   std::uint16_t queues{0};       // I/O queues allocated, at most the number requested

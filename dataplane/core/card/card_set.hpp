@@ -128,6 +128,10 @@ class CardSet {
   [[nodiscard]] virtual std::optional<std::size_t> serving_worker(std::size_t worker,
                                                                   std::string_view serial) noexcept = 0;
 
+  // Returns the size of the card's KV namespace, or 0 if it is unknown. Call it on the worker's thread.
+  [[nodiscard]] virtual std::uint64_t capacity_bytes(std::size_t worker,
+                                                     std::string_view serial) noexcept = 0;
+
   // Returns one snapshot per card, sorted by serial.
   [[nodiscard]] virtual std::vector<CardSnapshot> status() const = 0;
 

@@ -219,6 +219,7 @@ void Controller::go_live() {
   aer_due_ = true;
   card_.strikes.store(0);
   logged_fault_ = card_.recent_fault.at(live_since_);
+  card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   card_.serving.store(connected_mask_);
   card_.live_generation.store(generation_);

@@ -224,6 +224,11 @@ class MemoryCardSet final : public CardSet {
     return worker;
   }
 
+  [[nodiscard]] std::uint64_t capacity_bytes(std::size_t /*worker*/,
+                                             std::string_view /*serial*/) noexcept override {
+    return config_.capacity_bytes;
+  }
+
   [[nodiscard]] std::vector<CardSnapshot> status() const override {
     const std::lock_guard lock(mutex_);
     std::vector<CardSnapshot> all;

@@ -92,6 +92,11 @@ class NvmeCardSet final : public CardSet {
     return static_cast<std::size_t>(std::countr_zero(serving));
   }
 
+  [[nodiscard]] std::uint64_t capacity_bytes(std::size_t worker, std::string_view serial) noexcept override {
+    const NvmeCard* const card = registry_->find(worker, serial);
+    return card != nullptr ? card->capacity_bytes.load(std::memory_order_relaxed) : 0;
+  }
+
   [[nodiscard]] std::vector<CardSnapshot> status() const override {
     const std::lock_guard lock(mutex_);
     std::vector<CardSnapshot> all;

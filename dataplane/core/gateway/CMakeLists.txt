@@ -1,6 +1,12 @@
 add_library(akv_gateway STATIC
-            block_name.cpp counters.cpp engine.cpp frame_reader.cpp get_steps.cpp handshake.cpp hot_blocks.cpp keyed_steps.cpp lane.cpp
-            listener.cpp loans.cpp outcomes.cpp output.cpp plan.cpp put_steps.cpp read_cache.cpp requests.cpp session.cpp session_loans.cpp session_regions.cpp session_requests.cpp
-            shared.cpp steps.cpp turns.cpp wire.cpp worker.cpp)
+            protocol/frame_reader.cpp protocol/handshake.cpp protocol/requests.cpp protocol/send_queue.cpp
+            protocol/wire.cpp
+            cache/block_id.cpp cache/read_cache.cpp
+            io/cached_reads.cpp io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/get_and_verify.cpp io/put.cpp
+            placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
+            placement/request.cpp placement/router.cpp
+            session/listener.cpp session/region_table.cpp session/replies.cpp session/session.cpp
+            session/shared_state.cpp
+            engine.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena
                       PRIVATE PkgConfig::SODIUM)

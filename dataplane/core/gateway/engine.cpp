@@ -9,19 +9,19 @@
 #include <system_error>
 
 #include "base/events.hpp"
-#include "card/outstanding.hpp"
+#include "base/wait_group.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway {
 namespace {
 
-constexpr auto kTurnPatience = std::chrono::milliseconds(5000);
-// Shorter than the control process waits, so that it hears why.
-constexpr auto kPlanPatience = std::chrono::milliseconds(1500);
+constexpr auto kWorkerTimeout = std::chrono::milliseconds(5000);
+// Shorter than the control process's RPC deadline, so that it receives the error.
+constexpr auto kPlanTimeout = std::chrono::milliseconds(1500);
 constexpr auto kWaitStep = std::chrono::milliseconds(5);
 
-// Prepares libsodium before any member is made.
-EngineConfig checked(EngineConfig config) {
+// Also initializes libsodium, which the other members need during construction.
+EngineConfig validated(EngineConfig config) {
   kv::init_crypto();
   if (config.workers == 0) throw std::invalid_argument("thread_pool_size must be at least 1");
   if (!config.cores.empty() && config.cores.size() != config.workers) {
@@ -30,13 +30,9 @@ EngineConfig checked(EngineConfig config) {
   if (config.read_cache_size > config.shared_memory_size) {
     throw std::invalid_argument("read_cache_size must be at most shared_memory_size");
   }
-  if (config.lend_cached_blocks && config.read_cache_size == config.shared_memory_size) {
-    throw std::invalid_argument("lend_cached_blocks needs memory beside read_cache_size");
-  }
   if (config.backend != "kv-nvme" && config.backend != "kv-memory") {
     throw std::invalid_argument("storage_backend " + config.backend + " is not in this build");
   }
-  config.limits.io_timeout = config.io_timeout;
   return config;
 }
 
@@ -47,42 +43,33 @@ void pin(std::thread& thread, int core) {
   const int error = ::pthread_setaffinity_np(thread.native_handle(), sizeof set, &set);
   if (error != 0) {
     throw std::system_error(error, std::generic_category(),
-                            "core " + std::to_string(core) + " can't be used");
+                            "cannot pin a worker to core " + std::to_string(core));
   }
 }
 
 std::vector<card::CardSpec> specs_of(const Plan& plan) {
   std::vector<card::CardSpec> specs;
-  for (const SlotPlan& entry : plan.slots) {
-    // A card that the cluster knows no path to keeps its slot and can't be connected.
+  for (const SlotAssignment& entry : plan.slots) {
+    // A card without paths keeps its slot but cannot be connected.
     if (!entry.card.paths.empty()) specs.push_back(entry.card);
   }
   return specs;
 }
 
-bool same(const Plan& left, const Plan& right) {
-  const auto same_slot = [](const SlotPlan& a, const SlotPlan& b) {
-    return a.slot == b.slot && a.routable == b.routable && a.card == b.card;
-  };
-  return left.cluster_uuid == right.cluster_uuid && left.sequence == right.sequence &&
-         left.num_dbs == right.num_dbs &&
-         std::equal(left.slots.begin(), left.slots.end(), right.slots.begin(), right.slots.end(), same_slot);
-}
-
 }  // namespace
 
 Engine::Engine(EngineConfig config)
-    : config_(checked(std::move(config))),
+    : config_(validated(std::move(config))),
       shared_(config_.limits, config_.secrets, config_.shared_memory_size, config_.workers,
-              config_.read_cache_size, config_.lend_cached_blocks),
+              config_.read_cache_size),
       tcp_socket_(listen_tcp(config_.bind_address, config_.port)),
-      unix_socket_(listen_unix(config_.client_socket)) {
+      unix_socket_(
+          listen_unix(config_.client_socket, config_.client_socket_mode, config_.client_socket_group)) {
   std::vector<Worker*> peers;
   for (std::size_t i = 0; i < config_.workers; ++i) {
     workers_.push_back(std::make_unique<Worker>(i, shared_));
     Reactor& reactor = workers_.back()->reactor();
-    reactor.set_waiting(config_.busy_poll ? Waiting::poll : Waiting::adaptive);
-    if (config_.short_wakeups) reactor.shorten_wakeups();
+    reactor.set_poll_mode(config_.busy_poll ? PollMode::poll : PollMode::adaptive);
     peers.push_back(workers_.back().get());
   }
   cards_ = make_cards();
@@ -102,10 +89,9 @@ std::unique_ptr<card::CardSet> Engine::make_cards() {
   card::NvmeCardConfig cards;
   cards.host_nqn = config_.host_nqn;
   cards.host_uuid = config_.host_uuid;
-  cards.io_timeout = config_.io_timeout;
+  cards.io_timeout = config_.limits.io_timeout;
   cards.io_timeout_strikes = config_.io_timeout_strikes;
-  // The lanes bound what is under way, and may pass their bound by one block: none of it waits in the queue,
-  // for a card that has one block at a time waits for each.
+  // Channels already limit the bytes in flight, but may overshoot by one block. Leave room for that block.
   cards.max_inflight_bytes = 2 * config_.limits.card_bytes;
   cards.header_digest = config_.digests;
   cards.data_digest = config_.digests;
@@ -127,7 +113,7 @@ void Engine::start() {
   }
 }
 
-// On worker 0's thread: the workers take the sessions in turn.
+// Runs on worker 0 and assigns sessions round robin.
 void Engine::accept(UniqueFd socket, bool local) {
   if (shared_.sessions.load(std::memory_order_relaxed) >= shared_.limits.max_sessions) {
     shared_.counters.front().add(Counter::sessions_refused);
@@ -142,8 +128,8 @@ void Engine::accept(UniqueFd socket, bool local) {
 }
 
 // Runs `task` on each worker's thread and waits for all.
-void Engine::run_everywhere(const std::function<void(Worker&)>& task, std::chrono::milliseconds patience) {
-  const auto outstanding = std::make_shared<card::Outstanding>();
+void Engine::run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout) {
+  const auto outstanding = std::make_shared<WaitGroup>();
   for (const auto& worker : workers_) {
     outstanding->add();
     const bool posted = worker->reactor().post([task, outstanding, target = worker.get()] {
@@ -152,19 +138,19 @@ void Engine::run_everywhere(const std::function<void(Worker&)>& task, std::chron
     });
     if (!posted) throw std::runtime_error("a worker's mailbox is full; the dataplane is overloaded");
   }
-  if (!outstanding->wait_for_none(patience)) throw std::runtime_error("a worker did not answer in time");
+  if (!outstanding->wait_for(timeout)) throw std::runtime_error("a worker did not answer in time");
 }
 
 bool Engine::apply_plan(Plan plan) {
-  check_plan(plan);
+  check_fingerprint(plan);
   const std::lock_guard lock(plan_mutex_);
-  if (settled_ && plan_ && same(*plan_, plan)) return false;
+  if (plan_applied_ && plan_ == plan) return false;
   const auto routing = std::make_shared<const Routing>(routing_of(plan));
-  settled_ = false;
+  plan_applied_ = false;
   plan_ = std::move(plan);
   cards_->apply(specs_of(*plan_));
-  run_everywhere([routing](Worker& worker) { worker.set_routing(routing); }, kPlanPatience);
-  settled_ = true;
+  run_on_all_workers([routing](Worker& worker) { worker.set_routing(routing); }, kPlanTimeout);
+  plan_applied_ = true;
   return true;
 }
 
@@ -178,7 +164,7 @@ std::vector<CardView> Engine::status() const {
   std::vector<CardView> views;
   if (!served) return views;
   const auto cards = cards_->status();
-  for (const SlotPlan& entry : served->slots) {
+  for (const SlotAssignment& entry : served->slots) {
     CardView view{.card = {}, .slot = entry.slot, .active = false};
     view.card.serial = entry.card.serial;
     view.card.state = card::CardState::stopped;
@@ -192,28 +178,28 @@ std::vector<CardView> Engine::status() const {
 }
 
 std::vector<std::pair<std::string, std::uint64_t>> Engine::counters() const {
-  return collect(shared_);
+  return collect_stats(shared_);
 }
 
-void Engine::wait_no_sessions(std::chrono::milliseconds patience) const {
-  const auto end = Clock::now() + patience;
+void Engine::wait_no_sessions(std::chrono::milliseconds timeout) const {
+  const auto end = Clock::now() + timeout;
   while (shared_.sessions.load(std::memory_order_relaxed) != 0 && Clock::now() < end)
     std::this_thread::sleep_for(kWaitStep);
 }
 
-bool Engine::stop(std::chrono::milliseconds patience) {
+bool Engine::stop(std::chrono::milliseconds timeout) {
   if (threads_.empty()) return true;
   bool clean = true;
   try {
-    run_everywhere(
+    run_on_all_workers(
         [this](Worker& worker) {
           if (&worker == workers_.front().get()) listeners_.clear();
           worker.shut_down_sessions();
         },
-        kTurnPatience);
-    wait_no_sessions(patience);
-    run_everywhere([](Worker& worker) { worker.close_sessions(); }, kTurnPatience);
-    clean = cards_->stop(config_.io_timeout + kTurnPatience);
+        kWorkerTimeout);
+    wait_no_sessions(timeout);
+    run_on_all_workers([](Worker& worker) { worker.close_sessions(); }, kWorkerTimeout);
+    clean = cards_->stop(config_.limits.io_timeout + kWorkerTimeout);
   } catch (const std::runtime_error& failure) {
     log_event(Level::error, "stop_incomplete", {{"reason", std::string_view(failure.what())}});
     clean = false;

@@ -20,12 +20,11 @@ constexpr std::size_t kNamespace = 12;
 constexpr std::size_t kKey = 16;
 constexpr std::size_t kPayloadLength = 48;
 constexpr std::size_t kTotalLength = 52;
-constexpr std::size_t kPayloadCrc = 56;
+constexpr std::size_t kValueCrc = 56;
 constexpr std::size_t kEnvelopeCrc = 60;
 
-// What holds for every segment.
 Mismatch verify_common(const Envelope& envelope, const Expected& expected) noexcept {
-  if (envelope.namespace_id != expected.namespace_id) return Mismatch::wrong_space;
+  if (envelope.namespace_id != expected.namespace_id) return Mismatch::wrong_namespace;
   if (envelope.key != expected.key) return Mismatch::wrong_key;
   if (expected.value_size - kEnvelopeBytes != envelope.payload_length) return Mismatch::wrong_length;
   return Mismatch::none;
@@ -45,7 +44,7 @@ std::string_view to_string(Mismatch mismatch) noexcept {
       return "version";
     case Mismatch::envelope_crc:
       return "envelope_crc";
-    case Mismatch::wrong_space:
+    case Mismatch::wrong_namespace:
       return "wrong_namespace";
     case Mismatch::wrong_key:
       return "wrong_key";
@@ -69,7 +68,7 @@ EnvelopeBytes encode(const Envelope& envelope) noexcept {
   std::ranges::copy(envelope.key, bytes.data() + kKey);
   store_le(bytes.data() + kPayloadLength, envelope.payload_length);
   store_le(bytes.data() + kTotalLength, envelope.total_length);
-  store_le(bytes.data() + kPayloadCrc, envelope.payload_crc);
+  store_le(bytes.data() + kValueCrc, envelope.value_crc);
   store_le(bytes.data() + kEnvelopeCrc, crc32c(std::span(bytes).first<kEnvelopeCrc>()));
   return bytes;
 }
@@ -89,17 +88,17 @@ Mismatch decode(std::span<const std::byte, kEnvelopeBytes> bytes, Envelope& enve
   std::copy_n(bytes.data() + kKey, envelope.key.size(), envelope.key.begin());
   envelope.payload_length = load_le<std::uint32_t>(bytes.data() + kPayloadLength);
   envelope.total_length = load_le<std::uint32_t>(bytes.data() + kTotalLength);
-  envelope.payload_crc = load_le<std::uint32_t>(bytes.data() + kPayloadCrc);
+  envelope.value_crc = load_le<std::uint32_t>(bytes.data() + kValueCrc);
   return Mismatch::none;
 }
 
 Mismatch verify_first(const Envelope& envelope, const Expected& expected) noexcept {
   if (const Mismatch common = verify_common(envelope, expected); common != Mismatch::none) return common;
-  const bool sound = envelope.segment_index == 0 && envelope.segment_count >= 1 &&
+  const bool valid = envelope.segment_index == 0 && envelope.segment_count >= 1 &&
                      envelope.segment_count <= kMaxSegments && envelope.total_length >= 1;
-  if (!sound) return Mismatch::wrong_segment;
+  if (!valid) return Mismatch::wrong_segment;
   const Split split(envelope.total_length, envelope.segment_count);
-  if (!split.sound()) return Mismatch::wrong_segment;
+  if (!split.valid()) return Mismatch::wrong_segment;
   return split.length(0) == envelope.payload_length ? Mismatch::none : Mismatch::wrong_length;
 }
 

@@ -63,14 +63,14 @@ struct KeyDeriver::Prefix {
   }
   Prefix(const Prefix&) = delete;
   Prefix& operator=(const Prefix&) = delete;
-  // It holds the secret.
+  // The hash state contains the secret.
   ~Prefix() { sodium_memzero(&hash, sizeof hash); }
 
   Hash hash;
 };
 
 void init_crypto() {
-  if (sodium_init() < 0) throw std::runtime_error("libsodium can't be initialized");
+  if (sodium_init() < 0) throw std::runtime_error("cannot initialize libsodium");
 }
 
 std::uint32_t db_index(const EngineKey& key, std::uint32_t num_dbs) noexcept {
@@ -103,11 +103,11 @@ CardKey KeyDeriver::value_key(const EngineKey& key) const {
 }
 
 CardKey KeyDeriver::segment_key(const EngineKey& key, std::uint32_t index, std::uint32_t count,
-                                std::uint32_t total) const {
+                                std::uint32_t total, std::uint32_t value_crc) const {
   Hash hash = segment_prefix_->hash;
   update_u32_field(hash, db_index(key, num_dbs_));
   update_field(hash, key);
-  for (const std::uint32_t field : {index, count, total})
+  for (const std::uint32_t field : {index, count, total, value_crc})
     update_u32_field(hash, field);
   return finish(hash);
 }

@@ -1,4 +1,4 @@
-// Keys under which values lie on a card, and the fingerprint of a slot plan (DESIGN.md, "Keys, values").
+// Derivation of card keys and of the slot plan fingerprint.
 #pragma once
 
 #include <array>
@@ -17,31 +17,30 @@ using EngineKey = std::array<std::byte, 32>;
 using CardKey = std::array<std::byte, 16>;
 using Secret = std::array<std::byte, 32>;
 
-// Prepares libsodium. Throws std::runtime_error when it can't be used; call once before anything else here.
+// Initializes libsodium. Call it before anything else in this file. Throws std::runtime_error.
 void init_crypto();
 
 // Partition of a card's key space that a block belongs to, 0 .. num_dbs - 1.
 [[nodiscard]] std::uint32_t db_index(const EngineKey& key, std::uint32_t num_dbs) noexcept;
 
-// A short name of a namespace for the value's envelope. Not a secret and no protection.
+// A 32-bit hash of the namespace, stored in envelopes. It is not secret.
 [[nodiscard]] std::uint32_t namespace_id(std::string_view name);
 
-// Derives the card keys of one namespace: BLAKE2b-128, keyed with the namespace's secret, over fields that
-// each have a u32 length before them: label, u32 layout version, namespace, u32 num_dbs, u32 db index, engine
-// key; the keys of further segments go on with u32 index, u32 count, u32 total length. Not thread-safe.
+// Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card").
 class KeyDeriver {
  public:
-  // Without a secret of its own a namespace is keyed with 32 zero bytes: separated, not protected.
+  // A namespace without a secret uses 32 zero bytes, which separates its keys but does not protect them.
   KeyDeriver(std::string_view name, const Secret& secret, std::uint32_t num_dbs);
   ~KeyDeriver();
   KeyDeriver(KeyDeriver&&) noexcept;
   KeyDeriver& operator=(KeyDeriver&&) noexcept;
 
-  // Of a whole value, and of the first segment of a segmented one.
+  // Key of an unsegmented value, or of segment 0.
   [[nodiscard]] CardKey value_key(const EngineKey& key) const;
-  // Of segment `index` (1 .. count - 1) of a value of `total` bytes.
+  // Key of segment `index` (1 .. count - 1) of a value of `total` bytes. The CRC keeps the segments of
+  // concurrent writers with different bytes apart.
   [[nodiscard]] CardKey segment_key(const EngineKey& key, std::uint32_t index, std::uint32_t count,
-                                    std::uint32_t total) const;
+                                    std::uint32_t total, std::uint32_t value_crc) const;
 
  private:
   struct Prefix;

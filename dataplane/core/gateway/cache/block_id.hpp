@@ -1,0 +1,64 @@
+// Identity and version of a cached block.
+#pragma once
+
+#include <array>
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <vector>
+
+#include "kv/hashing.hpp"
+#include "kv/keys.hpp"
+
+namespace akv::gateway {
+
+// Identifies a namespace together with its secret and num_dbs.
+using KeyspaceId = kv::CardKey;
+
+struct BlockId {
+  kv::EngineKey key{};
+  KeyspaceId keyspace{};
+  std::uint64_t channel{0};  // a card that rejoins gets a new channel, and so starts with nothing cached
+  std::uint64_t key_hash{0};
+
+  bool operator==(const BlockId&) const = default;
+  [[nodiscard]] std::uint64_t hash() const noexcept { return kv::mix64(key_hash, channel); }
+};
+
+// Lock-free write generations that let every worker detect stale copies of a value.
+//
+// Keys share a fixed number of counters. Data read from a card is current as long as the key's generation
+// equals the one observed before the read. A write lasts until the card releases the command, which after a
+// timeout is long after the reply.
+class Generations {
+ public:
+  Generations();
+
+  // SipHash with a random key, so that clients cannot craft collisions.
+  [[nodiscard]] std::uint64_t hash(const kv::EngineKey& key) const noexcept;
+
+  // Returns nullopt while a write is in progress.
+  [[nodiscard]] std::optional<std::uint64_t> current(std::uint64_t key_hash) const noexcept {
+    const std::uint64_t state = counters_[key_hash % kCounters].load(std::memory_order_acquire);
+    if (state >= kOneWriter) return std::nullopt;
+    return state;
+  }
+  void begin_write(std::uint64_t key_hash) noexcept {
+    counters_[key_hash % kCounters].fetch_add(kOneWriter, std::memory_order_acq_rel);
+  }
+  void end_write(std::uint64_t key_hash) noexcept {
+    counters_[key_hash % kCounters].fetch_sub(kOneWriter - 1, std::memory_order_acq_rel);
+  }
+
+ private:
+  static constexpr std::size_t kCounters = std::size_t{1} << 19U;
+  // The low 44 bits are the generation, enough for half a year at a million writes per second to one key.
+  // The high bits count the writes in progress.
+  static constexpr std::uint64_t kOneWriter = std::uint64_t{1} << 44U;
+
+  std::array<unsigned char, 16> hash_key_{};
+  std::vector<std::atomic<std::uint64_t>> counters_;
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,159 @@
+// A batch: one operation on several keys of one card.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "arena/region.hpp"
+#include "gateway/cache/block_id.hpp"
+#include "kv/envelope.hpp"
+#include "kv/keys.hpp"
+#include "kv/segments.hpp"
+
+namespace akv::gateway {
+
+class CardChannel;
+
+enum class Op : std::uint8_t { put, get, exists, remove };
+
+enum class Outcome : std::uint8_t {
+  pending,
+  ok,
+  too_small,   // the value does not fit the GET's buffer
+  bad_buffer,  // the buffer is outside the session's memory
+  not_found,
+  invalid,       // the value failed verification
+  incomplete,    // one of the value's segments is missing
+  no_card,       // no card is usable
+  too_large,     // above max_value, or more than the card accepts
+  no_space,      // the card is full and does not evict
+  timeout,       // the card did not answer in time
+  disconnected,  // the card left service
+  card_error,    // any other NVMe error
+  deadline,      // the deadline passed before the command was sent
+  cancelled,     // by CANCEL, or because the session closed
+  quarantined,   // a late command may still access the buffer
+  memory_lost,   // the client truncated the file behind the buffer
+};
+
+enum class ServedBy : std::uint8_t { card, cache, concurrent_get };
+
+// Maps the keys of one namespace to card keys.
+struct Keyspace {
+  kv::KeyDeriver keys;
+  KeyspaceId id;
+  std::uint32_t namespace_id;
+};
+
+// One key with its buffer and its result.
+struct Entry {
+  kv::EngineKey key{};
+  std::span<std::byte> buffer;     // PUT: the value; GET: the destination
+  arena::Region* region{nullptr};  // contains `buffer`; null for the gateway's own memory
+  std::uint32_t value_length{0};   // GET: set with ok and too_small
+  Outcome outcome{Outcome::pending};
+  kv::Mismatch mismatch{kv::Mismatch::none};  // set with invalid
+  ServedBy served_by{ServedBy::card};
+  bool late{false};  // finished while a card may still access `buffer`
+
+  [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
+  [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }
+};
+
+// Progress through a value that is stored in segments. Segment 0 is written last, so that it commits the
+// value, and deleted last, so that a failed DELETE can be repeated.
+struct Segments {
+  explicit Segments(const kv::Envelope& envelope) noexcept
+      : first(envelope), split(envelope.total_length, envelope.segment_count) {}
+
+  // Counts one finished segment other than 0. Returns true if it was the last of them.
+  [[nodiscard]] bool finish_one() noexcept { return ++finished == split.count() - 1; }
+
+  kv::Envelope first;  // envelope of segment 0
+  kv::Split split;
+  std::uint16_t next{1};  // next segment to submit
+  std::uint16_t finished{0};
+};
+
+struct BatchEntry : Entry {
+  std::uint32_t tag{0};         // chosen by the submitter
+  std::uint32_t value_crc{0};   // GET: set with ok
+  std::uint16_t unreleased{0};  // commands that may still access `buffer`
+  bool leader{false};           // GET: concurrent GETs of the block wait for this entry
+  std::unique_ptr<Segments> segments;
+};
+
+// A batch is created on its home worker and executed on a worker that has a queue to the card. The home
+// worker must not read the entries until on_finished runs.
+struct Batch : std::enable_shared_from_this<Batch> {
+  BatchEntry& add(const kv::EngineKey& key, std::uint32_t tag) {
+    BatchEntry& entry = entries.emplace_back();
+    entry.key = key;
+    entry.tag = tag;
+    return entry;
+  }
+
+  Op op{Op::get};
+  std::shared_ptr<const Keyspace> keyspace;
+  std::uint64_t session_id{0};  // for fair scheduling
+  bool use_cache{true};
+  std::vector<BatchEntry> entries;
+  bool late{false};  // some entry is late
+  std::size_t home_worker{0};
+
+  // Used only on the home worker. The callbacks keep the entries' buffers alive.
+  std::size_t executing_worker{0};
+  std::function<void(const Batch&)> on_finished;  // every entry has its outcome
+  std::function<void()> on_released;              // follows on_finished if `late`, once the buffers are free
+
+  // Used only on the executing worker.
+  CardChannel* channel{nullptr};         // null once the batch has finished
+  std::uint32_t next{0};                 // first entry not yet started
+  std::vector<std::uint32_t> segmented;  // entries with more segments to submit
+  std::vector<std::uint32_t> retries;    // entries whose leader's result was unusable
+  std::uint32_t unresolved{0};           // entries without an outcome
+  std::uint32_t unanswered{0};           // commands with buffers that have not completed
+  std::uint32_t unreleased{0};           // commands that may still access buffers
+  std::uint32_t sharing{0};              // resolved leaders whose followers have not been served
+  bool scheduled{false};
+  bool cancelled{false};
+  bool done{false};
+};
+
+struct EntryRef {
+  std::shared_ptr<Batch> batch;
+  std::uint32_t index{0};
+
+  [[nodiscard]] BatchEntry& entry() const noexcept { return batch->entries[index]; }
+};
+
+// Records outcomes and collects their consequences, which the channel handles after the current event.
+struct Completions {
+  void resolve(const EntryRef& target, Outcome outcome) {
+    Batch& batch = *target.batch;
+    target.entry().outcome = outcome;
+    if (target.entry().leader) {
+      leaders.push_back(target);
+      ++batch.sharing;
+    }
+    --batch.unresolved;
+    check_done(batch);
+  }
+
+  // A failed entry may still have other segments in flight. Waiting for them avoids reporting it late.
+  void check_done(Batch& batch) {
+    const bool waiting_for_card = batch.unanswered != 0 && !batch.cancelled;
+    if (batch.done || batch.unresolved != 0 || batch.sharing != 0 || waiting_for_card) return;
+    batch.done = true;
+    batches.push_back(batch.shared_from_this());
+  }
+
+  std::vector<EntryRef> leaders;
+  std::vector<std::shared_ptr<Batch>> batches;
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,312 @@
+#include "gateway/io/card_channel.hpp"
+
+#include <algorithm>
+#include <optional>
+#include <utility>
+
+namespace akv::gateway {
+namespace {
+
+// Scheduling costs, in addition to the bytes transferred.
+constexpr std::size_t kCommandCost = 4096;
+constexpr std::size_t kExistCost = 256;
+constexpr std::size_t kCachedCost = 64;
+// Bytes copied from the cache or to followers before the worker returns to its other sockets.
+constexpr std::size_t kCopyBytesPerEvent = std::size_t{1} << 20U;
+
+struct Work {
+  std::uint32_t index{0};
+  std::uint16_t segment{0};
+};
+
+// Returns the batch's next command, or nullopt if it only waits for completions.
+std::optional<Work> next_work(Batch& batch) {
+  while (!batch.segmented.empty()) {
+    const std::uint32_t index = batch.segmented.back();
+    BatchEntry& entry = batch.entries[index];
+    Segments& segments = *entry.segments;
+    const std::uint16_t segment = segments.next < segments.split.count() ? segments.next++ : std::uint16_t{0};
+    if (entry.resolved() || segments.next == segments.split.count()) batch.segmented.pop_back();
+    if (!entry.resolved()) return Work{index, segment};
+  }
+  while (!batch.retries.empty()) {
+    const std::uint32_t index = batch.retries.back();
+    batch.retries.pop_back();
+    if (!batch.entries[index].resolved()) return Work{index, 0};
+  }
+  while (batch.next < batch.entries.size()) {
+    const std::uint32_t index = batch.next++;
+    if (!batch.entries[index].resolved()) return Work{index, 0};
+  }
+  return std::nullopt;
+}
+
+Outcome to_outcome(card::IoStatus status) noexcept {
+  switch (status) {
+    case card::IoStatus::ok:
+      return Outcome::ok;
+    case card::IoStatus::not_found:
+      return Outcome::not_found;
+    case card::IoStatus::too_large:
+      return Outcome::too_large;
+    case card::IoStatus::no_space:
+      return Outcome::no_space;
+    case card::IoStatus::timeout:
+      return Outcome::timeout;
+    case card::IoStatus::busy:
+    case card::IoStatus::disconnected:
+      return Outcome::disconnected;
+    case card::IoStatus::error:
+      break;
+  }
+  return Outcome::card_error;
+}
+
+Outcome prepare(Command& command, std::uint32_t max_value_bytes) {
+  switch (command.target.batch->op) {
+    case Op::put:
+      return prepare_put(command, max_value_bytes);
+    case Op::get:
+      return prepare_get(command, max_value_bytes);
+    case Op::exists:
+      command.set_op(card::IoOp::exist);
+      break;
+    case Op::remove:
+      prepare_delete(command);
+      break;
+  }
+  return Outcome::pending;
+}
+
+Outcome complete(Command& command, const card::IoResult& result, CachedReads& reads) {
+  const Outcome outcome = to_outcome(result.status);
+  switch (command.target.batch->op) {
+    case Op::put:
+      return complete_put(command, outcome);
+    case Op::get:
+      return complete_get(command, outcome, result.value_size, reads);
+    case Op::remove:
+      return complete_delete(command, outcome, result.value_size);
+    case Op::exists:
+      break;
+  }
+  return outcome;
+}
+
+bool is_write(const Command& command) noexcept {
+  return command.op == card::IoOp::store || command.op == card::IoOp::remove;
+}
+
+bool uses_buffer(const Command& command) noexcept {
+  return !command.entry().buffer.empty();
+}
+
+// No gateway of any version or namespace writes such a value, so the card is the likely cause.
+bool is_corruption(kv::Mismatch mismatch) noexcept {
+  return mismatch == kv::Mismatch::short_value || mismatch == kv::Mismatch::magic ||
+         mismatch == kv::Mismatch::envelope_crc || mismatch == kv::Mismatch::payload_crc;
+}
+
+}  // namespace
+
+class CardChannel::PooledCommand final : public Command {
+ public:
+  explicit PooledCommand(CardChannel& channel) noexcept : channel_(channel) {}
+
+  void sending() noexcept override { seal_put(*this); }
+  void arrived(std::uint32_t received) noexcept override {
+    if (target.batch->op == Op::get && !entry().resolved())
+      checksum_received(*this, received, channel_.reads_);
+  }
+  void completed(const card::IoResult& result) noexcept override { channel_.on_completed(*this, result); }
+  void released() noexcept override { channel_.on_released(*this); }
+
+ private:
+  CardChannel& channel_;
+};
+
+CardChannel::CardChannel(const ChannelContext& context, std::string serial)
+    : context_(context),
+      serial_(std::move(serial)),
+      reads_(context.cache, context.generations, completions_, context.id),
+      poll_(context.reactor, [this] { poll(); }) {}
+
+CardChannel::~CardChannel() {
+  context_.reactor.cancel(yield_timer_);
+}
+
+bool CardChannel::idle() const noexcept {
+  return scheduler_.empty() && blocked_ == nullptr && inflight_ == 0 && completions_.leaders.empty() &&
+         completions_.batches.empty() && !reads_.has_unserved_followers();
+}
+
+void CardChannel::submit(std::shared_ptr<Batch> batch) {
+  batch->channel = this;
+  batch->unresolved = static_cast<std::uint32_t>(batch->entries.size());
+  scheduler_.add(std::move(batch));
+  poll_.request();
+}
+
+void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
+  batch->cancelled = true;
+  fail_unresolved(batch, reason);
+  completions_.check_done(*batch);
+  poll_.request();
+}
+
+void CardChannel::poll() {
+  submit_commands();
+  for (auto& batch : reads_.serve_followers(kCopyBytesPerEvent)) {
+    scheduler_.add(std::move(batch));
+    poll_.request();
+  }
+  for (const auto& batch : std::exchange(completions_.batches, {}))
+    finish(batch);
+  if (reads_.has_unserved_followers()) yield();
+}
+
+// Polls again after the reactor has handled its other events.
+void CardChannel::yield() {
+  if (yield_timer_ != 0) return;
+  yield_timer_ = context_.reactor.call_after(std::chrono::nanoseconds(0), [this] {
+    yield_timer_ = 0;
+    poll();
+  });
+}
+
+void CardChannel::submit_commands() {
+  card::IoQueue* const queue = card_queue();
+  if (queue == nullptr || !queue->ready()) return fail_queued();
+  if (Command* const command = std::exchange(blocked_, nullptr)) send(*queue, *command);
+  std::size_t copied = 0;
+  while (blocked_ == nullptr && !scheduler_.empty() && inflight_ < context_.limits.card_commands &&
+         inflight_bytes_ < context_.limits.card_bytes) {
+    if (copied > kCopyBytesPerEvent) return yield();
+    copied += serve_next(*queue);
+  }
+}
+
+// Advances the current batch by one command or one cached entry. Returns the cost of the local copying.
+std::size_t CardChannel::serve_next(card::IoQueue& queue) {
+  EntryRef target{.batch = scheduler_.current()};
+  const auto work = next_work(*target.batch);
+  if (!work) {
+    scheduler_.remove(*target.batch);
+    return 0;
+  }
+  target.index = work->index;
+  if (work->segment == 0 && try_without_card(target)) {
+    const Entry& entry = target.entry();
+    const std::size_t copied = entry.outcome == Outcome::ok ? entry.value_length : 0;
+    // A follower pays in advance, because its copy happens outside the schedule.
+    const std::size_t bytes =
+        entry.resolved() ? copied : std::min<std::size_t>(entry.buffer.size(), queue.max_value_bytes());
+    scheduler_.charge(static_cast<std::int64_t>(kCachedCost + bytes));
+    return kCachedCost + copied;
+  }
+  Command& command = acquire();
+  command.target = std::move(target);
+  command.segment = work->segment;
+  if (const Outcome outcome = prepare(command, queue.max_value_bytes()); outcome != Outcome::pending) {
+    completions_.resolve(command.target, outcome);
+    recycle(command);
+    return 0;
+  }
+  scheduler_.charge(static_cast<std::int64_t>(
+      command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.bytes()));
+  send(queue, command);
+  return 0;
+}
+
+bool CardChannel::try_without_card(const EntryRef& target) {
+  const Batch& batch = *target.batch;
+  if (!batch.use_cache) return false;
+  return (batch.op == Op::get && reads_.try_get(target)) ||
+         (batch.op == Op::exists && reads_.try_exists(target));
+}
+
+void CardChannel::send(card::IoQueue& queue, Command& command) {
+  // An entry that failed while its command was blocked no longer owns its buffer.
+  if (command.entry().resolved()) return recycle(command);
+  if (!queue.submit(command)) {
+    blocked_ = &command;
+    return;
+  }
+  ++inflight_;
+  inflight_bytes_ += command.bytes();
+  if (is_write(command)) context_.generations.begin_write(context_.generations.hash(command.entry().key));
+  if (!uses_buffer(command)) return;
+  ++command.target.batch->unanswered;
+  ++command.target.batch->unreleased;
+  ++command.entry().unreleased;
+}
+
+void CardChannel::on_completed(Command& command, const card::IoResult& result) noexcept {
+  Batch& batch = *command.target.batch;
+  if (uses_buffer(command)) --batch.unanswered;
+  if (!command.entry().resolved()) {
+    const Outcome outcome = complete(command, result, reads_);
+    if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
+    if (is_corruption(command.entry().mismatch) && card_queue() != nullptr) card_queue()->report_corrupt();
+    if (!batch.segmented.empty()) scheduler_.add(command.target.batch);
+  }
+  if (command.fill) reads_.discard(*command.fill);
+  command.fill.reset();
+  completions_.check_done(batch);
+  poll_.request();
+}
+
+void CardChannel::on_released(Command& command) noexcept {
+  --inflight_;
+  inflight_bytes_ -= command.bytes();
+  if (is_write(command)) context_.generations.end_write(context_.generations.hash(command.entry().key));
+  if (uses_buffer(command)) {
+    Batch& batch = *command.target.batch;
+    --command.entry().unreleased;
+    if (--batch.unreleased == 0 && batch.late) context_.sink.batch_released(command.target.batch);
+  }
+  recycle(command);
+  poll_.request();
+}
+
+void CardChannel::finish(const std::shared_ptr<Batch>& batch) {
+  scheduler_.remove(*batch);
+  for (BatchEntry& entry : batch->entries)
+    entry.late = entry.unreleased != 0;
+  batch->late = batch->unreleased != 0;
+  batch->channel = nullptr;
+  context_.sink.batch_finished(batch);
+}
+
+void CardChannel::fail_unresolved(const std::shared_ptr<Batch>& batch, Outcome reason) {
+  for (EntryRef target{.batch = batch}; target.index < batch->entries.size(); ++target.index) {
+    if (target.entry().resolved()) continue;
+    const bool card_was_slow = reason == Outcome::deadline && target.entry().unreleased != 0;
+    completions_.resolve(target, card_was_slow ? Outcome::timeout : reason);
+  }
+}
+
+void CardChannel::fail_queued() {
+  if (Command* const command = std::exchange(blocked_, nullptr)) {
+    fail_unresolved(command->target.batch, Outcome::disconnected);
+    recycle(*command);
+  }
+  while (!scheduler_.empty()) {
+    fail_unresolved(scheduler_.current(), Outcome::disconnected);
+    scheduler_.remove(*scheduler_.current());
+  }
+}
+
+Command& CardChannel::acquire() {
+  if (free_commands_.empty()) return *pool_.emplace_back(std::make_unique<PooledCommand>(*this));
+  Command& command = *free_commands_.back();
+  free_commands_.pop_back();
+  return command;
+}
+
+void CardChannel::recycle(Command& command) noexcept {
+  command.target = {};
+  free_commands_.push_back(&command);
+}
+
+}  // namespace akv::gateway

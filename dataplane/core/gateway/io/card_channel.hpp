@@ -1,0 +1,94 @@
+// One worker's channel to one card: turns batches into commands and bounds the commands in flight.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "base/reactor.hpp"
+#include "card/card_set.hpp"
+#include "gateway/io/batch.hpp"
+#include "gateway/io/cached_reads.hpp"
+#include "gateway/io/command.hpp"
+#include "gateway/io/drr_scheduler.hpp"
+#include "gateway/protocol/limits.hpp"
+
+namespace akv::gateway {
+
+// Receives batch events on the executing worker, never from inside submit() or cancel().
+class BatchSink {
+ public:
+  virtual void batch_finished(const std::shared_ptr<Batch>& batch) noexcept = 0;
+  // Follows batch_finished() for a late batch, once no command can access its buffers.
+  virtual void batch_released(const std::shared_ptr<Batch>& batch) noexcept = 0;
+
+ protected:
+  ~BatchSink() = default;
+};
+
+// The referenced objects must outlive the channel.
+struct ChannelContext {
+  Reactor& reactor;
+  card::CardSet& cards;
+  std::size_t worker;
+  const Limits& limits;
+  BatchSink& sink;
+  ReadCache& cache;
+  Generations& generations;
+  std::uint64_t id;  // never reused within a worker
+};
+
+class CardChannel {
+ public:
+  CardChannel(const ChannelContext& context, std::string serial);
+  ~CardChannel();
+  CardChannel(const CardChannel&) = delete;
+  CardChannel& operator=(const CardChannel&) = delete;
+
+  // Queues a batch with at least one entry.
+  void submit(std::shared_ptr<Batch> batch);
+  // Finishes a batch without waiting for the card. Unresolved entries fail with `reason`.
+  void cancel(const std::shared_ptr<Batch>& batch, Outcome reason);
+  // Submits commands and reports finished batches. Call it periodically while !idle(), because a change of
+  // the card's queue raises no event here.
+  void poll();
+  // True if nothing is queued or in flight. Only then may the channel be destroyed while the card is in use.
+  [[nodiscard]] bool idle() const noexcept;
+
+ private:
+  class PooledCommand;
+
+  void on_completed(Command& command, const card::IoResult& result) noexcept;
+  void on_released(Command& command) noexcept;
+
+  void submit_commands();
+  [[nodiscard]] std::size_t serve_next(card::IoQueue& queue);
+  [[nodiscard]] bool try_without_card(const EntryRef& target);
+  void send(card::IoQueue& queue, Command& command);
+  void fail_unresolved(const std::shared_ptr<Batch>& batch, Outcome reason);
+  void fail_queued();
+  void finish(const std::shared_ptr<Batch>& batch);
+  void yield();
+  [[nodiscard]] card::IoQueue* card_queue() const noexcept {
+    return context_.cards.queue(context_.worker, serial_);
+  }
+  [[nodiscard]] Command& acquire();
+  void recycle(Command& command) noexcept;
+
+  ChannelContext context_;
+  std::string serial_;
+  Completions completions_;
+  CachedReads reads_;
+  DrrScheduler scheduler_;
+  std::vector<std::unique_ptr<PooledCommand>> pool_;
+  std::vector<Command*> free_commands_;
+  Command* blocked_{nullptr};  // prepared, but the card's queue was full
+  std::uint32_t inflight_{0};  // commands not yet released
+  std::uint64_t inflight_bytes_{0};
+  DeferredTask poll_;
+  TimerId yield_timer_{0};
+};
+
+}  // namespace akv::gateway

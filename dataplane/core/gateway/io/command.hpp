@@ -1,0 +1,87 @@
+// One NVMe KV command for an entry or one of its segments, and the steps of each operation.
+#pragma once
+
+#include <sys/uio.h>
+
+#include <array>
+#include <cstdint>
+#include <optional>
+#include <span>
+
+#include "card/io.hpp"
+#include "gateway/io/batch.hpp"
+#include "gateway/io/cached_reads.hpp"
+#include "kv/envelope.hpp"
+
+namespace akv::gateway {
+
+class Command : public card::IoRequest {
+ public:
+  Command() = default;
+  Command(const Command&) = delete;
+  Command& operator=(const Command&) = delete;
+
+  [[nodiscard]] BatchEntry& entry() const noexcept { return target.entry(); }
+  [[nodiscard]] const Keyspace& keyspace() const noexcept { return *target.batch->keyspace; }
+
+  // Sets the opcode and the card key of `segment`, without data.
+  void set_op(card::IoOp opcode) {
+    op = opcode;
+    data = {};
+    if (segment == 0) {
+      key = keyspace().keys.value_key(entry().key);
+      return;
+    }
+    const kv::Envelope& first = entry().segments->first;
+    key = keyspace().keys.segment_key(entry().key, segment, first.segment_count, first.total_length,
+                                      first.value_crc);
+  }
+  // Transfers a zeroed envelope followed by `payload`. They are separate vectors so that the envelope is
+  // never in memory that a client can write.
+  void set_payload(std::span<std::byte> payload) noexcept {
+    envelope = {};
+    vectors_ = {iovec{envelope.data(), envelope.size()}, iovec{payload.data(), payload.size()}};
+    data = std::span(vectors_).first(payload.empty() ? 1 : 2);
+  }
+  // The part of the entry's buffer that belongs to `segment`.
+  [[nodiscard]] std::span<std::byte> segment_payload() const noexcept {
+    const kv::Split& split = entry().segments->split;
+    return entry().buffer.subspan(split.offset(segment), split.length(segment));
+  }
+  // Has the channel submit the entry's remaining segments, or segment 0 if none remain.
+  void queue_segments() const { target.batch->segmented.push_back(target.index); }
+
+  EntryRef target;
+  std::uint16_t segment{0};
+  kv::EnvelopeBytes envelope{};
+  std::optional<CachedReads::Fill> fill;  // GET: checksum and cache copy in progress
+
+ protected:
+  ~Command() = default;
+
+ private:
+  std::array<iovec, 2> vectors_{};
+};
+
+// prepare_*() fills in a command whose target and segment are set, and complete_*() handles its result. Both
+// return the entry's outcome, or Outcome::pending to continue. `max_value_bytes` is the card's limit.
+
+[[nodiscard]] Outcome prepare_put(Command& command, std::uint32_t max_value_bytes);
+// Writes the envelope of an unsegmented value just before its data is sent.
+void seal_put(Command& command);
+[[nodiscard]] Outcome complete_put(Command& command, Outcome result);
+
+[[nodiscard]] Outcome prepare_get(Command& command, std::uint32_t max_value_bytes);
+// Checksums the first `received` bytes while they are still in the CPU cache.
+void checksum_received(Command& command, std::uint32_t received, CachedReads& reads);
+[[nodiscard]] Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size,
+                                   CachedReads& reads);
+// Decodes the envelope that a Retrieve returned and checks it against the command. `value_size` is the size
+// that the card reported, including the envelope.
+[[nodiscard]] kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size,
+                                           kv::Envelope& envelope);
+
+void prepare_delete(Command& command);
+[[nodiscard]] Outcome complete_delete(Command& command, Outcome result, std::uint32_t value_size);
+
+}  // namespace akv::gateway

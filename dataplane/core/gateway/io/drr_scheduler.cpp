@@ -1,0 +1,64 @@
+#include "gateway/io/drr_scheduler.hpp"
+
+#include <algorithm>
+#include <utility>
+
+namespace akv::gateway {
+namespace {
+
+std::uint64_t flow_id(const Batch& batch) noexcept {
+  return 2 * batch.session_id + (batch.op == Op::exists ? 1 : 0);
+}
+
+template <typename Item, typename Id>
+Item& find_or_append(std::deque<Item>& ring, const Id& id) {
+  const auto found = std::ranges::find(ring, id, &Item::id);
+  if (found != ring.end()) return *found;
+  ring.push_back(Item{});
+  ring.back().id = id;
+  return ring.back();
+}
+
+template <typename Item>
+void rotate(std::deque<Item>& ring) {
+  ring.push_back(std::move(ring.front()));
+  ring.pop_front();
+}
+
+// Charges the front of the ring, then rotates to the next item that has credit.
+template <typename Item>
+void charge_front(std::deque<Item>& ring, std::int64_t cost) {
+  ring.front().credit -= cost;
+  // Without competition no debt builds up.
+  if (ring.size() == 1) ring.front().credit = std::max<std::int64_t>(ring.front().credit, 1);
+  while (ring.front().credit <= 0) {
+    ring.front().credit += DrrScheduler::kQuantum;
+    rotate(ring);
+  }
+}
+
+}  // namespace
+
+void DrrScheduler::add(std::shared_ptr<Batch> batch) {
+  if (std::exchange(batch->scheduled, true)) return;
+  Flow& flow = find_or_append(find_or_append(groups_, batch->keyspace->id).flows, flow_id(*batch));
+  flow.batches.push_back(std::move(batch));
+}
+
+void DrrScheduler::remove(Batch& batch) {
+  if (!std::exchange(batch.scheduled, false)) return;
+  const auto group = std::ranges::find(groups_, batch.keyspace->id, &Group::id);
+  const auto flow = std::ranges::find(group->flows, flow_id(batch), &Flow::id);
+  flow->batches.erase(std::ranges::find(flow->batches, batch.shared_from_this()));
+  if (flow->batches.empty()) group->flows.erase(flow);
+  if (group->flows.empty()) groups_.erase(group);
+}
+
+void DrrScheduler::charge(std::int64_t cost) {
+  auto& flows = groups_.front().flows;
+  if (flows.front().batches.size() > 1) rotate(flows.front().batches);
+  charge_front(flows, cost);
+  charge_front(groups_, cost);
+}
+
+}  // namespace akv::gateway

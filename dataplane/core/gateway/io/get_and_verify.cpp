@@ -1,0 +1,90 @@
+// GET: retrieves a value and verifies its namespace, key, lengths and checksums before reporting a hit.
+#include <algorithm>
+#include <memory>
+
+#include "gateway/io/command.hpp"
+
+namespace akv::gateway {
+namespace {
+
+Outcome reject(Command& command, kv::Mismatch mismatch) {
+  command.entry().mismatch = mismatch;
+  return Outcome::invalid;
+}
+
+// Runs once the whole value is in the entry's buffer.
+Outcome verify_payload(Command& command, const kv::Envelope& first, CachedReads& reads) {
+  BatchEntry& entry = command.entry();
+  if (!command.fill) command.fill = reads.begin_fill(command.target, first.total_length);
+  reads.advance(*command.fill, first.total_length);
+  if (command.fill->crc.value() != first.value_crc) {
+    return entry.memory_lost() ? Outcome::memory_lost : reject(command, kv::Mismatch::payload_crc);
+  }
+  entry.value_crc = first.value_crc;
+  reads.commit(*command.fill, command.target);
+  return Outcome::ok;
+}
+
+bool fits_command(const Command& command, const kv::Envelope& envelope) {
+  return envelope.payload_length <= command.bytes() - kv::kEnvelopeBytes;
+}
+
+}  // namespace
+
+kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size, kv::Envelope& envelope) {
+  if (value_size < kv::kEnvelopeBytes) return kv::Mismatch::short_value;
+  if (const auto mismatch = kv::decode(command.envelope, envelope); mismatch != kv::Mismatch::none)
+    return mismatch;
+  const kv::Expected expected{
+      .key = command.entry().key, .namespace_id = command.keyspace().namespace_id, .value_size = value_size};
+  if (command.segment == 0) return kv::verify_first(envelope, expected);
+  return kv::verify_segment(envelope, expected, command.entry().segments->first, command.segment);
+}
+
+Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
+  if (max_value_bytes <= kv::kEnvelopeBytes) return Outcome::too_large;
+  command.set_op(card::IoOp::retrieve);
+  const auto buffer = command.entry().buffer;
+  command.set_payload(command.segment != 0
+                          ? command.segment_payload()
+                          : buffer.first(std::min(buffer.size(), max_value_bytes - kv::kEnvelopeBytes)));
+  return Outcome::pending;
+}
+
+// Segments arrive in any order, so segmented values are checksummed at the end instead.
+void checksum_received(Command& command, std::uint32_t received, CachedReads& reads) {
+  if (command.segment != 0 || received < kv::kEnvelopeBytes) return;
+  if (!command.fill) {
+    kv::Envelope envelope;
+    if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return;
+    if (envelope.segment_count != 1 || !fits_command(command, envelope)) return;
+    const auto value_size = static_cast<std::uint32_t>(kv::kEnvelopeBytes + envelope.payload_length);
+    if (verify_envelope(command, value_size, envelope) != kv::Mismatch::none) return;
+    command.fill = reads.begin_fill(command.target, envelope.payload_length);
+  }
+  reads.advance(*command.fill, std::min(received - kv::kEnvelopeBytes, command.fill->source.size()));
+}
+
+Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size, CachedReads& reads) {
+  if (result == Outcome::not_found && command.segment != 0) return Outcome::incomplete;
+  if (result != Outcome::ok) return result;
+  kv::Envelope envelope;
+  const kv::Mismatch mismatch = verify_envelope(command, value_size, envelope);
+  if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
+
+  BatchEntry& entry = command.entry();
+  if (command.segment != 0) {
+    return entry.segments->finish_one() ? verify_payload(command, entry.segments->first, reads)
+                                        : Outcome::pending;
+  }
+  entry.value_length = envelope.total_length;
+  if (envelope.total_length > entry.buffer.size()) return Outcome::too_small;
+  // The writer's connection allowed larger transfers than this one does.
+  if (!fits_command(command, envelope)) return Outcome::too_large;
+  if (envelope.segment_count == 1) return verify_payload(command, envelope, reads);
+  entry.segments = std::make_unique<Segments>(envelope);
+  command.queue_segments();
+  return Outcome::pending;
+}
+
+}  // namespace akv::gateway

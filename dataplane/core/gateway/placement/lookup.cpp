@@ -1,0 +1,78 @@
+#include "gateway/placement/lookup.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <utility>
+
+namespace akv::gateway {
+namespace {
+
+// Keys per round. A prefix lookup starts with small windows, because queries beyond the first miss are
+// wasted. The maximum keeps a healthy card far below the lookup timeout.
+constexpr std::size_t kFirstScanWindow = 64;
+constexpr std::size_t kMaxWindow = 1024;
+
+std::optional<Slot> lowest(SlotMask mask) noexcept {
+  return mask != 0 ? std::optional(static_cast<Slot>(std::countr_zero(mask))) : std::nullopt;
+}
+
+}  // namespace
+
+Lookup::Lookup(Goal goal, std::size_t keys, SlotMask cards, std::optional<Slot> first_guess)
+    : goal_(goal),
+      cards_(cards),
+      responsive_(cards),
+      guess_(std::has_single_bit(cards) ? lowest(cards) : first_guess),
+      keys_(keys),
+      scan_window_(kFirstScanWindow) {}
+
+std::optional<Slot> Lookup::holder(std::size_t index) const noexcept {
+  return lowest(keys_[index].holders);
+}
+
+std::size_t Lookup::prefix_length() const noexcept {
+  return static_cast<std::size_t>(std::ranges::find(keys_, 0U, &KeyState::holders) - keys_.begin());
+}
+
+SlotMask Lookup::to_query(std::size_t index) const noexcept {
+  const KeyState& key = keys_[index];
+  return key.holders != 0 && goal_ != Goal::all_holders ? 0 : responsive_ & ~key.queried;
+}
+
+std::vector<Lookup::Query> Lookup::next_round() {
+  for (; position_ < keys_.size() && to_query(position_) == 0; ++position_) {
+    guess_ = holder(position_);
+    if (!guess_ && goal_ == Goal::prefix) return {};
+  }
+  if (position_ == keys_.size()) return {};
+  if (guess_ && contains(to_query(position_), *guess_)) {
+    return queries(mask_of(*guess_), std::exchange(scan_window_, std::min(4 * scan_window_, kMaxWindow)));
+  }
+  // Probes widen so that a chain scattered over many cards does not cost a round trip per key.
+  scan_window_ = kFirstScanWindow;
+  return queries(responsive_, std::exchange(probe_window_, std::min(2 * probe_window_, kMaxWindow)));
+}
+
+std::vector<Lookup::Query> Lookup::queries(SlotMask cards, std::size_t window) {
+  const std::size_t end = std::min(keys_.size(), position_ + (goal_ == Goal::prefix ? window : kMaxWindow));
+  std::vector<Query> round;
+  round.reserve(end - position_);
+  unlocated_ = 0;
+  for (std::size_t index = position_; index < end; ++index) {
+    SlotMask remaining = to_query(index) & cards;
+    if (remaining != 0 && keys_[index].holders == 0) ++unlocated_;
+    for (; remaining != 0; remaining &= remaining - 1)
+      round.push_back({*lowest(remaining), static_cast<std::uint32_t>(index)});
+  }
+  return round;
+}
+
+void Lookup::record(Query query, bool present) noexcept {
+  KeyState& key = keys_[query.index];
+  key.queried |= mask_of(query.slot);
+  if (!present) return;
+  if (key.holders == 0) --unlocated_;
+  key.holders |= mask_of(query.slot);
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,75 @@
+// Plans the Exist commands that locate keys on several cards. A state machine without I/O.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <vector>
+
+#include "gateway/placement/policy.hpp"
+
+namespace akv::gateway {
+
+// Works in rounds of two kinds. A scan queries the card that had the previous key for the following keys. A
+// probe queries all cards for the key at which the scan missed. Consecutive keys are usually on one card, so
+// a lookup costs about keys + cards commands rather than their product.
+class Lookup {
+ public:
+  enum class Goal : std::uint8_t {
+    prefix,       // one holder of each key, up to the first key that has none
+    every_key,    // one holder of each key
+    all_holders,  // every holder of each key
+  };
+  struct Query {
+    Slot slot;
+    std::uint32_t index;
+  };
+
+  // `first_guess` is the card to scan first.
+  Lookup(Goal goal, std::size_t keys, SlotMask cards, std::optional<Slot> first_guess = std::nullopt);
+
+  // Returns the next round's queries, or none if the lookup is complete. Before calling it again, either
+  // round_satisfied() must hold, or each query needs a record() or its card an exclude().
+  [[nodiscard]] std::vector<Query> next_round();
+  void record(Query query, bool present) noexcept;
+  // Marks the key as absent from `cards` without a query.
+  void skip(std::size_t index, SlotMask cards) noexcept { keys_[index].queried |= cards; }
+  // Continues without a card that failed or is slow.
+  void exclude(Slot slot) noexcept { responsive_ &= ~mask_of(slot); }
+  // True if the round's outstanding answers are no longer needed.
+  [[nodiscard]] bool round_satisfied() const noexcept {
+    return goal_ != Goal::all_holders && unlocated_ == 0;
+  }
+
+  [[nodiscard]] SlotMask cards() const noexcept { return cards_; }
+  [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
+  [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
+  [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
+  // True if every card, including excluded ones, has answered for the key.
+  [[nodiscard]] bool all_answered(std::size_t index) const noexcept {
+    return (cards_ & ~keys_[index].queried) == 0;
+  }
+  // Number of leading keys that have a holder.
+  [[nodiscard]] std::size_t prefix_length() const noexcept;
+
+ private:
+  struct KeyState {
+    SlotMask queried{0};
+    SlotMask holders{0};
+  };
+
+  [[nodiscard]] SlotMask to_query(std::size_t index) const noexcept;
+  [[nodiscard]] std::vector<Query> queries(SlotMask cards, std::size_t window);
+
+  Goal goal_;
+  SlotMask cards_;
+  SlotMask responsive_;
+  std::optional<Slot> guess_;
+  std::vector<KeyState> keys_;
+  std::size_t position_{0};   // first key that needs more queries
+  std::size_t unlocated_{0};  // keys of this round without a holder
+  std::size_t scan_window_;
+  std::size_t probe_window_{1};
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,130 @@
+// Base class for work that spans cards. An operation runs in rounds of at most one batch per card.
+#pragma once
+
+#include <array>
+#include <chrono>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/reactor.hpp"
+#include "gateway/io/batch.hpp"
+#include "gateway/placement/lookup.hpp"
+#include "gateway/placement/policy.hpp"
+#include "gateway/protocol/counters.hpp"
+#include "gateway/protocol/limits.hpp"
+
+namespace akv::gateway {
+
+// The cards that were routable and connected when an operation started.
+struct UsableCards {
+  std::shared_ptr<const Routing> routing;
+  SlotMask mask{0};
+  Capacities capacities{};
+};
+
+// Runs batches on cards. Never invokes a batch's callbacks from inside these calls.
+class Dispatcher {
+ public:
+  [[nodiscard]] virtual UsableCards usable_cards() = 0;
+  virtual void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) = 0;
+  // Makes the batch finish without waiting for its card.
+  virtual void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) = 0;
+
+ protected:
+  ~Dispatcher() = default;
+};
+
+// The resources of the worker on which an operation runs.
+struct OperationContext {
+  Reactor& reactor;
+  Dispatcher& dispatcher;
+  const Limits& limits;
+  Counters& counters;
+  LocationHints& hints;
+};
+
+// Its outstanding batches keep an operation alive, so its steps may capture `this`. Not thread-safe.
+class Operation : public std::enable_shared_from_this<Operation> {
+ public:
+  virtual ~Operation() = default;
+  Operation(const Operation&) = delete;
+  Operation& operator=(const Operation&) = delete;
+
+  // Finishes as soon as possible and keeps the results obtained so far.
+  void abort(Outcome reason);
+
+ protected:
+  using Step = std::function<void()>;
+  using BatchHandler = std::function<void(Slot, const Batch&)>;
+
+  // `use_cache`: whether the read cache may answer in place of a card.
+  Operation(const OperationContext& context, UsableCards cards, std::shared_ptr<const Keyspace> keyspace,
+            std::uint64_t session_id, bool use_cache);
+
+  // Called once. `abort_reason` is set if the operation did not run to its end.
+  virtual void on_finished(std::optional<Outcome> abort_reason) = 0;
+  // Called after on_finished() if has_late_batches() was true then, once all buffers are free.
+  virtual void on_released() {}
+  // Called for each key that a lookup finds.
+  virtual void on_located(const BatchEntry& /*entry*/) {}
+
+  void finish();
+  // Replaces the deadline, at which the operation aborts.
+  void set_timeout(std::chrono::nanoseconds timeout);
+
+  // The next round's batch for a card. The caller adds at least one entry.
+  [[nodiscard]] Batch& batch_for(Slot slot, Op op);
+  // Submits those batches, calls `on_batch` as each one finishes, and then `next` unless aborted.
+  void run_round(BatchHandler on_batch, Step next);
+  // Runs `plan` over `keys` and then calls `next` unless aborted. lookup() has the result.
+  void run_lookup(std::vector<kv::EngineKey> keys, Lookup plan, Step next);
+  // The hinted card of the last key that has a hint. It is the most likely to hold the earlier keys too.
+  [[nodiscard]] std::optional<Slot> likely_card(const std::vector<kv::EngineKey>& keys) const noexcept;
+
+  [[nodiscard]] const Lookup& lookup() const noexcept { return lookup_; }
+  [[nodiscard]] const OperationContext& context() const noexcept { return context_; }
+  [[nodiscard]] const UsableCards& cards() const noexcept { return cards_; }
+  [[nodiscard]] std::uint64_t hash_of(const kv::EngineKey& key) const noexcept {
+    return placement_hash(keyspace_->id, key);
+  }
+  [[nodiscard]] bool finished() const noexcept { return finished_; }
+  [[nodiscard]] bool has_late_batches() const noexcept { return late_batches_ != 0; }
+
+ private:
+  void batch_finished(Slot slot, const Batch& batch);
+  void batch_released();
+  void cancel_round(Outcome reason);
+  void continue_lookup();
+  void record_lookup(Slot slot, const Batch& batch);
+  void arm_lookup_timer(std::chrono::nanoseconds interval, int intervals_left);
+
+  const OperationContext& context_;
+  UsableCards cards_;
+  std::shared_ptr<const Keyspace> keyspace_;
+  std::uint64_t session_id_;
+  bool use_cache_;
+
+  std::array<std::shared_ptr<Batch>, kSlots> next_round_;
+  std::array<std::weak_ptr<Batch>, kSlots> cancellable_;
+  std::size_t running_batches_{0};
+  std::size_t late_batches_{0};
+  BatchHandler on_batch_;
+  Step after_round_;
+
+  std::vector<kv::EngineKey> lookup_keys_;
+  Lookup lookup_{Lookup::Goal::prefix, 0, 0};
+  Step after_lookup_;
+  TimerId lookup_timer_{0};
+
+  TimePoint deadline_{};
+  TimerId deadline_timer_{0};
+  std::optional<Outcome> abort_reason_;
+  bool finished_{false};
+};
+
+}  // namespace akv::gateway

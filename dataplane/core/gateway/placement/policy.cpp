@@ -1,0 +1,99 @@
+#include "gateway/placement/policy.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+
+#include "base/bytes.hpp"
+#include "kv/hashing.hpp"
+
+namespace akv::gateway {
+namespace {
+
+// A prefix earns a copy after 16 branches, or once 8 times its own length has been appended to it. The first
+// term spreads a long system prompt early. The second spreads short prefixes, which are cheap to copy.
+constexpr std::size_t kCopyPrice = 128;
+constexpr std::size_t kBranchesPerCopy = 16;
+constexpr std::size_t kAppendedPerCopiedBlock = 8;
+
+// A uniform number in (0, 1).
+double uniform_draw(std::uint64_t hash, std::string_view serial) noexcept {
+  for (const char character : serial)
+    hash = kv::mix64(hash, static_cast<unsigned char>(character));
+  return std::ldexp(static_cast<double>(hash >> 12U) + 0.5, -52);
+}
+
+}  // namespace
+
+const RoutableCard* Routing::find(std::string_view serial) const noexcept {
+  for (const auto& card : routable) {
+    if (card && card->serial == serial) return &*card;
+  }
+  return nullptr;
+}
+
+std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& key) noexcept {
+  auto hash = load_le<std::uint64_t>(keyspace.data());
+  for (std::size_t offset = 0; offset < key.size(); offset += sizeof hash)
+    hash = kv::fmix(hash ^ load_le<std::uint64_t>(key.data() + offset));
+  return hash;
+}
+
+Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing,
+                 const Capacities& capacities) noexcept {
+  // A card that reports no capacity is weighted like the largest one.
+  const std::uint64_t fallback = std::max<std::uint64_t>(1, std::ranges::max(capacities));
+  Slot best = 0;
+  double best_score = 0;
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (!contains(candidates, slot)) continue;
+    const auto weight = static_cast<double>(capacities[slot] != 0 ? capacities[slot] : fallback);
+    const double score = weight / -std::log(uniform_draw(hash, routing.routable[slot]->serial));
+    if (score > best_score) {
+      best = slot;
+      best_score = score;
+    }
+  }
+  return best;
+}
+
+// Returns a cell without slot or credit if another key occupies the position.
+LocationHints::Cell LocationHints::load(std::uint64_t hash) const noexcept {
+  const auto tag = static_cast<std::uint16_t>(hash >> 48U | 1U);
+  const auto cell = std::bit_cast<Cell>(cells_[hash % kCells].load(std::memory_order_relaxed));
+  return cell.tag == tag ? cell : Cell{.tag = tag, .slot = kSlots, .credit = 0};
+}
+
+void LocationHints::store(std::uint64_t hash, Cell cell) noexcept {
+  cells_[hash % kCells].store(std::bit_cast<std::uint32_t>(cell), std::memory_order_relaxed);
+}
+
+std::optional<Slot> LocationHints::find(std::uint64_t hash, SlotMask cards) const noexcept {
+  const Slot slot = load(hash).slot;
+  return contains(cards, slot) ? std::optional(slot) : std::nullopt;
+}
+
+void LocationHints::remember(std::uint64_t hash, Slot slot) noexcept {
+  Cell cell = load(hash);
+  if (cell.slot == slot) return;  // keeps the cache line shared between workers
+  cell.slot = slot;
+  store(hash, cell);
+}
+
+bool LocationHints::earn_copy(std::uint64_t hash, std::size_t prefix_blocks,
+                              std::size_t new_blocks) noexcept {
+  const std::size_t earned =
+      kCopyPrice / kBranchesPerCopy + kCopyPrice * new_blocks / (kAppendedPerCopiedBlock * prefix_blocks);
+  Cell cell = load(hash);
+  cell.credit = static_cast<std::uint8_t>(std::min(kCopyPrice, cell.credit + earned));
+  store(hash, cell);
+  return cell.credit == kCopyPrice;
+}
+
+void LocationHints::spend_copy(std::uint64_t hash) noexcept {
+  Cell cell = load(hash);
+  cell.credit = 0;
+  store(hash, cell);
+}
+
+}  // namespace akv::gateway

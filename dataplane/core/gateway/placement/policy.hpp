@@ -1,0 +1,91 @@
+// The placement rules, free of I/O. docs/design/placement.md explains them.
+#pragma once
+
+#include <array>
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "gateway/cache/block_id.hpp"
+#include "kv/keys.hpp"
+
+namespace akv::gateway {
+
+inline constexpr std::size_t kSlots = 8;
+
+using Slot = std::uint8_t;
+using SlotMask = unsigned;  // bit i stands for the card in slot i
+
+[[nodiscard]] constexpr SlotMask mask_of(Slot slot) noexcept {
+  return 1U << slot;
+}
+[[nodiscard]] constexpr bool contains(SlotMask mask, Slot slot) noexcept {
+  return (mask & mask_of(slot)) != 0;
+}
+
+// If any field changes, the card may hold different data than before.
+struct RoutableCard {
+  std::string serial;
+  std::string nqn;
+  std::string uuid;
+
+  bool operator==(const RoutableCard&) const = default;
+};
+
+// The part of a slot plan that workers use. Immutable, and replaced as a whole.
+struct Routing {
+  std::uint32_t num_dbs{1};
+  std::array<std::optional<RoutableCard>, kSlots> routable;
+  SlotMask planned{0};  // includes cards that are sick or absent
+
+  // Returns null if the card is not routable.
+  [[nodiscard]] const RoutableCard* find(std::string_view serial) const noexcept;
+};
+
+// Bytes per slot; 0 if unknown.
+using Capacities = std::array<std::uint64_t, kSlots>;
+
+// A fast hash of a key in its namespace. Every gateway computes the same value.
+[[nodiscard]] std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& key) noexcept;
+
+// Picks one of `candidates` (not empty) with a probability proportional to its capacity, by weighted
+// rendezvous hashing (Schindelhauer and Schomaker, 2005). The choice depends on serials, not on slots.
+[[nodiscard]] Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing,
+                               const Capacities& capacities) noexcept;
+
+// A fixed-size, lossy table from placement_hash() to the card that last had the key. Thread-safe. A lost or
+// wrong hint costs a round trip and never a hit.
+class LocationHints {
+ public:
+  LocationHints() : cells_(kCells) {}
+
+  // Returns the hinted card if it is one of `cards`.
+  [[nodiscard]] std::optional<Slot> find(std::uint64_t hash, SlotMask cards) const noexcept;
+  void remember(std::uint64_t hash, Slot slot) noexcept;
+
+  // Records that `new_blocks` were appended to the prefix of `prefix_blocks` (>= 1) that ends with this key.
+  // Returns true once the prefix has earned a copy on another card.
+  [[nodiscard]] bool earn_copy(std::uint64_t hash, std::size_t prefix_blocks,
+                               std::size_t new_blocks) noexcept;
+  void spend_copy(std::uint64_t hash) noexcept;
+
+ private:
+  static constexpr std::size_t kCells = std::size_t{1} << 20U;
+
+  struct Cell {
+    std::uint16_t tag;  // 0 marks an empty cell
+    Slot slot;
+    std::uint8_t credit;
+  };
+
+  [[nodiscard]] Cell load(std::uint64_t hash) const noexcept;
+  void store(std::uint64_t hash, Cell cell) noexcept;
+
+  std::vector<std::atomic<std::uint32_t>> cells_;
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,142 @@
+#include "gateway/placement/prefix_copier.hpp"
+
+#include <algorithm>
+#include <optional>
+#include <utility>
+
+#include "gateway/protocol/heap_buffer.hpp"
+
+namespace akv::gateway {
+namespace {
+
+constexpr std::size_t kMaxJobs = 64;
+constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
+constexpr std::size_t kChunkBlocks = 256;
+// No session has this id, so copies get one session's share of a card.
+constexpr std::uint64_t kCopySession = 0;
+
+}  // namespace
+
+// Finds the blocks that the target lacks, then reads and writes them one chunk at a time.
+class PrefixCopier::CopyOperation final : public Operation {
+ public:
+  CopyOperation(PrefixCopier& copier, const CopyJob& job)
+      : Operation(copier.context_, job.cards, job.keyspace, kCopySession, /*use_cache=*/false),
+        copier_(copier),
+        job_(job),
+        block_bytes_(job.block_bytes) {}
+
+  void start() {
+    set_timeout(context().limits.io_timeout);
+    run_lookup(job_.keys, Lookup(Lookup::Goal::every_key, job_.keys.size(), mask_of(job_.target)), [this] {
+      failed_ = lookup().responsive() == 0;
+      for (std::uint32_t i = 0; i < job_.keys.size(); ++i) {
+        if (lookup().holders(i) == 0) missing_.push_back(i);
+      }
+      read_chunk();
+    });
+  }
+
+ private:
+  struct Block {
+    std::uint32_t index;
+    std::optional<std::uint64_t> generation;  // before the read
+    std::span<std::byte> value;               // empty until it is read
+  };
+
+  [[nodiscard]] std::optional<std::uint64_t> generation_of(std::uint32_t index) const {
+    return copier_.generations_.current(copier_.generations_.hash(job_.keys[index]));
+  }
+
+  void read_chunk() {
+    // A late command implies a failure, so the buffer is never replaced while a card can access it.
+    if (failed_ || missing_.empty()) return finish();
+    const std::size_t count =
+        std::clamp<std::size_t>(kChunkBytes / block_bytes_, 1, std::min(kChunkBlocks, missing_.size()));
+    buffer_.reset();
+    buffer_ = HeapBuffer::make(copier_.memory_, count * block_bytes_);
+    failed_ = buffer_ == nullptr;
+    if (failed_) return finish();
+
+    set_timeout(2 * default_timeout(context().limits, count * block_bytes_));
+    chunk_.clear();
+    for (std::uint32_t i = 0; i < count; ++i) {
+      const std::uint32_t index = missing_.front();
+      missing_.pop_front();
+      chunk_.push_back({index, generation_of(index), {}});
+      batch_for(job_.sources[index], Op::get).add(job_.keys[index], i).buffer =
+          buffer_->bytes().subspan(i * block_bytes_, block_bytes_);
+    }
+    run_round([this](Slot, const Batch& batch) { record_reads(batch); }, [this] { write_chunk(); });
+  }
+
+  void record_reads(const Batch& batch) {
+    for (const BatchEntry& entry : batch.entries) {
+      if (entry.outcome == Outcome::ok) {
+        chunk_[entry.tag].value = entry.buffer.first(entry.value_length);
+      } else if (entry.outcome == Outcome::too_small) {
+        block_bytes_ = std::max<std::size_t>(block_bytes_, entry.value_length);
+        missing_.push_front(chunk_[entry.tag].index);
+      } else {
+        failed_ = true;
+      }
+    }
+  }
+
+  void write_chunk() {
+    for (const Block& block : chunk_) {
+      // Do not bring back a value that was deleted or replaced during the read.
+      const bool unchanged = block.generation && block.generation == generation_of(block.index);
+      if (block.value.empty() || !unchanged) continue;
+      batch_for(job_.target, Op::put).add(job_.keys[block.index], block.index).buffer = block.value;
+    }
+    run_round([this](Slot, const Batch& batch) { record_writes(batch); }, [this] { read_chunk(); });
+  }
+
+  void record_writes(const Batch& batch) {
+    const auto stored =
+        static_cast<std::size_t>(std::ranges::count(batch.entries, Outcome::ok, &Entry::outcome));
+    context().counters.add(Counter::prefix_blocks_copied, stored);
+    failed_ = failed_ || stored != batch.entries.size();
+  }
+
+  void on_finished(std::optional<Outcome> abort_reason) override {
+    if (failed_ || abort_reason) context().counters.add(Counter::prefix_copies_failed);
+    copier_.job_finished();
+  }
+
+  PrefixCopier& copier_;
+  const CopyJob& job_;  // valid until on_finished()
+  std::size_t block_bytes_;
+  std::deque<std::uint32_t> missing_;
+  std::vector<Block> chunk_;
+  std::shared_ptr<HeapBuffer> buffer_;
+  bool failed_{false};
+};
+
+PrefixCopier::PrefixCopier(const OperationContext& context, const Generations& generations,
+                           arena::Budget& memory, std::atomic<std::uint64_t>& pending)
+    : context_(context), generations_(generations), memory_(memory), pending_(pending) {}
+
+void PrefixCopier::add(CopyJob job) {
+  const auto same = [&job](const CopyJob& other) {
+    return other.target == job.target && other.keyspace->id == job.keyspace->id && other.keys == job.keys;
+  };
+  if (job.keys.empty() || std::ranges::any_of(jobs_, same)) return;
+  if (jobs_.size() == kMaxJobs) return context_.counters.add(Counter::prefix_copies_failed);
+  jobs_.push_back(std::move(job));
+  pending_.fetch_add(1, std::memory_order_relaxed);
+  if (jobs_.size() == 1) start_next();
+}
+
+void PrefixCopier::start_next() {
+  std::make_shared<CopyOperation>(*this, jobs_.front())->start();
+}
+
+void PrefixCopier::job_finished() {
+  jobs_.pop_front();
+  pending_.fetch_sub(1, std::memory_order_relaxed);
+  if (!jobs_.empty()) start_next();
+}
+
+}  // namespace akv::gateway

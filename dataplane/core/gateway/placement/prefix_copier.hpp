@@ -1,0 +1,49 @@
+// Copies a dialog's prefix to the card that has its newest blocks, so that the dialog is whole there.
+#pragma once
+
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <vector>
+
+#include "arena/budget.hpp"
+#include "gateway/placement/operation.hpp"
+
+namespace akv::gateway {
+
+struct CopyJob {
+  UsableCards cards;
+  std::shared_ptr<const Keyspace> keyspace;
+  Slot target{0};
+  std::vector<kv::EngineKey> keys;  // in prompt order; those already on the target are skipped
+  std::vector<Slot> sources;        // one per key
+  std::size_t block_bytes{0};       // an estimate, because Exist reports no length
+};
+
+// Runs one job at a time in the background. Copies are best effort: a dialog that is split over cards is
+// still found, and its next PUT queues the copy again. One per worker.
+class PrefixCopier {
+ public:
+  // `memory` pays for the bounce buffers. `pending` counts the queued and running jobs of all workers.
+  PrefixCopier(const OperationContext& context, const Generations& generations, arena::Budget& memory,
+               std::atomic<std::uint64_t>& pending);
+
+  // Drops the job if it is a duplicate or the queue is full.
+  void add(CopyJob job);
+
+ private:
+  class CopyOperation;
+
+  void start_next();
+  void job_finished();
+
+  const OperationContext& context_;
+  const Generations& generations_;
+  arena::Budget& memory_;
+  std::atomic<std::uint64_t>& pending_;
+  std::deque<CopyJob> jobs_;  // the first one is running
+};
+
+}  // namespace akv::gateway

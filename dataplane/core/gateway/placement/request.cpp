@@ -1,0 +1,134 @@
+#include "gateway/placement/request.hpp"
+
+namespace akv::gateway {
+namespace {
+
+Counter mismatch_counter(kv::Mismatch mismatch) noexcept {
+  switch (mismatch) {
+    case kv::Mismatch::short_value:
+      return Counter::miss_envelope_short;
+    case kv::Mismatch::magic:
+      return Counter::miss_envelope_magic;
+    case kv::Mismatch::version:
+      return Counter::miss_envelope_version;
+    case kv::Mismatch::envelope_crc:
+      return Counter::miss_envelope_crc;
+    case kv::Mismatch::wrong_namespace:
+      return Counter::miss_envelope_namespace;
+    case kv::Mismatch::wrong_key:
+      return Counter::miss_envelope_key;
+    case kv::Mismatch::wrong_segment:
+      return Counter::miss_envelope_segment;
+    case kv::Mismatch::wrong_length:
+      return Counter::miss_envelope_length;
+    default:
+      return Counter::miss_payload_crc;
+  }
+}
+
+struct FailureCounters {
+  Counter get{Counter::miss_card_error};
+  Counter put{Counter::lost_card_error};
+};
+
+FailureCounters failure_counters(const Entry& entry) noexcept {
+  switch (entry.outcome) {
+    case Outcome::not_found:
+      return {.get = Counter::miss_not_found};
+    case Outcome::invalid:
+      return {.get = mismatch_counter(entry.mismatch)};
+    case Outcome::incomplete:
+      return {.get = Counter::miss_incomplete};
+    case Outcome::too_large:
+      return {.get = Counter::miss_too_large};
+    case Outcome::no_space:
+      return {.put = Counter::lost_no_space};
+    case Outcome::no_card:
+      return {Counter::miss_no_card, Counter::lost_no_card};
+    case Outcome::timeout:
+      return {Counter::miss_timeout, Counter::lost_timeout};
+    case Outcome::disconnected:
+      return {Counter::miss_disconnected, Counter::lost_disconnected};
+    case Outcome::deadline:
+      return {Counter::miss_deadline, Counter::lost_deadline};
+    case Outcome::cancelled:
+      return {Counter::miss_cancelled, Counter::lost_cancelled};
+    case Outcome::quarantined:
+      return {Counter::miss_quarantined, Counter::lost_quarantined};
+    case Outcome::memory_lost:
+      return {Counter::miss_memory_lost, Counter::lost_memory_lost};
+    default:
+      return {};
+  }
+}
+
+void count_get(const Entry& entry, bool delivered, Counters& counters) noexcept {
+  counters.add(Counter::gets);
+  if (entry.served_by == ServedBy::cache) counters.add(Counter::cache_hits);
+  if (entry.served_by == ServedBy::concurrent_get) counters.add(Counter::gets_shared);
+  if (entry.outcome == Outcome::bad_buffer) return counters.add(Counter::bad_buffers);
+  if (entry.outcome == Outcome::too_small) return counters.add(Counter::gets_too_small);
+  if (entry.outcome == Outcome::ok && delivered) {
+    counters.add(Counter::hits);
+    counters.add(Counter::bytes_read, entry.value_length);
+  } else {
+    counters.add(Counter::misses);
+    counters.add(entry.outcome == Outcome::ok ? Counter::miss_cancelled : failure_counters(entry).get);
+  }
+}
+
+void count_put(const Entry& entry, Counters& counters) noexcept {
+  counters.add(Counter::puts);
+  if (entry.outcome == Outcome::bad_buffer) return counters.add(Counter::bad_buffers);
+  if (entry.outcome == Outcome::too_large) return counters.add(Counter::puts_too_large);
+  if (entry.outcome == Outcome::ok) {
+    counters.add(Counter::stored);
+    counters.add(Counter::bytes_written, entry.buffer.size());
+  } else {
+    counters.add(Counter::lost_puts);
+    counters.add(failure_counters(entry).put);
+  }
+}
+
+void count_exists(const Entry& entry, Counters& counters) noexcept {
+  counters.add(Counter::exists_keys);
+  if (entry.outcome == Outcome::ok) {
+    counters.add(Counter::exists_present);
+    if (entry.served_by == ServedBy::cache) counters.add(Counter::exists_cached);
+  } else if (entry.outcome != Outcome::not_found) {
+    counters.add(Counter::exists_unanswered);
+  }
+}
+
+}  // namespace
+
+const arena::Region* Request::broken_region() const noexcept {
+  for (const auto& region : regions) {
+    if (region->broken()) return region.get();
+  }
+  return nullptr;
+}
+
+void count_outcomes(const Request& request, Counters& counters) noexcept {
+  const bool delivered = request.sink != nullptr && request.broken_region() == nullptr;
+  if (request.inline_values != nullptr) counters.add(Counter::inline_entries, request.entries.size());
+  for (const Entry& entry : request.entries) {
+    switch (request.op) {
+      case Op::get:
+        count_get(entry, delivered, counters);
+        break;
+      case Op::put:
+        count_put(entry, counters);
+        break;
+      case Op::exists:
+        count_exists(entry, counters);
+        break;
+      case Op::remove:
+        counters.add(Counter::deletes);
+        if (entry.outcome != Outcome::ok) counters.add(Counter::deletes_failed);
+        break;
+    }
+  }
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,364 @@
+#include "gateway/placement/router.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <optional>
+#include <utility>
+#include <vector>
+
+namespace akv::gateway {
+
+// An operation on behalf of a client request.
+class RequestOperation : public Operation {
+ public:
+  // Placing a PUT depends on what the cards hold, so its lookups bypass the read cache.
+  RequestOperation(const OperationContext& context, const std::shared_ptr<Request>& request)
+      : Operation(context, context.dispatcher.usable_cards(), request->keyspace, request->session_id,
+                  /*use_cache=*/request->op != Op::put),
+        request_(request) {}
+
+  void start() {
+    request_->operation = weak_from_this();
+    if (cards().mask == 0 || std::ranges::all_of(entries(), &Entry::resolved)) return abort(Outcome::no_card);
+    set_timeout(request_->timeout);
+    run();
+  }
+
+ protected:
+  virtual void run() = 0;
+
+  void on_finished(std::optional<Outcome> abort_reason) override {
+    for (Entry& entry : entries()) {
+      if (!entry.resolved()) entry.outcome = abort_reason.value_or(Outcome::not_found);
+      entry.late = entry.late && has_late_batches();
+    }
+    count_outcomes(*request_, context().counters);
+    if (request_->sink != nullptr) request_->sink->request_finished(*request_);
+    if (request_->sink != nullptr && !has_late_batches()) request_->sink->request_released(*request_);
+  }
+
+  void on_released() override {
+    context().counters.add(Counter::late_releases);
+    if (request_->sink != nullptr) request_->sink->request_released(*request_);
+  }
+
+  [[nodiscard]] const Request& request() const noexcept { return *request_; }
+  [[nodiscard]] std::vector<Entry>& entries() const noexcept { return request_->entries; }
+
+  [[nodiscard]] std::optional<Slot> only_card() const noexcept {
+    if (!std::has_single_bit(cards().mask)) return std::nullopt;
+    return static_cast<Slot>(std::countr_zero(cards().mask));
+  }
+
+  // Looks up the request's prefix followed by its own keys.
+  void look_up_chain(Lookup::Goal goal, Step next) {
+    std::vector<kv::EngineKey> keys = request_->prefix;
+    keys.reserve(keys.size() + entries().size());
+    for (const Entry& entry : entries())
+      keys.push_back(entry.key);
+    Lookup plan(goal, keys.size(), cards().mask, likely_card(keys));
+    run_lookup(std::move(keys), std::move(plan), std::move(next));
+  }
+
+  // Adds an entry of the request to the next round.
+  void send_to(Slot slot, std::uint32_t index) {
+    const Entry& entry = entries()[index];
+    BatchEntry& added = batch_for(slot, request_->op).add(entry.key, index);
+    added.buffer = entry.buffer;
+    added.region = entry.region;
+  }
+
+  void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }
+
+ private:
+  std::shared_ptr<Request> request_;
+};
+
+namespace {
+
+class ExistsOperation final : public RequestOperation {
+ public:
+  using RequestOperation::RequestOperation;
+
+ private:
+  [[nodiscard]] bool prefix_only() const noexcept { return request().header.status == wire::kPrefixOnly; }
+
+  void run() override {
+    look_up_chain(prefix_only() ? Lookup::Goal::prefix : Lookup::Goal::every_key, [this] { finish(); });
+  }
+
+  void on_located(const BatchEntry& result) override { copy_result(result); }
+
+  void on_finished(std::optional<Outcome> abort_reason) override {
+    bool past_prefix = false;
+    for (std::size_t i = 0; i < entries().size(); ++i) {
+      Entry& entry = entries()[i];
+      if (past_prefix) {
+        entry.outcome = Outcome::not_found;
+      } else if (!entry.resolved() && cards().mask != 0) {
+        entry.outcome = lookup().all_answered(i) ? Outcome::not_found : Outcome::timeout;
+        past_prefix = prefix_only();
+      }
+    }
+    RequestOperation::on_finished(abort_reason);
+  }
+};
+
+// Reads each block from its hinted card. Blocks without a hint, and blocks whose read fails, are looked up
+// on the cards not tried yet.
+class GetOperation final : public RequestOperation {
+ public:
+  using RequestOperation::RequestOperation;
+
+ private:
+  struct Location {
+    Slot slot;
+    std::uint32_t index;
+  };
+
+  void run() override {
+    responsive_ = cards().mask;
+    tried_.resize(entries().size());
+    for (std::uint32_t i = 0; i < entries().size(); ++i) {
+      if (entries()[i].resolved()) continue;
+      const auto slot =
+          only_card() ? only_card() : context().hints.find(hash_of(entries()[i].key), cards().mask);
+      if (slot) {
+        located_.push_back({*slot, i});
+      } else {
+        unlocated_.push_back(i);
+      }
+    }
+    locate();
+  }
+
+  void locate() {
+    if (unlocated_.empty()) return read();
+    std::vector<kv::EngineKey> keys;
+    Lookup plan(Lookup::Goal::every_key, unlocated_.size(), cards().mask);
+    for (const std::uint32_t index : unlocated_) {
+      plan.skip(keys.size(), tried_[index] | ~responsive_);
+      keys.push_back(entries()[index].key);
+    }
+    run_lookup(std::move(keys), std::move(plan), [this] {
+      responsive_ &= lookup().responsive();
+      for (std::size_t i = 0; i < unlocated_.size(); ++i) {
+        Entry& entry = entries()[unlocated_[i]];
+        if (const auto slot = lookup().holder(i)) {
+          located_.push_back({*slot, unlocated_[i]});
+        } else if (!entry.resolved()) {
+          entry.outcome = lookup().all_answered(i) ? Outcome::not_found : Outcome::timeout;
+        }
+      }
+      unlocated_.clear();
+      read();
+    });
+  }
+
+  void read() {
+    if (located_.empty()) return finish();
+    // In prompt order, so that a GET cut short by its deadline has read a usable prefix.
+    std::ranges::sort(located_, {}, &Location::index);
+    for (const auto& [slot, index] : std::exchange(located_, {}))
+      send_to(slot, index);
+    run_round([this](Slot slot, const Batch& batch) { record_reads(slot, batch); },
+              [this] { remove_invalid(); });
+  }
+
+  void record_reads(Slot slot, const Batch& batch) {
+    for (const BatchEntry& result : batch.entries) {
+      copy_result(result);
+      if (result.outcome == Outcome::ok || result.outcome == Outcome::too_small) continue;
+      const bool invalid = result.outcome == Outcome::invalid || result.outcome == Outcome::incomplete;
+      if (invalid && result.served_by == ServedBy::card) invalid_.push_back({slot, result.tag});
+      tried_[result.tag] |= mask_of(slot);
+      const bool buffer_usable = !result.late && result.outcome != Outcome::memory_lost;
+      if (buffer_usable && (responsive_ & ~tried_[result.tag]) != 0) unlocated_.push_back(result.tag);
+    }
+  }
+
+  // Left in place, an unreadable value would be reported as present and never be stored again.
+  void remove_invalid() {
+    for (const auto& [slot, index] : std::exchange(invalid_, {}))
+      batch_for(slot, Op::remove).add(entries()[index].key, index);
+    const auto count_removed = [this](Slot, const Batch& batch) {
+      const auto removed = std::ranges::count(batch.entries, Outcome::ok, &Entry::outcome);
+      context().counters.add(Counter::invalid_values_removed, static_cast<std::uint64_t>(removed));
+    };
+    run_round(count_removed, [this] { locate(); });
+  }
+
+  SlotMask responsive_{0};
+  std::vector<SlotMask> tried_;  // per entry
+  std::vector<std::uint32_t> unlocated_;
+  std::vector<Location> located_;
+  std::vector<Location> invalid_;
+};
+
+// Any card may have a copy, so a key is gone only if every planned card confirms it.
+class DeleteOperation final : public RequestOperation {
+ public:
+  using RequestOperation::RequestOperation;
+
+ private:
+  void run() override {
+    const bool all_usable = (cards().routing->planned & ~cards().mask) == 0;
+    for (std::uint32_t i = 0; i < entries().size(); ++i) {
+      entries()[i].outcome = all_usable ? Outcome::ok : Outcome::no_card;
+      for (Slot slot = 0; slot < kSlots; ++slot) {
+        if (contains(cards().mask, slot)) send_to(slot, i);
+      }
+    }
+    const auto record_failures = [this](Slot, const Batch& batch) {
+      for (const BatchEntry& result : batch.entries) {
+        if (result.outcome != Outcome::ok) copy_result(result);
+      }
+    };
+    run_round(record_failures, [this] { finish(); });
+  }
+};
+
+}  // namespace
+
+// Stores all entries on one card: normally the one that has the longest stored prefix of their chain.
+class Router::PutOperation final : public RequestOperation {
+ public:
+  PutOperation(Router& router, const std::shared_ptr<Request>& request)
+      : RequestOperation(router.context_, request), router_(router) {}
+
+ private:
+  void run() override {
+    if (const auto slot = only_card()) return store(*slot);
+    // A lookup cannot see blocks that are still being written, so a PUT that continues a running one follows
+    // it.
+    const auto predecessor = request().prefix.empty() ? nullptr : running_put(request().prefix.back());
+    const auto self = std::static_pointer_cast<PutOperation>(shared_from_this());
+    router_.running_puts_[hash_of(entries().back().key)] = self;
+    if (predecessor == nullptr) return find_prefix();
+    if (predecessor->target_) return follow(*predecessor);
+    predecessor->successors_.push_back(self);
+  }
+
+  [[nodiscard]] std::shared_ptr<PutOperation> running_put(const kv::EngineKey& last_key) const {
+    const auto found = router_.running_puts_.find(hash_of(last_key));
+    return found != router_.running_puts_.end() ? found->second.lock() : nullptr;
+  }
+
+  void follow(const PutOperation& predecessor) {
+    if (finished()) return;
+    const auto target = predecessor.target_;
+    if (target && predecessor.cards().routing == cards().routing && contains(cards().mask, *target))
+      return store(*target);
+    find_prefix();
+  }
+
+  void find_prefix() {
+    look_up_chain(Lookup::Goal::prefix, [this] {
+      const std::size_t found = lookup().prefix_length();
+      const auto& prefix = request().prefix;
+      const SlotMask candidates = lookup().responsive() != 0 ? lookup().responsive() : cards().mask;
+      if (found == 0 || found < prefix.size()) {
+        // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
+        const auto previous =
+            prefix.empty() ? std::nullopt : context().hints.find(hash_of(prefix.back()), candidates);
+        return store(previous ? *previous : choose(entries().front().key, candidates));
+      }
+      for (std::size_t i = 0; i < prefix.size(); ++i)
+        prefix_holders_.push_back(lookup().holders(i));
+      if (found == chain_length()) return store(*lookup().holder(found - 1));
+      run_lookup({chain_key(found - 1)}, Lookup(Lookup::Goal::all_holders, 1, candidates),
+                 [this, found] { store(choose_for_extension(found)); });
+    });
+  }
+
+  // Chooses among the cards that have the chain's first `found` keys, or adds one if that prefix is popular.
+  [[nodiscard]] Slot choose_for_extension(std::size_t found) {
+    const kv::EngineKey& first_new = chain_key(found);
+    const SlotMask holders = lookup().holders(0);
+    const Slot preferred =
+        choose(first_new, lookup().responsive() != 0 ? lookup().responsive() : lookup().cards());
+    const std::uint64_t branch_point = hash_of(chain_key(found - 1));
+    const bool copy_earned = context().hints.earn_copy(branch_point, found, chain_length() - found);
+    if (holders == 0 || contains(holders, preferred)) return preferred;
+    if (!copy_earned) return choose(first_new, holders);
+    context().hints.spend_copy(branch_point);
+    return preferred;
+  }
+
+  void store(Slot target) {
+    target_ = target;
+    std::size_t block_bytes = 0;
+    for (std::uint32_t i = 0; i < entries().size(); ++i) {
+      if (entries()[i].resolved()) continue;
+      send_to(target, i);
+      block_bytes = std::max(block_bytes, entries()[i].buffer.size());
+    }
+    const auto record_writes = [this](Slot slot, const Batch& batch) {
+      for (const BatchEntry& result : batch.entries) {
+        copy_result(result);
+        if (result.outcome == Outcome::ok) context().hints.remember(hash_of(result.key), slot);
+      }
+    };
+    run_round(record_writes, [this] { finish(); });
+    copy_prefix(target, block_bytes);
+    resume_successors();
+  }
+
+  void copy_prefix(Slot target, std::size_t block_bytes) {
+    CopyJob job{.cards = cards(),
+                .keyspace = request().keyspace,
+                .target = target,
+                .keys = {},
+                .sources = {},
+                .block_bytes = block_bytes};
+    for (std::size_t i = 0; i < prefix_holders_.size(); ++i) {
+      if (contains(prefix_holders_[i], target)) continue;
+      job.keys.push_back(request().prefix[i]);
+      job.sources.push_back(static_cast<Slot>(std::countr_zero(prefix_holders_[i])));
+    }
+    router_.copier_.add(std::move(job));
+  }
+
+  void resume_successors() {
+    for (const auto& successor : std::exchange(successors_, {}))
+      successor->follow(*this);
+  }
+
+  void on_finished(std::optional<Outcome> abort_reason) override {
+    if (running_put(entries().back().key).get() == this)
+      router_.running_puts_.erase(hash_of(entries().back().key));
+    resume_successors();
+    RequestOperation::on_finished(abort_reason);
+  }
+
+  [[nodiscard]] Slot choose(const kv::EngineKey& key, SlotMask candidates) const noexcept {
+    return choose_card(hash_of(key), candidates, *cards().routing, cards().capacities);
+  }
+  [[nodiscard]] std::size_t chain_length() const noexcept {
+    return request().prefix.size() + entries().size();
+  }
+  [[nodiscard]] const kv::EngineKey& chain_key(std::size_t index) const noexcept {
+    const auto& prefix = request().prefix;
+    return index < prefix.size() ? prefix[index] : entries()[index - prefix.size()].key;
+  }
+
+  Router& router_;
+  std::optional<Slot> target_;
+  std::vector<SlotMask> prefix_holders_;                   // empty unless the whole prefix was found
+  std::vector<std::shared_ptr<PutOperation>> successors_;  // waiting for target_
+};
+
+void Router::execute(const std::shared_ptr<Request>& request) {
+  switch (request->op) {
+    case Op::put:
+      return std::make_shared<PutOperation>(*this, request)->start();
+    case Op::get:
+      return std::make_shared<GetOperation>(context_, request)->start();
+    case Op::exists:
+      return std::make_shared<ExistsOperation>(context_, request)->start();
+    case Op::remove:
+      return std::make_shared<DeleteOperation>(context_, request)->start();
+  }
+}
+
+}  // namespace akv::gateway

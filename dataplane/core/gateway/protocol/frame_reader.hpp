@@ -1,0 +1,62 @@
+// Splits a session's byte stream into frames.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+
+#include "gateway/protocol/heap_buffer.hpp"
+#include "gateway/protocol/wire.hpp"
+
+namespace akv::gateway {
+
+struct Frame {
+  wire::Header header;
+  std::span<const std::byte> body;    // valid until the reader's next call, or while `owner` lives
+  std::shared_ptr<HeapBuffer> owner;  // set for large bodies
+  bool dropped{false};                // the body was skipped for lack of memory
+};
+
+// A framing error. The connection must be closed.
+struct BadStream {
+  std::string text;
+  std::uint64_t request_id{0};
+};
+
+// Usage: receive into buffer(), pass the byte count to received(), then call next() until it returns nullopt.
+// Bodies larger than the staging buffer are received directly into their own allocation.
+class FrameReader {
+ public:
+  explicit FrameReader(std::shared_ptr<arena::Budget> budget);
+
+  void set_max_body(std::uint32_t bytes) noexcept { max_body_ = bytes; }
+  [[nodiscard]] std::span<std::byte> buffer() noexcept;
+  void received(std::size_t count) noexcept;
+  // The next complete frame. Throws BadStream.
+  [[nodiscard]] std::optional<Frame> next();
+  // True if unprocessed bytes are buffered.
+  [[nodiscard]] bool in_frame() const noexcept { return large_.has_value() || end_ != start_; }
+
+ private:
+  struct LargeFrame {
+    wire::Header header;
+    std::shared_ptr<HeapBuffer> owner;  // null: the body is skipped
+    std::size_t filled{0};
+  };
+
+  [[nodiscard]] wire::Header checked_header() const;
+  [[nodiscard]] std::optional<Frame> next_staged();
+  void begin_large(const wire::Header& header);
+
+  std::shared_ptr<arena::Budget> budget_;
+  std::unique_ptr<std::byte[]> staging_;
+  std::size_t start_{0};
+  std::size_t end_{0};
+  std::uint32_t max_body_{wire::kMaxBodyBeforeHello};
+  std::optional<LargeFrame> large_;
+};
+
+}  // namespace akv::gateway

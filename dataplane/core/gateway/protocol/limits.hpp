@@ -1,0 +1,50 @@
+// Resource limits and timeouts of the gateway. HELLO advertises those that clients must observe.
+#pragma once
+
+#include <chrono>
+#include <cstdint>
+
+namespace akv::gateway {
+
+struct Limits {
+  std::uint32_t max_value{256U << 20U};  // bytes
+  std::uint32_t max_sessions{1024};
+  std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
+  std::uint64_t region_bytes{std::uint64_t{64} << 30U};  // total size of all registered regions
+
+  // Per session.
+  std::uint32_t credits{32};                       // outstanding requests
+  std::uint32_t max_session_entries{16'384};       // entries in those requests
+  std::uint32_t max_regions{16};                   // 0 disables regions
+  std::uint64_t session_inline_bytes{32U << 20U};  // requests pause above this much inline data
+  std::uint32_t max_output{1U << 20U};             // requests pause above this many unsent bytes
+  std::chrono::milliseconds hello_timeout{5000};
+  std::chrono::milliseconds frame_timeout{30'000};  // from a frame's first byte to its last
+  std::chrono::milliseconds write_timeout{10'000};  // allowed lag behind min_read_rate
+  std::uint64_t min_read_rate{1U << 20U};           // bytes/s at which a client must read replies
+  std::chrono::milliseconds close_timeout{1000};    // time to read the final ERROR
+  std::chrono::milliseconds tick{100};              // interval at which these timeouts are checked
+
+  // Per worker and card.
+  std::uint32_t card_commands{512};     // in flight
+  std::uint64_t card_bytes{8U << 20U};  // in flight
+  std::chrono::milliseconds io_timeout{5000};
+  std::chrono::milliseconds lookup_timeout{100};  // after this long a lookup continues without the card
+  std::uint64_t min_transfer_rate{64U << 20U};    // bytes/s assumed for default deadlines
+
+  // Largest frame body: one value, a full entry table and the longest prefix.
+  [[nodiscard]] constexpr std::uint32_t max_frame() const noexcept { return max_value + (4U << 20U); }
+};
+
+[[nodiscard]] constexpr std::chrono::microseconds transfer_time(std::uint64_t bytes,
+                                                                std::uint64_t bytes_per_second) noexcept {
+  return std::chrono::microseconds(1'000'000 * bytes / bytes_per_second);
+}
+
+// Time allowed for moving `bytes` when the client sets no deadline.
+[[nodiscard]] constexpr std::chrono::microseconds default_timeout(const Limits& limits,
+                                                                  std::uint64_t bytes) noexcept {
+  return limits.io_timeout + transfer_time(bytes, limits.min_transfer_rate);
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,118 @@
+#include "gateway/protocol/requests.hpp"
+
+#include <algorithm>
+#include <string>
+
+#include "base/bytes.hpp"
+
+namespace akv::gateway {
+namespace {
+
+void check_count(const Frame& frame) {
+  const std::uint32_t count = frame.header.count;
+  if (count == 0 || count > wire::kMaxBatch) {
+    throw wire::BadBody{"count must be 1 to " + std::to_string(wire::kMaxBatch) + ", got " +
+                        std::to_string(count)};
+  }
+}
+
+void check_body_size(const Frame& frame, std::uint64_t expected) {
+  if (frame.body.size() != expected) {
+    throw wire::BadBody{"body has " + std::to_string(frame.body.size()) + " bytes, expected " +
+                        std::to_string(expected)};
+  }
+}
+
+// Checks the header fields that only one opcode uses.
+void check_header(const wire::Header& header) {
+  const bool prefix_only = header.is(wire::Opcode::exists) && header.status == wire::kPrefixOnly;
+  if (header.status != 0 && !prefix_only) throw wire::BadBody{"request status must be 0"};
+  const std::uint32_t max_prefix = header.is(wire::Opcode::put) ? wire::kMaxPrefix : 0;
+  if (header.prefix_count > max_prefix) {
+    throw wire::BadBody{"prefix_count must be at most " + std::to_string(max_prefix)};
+  }
+}
+
+void check_entry(const wire::TransferEntry& entry, std::size_t index, bool is_inline, bool regions_granted) {
+  const auto invalid = [index](const char* problem) {
+    return wire::BadBody{"entry " + std::to_string(index) + ": " + problem};
+  };
+  if (!regions_granted && entry.region != wire::kRegionArena && entry.region != wire::kRegionInline) {
+    throw invalid("HELLO granted no regions");
+  }
+  if ((entry.region == wire::kRegionInline) != is_inline)
+    throw invalid("inline and shared entries in one frame");
+  if (entry.reserved != 0) throw invalid("reserved field must be 0");
+  if (entry.length == 0) throw invalid("length is 0");
+}
+
+std::vector<kv::EngineKey> read_keys(std::span<const std::byte> bytes) {
+  std::vector<kv::EngineKey> keys(bytes.size() / wire::kKeyBytes);
+  std::ranges::copy(bytes, std::as_writable_bytes(std::span(keys)).begin());
+  return keys;
+}
+
+}  // namespace
+
+TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted) {
+  check_count(frame);
+  check_header(frame.header);
+  const std::size_t table_bytes = wire::kTransferEntryBytes * frame.header.count;
+  const std::size_t prefix_bytes = wire::kKeyBytes * frame.header.prefix_count;
+  TransferBody body;
+  body.values_offset = table_bytes + prefix_bytes;
+  if (frame.body.size() < body.values_offset) check_body_size(frame, body.values_offset);
+
+  body.entries.reserve(frame.header.count);
+  for (std::size_t offset = 0; offset < table_bytes; offset += wire::kTransferEntryBytes) {
+    const auto entry = wire::decode_transfer(frame.body.subspan(offset).first<wire::kTransferEntryBytes>());
+    if (body.entries.empty()) body.is_inline = entry.region == wire::kRegionInline;
+    check_entry(entry, body.entries.size(), body.is_inline, regions_granted);
+    body.total_bytes += entry.length;
+    body.entries.push_back(entry);
+  }
+  body.prefix = read_keys(frame.body.subspan(table_bytes, prefix_bytes));
+
+  const bool is_put = frame.header.is(wire::Opcode::put);
+  check_body_size(frame, body.values_offset + (is_put && body.is_inline ? body.total_bytes : 0));
+  const std::uint64_t reply_bytes = frame.header.count * wire::kGetReplyEntryBytes + body.total_bytes;
+  if (!is_put && body.is_inline && reply_bytes > limits.max_frame()) {
+    throw wire::BadBody{"the reply could have " + std::to_string(reply_bytes) + " bytes, above max_frame " +
+                        std::to_string(limits.max_frame())};
+  }
+  return body;
+}
+
+std::vector<kv::EngineKey> decode_keys(const Frame& frame) {
+  check_count(frame);
+  check_header(frame.header);
+  check_body_size(frame, frame.header.count * wire::kKeyBytes);
+  return read_keys(frame.body);
+}
+
+RegisterBody decode_register(const Frame& frame) {
+  if (frame.header.count != 1) throw wire::BadBody{"REGISTER count must be 1"};
+  check_header(frame.header);
+  check_body_size(frame, wire::kRegisterBytes);
+  const RegisterBody body{.offset = load_le<std::uint64_t>(frame.body.data()),
+                          .length = load_le<std::uint64_t>(frame.body.data() + 8)};
+  if (body.length == 0) throw wire::BadBody{"region length is 0"};
+  return body;
+}
+
+std::uint16_t decode_unregister(const Frame& frame) {
+  if (frame.header.count != 1) throw wire::BadBody{"UNREGISTER count must be 1"};
+  check_header(frame.header);
+  check_body_size(frame, wire::kRegionBytes);
+  if (load_le<std::uint64_t>(frame.body.data()) >> 16U != 0) throw wire::BadBody{"reserved field must be 0"};
+  return load_le<std::uint16_t>(frame.body.data());
+}
+
+ReportBody decode_report(const Frame& frame) {
+  check_header(frame.header);
+  check_body_size(frame, wire::kReportBytes);
+  return {.hits_discarded = load_le<std::uint64_t>(frame.body.data()),
+          .puts_too_large = load_le<std::uint64_t>(frame.body.data() + 8)};
+}
+
+}  // namespace akv::gateway

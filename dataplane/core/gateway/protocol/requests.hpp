@@ -1,0 +1,43 @@
+// Decodes and validates request bodies. Every function throws wire::BadBody on malformed input.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <vector>
+
+#include "gateway/protocol/frame_reader.hpp"
+#include "gateway/protocol/limits.hpp"
+#include "gateway/protocol/wire.hpp"
+#include "kv/keys.hpp"
+
+namespace akv::gateway {
+
+// Body of a PUT or GET.
+struct TransferBody {
+  std::vector<wire::TransferEntry> entries;
+  std::vector<kv::EngineKey> prefix;
+  bool is_inline{false};
+  std::uint64_t total_bytes{0};  // sum of the entries' lengths
+  std::size_t values_offset{0};  // start of an inline PUT's values in the body
+};
+
+// The byte range to register, within the file whose descriptor came with the frame.
+struct RegisterBody {
+  std::uint64_t offset{0};
+  std::uint64_t length{0};
+};
+
+struct ReportBody {
+  std::uint64_t hits_discarded{0};
+  std::uint64_t puts_too_large{0};
+};
+
+[[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);
+// Body of an EXISTS or DELETE.
+[[nodiscard]] std::vector<kv::EngineKey> decode_keys(const Frame& frame);
+[[nodiscard]] RegisterBody decode_register(const Frame& frame);
+// Returns the region number.
+[[nodiscard]] std::uint16_t decode_unregister(const Frame& frame);
+[[nodiscard]] ReportBody decode_report(const Frame& frame);
+
+}  // namespace akv::gateway

@@ -1,0 +1,49 @@
+// TCP and Unix listening sockets.
+#pragma once
+
+#include <sys/types.h>
+
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <stdexcept>
+#include <string>
+
+#include "base/reactor.hpp"
+#include "base/unique_fd.hpp"
+
+namespace akv::gateway {
+
+// Binding failed. The message names the address and the fix.
+class ListenError : public std::runtime_error {
+ public:
+  using std::runtime_error::runtime_error;
+};
+
+// Throws ListenError.
+[[nodiscard]] UniqueFd listen_tcp(const std::string& address, std::uint16_t port);
+// Replaces a stale socket file. Without `group` the file keeps its default group. Throws ListenError.
+[[nodiscard]] UniqueFd listen_unix(const std::string& path, mode_t mode,
+                                   std::optional<gid_t> group = std::nullopt);
+
+class Listener final : private FdHandler {
+ public:
+  using Accepted = std::function<void(UniqueFd)>;
+
+  Listener(Reactor& reactor, UniqueFd socket, Accepted accepted);
+  ~Listener();
+  Listener(const Listener&) = delete;
+  Listener& operator=(const Listener&) = delete;
+
+ private:
+  void on_events(std::uint32_t events) noexcept override;
+  void pause(int error);
+
+  Reactor& reactor_;
+  UniqueFd socket_;
+  Accepted accepted_;
+  TimerId resume_{0};
+  bool pause_logged_{false};  // limits logging to once per episode
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,100 @@
+#include "gateway/session/replies.hpp"
+
+#include <algorithm>
+
+#include "base/bytes.hpp"
+
+namespace akv::gateway {
+namespace {
+
+wire::EntryStatus status_of(Op op, const Entry& entry) noexcept {
+  if (entry.late && entry.region != nullptr) return wire::EntryStatus::late;
+  if (entry.outcome == Outcome::ok) return wire::EntryStatus::ok;
+  if (entry.outcome == Outcome::bad_buffer) return wire::EntryStatus::bad_buffer;
+  if (entry.outcome == Outcome::too_small) return wire::EntryStatus::too_small;
+  if (op == Op::put && entry.outcome == Outcome::too_large) return wire::EntryStatus::too_large;
+  return op == Op::get ? wire::EntryStatus::miss : wire::EntryStatus::not_stored;
+}
+
+std::span<std::byte> append_frame(const wire::Header& header, std::size_t body_bytes, SendQueue& output) {
+  const std::span<std::byte> frame = output.grow(wire::kHeaderBytes + body_bytes);
+  wire::encode_header(header, frame.first<wire::kHeaderBytes>());
+  return frame.subspan(wire::kHeaderBytes);
+}
+
+void append_statuses(const Request& request, SendQueue& output) {
+  std::byte* cursor = append_reply(request.header, 4 * request.entries.size(), output).data();
+  for (const Entry& entry : request.entries) {
+    store_le(cursor, static_cast<std::uint32_t>(status_of(request.op, entry)));
+    cursor += 4;
+  }
+}
+
+void append_get_result(const Request& request, SendQueue& output) {
+  const auto inline_value = [&request](const Entry& entry) {
+    const bool included = request.inline_values != nullptr && entry.outcome == Outcome::ok;
+    return entry.buffer.first(included ? entry.value_length : 0);
+  };
+  std::size_t value_bytes = 0;
+  for (const Entry& entry : request.entries)
+    value_bytes += inline_value(entry).size();
+
+  const std::size_t table_bytes = wire::kGetReplyEntryBytes * request.entries.size();
+  std::byte* cursor = append_reply(request.header, table_bytes, output, value_bytes).data();
+  for (const Entry& entry : request.entries) {
+    store_le(cursor, static_cast<std::uint32_t>(status_of(Op::get, entry)));
+    if (entry.outcome == Outcome::ok || entry.outcome == Outcome::too_small)
+      store_le(cursor + 4, entry.value_length);
+    cursor += wire::kGetReplyEntryBytes;
+  }
+  if (value_bytes == 0) return;
+  for (const Entry& entry : request.entries)
+    output.append_shared(inline_value(entry), request.inline_values);
+  output.hold(request.inline_bytes());
+}
+
+void append_exists_result(const Request& request, SendQueue& output) {
+  const std::size_t count = request.entries.size();
+  const auto body = append_reply(request.header, wire::kExistsReplyBytes + (count + 7) / 8, output);
+  std::uint32_t prefix = 0;
+  for (std::size_t i = 0; i < count; ++i) {
+    if (request.entries[i].outcome != Outcome::ok) continue;
+    if (prefix == i) ++prefix;
+    body[wire::kExistsReplyBytes + i / 8] |= std::byte{1} << (i % 8);
+  }
+  store_le(body.data(), prefix);
+}
+
+}  // namespace
+
+std::span<std::byte> append_reply(const wire::Header& request, std::size_t body_bytes, SendQueue& output,
+                                  std::size_t trailing_bytes) {
+  const wire::Header header{.body_len = static_cast<std::uint32_t>(body_bytes + trailing_bytes),
+                            .opcode = static_cast<std::uint16_t>(request.opcode | wire::kReply),
+                            .count = request.count,
+                            .request_id = request.request_id};
+  return append_frame(header, body_bytes, output);
+}
+
+void append_result(const Request& request, SendQueue& output) {
+  switch (request.op) {
+    case Op::get:
+      return append_get_result(request, output);
+    case Op::exists:
+      return append_exists_result(request, output);
+    case Op::put:
+    case Op::remove:
+      return append_statuses(request, output);
+  }
+}
+
+void append_refusal(std::uint64_t request_id, std::uint16_t opcode, wire::FrameStatus status,
+                    std::span<const std::byte> body, SendQueue& output) {
+  const wire::Header header{.body_len = static_cast<std::uint32_t>(body.size()),
+                            .opcode = static_cast<std::uint16_t>(opcode | wire::kReply),
+                            .status = static_cast<std::uint16_t>(status),
+                            .request_id = request_id};
+  std::ranges::copy(body, append_frame(header, body.size(), output).begin());
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,571 @@
+#include "gateway/session/session.hpp"
+
+#include <sys/epoll.h>
+
+#include <algorithm>
+#include <array>
+#include <cerrno>
+#include <cstring>
+#include <utility>
+
+#include "base/bytes.hpp"
+#include "base/events.hpp"
+#include "gateway/session/replies.hpp"
+
+namespace akv::gateway {
+namespace {
+
+using wire::FrameStatus;
+
+// Work per event, so that one session cannot starve the others.
+constexpr std::size_t kReadsPerEvent = 16;
+constexpr std::size_t kFramesPerEvent = 64;
+// A well-behaved client has at most two descriptors waiting for their REGISTER frames.
+constexpr std::size_t kMaxDescriptors = 4;
+
+void cancel(const Request& request) {
+  if (const auto operation = request.operation.lock()) operation->abort(Outcome::cancelled);
+}
+
+}  // namespace
+
+Session::Session(const SessionContext& context, UniqueFd socket, bool local)
+    : context_(context),
+      socket_(std::move(socket)),
+      local_(local),
+      id_(context.shared.next_session.fetch_add(1, std::memory_order_relaxed)),
+      handshake_(context.shared.secrets),
+      reader_(context.shared.inline_memory),
+      interest_(EPOLLIN),
+      state_since_(context.reactor.now()),
+      flush_(context.reactor, [this] { flush(); }) {
+  context_.reactor.add(socket_.get(), interest_, *this);
+  context_.counters.add(Counter::sessions_opened);
+  context_.shared.sessions.fetch_add(1, std::memory_order_relaxed);
+}
+
+Session::~Session() {
+  context_.shared.sessions.fetch_sub(1, std::memory_order_relaxed);
+}
+
+void Session::close() noexcept {
+  if (std::exchange(state_, State::closed) == State::closed) return;
+  context_.reactor.remove(socket_.get());
+  context_.reactor.cancel(backlog_timer_);
+  socket_.reset();
+  abandon_requests();
+  regions_ = {};
+  descriptors_.clear();
+  context_.counters.add(Counter::sessions_closed);
+  context_.host.session_closed(*this);
+}
+
+void Session::shut_down() {
+  shutting_down_ = true;
+  flush_.request();
+}
+
+void Session::on_events(std::uint32_t events) noexcept {
+  if ((events & EPOLLOUT) != 0) flush();
+  if (state_ == State::closed || (events & (EPOLLIN | EPOLLHUP | EPOLLERR)) == 0) return;
+  if (wants_input()) return read_some();
+  // epoll would report the hang-up again on every iteration.
+  if ((events & (EPOLLHUP | EPOLLERR)) != 0) close();
+}
+
+void Session::read_some() {
+  std::size_t budget = kFramesPerEvent;
+  for (std::size_t i = 0; i < kReadsPerEvent; ++i) {
+    if (state_ == State::closed) return;
+    if (state_ == State::closing) return discard_input();
+    if (!wants_input()) return flush_.request();
+    const std::span<std::byte> buffer = reader_.buffer();
+    const long received = receive(buffer);
+    if (received < 0 && errno == EINTR) continue;
+    if (received < 0 && errno == EAGAIN) return;
+    if (received <= 0) return close();
+    reader_.received(static_cast<std::size_t>(received));
+    process_frames(budget);
+    if (static_cast<std::size_t>(received) < buffer.size()) return;
+  }
+}
+
+// Without a control buffer the kernel closes any descriptors that the client sends.
+long Session::receive(std::span<std::byte> buffer) {
+  if (!regions_granted_) return ::recv(socket_.get(), buffer.data(), buffer.size(), MSG_DONTWAIT);
+  alignas(cmsghdr) std::array<char, CMSG_SPACE(kMaxDescriptors * sizeof(int))> control;
+  iovec vector{buffer.data(), buffer.size()};
+  msghdr message{};
+  message.msg_iov = &vector;
+  message.msg_iovlen = 1;
+  message.msg_control = control.data();
+  message.msg_controllen = control.size();
+  const ssize_t received = ::recvmsg(socket_.get(), &message, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
+  if (received > 0) collect_descriptors(message);
+  return received;
+}
+
+void Session::collect_descriptors(msghdr& message) {
+  for (cmsghdr* header = CMSG_FIRSTHDR(&message); header != nullptr; header = CMSG_NXTHDR(&message, header)) {
+    if (header->cmsg_level != SOL_SOCKET || header->cmsg_type != SCM_RIGHTS) continue;
+    const std::size_t count = (header->cmsg_len - CMSG_LEN(0)) / sizeof(int);
+    for (std::size_t i = 0; i < count; ++i) {
+      int fd = -1;
+      std::memcpy(&fd, CMSG_DATA(header) + i * sizeof fd, sizeof fd);
+      descriptors_.emplace_back(fd);
+    }
+    return;
+  }
+  // The kernel dropped a descriptor at RLIMIT_NOFILE. The placeholder makes its REGISTER fail.
+  if ((message.msg_flags & MSG_CTRUNC) != 0) descriptors_.emplace_back();
+}
+
+// One read can hold many small requests with large replies, so flow control applies to each frame.
+void Session::process_frames(std::size_t& budget) {
+  backlog_ = false;
+  try {
+    while (state_ == State::hello || state_ == State::open) {
+      backlog_ = reader_.in_frame() && (budget == 0 || !may_process());
+      if (backlog_) break;
+      const auto frame = reader_.next();
+      if (!frame) break;
+      --budget;
+      frame_since_.reset();
+      handle(*frame);
+    }
+  } catch (const BadStream& error) {
+    return fail_stream(error.text, error.request_id);
+  }
+  if (state_ == State::open && descriptors_.size() > kMaxDescriptors)
+    return fail_stream("received descriptors without a REGISTER");
+  if (backlog_) flush_.request();
+  if (backlog_ || !reader_.in_frame()) {
+    frame_since_.reset();
+  } else if (!frame_since_) {
+    frame_since_ = context_.reactor.now();
+  }
+}
+
+// Frames that are already buffered raise no socket event, so a timer picks them up.
+void Session::resume_backlog() {
+  if (!backlog_ || backlog_timer_ != 0 || !may_process()) return;
+  backlog_timer_ = context_.reactor.call_at(context_.reactor.now(), [this] {
+    backlog_timer_ = 0;
+    std::size_t budget = kFramesPerEvent;
+    process_frames(budget);
+    flush_.request();
+  });
+}
+
+// Closing a socket with unread input resets the connection, and the client would lose the final ERROR.
+void Session::discard_input() {
+  std::array<std::byte, 16'384> scratch;
+  for (std::size_t i = 0; i < kReadsPerEvent; ++i) {
+    const ssize_t received = ::recv(socket_.get(), scratch.data(), scratch.size(), MSG_DONTWAIT);
+    if (received < 0 && errno == EINTR) continue;
+    if (received < 0 && errno == EAGAIN) return;
+    if (received <= 0) return close();
+  }
+}
+
+void Session::flush() {
+  if (state_ == State::closed) return;
+  const std::size_t before = output_.pending();
+  switch (output_.flush(socket_.get())) {
+    case SendQueue::Flush::broken:
+      return close();
+    case SendQueue::Flush::blocked:
+      extend_write_deadline(before - output_.pending());
+      break;
+    case SendQueue::Flush::done:
+      write_deadline_.reset();
+      if (state_ == State::closing) ::shutdown(socket_.get(), SHUT_WR);
+      if (shutting_down_ && outstanding_.empty()) return close();
+      break;
+  }
+  update_interest();
+  resume_backlog();
+}
+
+// The extension is proportional to progress, so a client cannot hold memory by reading a byte at a time.
+void Session::extend_write_deadline(std::size_t bytes_sent) {
+  const TimePoint latest = context_.reactor.now() + limits().write_timeout;
+  const auto extension = transfer_time(bytes_sent, limits().min_read_rate);
+  write_deadline_ = write_deadline_ ? std::min<TimePoint>(latest, *write_deadline_ + extension) : latest;
+}
+
+bool Session::may_process() const noexcept {
+  return output_.pending() <= limits().max_output &&
+         outstanding_inline_bytes_ + output_.held() <= limits().session_inline_bytes;
+}
+
+bool Session::wants_input() const noexcept {
+  return state_ == State::closing || (!backlog_ && output_.pending() <= limits().max_output);
+}
+
+void Session::update_interest() {
+  std::uint32_t events = 0;
+  if (output_.pending() != 0) events |= EPOLLOUT;
+  if (wants_input()) events |= EPOLLIN;
+  // Time during which we did not read does not count against the client's frame.
+  if ((events & ~interest_ & EPOLLIN) != 0 && frame_since_) frame_since_ = context_.reactor.now();
+  if (std::exchange(interest_, events) != events) context_.reactor.modify(socket_.get(), events);
+}
+
+void Session::check_timeouts() {
+  const TimePoint now = context_.reactor.now();
+  if (state_ == State::hello && now - state_since_ > limits().hello_timeout)
+    return fail_stream("timed out waiting for HELLO");
+  if (state_ == State::closing && now - state_since_ > limits().close_timeout) return close();
+  const bool reading = state_ == State::open && (interest_ & EPOLLIN) != 0;
+  if (reading && frame_since_ && now - *frame_since_ > limits().frame_timeout) {
+    return fail_stream("timed out waiting for the rest of a frame");
+  }
+  if (write_deadline_ && now > *write_deadline_) {
+    context_.counters.add(Counter::sessions_stalled);
+    close();
+  }
+}
+
+void Session::fail_stream(std::string_view message, std::uint64_t request_id, FrameStatus status) {
+  context_.counters.add(Counter::protocol_errors);
+  send_error(request_id, status, message);
+  begin_closing();
+}
+
+void Session::begin_closing() {
+  state_ = State::closing;
+  state_since_ = context_.reactor.now();
+  frame_since_.reset();
+  backlog_ = false;
+  abandon_requests();
+  flush_.request();
+}
+
+void Session::abandon_requests() noexcept {
+  for (Request* const request : std::exchange(unreleased_, {}))
+    request->sink = nullptr;
+  for (Request* const request : std::exchange(outstanding_, {})) {
+    request->sink = nullptr;
+    cancel(*request);
+  }
+}
+
+void Session::handle(const Frame& frame) {
+  if (state_ == State::hello) return handle_hello(frame);
+  const bool has_reply = !frame.header.is(wire::Opcode::cancel) && !frame.header.is(wire::Opcode::report);
+  if (shutting_down_ && has_reply)
+    return refuse(frame.header, FrameStatus::shutting_down, "the gateway is shutting down");
+  if (frame.dropped) return refuse(frame.header, FrameStatus::busy, "no memory for a frame of this size");
+  try {
+    dispatch(frame);
+  } catch (const wire::BadBody& error) {
+    context_.counters.add(Counter::bad_requests);
+    send_error(frame.header.request_id, FrameStatus::bad_request, error.text);
+  }
+}
+
+void Session::dispatch(const Frame& frame) {
+  switch (static_cast<wire::Opcode>(frame.header.opcode)) {
+    case wire::Opcode::hello:
+      throw wire::BadBody{"duplicate HELLO"};
+    case wire::Opcode::cancel:
+      return handle_cancel(frame);
+    case wire::Opcode::report:
+      return handle_report(frame);
+    case wire::Opcode::put:
+      return handle_transfer(frame, Op::put);
+    case wire::Opcode::get:
+      return handle_transfer(frame, Op::get);
+    case wire::Opcode::exists:
+      return handle_keys(frame, Op::exists);
+    case wire::Opcode::remove:
+      return handle_keys(frame, Op::remove);
+    case wire::Opcode::stats:
+      return handle_stats(frame);
+    case wire::Opcode::register_region:
+      if (regions_granted_) return handle_register(frame);
+      break;
+    case wire::Opcode::unregister_region:
+      if (regions_granted_) return handle_unregister(frame);
+      break;
+    case wire::Opcode::released:
+      break;
+  }
+  context_.counters.add(Counter::bad_requests);
+  send_error(frame.header.request_id, FrameStatus::unsupported,
+             "unsupported opcode " + std::to_string(frame.header.opcode));
+}
+
+void Session::handle_hello(const Frame& frame) {
+  const std::uint64_t request_id = frame.header.request_id;
+  if (!frame.header.is(wire::Opcode::hello))
+    return fail_stream("the first request must be HELLO", request_id);
+  wire::Hello hello;
+  try {
+    hello = wire::decode_hello(frame.body);
+  } catch (const wire::BadBody& error) {
+    return fail_stream(error.text, request_id);
+  }
+  const HelloOutcome outcome = handshake_.receive(hello);
+  switch (outcome.status) {
+    case FrameStatus::ok:
+      return open(frame, hello, outcome);
+    case FrameStatus::auth_required:
+      append_refusal(request_id, frame.header.opcode, outcome.status, outcome.server_nonce, output_);
+      return flush_.request();
+    case FrameStatus::auth_failed:
+      context_.counters.add(Counter::auth_failures);
+      refuse(frame.header, outcome.status, outcome.text);
+      return begin_closing();
+    default:
+      return fail_stream(outcome.text, request_id, outcome.status);
+  }
+}
+
+void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome) {
+  namespace_name_ = hello.namespace_name;
+  secret_ = outcome.secret;
+  wire::Welcome welcome{.max_regions = limits().max_regions,
+                        .credits = limits().credits,
+                        .max_frame = limits().max_frame(),
+                        .max_value = limits().max_value,
+                        .max_entries = limits().max_session_entries,
+                        .session_id = id_,
+                        .server_mac = outcome.server_mac};
+  const auto requested = [&](std::uint32_t feature) { return local_ && (hello.features & feature) != 0; };
+  regions_granted_ = requested(wire::kFeatureRegions) && limits().max_regions != 0;
+  if (regions_granted_) welcome.features |= wire::kFeatureRegions;
+
+  std::vector<int> descriptors;
+  const auto arena_file = std::make_shared<UniqueFd>();
+  if (requested(wire::kFeatureArena)) *arena_file = grant_arena(hello.arena_bytes, welcome);
+  if (*arena_file) descriptors.push_back(arena_file->get());
+  if (requested(wire::kFeaturePidfd) && context_.shared.pidfd) {
+    welcome.features |= wire::kFeaturePidfd;
+    descriptors.push_back(context_.shared.pidfd.get());
+  }
+  if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), arena_file);
+
+  wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
+  reader_.set_max_body(limits().max_frame());
+  state_ = State::open;
+}
+
+// Grants as much as is left and records it in `welcome`. Returns the arena's memfd, if any.
+UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
+  arena::Budget& budget = *context_.shared.arena;
+  auto reservation =
+      budget.reserve_up_to(std::min(requested, budget.limit()) + arena::kPageBytes - 1, arena::kPageBytes);
+  const std::uint64_t granted = reservation.bytes();
+  if (granted < requested) {
+    context_.counters.add(Counter::no_memory);
+    log_event(Level::warning, "arena_reduced",
+              {{"requested", requested}, {"granted", granted}, {"fix", "raise shared_memory_size"}});
+  }
+  if (granted == 0) return {};
+  context_.host.trim_caches();
+  try {
+    UniqueFd file = arena::make_sealed_memfd(granted);
+    regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation)));
+    welcome.features |= wire::kFeatureArena;
+    welcome.arena_bytes = granted;
+    return file;
+  } catch (const arena::RegionError& error) {
+    context_.counters.add(Counter::no_memory);
+    log_event(Level::warning, "arena_refused", {{"reason", error.text}});
+    return {};
+  }
+}
+
+void Session::handle_transfer(const Frame& frame, Op op) {
+  TransferBody body = decode_transfers(frame, limits(), regions_granted_);
+  const auto request = admit(frame, op);
+  if (request == nullptr) return;
+  request->prefix = std::move(body.prefix);
+  std::span<std::byte> values;
+  if (body.is_inline) {
+    values = inline_values(*request, body, frame);
+    if (values.empty()) return refuse(frame.header, FrameStatus::busy, "no memory for inline values");
+  }
+  for (std::size_t i = 0; i < body.entries.size(); ++i) {
+    const wire::TransferEntry& location = body.entries[i];
+    Entry& entry = request->entries[i];
+    std::memcpy(entry.key.data(), location.key, entry.key.size());
+    if (body.is_inline) {
+      entry.buffer = values.first(location.length);
+      values = values.subspan(location.length);
+    } else {
+      regions_.bind(*request, entry, location);
+    }
+    if (op == Op::put && entry.buffer.size() > limits().max_value) entry.outcome = Outcome::too_large;
+  }
+  // GET buffers can be far larger than any value, which must not stretch the deadline.
+  start(request, std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
+}
+
+// Gives an inline request its memory, holding the values if it is a PUT. Returns it, or nothing if none is
+// left.
+std::span<std::byte> Session::inline_values(Request& request, const TransferBody& body, const Frame& frame) {
+  if (request.op == Op::put && frame.owner != nullptr) {
+    request.inline_values = frame.owner;
+    return frame.owner->bytes().subspan(body.values_offset);
+  }
+  request.inline_values = HeapBuffer::make(*context_.shared.inline_memory, body.total_bytes);
+  if (request.inline_values == nullptr) return {};
+  std::ranges::copy(frame.body.subspan(body.values_offset), request.inline_values->bytes().begin());
+  return request.inline_values->bytes();
+}
+
+void Session::handle_keys(const Frame& frame, Op op) {
+  const auto keys = decode_keys(frame);
+  const auto request = admit(frame, op);
+  if (request == nullptr) return;
+  for (std::size_t i = 0; i < keys.size(); ++i)
+    request->entries[i].key = keys[i];
+  start(request, 0);
+}
+
+void Session::handle_cancel(const Frame& frame) {
+  if (!frame.body.empty()) throw wire::BadBody{"CANCEL takes no body"};
+  if (const Request* const request = find_outstanding(frame.header.request_id)) cancel(*request);
+}
+
+void Session::handle_report(const Frame& frame) {
+  const ReportBody report = decode_report(frame);
+  context_.counters.add(Counter::hits_discarded, report.hits_discarded);
+  context_.counters.add(Counter::puts, report.puts_too_large);
+  context_.counters.add(Counter::puts_too_large, report.puts_too_large);
+}
+
+void Session::handle_stats(const Frame& frame) {
+  if (!frame.body.empty()) throw wire::BadBody{"STATS takes no body"};
+  const std::string text = stats_json(context_.shared);
+  std::ranges::copy(as_byte_span(text), reply(frame.header, text.size()).begin());
+}
+
+void Session::handle_register(const Frame& frame) {
+  if (descriptors_.empty()) throw wire::BadBody{"REGISTER without a descriptor"};
+  const UniqueFd file = std::move(descriptors_.front());
+  descriptors_.pop_front();
+  const RegisterBody body = decode_register(frame);
+  const auto out_of_resources = [&](std::string_view message) {
+    context_.counters.add(Counter::regions_refused);
+    refuse(frame.header, FrameStatus::no_memory, message);
+  };
+  if (!file) return out_of_resources("the gateway is out of file descriptors");
+  const auto number = regions_.free_number(limits().max_regions);
+  if (!number) return out_of_resources("too many regions in this session; raise client_regions");
+  auto reservation = context_.shared.regions->reserve(body.length);
+  if (!reservation) return out_of_resources("too much registered memory; raise client_regions_size");
+  try {
+    regions_.add(std::make_shared<arena::Region>(*number, file.get(), body.offset, std::move(reservation)));
+  } catch (const arena::RegionError& error) {
+    if (error.out_of_resources) return out_of_resources(error.text);
+    context_.counters.add(Counter::regions_refused);
+    throw wire::BadBody{error.text};
+  }
+  context_.counters.add(Counter::regions_registered);
+  store_le(reply(frame.header, wire::kRegionBytes).data(), *number);
+}
+
+void Session::handle_unregister(const Frame& frame) {
+  if (regions_.unregister(decode_unregister(frame), frame.header)) return acknowledge_unregistered();
+  refuse(frame.header, FrameStatus::no_such_region, "no such region");
+}
+
+void Session::acknowledge_unregistered() {
+  for (const wire::Header& request : regions_.collect_unregistered())
+    reply(request, 0);
+}
+
+Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
+  for (Request* const request : outstanding_) {
+    if (request->header.request_id == request_id) return request;
+  }
+  return nullptr;
+}
+
+// Creates the request, or replies BUSY and returns null if the session has no credit for it.
+std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
+  if (find_outstanding(frame.header.request_id) != nullptr) {
+    throw wire::BadBody{"request id " + std::to_string(frame.header.request_id) + " is already in use"};
+  }
+  if (outstanding_.size() >= limits().credits ||
+      outstanding_entries_ + frame.header.count > limits().max_session_entries) {
+    refuse(frame.header, FrameStatus::busy, "too many outstanding requests");
+    return nullptr;
+  }
+  auto request = std::make_shared<Request>();
+  request->header = frame.header;
+  request->op = op;
+  request->session_id = id_;
+  request->keyspace = keyspace();
+  request->entries.resize(frame.header.count);
+  request->sink = this;
+  return request;
+}
+
+const std::shared_ptr<const Keyspace>& Session::keyspace() {
+  const std::uint32_t num_dbs = context_.host.num_dbs();
+  if (keyspace_ == nullptr || keyspace_dbs_ != num_dbs) {
+    kv::KeyDeriver keys(namespace_name_, secret_, num_dbs);
+    const KeyspaceId id = keys.value_key({});
+    keyspace_ =
+        std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(namespace_name_)});
+    keyspace_dbs_ = num_dbs;
+  }
+  return keyspace_;
+}
+
+void Session::start(const std::shared_ptr<Request>& request, std::uint64_t bytes) {
+  const std::chrono::milliseconds requested(request->header.timeout_ms);
+  request->timeout = requested.count() != 0 ? requested : default_timeout(limits(), bytes);
+  outstanding_.push_back(request.get());
+  outstanding_entries_ += request->entries.size();
+  outstanding_inline_bytes_ += request->inline_bytes();
+  context_.router.execute(request);
+}
+
+void Session::request_finished(Request& request) {
+  std::erase(outstanding_, &request);
+  unreleased_.push_back(&request);
+  outstanding_entries_ -= request.entries.size();
+  outstanding_inline_bytes_ -= request.inline_bytes();
+  if (const arena::Region* const region = request.broken_region()) {
+    // The client's other buffers are in doubt too.
+    context_.counters.add(Counter::regions_broken);
+    return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated",
+                       request.header.request_id);
+  }
+  regions_.quarantine(request);
+  append_result(request, output_);
+  flush_.request();
+}
+
+void Session::request_released(Request& request) {
+  std::erase(unreleased_, &request);
+  if (regions_.release(request)) {
+    reply({.opcode = static_cast<std::uint16_t>(wire::Opcode::released),
+           .request_id = request.header.request_id},
+          0);
+  }
+  acknowledge_unregistered();
+}
+
+std::span<std::byte> Session::reply(const wire::Header& request, std::size_t body_bytes) {
+  flush_.request();
+  return append_reply(request, body_bytes, output_);
+}
+
+void Session::refuse(const wire::Header& request, FrameStatus status, std::string_view message) {
+  if (status == FrameStatus::busy) context_.counters.add(Counter::busy);
+  append_refusal(request.request_id, request.opcode, status, as_byte_span(message), output_);
+  flush_.request();
+}
+
+void Session::send_error(std::uint64_t request_id, FrameStatus status, std::string_view message) {
+  refuse({.opcode = wire::kErrorOpcode, .request_id = request_id}, status, message);
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,154 @@
+// One client connection: its socket, shared memory and outstanding requests.
+#pragma once
+
+#include <sys/socket.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/reactor.hpp"
+#include "base/unique_fd.hpp"
+#include "gateway/placement/request.hpp"
+#include "gateway/placement/router.hpp"
+#include "gateway/protocol/frame_reader.hpp"
+#include "gateway/protocol/handshake.hpp"
+#include "gateway/protocol/requests.hpp"
+#include "gateway/protocol/send_queue.hpp"
+#include "gateway/session/region_table.hpp"
+#include "gateway/session/shared_state.hpp"
+
+namespace akv::gateway {
+
+class Session;
+
+// The services that a worker provides to its sessions.
+class SessionHost {
+ public:
+  // The session may be destroyed after the current event.
+  virtual void session_closed(Session& session) noexcept = 0;
+  // Shrinks the read caches after a session was granted an arena.
+  virtual void trim_caches() = 0;
+  // From the current plan.
+  [[nodiscard]] virtual std::uint32_t num_dbs() const noexcept = 0;
+
+ protected:
+  ~SessionHost() = default;
+};
+
+struct SessionContext {
+  Reactor& reactor;
+  SharedState& shared;
+  Counters& counters;
+  SessionHost& host;
+  Router& router;
+};
+
+class Session final : private FdHandler, private RequestSink {
+ public:
+  // `local`: the client is on the Unix socket and can share memory.
+  Session(const SessionContext& context, UniqueFd socket, bool local);
+  ~Session();
+  Session(const Session&) = delete;
+  Session& operator=(const Session&) = delete;
+
+  void check_timeouts();
+  // Refuses new requests and closes once the outstanding ones are answered.
+  void shut_down();
+  void close() noexcept;
+
+ private:
+  enum class State : std::uint8_t {
+    hello,
+    open,
+    closing,  // sending a final ERROR and discarding input
+    closed,
+  };
+
+  // Socket I/O and flow control.
+  void on_events(std::uint32_t events) noexcept override;
+  void read_some();
+  [[nodiscard]] long receive(std::span<std::byte> buffer);
+  void collect_descriptors(msghdr& message);
+  void process_frames(std::size_t& budget);
+  void resume_backlog();
+  void discard_input();
+  void flush();
+  void extend_write_deadline(std::size_t bytes_sent);
+  void update_interest();
+  [[nodiscard]] bool may_process() const noexcept;
+  [[nodiscard]] bool wants_input() const noexcept;
+  void fail_stream(std::string_view message, std::uint64_t request_id = 0,
+                   wire::FrameStatus status = wire::FrameStatus::bad_request);
+  void begin_closing();
+  void abandon_requests() noexcept;
+
+  // Request handling.
+  void handle(const Frame& frame);
+  void dispatch(const Frame& frame);
+  void handle_hello(const Frame& frame);
+  void open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome);
+  [[nodiscard]] UniqueFd grant_arena(std::uint64_t requested, wire::Welcome& welcome);
+  void handle_transfer(const Frame& frame, Op op);
+  [[nodiscard]] std::span<std::byte> inline_values(Request& request, const TransferBody& body,
+                                                   const Frame& frame);
+  void handle_keys(const Frame& frame, Op op);
+  void handle_cancel(const Frame& frame);
+  void handle_report(const Frame& frame);
+  void handle_stats(const Frame& frame);
+  void handle_register(const Frame& frame);
+  void handle_unregister(const Frame& frame);
+  void acknowledge_unregistered();
+  [[nodiscard]] Request* find_outstanding(std::uint64_t request_id) const noexcept;
+  [[nodiscard]] std::shared_ptr<Request> admit(const Frame& frame, Op op);
+  [[nodiscard]] const std::shared_ptr<const Keyspace>& keyspace();
+  void start(const std::shared_ptr<Request>& request, std::uint64_t bytes);
+  void request_finished(Request& request) override;
+  void request_released(Request& request) override;
+
+  std::span<std::byte> reply(const wire::Header& request, std::size_t body_bytes);
+  void refuse(const wire::Header& request, wire::FrameStatus status, std::string_view message);
+  void send_error(std::uint64_t request_id, wire::FrameStatus status, std::string_view message);
+  [[nodiscard]] const Limits& limits() const noexcept { return context_.shared.limits; }
+
+  SessionContext context_;
+  UniqueFd socket_;
+  bool local_;
+  State state_{State::hello};
+  bool shutting_down_{false};
+  std::uint64_t id_;
+  Handshake handshake_;
+  FrameReader reader_;
+  SendQueue output_;
+  std::uint32_t interest_;
+  bool backlog_{false};  // received frames are waiting to be processed, so the socket is not read
+  TimerId backlog_timer_{0};
+
+  std::string namespace_name_;
+  kv::Secret secret_{};
+  std::shared_ptr<const Keyspace> keyspace_;
+  std::uint32_t keyspace_dbs_{0};
+
+  bool regions_granted_{false};
+  RegionTable regions_;
+  std::deque<UniqueFd> descriptors_;  // received ahead of their REGISTER frames
+
+  // Owned by their operations, which keep them until request_released().
+  std::vector<Request*> outstanding_;
+  std::vector<Request*> unreleased_;  // answered, but a card may still access their buffers
+  std::uint64_t outstanding_entries_{0};
+  std::uint64_t outstanding_inline_bytes_{0};
+
+  TimePoint state_since_;
+  std::optional<TimePoint> frame_since_;     // arrival of an incomplete frame's first byte
+  std::optional<TimePoint> write_deadline_;  // set while the socket is full
+  DeferredTask flush_;
+};
+
+}  // namespace akv::gateway
