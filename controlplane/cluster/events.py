@@ -30,7 +30,7 @@ log = get_logger("events")
 class EventSink(Protocol):
     """Accepts events from the other parts of the service."""
 
-    def note(self, kind: EventKind, subject: str, text: str) -> None:
+    def record(self, kind: EventKind, subject: str, text: str) -> None:
         """Record an event about a card serial or a host name. Never blocks or raises."""
 
 
@@ -55,15 +55,15 @@ class EventLog:
         self._log_dedup = ChangeDetector()
         self.wake = asyncio.Event()
 
-    def note(self, kind: EventKind, subject: str, text: str) -> None:
+    def record(self, kind: EventKind, subject: str, text: str) -> None:
         """Queue an event unless it repeats the previous one with the same kind and subject."""
-        note = EventDetails(kind, subject, text, self._wall_clock())
-        if not self._deduplicator.is_news(note):
+        event = EventDetails(kind, subject, text, self._wall_clock())
+        if not self._deduplicator.is_new(event):
             return
         if len(self._queue) == QUEUE_LENGTH:
             self._queue.popleft()
             self._dropped += 1
-        self._queue.append(note)
+        self._queue.append(event)
         self.wake.set()
 
     async def cycle(self) -> None:

@@ -137,7 +137,7 @@ class Leader:
                 )
                 self._health.begin_term()
                 log.info("leadership won", term=won.term)
-                self._events.note("leader", self._settings.host, f"became leader (term {won.term})")
+                self._events.record("leader", self._settings.host, f"became leader (term {won.term})")
         return self._leadership
 
     async def _follow(self) -> str:

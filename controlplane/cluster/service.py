@@ -15,7 +15,6 @@ import grpc
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli
-from controlplane.base.card_identify import CardIdentify
 from controlplane.base.files import try_lock
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles
@@ -25,6 +24,7 @@ from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
+from controlplane.cluster.cards.identify import CardIdentifier
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import run_preflight
@@ -148,7 +148,7 @@ class ClusterService:
         )
         self._monitoring = ScrapeConfigWriter(settings, self._supervisor, self._connection)
         cli = CardCli(settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)))
-        self._checker = SerialChecker(CardIdentify(settings.card_check))
+        self._checker = SerialChecker(CardIdentifier(settings.card_check))
         self._discovery = CardDiscovery(
             settings, self._supervisor, self._connection, cli, self._checker, self._events
         )

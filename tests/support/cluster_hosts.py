@@ -45,7 +45,7 @@ def card(number: int, state: str = "running", port: int = 4420) -> dict[str, Any
 
 @dataclass
 class ClusterHost:
-    """One host: its directory, its programs, and an executable card CLI whose behaviour the test sets."""
+    """A test host with its own directory, processes and scriptable card CLI."""
 
     name: str
     address: str
@@ -55,23 +55,23 @@ class ClusterHost:
     service: Program | None = field(default=None, repr=False)
     exporter: Program | None = field(default=None, repr=False)
 
-    def place(self, command: list[str]) -> list[str]:
-        """The command line that runs `command` on this host."""
+    def wrap_command(self, command: list[str]) -> list[str]:
+        """Return the command line that runs `command` on this host. Subclasses enter a namespace."""
         return command
 
     @property
     def exporter_security(self) -> tuple[str, ...]:
-        """Options of exporters: with certificates they serve HTTPS."""
+        """TLS options for the exporters."""
         return ("--tls-dir", str(self.pki_dir)) if self.secure else ()
 
     @property
     def exporters_wait(self) -> bool:
-        """Whether exporters serve only once this host has joined a cluster, and has a certificate."""
+        """True while the exporters must wait for the host's certificate."""
         return self.secure and not (self.pki_dir / "cert.pem").exists()
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """What is added to the environment of the service."""
+        """Extra environment variables for the service."""
         return {}
 
     @property
@@ -79,8 +79,8 @@ class ClusterHost:
         return f"{self.address}:{API_PORT}"
 
     @property
-    def asked_at(self) -> str:
-        """What clustercli's --host names: the socket for root of a host with certificates, else its API."""
+    def cli_target(self) -> str:
+        """Value for clustercli's --host: the admin socket under mTLS, otherwise the API address."""
         return f"unix:{self.admin_socket}" if self.secure else self.api
 
     @property
@@ -105,7 +105,7 @@ class ClusterHost:
 
     @property
     def etcd(self) -> EtcdMember:
-        """The host's member as tests/support sees it, asked through etcd's own JSON gateway."""
+        """Handle for querying the host's member through etcd's JSON gateway."""
         return EtcdMember(self.name, self.address, self.data_dir)
 
     @property
@@ -114,11 +114,11 @@ class ClusterHost:
         return self.service
 
     def set_cards(self, *cards: dict[str, Any]) -> None:
-        """Let the card CLI list these cards."""
+        """Make the card CLI list these cards."""
         self.set_cli(f"cat <<'END'\n{json.dumps({'cards': list(cards)})}\nEND")
 
     def set_cli(self, script: str) -> None:
-        """Let the card CLI be this shell script; replaced at once, so that no call sees half of it."""
+        """Atomically replace the card CLI with a shell script."""
         self.directory.mkdir(parents=True, exist_ok=True)
         temporary = self.directory / "cards.tmp"
         temporary.write_text(f"#!/bin/sh\n{script}\n")
@@ -137,7 +137,7 @@ class ClusterHost:
             "AWC_LOG_DIR": str(self.directory / "log"),
             "AWC_ETCD_BINARY": str(_fast_etcd(self.directory)),
             "AWC_CARD_CLI": str(self.directory / "cards"),
-            # The listed cards are words of a script: nobody answers for them.
+            # Scripted cards do not respond to NVMe Identify.
             "AWC_CARD_CHECK_SECONDS": "0",
             "AWC_CYCLE_SECONDS": str(CYCLE_SECONDS),
             "AWC_WITNESS": str(int(self.witness)),
@@ -153,30 +153,30 @@ class ClusterHost:
 
     def start(self) -> None:
         """Start the service and wait until it is ready."""
-        self.begin().wait_event("ready", START_SECONDS)
+        self.spawn().wait_event("ready", START_SECONDS)
 
-    def begin(self) -> Program:
-        """Start the service."""
+    def spawn(self) -> Program:
+        """Start the service without waiting."""
         arguments = ("--config-dir", str(self.directory / "config"))
-        command = self.place(python_module("controlplane.apps.awide_cluster", *arguments))
+        command = self.wrap_command(python_module("controlplane.apps.awide_cluster", *arguments))
         self.service = Program(command, env=python_environment(self.environment), name=self.name)
         return self.service
 
     def start_exporter(self) -> None:
         """Start the card exporter and wait until it is ready."""
         event = "no certificate yet" if self.exporters_wait else "ready"
-        self.begin_exporter().wait_event(event, START_SECONDS)
+        self.spawn_exporter().wait_event(event, START_SECONDS)
 
-    def begin_exporter(self) -> Program:
-        """Start the card exporter."""
+    def spawn_exporter(self) -> Program:
+        """Start the card exporter without waiting."""
         listen = f"{self.address}:{EXPORTER_PORT}"
         cli = ("--card-cli", str(self.directory / "cards"), "--max-age", "0.1")
         arguments = ("--listen", listen, *cli, *self.exporter_security)
-        self.exporter = Program(self.place(python_module("controlplane.exporters.card", *arguments)))
+        self.exporter = Program(self.wrap_command(python_module("controlplane.exporters.card", *arguments)))
         return self.exporter
 
     def etcd_pid(self) -> int:
-        """The process of the member that the service runs now; AssertionError when there is none."""
+        """Return the PID of the service's etcd child. Raises AssertionError if there is none."""
         children = Path(f"/proc/{self.running.pid}/task/{self.running.pid}/children").read_text().split()
         for child in map(int, children):
             with contextlib.suppress(OSError):
@@ -190,51 +190,51 @@ class ClusterHost:
         os.kill(pid, signal.SIGKILL)
         return pid
 
-    def end(self) -> None:
-        """Kill everything of this host, its etcd with it: what a test that is over has no use for."""
+    def kill_all(self) -> None:
+        """Kill the host's processes, including etcd."""
         for program in (self.exporter, self.service):
             if program is not None:
                 program.kill()
 
     def stop(self) -> None:
-        """End everything of this host well."""
+        """Stop the host's processes gracefully."""
         for program in (self.exporter, self.service):
             if program is not None:
                 program.stop()
 
 
 def cli_json(host: ClusterHost, *arguments: str, run: Callable[..., Outcome] = run_cli) -> dict[str, Any]:
-    """Run clustercli against a host; its JSON answer. AssertionError when it fails.
+    """Run clustercli against a host, assert success, and return its JSON output.
 
-    A test in which other threads or tasks write to stdout needs `run=run_program`.
+    Pass `run=run_program` if other threads or tasks write to stdout.
     """
-    outcome = run("--host", host.asked_at, "--output", "json", *arguments)
+    outcome = run("--host", host.cli_target, "--output", "json", *arguments)
     assert outcome.returncode == 0, f"{arguments}: {outcome.stderr}\n{host.running.tail()}"
     return dict(json.loads(outcome.stdout))
 
 
-def ask_cluster(host: ClusterHost) -> dict[str, Any]:
-    """get_cluster's document, without a process of its own: for polls. Raises CallError."""
+def get_cluster(host: ClusterHost) -> dict[str, Any]:
+    """Return the JSON output of get_cluster through a direct RPC, for polling. Raises CallError."""
     response = _call(host, "get_cluster", lambda stub: stub.GetCluster, cluster_pb2.GetClusterRequest())
     return render_cluster.cluster_document(response)
 
 
-def ask_cards(host: ClusterHost) -> dict[str, Any]:
-    """cards' document, as `ask_cluster`."""
+def get_cards(host: ClusterHost) -> dict[str, Any]:
+    """Like `get_cluster`, for `clustercli cards`."""
     request = cluster_pb2.ListCardsRequest()
     response = _call(host, "cards", lambda stub: stub.ListCards, request, OperatorServiceStub)
     return to_document(response)
 
 
-def ask_events(host: ClusterHost) -> dict[str, Any]:
-    """All events, as `ask_cluster`."""
+def get_events(host: ClusterHost) -> dict[str, Any]:
+    """Like `get_cluster`, for `clustercli events`."""
     request = cluster_pb2.ListEventsRequest()
     response = _call(host, "events", lambda stub: stub.ListEvents, request, OperatorServiceStub)
     return to_document(response)
 
 
-def ask_members(host: ClusterHost) -> dict[str, Any]:
-    """get_members' document, as `ask_cluster`."""
+def get_members(host: ClusterHost) -> dict[str, Any]:
+    """Like `get_cluster`, for `clustercli get_members`."""
     response = _call(host, "get_members", lambda stub: stub.GetMembers, cluster_pb2.GetMembersRequest())
     return render_cluster.members_document(response)
 
@@ -242,7 +242,7 @@ def ask_members(host: ClusterHost) -> dict[str, Any]:
 def _call(
     host: ClusterHost, action: str, method: Any, request: Any, service: Any = ClusterServiceStub
 ) -> Any:
-    return call_cluster(Target(host.asked_at), 10.0, action, method, request, service)
+    return call_cluster(Target(host.cli_target), 10.0, action, method, request, service)
 
 
 def cards_of(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
@@ -254,7 +254,7 @@ def cards_of(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
 def cluster_hosts(
     directory: Path, net: LoopbackNet, count: int, *, secure: bool = False, **settings: str
 ) -> Iterator[list[ClusterHost]]:
-    """`count` started services that are in no cluster yet; host n has the card xdp<n>."""
+    """Start `count` hosts that are not yet in a cluster. Host n lists the card xdp<n>."""
     hosts = [
         ClusterHost(f"host-{n}", net.host(n), directory / f"host-{n}", secure=secure)
         for n in range(1, count + 1)
@@ -267,11 +267,11 @@ def cluster_hosts(
         yield hosts
     finally:
         for host in hosts:
-            host.end()
+            host.kill_all()
 
 
 def _each(hosts: list[ClusterHost], work: Callable[[ClusterHost], None]) -> None:
-    """Do it to all hosts at once; raises what the first one raised."""
+    """Run `work` on all hosts concurrently and propagate the first error."""
     with ThreadPoolExecutor(len(hosts)) as pool:
         list(pool.map(work, hosts))
 
@@ -287,11 +287,11 @@ def join_all(hosts: list[ClusterHost]) -> None:
 
 
 def wait_voters(host: ClusterHost, voters: int, seconds: float = 60.0) -> dict[str, Any]:
-    """Until the cluster has this many voters and all members started; get_members' document."""
+    """Wait for this many voters with all members started, and return the member list."""
 
     def settled() -> dict[str, Any] | None:
         try:
-            document = ask_members(host)
+            document = get_members(host)
         except CallError:
             return None
         members = document["members"]
@@ -302,7 +302,7 @@ def wait_voters(host: ClusterHost, voters: int, seconds: float = 60.0) -> dict[s
 
 
 def _fast_etcd(directory: Path) -> Path:
-    """Runs etcd without fsync: no test loses power, and a slow disk must not decide elections."""
+    """Create an etcd wrapper that disables fsync, so that a slow disk cannot trigger elections."""
     wrapper = directory / "etcd-fast"
     wrapper.write_text(f'#!/bin/sh\nexec {find_etcd().path} --unsafe-no-fsync "$@"\n')
     wrapper.chmod(0o755)

@@ -1,7 +1,6 @@
-"""A Docker engine for tests: the part of its HTTP API that the etcd runner calls, over a Unix socket.
+"""A simulated Docker daemon: the subset of the Engine API that the etcd runner uses, on a Unix socket.
 
-It is no Docker: a container is a child process, without a namespace or an image. Requests are kept, so that
-a test can compare what was asked for with the engine's API.
+Containers are plain child processes. Create requests are recorded for assertions.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _CONTAINER = re.compile(r"/containers/([^/]+)(/\w+)?")
 
 @dataclass
 class Container:
-    """One container: what it was created with, and its process."""
+    """A container's create request and process."""
 
     id: str
     name: str
@@ -37,7 +36,7 @@ class Container:
     stopped_with: list[int] = field(default_factory=list)
 
     def document(self) -> dict[str, Any]:
-        """What the engine tells of it."""
+        """Return the `docker inspect` response."""
         code = self.process.poll() if self.process is not None else None
         running = self.process is not None and code is None
         status = "running" if running else "created" if self.process is None else "exited"
@@ -47,7 +46,7 @@ class Container:
 
 
 class Engine:
-    """The engine's state. `programs` maps the name of an image to the program that its `etcd` is."""
+    """State of the daemon. `programs` maps image names to etcd binaries."""
 
     def __init__(self, directory: Path, programs: dict[str, Path]) -> None:
         self.directory = directory
@@ -102,7 +101,7 @@ class Engine:
         return 200, {"StatusCode": _status(container.process.wait(30)), "Error": None}
 
     def respond(self, method: str, path: str, query: dict[str, list[str]], body: Any) -> tuple[int, Any]:
-        """The engine's answer to one request; bytes are sent as a stream of the container's output."""
+        """Return the status and body for a request. A bytes body is sent as a log stream."""
         if path == "/version":
             return 200, {"ApiVersion": API, "MinAPIVersion": "1.24", "Version": "27.0.0"}
         if (method, path) == ("POST", "/containers/create"):
@@ -127,7 +126,7 @@ class Engine:
 
 
 class DockerServer:
-    """Serves an Engine on a Unix socket; a context manager that ends every container."""
+    """Context manager that serves an Engine on a Unix socket and kills its containers on exit."""
 
     def __init__(self, socket: Path, engine: Engine) -> None:
         self.engine = engine
@@ -173,7 +172,7 @@ def _handler(engine: Engine) -> type[BaseHTTPRequestHandler]:
         do_GET = do_POST = do_DELETE = _serve
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nothing: the tests' output is not a log of requests."""
+            """Suppress request logging."""
 
         def address_string(self) -> str:
             return "unix"
@@ -182,10 +181,10 @@ def _handler(engine: Engine) -> type[BaseHTTPRequestHandler]:
 
 
 def _frame(output: bytes) -> bytes:
-    """Output of a container without a terminal: kind 2 is stderr, then the length, big-endian."""
+    """Wrap output in Docker's stream frame: type 2 (stderr) and a big-endian length."""
     return b"\x02\0\0\0" + len(output).to_bytes(4, "big") + output
 
 
 def _status(code: int | None) -> int:
-    """An exit code as the engine tells it: a signal n is 128 + n."""
+    """Convert a return code to Docker's exit status, where signal n is 128 + n."""
     return 0 if code is None else 128 - code if code < 0 else code

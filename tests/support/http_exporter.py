@@ -1,4 +1,4 @@
-"""A simulated exporter: real HTTP on an address of the test's own, with the text that the test sets."""
+"""An HTTP server that serves test-defined metrics."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Self
 
 
 class HttpExporter:
-    """Serves `text` at /metrics; while `text` is None it answers 503."""
+    """Serves `text` at /metrics, or 503 while it is None."""
 
     def __init__(self, address: str, port: int, text: str = "") -> None:
         self.text: str | None = text
@@ -26,7 +26,7 @@ class HttpExporter:
                 self.wfile.write(body)
 
             def log_message(self, *_: object) -> None:
-                """Say nothing."""
+                """Suppress request logging."""
 
         self._server = ThreadingHTTPServer((address, port), Handler)
         self._thread = threading.Thread(target=self._server.serve_forever, name=self.endpoint, daemon=True)
@@ -41,7 +41,7 @@ class HttpExporter:
         self.close()
 
     def close(self) -> None:
-        """Stop listening: the exporter is gone."""
+        """Stop the server."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join(10)

@@ -20,18 +20,18 @@ _TOOL = Path("usr/bin/promtool")
 
 @functools.cache
 def prometheus_program() -> Path:
-    """The server; downloads it the first time (about 5 s)."""
+    """Return the Prometheus binary, downloading it on first use."""
     on_path = shutil.which("prometheus")
-    return Path(on_path) if on_path is not None else _unpacked() / _SERVER
+    return Path(on_path) if on_path is not None else _extracted() / _SERVER
 
 
 def promtool() -> Path:
-    """The checker of configurations beside the server."""
+    """Return the promtool binary."""
     on_path = shutil.which("promtool")
-    return Path(on_path) if on_path is not None else _unpacked() / _TOOL
+    return Path(on_path) if on_path is not None else _extracted() / _TOOL
 
 
-def _unpacked() -> Path:
+def _extracted() -> Path:
     """Extract Debian's package into the user's cache directory, unless it is already there."""
     root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "akv" / "prometheus"
     if (root / _SERVER).exists():
@@ -59,19 +59,22 @@ def _unpacked() -> Path:
 
 
 def start_prometheus(
-    directory: Path, address: str, data: Path, place: Callable[[list[str]], list[str]] = lambda words: words
+    directory: Path,
+    address: str,
+    data: Path,
+    wrap_command: Callable[[list[str]], list[str]] = lambda argv: argv,
 ) -> Program:
-    """Start it with the `prometheus.yml` of `directory`, listening on `address`; returns at once.
+    """Start Prometheus with `directory`/prometheus.yml, without waiting for it.
 
-    `place` turns the command into the one that is run, as on another host.
+    `wrap_command` can adapt the command line, for example to enter a network namespace.
     """
     command = [str(prometheus_program()), f"--config.file={directory / 'prometheus.yml'}"]
     command += [f"--web.listen-address={address}:{PORT}", f"--storage.tsdb.path={data}", "--log.level=warn"]
-    return Program(place(command), name="prometheus")
+    return Program(wrap_command(command), name="prometheus")
 
 
 def is_ready(address: str) -> bool:
-    """Whether the Prometheus at this address serves."""
+    """Return True if Prometheus at `address` is ready."""
     try:
         with urllib.request.urlopen(f"http://{address}:{PORT}/-/ready", timeout=2) as response:
             return int(response.status) == 200

@@ -42,7 +42,7 @@ class ClusterQueries:
         self._cached_members: cluster_pb2.GetMembersResponse | None = None
 
     async def get_members(self) -> cluster_pb2.GetMembersResponse:
-        """List the members. Without quorum, return the last known list, since gateways only need addresses."""
+        """List the members. Without quorum, return the last known list; gateways only need addresses."""
         membership = require_cluster(self._supervisor.membership)
         try:
             response = await self._read_members(membership)
@@ -184,9 +184,9 @@ def _card(card: CardRecord, health: HealthRecord | None, plan: SlotPlan) -> clus
 def _event(event: ClusterEvent) -> cluster_pb2.ClusterEvent:
     return cluster_pb2.ClusterEvent(
         number=event.number,
-        time=event.note.time,
+        time=event.details.time,
         host=event.host,
-        kind=event.note.kind,
-        subject=event.note.subject,
-        text=event.note.text,
+        kind=event.details.kind,
+        subject=event.details.subject,
+        text=event.details.text,
     )

@@ -82,7 +82,7 @@ class CardsAdmin:
         )
         moved = f", which moves {', '.join(response.moved_serials)}" if response.moved_serials else ""
         slot = f"its slot {response.freed_slot} is free" if response.freed_slot >= 0 else "it had no slot"
-        self._events.note("card", serial, f"was forgotten by an administrator: {slot}{moved}")
+        self._events.record("card", serial, f"was forgotten by an administrator: {slot}{moved}")
         return response
 
     async def _forget(

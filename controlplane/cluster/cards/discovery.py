@@ -315,14 +315,14 @@ class CardDiscovery:
                 refused.add(card.xdp_serial)
                 continue
             log.info("card registered", xdp=card.device, serial=entry.serial, join_seq=entry.join_seq)
-            self._events.note("card", entry.serial, f"joined as {card.device} of {card.host}")
+            self._events.record("card", entry.serial, f"joined as {card.device} of {card.host}")
         for card in changes.put:
             if card.xdp_serial not in refused and await write_card(client, card):
                 log.info("card written", xdp=card.device, serial=card.xdp_serial, state=card.state)
         for device in changes.delete:
             if await delete_card(client, self._settings.host, device):
                 log.warning("card removed", xdp=device, reason=REMOVAL_REASON)
-                self._events.note(
+                self._events.record(
                     "card", device, f"{device} of {self._settings.host} was removed: {REMOVAL_REASON}"
                 )
         if self._card_errors.changed("; ".join(errors)) and errors:
@@ -342,7 +342,7 @@ class CardDiscovery:
             outcome = f"a {check.state}" if alarming else check.state
             detail = f": {check.text}" if check.text else ""
             text = f"{check.device} of {check.host} is {outcome}{detail}"
-            self._events.note("alarm" if alarming else "card", check.xdp_serial, text)
+            self._events.record("alarm" if alarming else "card", check.xdp_serial, text)
         self._checks = checks
 
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from controlplane.base.backoff import Backoff, Clock
-from controlplane.base.card_identify import Identified, IdentifyError
 from controlplane.base.nvme import CardPath
+from controlplane.cluster.cards.identify import IdentifyError, SubsystemIdentity
 from controlplane.model.card_check import IdentifyResult
 from controlplane.model.cards import CardRecord
 
@@ -27,7 +27,7 @@ Key = tuple[str, tuple[CardPath, ...]]
 class Identifier(Protocol):
     """Sends NVMe Identify to a subsystem."""
 
-    async def ask(self, path: CardPath, nqn: str) -> Identified:
+    async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         """Identify the subsystem `nqn` at `path`. Raises IdentifyError."""
 
 
@@ -98,7 +98,7 @@ class SerialChecker:
     async def _identify(self, path: CardPath, nqn: str) -> IdentifyResult:
         async with self._semaphore:
             try:
-                identity = await self._identifier.ask(
+                identity = await self._identifier.identify(
                     CardPath(path.transport, path.traddr, path.trsvcid), nqn
                 )
             except IdentifyError as error:

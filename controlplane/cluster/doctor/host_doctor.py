@@ -9,7 +9,6 @@ from akv.v1 import cluster_pb2 as pb
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, ListedCard
-from controlplane.base.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.cluster.doctor.findings import Finding, skipped
 from controlplane.cluster.doctor.local_checks import (
@@ -23,6 +22,7 @@ from controlplane.cluster.doctor.peer_checks import check_before_joining, check_
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ClusterSettings
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
-from controlplane.base.card_identify import CardIdentify, Identified, IdentifyError
+from controlplane.cluster.cards.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_etcd, install_hint
 from controlplane.cluster.settings import DOCKER, ClusterSettings
@@ -142,24 +142,24 @@ async def check_cards(settings: ClusterSettings, cli: CardCli) -> tuple[list[Fin
     findings = [ok("card-cli", f"cards listed: {len(cards)}")]
     if not cards and not settings.witness:
         findings = [warning("card-cli", "no cards listed", "start the cards, or set AWC_WITNESS=1")]
-    identify = CardIdentify(settings.card_check)
+    identify = CardIdentifier(settings.card_check)
     checks = [_check_serial(card, settings.xdp_serials.get(card.device), identify) for card in cards]
     return findings + list(await asyncio.gather(*checks)), list(cards)
 
 
-async def _check_serial(card: ListedCard, override: str | None, identify: CardIdentify) -> Finding:
+async def _check_serial(card: ListedCard, override: str | None, identify: CardIdentifier) -> Finding:
     name, serial = f"serial-{card.device}", override or card.serial
     if card.state != "running" or not card.paths:
         return warning(
             name, f"{card.device} ({serial}) is not running", "start the card to verify its serial"
         )
     try:
-        identity: Identified = await identify.ask(card.paths[0], card.nqn)
+        identity: SubsystemIdentity = await identify.identify(card.paths[0], card.nqn)
     except IdentifyError as error:
         remedy = "check NVMe-oF connectivity; after AWC_CARD_CHECK_SECONDS the card is registered unverified"
         return warning(name, f"cannot identify {card.device} ({serial}): {error}", remedy)
     if identity.serial != serial:
         text = f"{card.device} is listed as {serial} but reports serial {identity.serial}"
-        remedy = f"set AWC_XDP_SERIALS={card.device}:{identity.serial} in adpcli_compat.env and restart the service"
+        remedy = f"set AWC_XDP_SERIALS={card.device}:{identity.serial} in adpcli_compat.env and restart"
         return failed(name, text, remedy)
     return ok(name, f"{card.device} reports serial {serial}")

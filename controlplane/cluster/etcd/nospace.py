@@ -70,7 +70,7 @@ class NospaceRecovery:
             self._problem = f"{type(error).__name__}: {error}"
         if self._log_dedup.changed(self._problem) and self._problem:
             log.warning("etcd alarm not cleared", reason=self._problem)
-            self._events.note("alarm", self._settings.host, self._problem)
+            self._events.record("alarm", self._settings.host, self._problem)
 
     async def _cycle(self) -> str | None:
         """Return the reason an alarm is still active, or None if there is no alarm."""
@@ -127,7 +127,7 @@ class NospaceRecovery:
             log.info("etcd alarm disarmed", alarm=alarm.kind, member=f"{alarm.member_id:x}", used=used)
         quota = self._settings.etcd_quota_bytes
         text = f"etcd was out of space and accepts writes again; {used} of {quota} bytes used"
-        self._events.note("alarm", self._settings.host, text)
+        self._events.record("alarm", self._settings.host, text)
         return None
 
     async def _defragment_order(self, client: EtcdClient) -> list[Member]:

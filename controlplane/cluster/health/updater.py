@@ -224,7 +224,7 @@ class HealthUpdater:
         changes = self._alerts.update(alerts, incomplete=bool(metrics.problem))
         for (event, subject), reason in changes.raised.items():
             log.warning(event, subject=subject, reason=reason)
-            self._events.note("alarm", subject, f"{event}: {reason}")
+            self._events.record("alarm", subject, f"{event}: {reason}")
         for event, subject in changes.resolved:
             log.info(f"{event}: resolved", subject=subject)
 
@@ -239,7 +239,7 @@ class HealthUpdater:
                 reason=record.reason,
             )
             text = f"{record.device} of {record.host} is {record.health_xdp.name.lower()}: {record.reason}"
-            self._events.note("health", record.xdp_serial, text)
+            self._events.record("health", record.xdp_serial, text)
         for host, device in plan.delete:
             await delete_health(client, host, device, leadership)
 

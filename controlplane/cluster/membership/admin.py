@@ -142,7 +142,7 @@ class HostsAdmin:
             action = (
                 "lost its etcd member and requested a replacement" if request.rejoin else "requested to join"
             )
-            self._events.note("host", request.host, action)
+            self._events.record("host", request.host, action)
         if previous is not None and previous.refused:
             return (
                 f"its previous learner was removed ({previous.refused}); it is queued behind the other hosts"
@@ -181,7 +181,7 @@ class HostsAdmin:
             await disable_host(client, host, staying, snapshot.revision)
         await clear_join(client, host)
         log.info("host disabled", host=host, forget_cards=forgotten is not None)
-        self._events.note("host", host, "was removed by an administrator")
+        self._events.record("host", host, "was removed by an administrator")
         if forgotten is not None:
             await self._forget(client, snapshot, host, forgotten)
         return record
@@ -209,7 +209,7 @@ class HostsAdmin:
             if card.xdp_serial not in elsewhere and await forget_card(client, card.xdp_serial):
                 forgotten.append(card.xdp_serial)
                 log.info("card forgotten", serial=card.xdp_serial, host=host)
-                self._events.note("card", card.xdp_serial, f"was forgotten with its host {host}")
+                self._events.record("card", card.xdp_serial, f"was forgotten with its host {host}")
             await delete_card(client, host, card.device)
 
     async def _wait_removed(self, client: EtcdClient, record: HostRecord, deadline: Deadline) -> None:

@@ -13,7 +13,6 @@ from akv.v1 import cluster_pb2
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
-from controlplane.base.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection
@@ -25,6 +24,7 @@ from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.enrollment import enroll
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
+from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterConfig, HostRecord
 from controlplane.store.client import EtcdClient
@@ -192,7 +192,7 @@ class ClusterJoiner:
             ) from error
 
     def _is_member_of(self, cluster: cluster_pb2.GetClusterResponse) -> bool:
-        """Return True if this host is enabled in `cluster`. Raises RequestError if it is in another cluster."""
+        """Return True if this host is enabled in `cluster`. Raises RequestError if it is in another one."""
         current = self._supervisor.membership
         if current is None:
             return False

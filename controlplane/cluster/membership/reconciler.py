@@ -104,7 +104,7 @@ class MembershipReconciler:
         if isinstance(step, Remove) and step.withdraws_join:
             await self._withdraw_join(client, leadership, view, step)
         outcome = await execute_step(client, leadership, step, members)
-        self._events.note("membership", step.host, outcome)
+        self._events.record("membership", step.host, outcome)
         return f"{state}, {outcome}"
 
     async def _observe(
@@ -132,7 +132,7 @@ class MembershipReconciler:
         """Reject the host's join request before removing its learner, so that other hosts go first."""
         peer_url = next((m.peer_url for m in view.members if m.member_id == step.member_id), "")
         log.warning("learner timed out", host=step.host, peer_url=peer_url, reason=step.reason)
-        self._events.note("alarm", step.host, f"learner timed out: {step.reason}")
+        self._events.record("alarm", step.host, f"learner timed out: {step.reason}")
         await write_join(client, JoinRecord(step.host, peer_url or "unknown", 0, step.reason), leadership)
 
 
@@ -270,7 +270,7 @@ async def _call_etcd(
 
 
 async def _transfer_raft_leadership(client: EtcdClient, action: Remove, members: list[Member]) -> None:
-    """Move Raft leadership off a departing member, so that reads need not wait for an election. Best effort."""
+    """Move Raft leadership off a departing member, so reads need not wait for an election. Best effort."""
     leaving = next((m for m in members if m.id == action.member_id), None)
     status = await probe_member(client, leaving) if leaving is not None else None
     if leaving is None or status is None or status.leader_id != leaving.id:

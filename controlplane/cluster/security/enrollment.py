@@ -23,7 +23,6 @@ from akv.v1 import cluster_pb2
 from google.protobuf.message import DecodeError
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.join_token import JoinToken
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
 from controlplane.base.security import pki
@@ -31,6 +30,7 @@ from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Ro
 from controlplane.cluster.security.authorization import LogRateLimiter, repeat_field
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
+from controlplane.cluster.security.join_token import JoinToken
 
 CA_PATH, ENROLL_PATH, PREFLIGHT_PATH = "/v1/ca", "/v1/enroll", "/v1/preflight"
 CALL_SECONDS = 10.0
@@ -179,7 +179,7 @@ class EnrollServer:
         return web.json_response({"error": message}, status=_STATUS.get(code, 500))
 
     def _audit_rejection(self, request: web.Request, host: str, code: grpc.StatusCode) -> None:
-        """Audit a rejection, rate-limited per address, call and status so that callers cannot flood the log."""
+        """Audit a rejection, rate-limited per address, call and status to prevent log flooding."""
         peer, call = _peer(request), request.path.rpartition("/")[2]
         suppressed = self._rejection_limiter.admit((peer, call, code))
         if suppressed is not None:

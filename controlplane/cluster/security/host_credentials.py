@@ -80,7 +80,7 @@ class HostCredentials:
         """Load the CA certificate and key. Raises RequestError."""
         try:
             key = read_private(self._ca_key)
-            ca_pem = self.files.load(self._now, expired_too=True).ca_pem
+            ca_pem = self.files.load(self._now, allow_expired=True).ca_pem
             return pki.load_authority(ca_pem, key, self._now())
         except (CredentialsError, pki.PkiError) as error:
             raise RequestError(
@@ -140,7 +140,7 @@ class HostCredentials:
         if not self.secure or not self.files.exist():
             return
         try:
-            current = self.files.load(self._now, expired_too=True)
+            current = self.files.load(self._now, allow_expired=True)
             if not self._is_due(current):
                 self._log_dedup.reset()
                 return

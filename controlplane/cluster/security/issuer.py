@@ -11,7 +11,6 @@ from datetime import datetime
 from akv.v1 import pki_pb2
 
 from controlplane.base.addresses import AddressError, canonical_address
-from controlplane.base.join_token import JoinToken
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (
     InvalidRequest,
@@ -24,6 +23,7 @@ from controlplane.base.security import pki
 from controlplane.base.security.pki import Identity, PkiError, Role
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.security.join_token import JoinToken
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.store import pki_records
 from controlplane.store.access import GATEWAY_ROLE, ROOT_ROLE, add_user, enable_access_control, remove_user

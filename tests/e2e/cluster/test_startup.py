@@ -1,4 +1,4 @@
-"""awide-cluster as a program: its settings are checked, and refusals are one line and an exit code."""
+"""Startup of awide-cluster: invalid settings or state give a one-line error and an exit code."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def configured(tmp_path: Path, net: LoopbackNet, **settings: str) -> ClusterHost
     return host
 
 
-def test_valid_settings_are_said_to_be_so(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_validate_config_accepts_valid_settings(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     configured(tmp_path, loopback_net)
     code, text = run_service("--config-dir", str(tmp_path / "config"), "--validate-config")
     assert (code, "host storage-1 are valid" in text) == (0, True)
 
 
-def test_insecure_mode_must_be_asked_for_by_name(tmp_path: Path, loopback_net: LoopbackNet) -> None:
-    """Without a word, every connection needs a certificate; other words are refused in one line."""
+def test_insecure_mode_must_be_explicit(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    """The default is mTLS, and unknown modes are rejected."""
     host = configured(tmp_path, loopback_net, AWC_SECURITY="")
     host.start()
     try:
@@ -51,44 +51,42 @@ def test_insecure_mode_must_be_asked_for_by_name(tmp_path: Path, loopback_net: L
     assert text.count("\n") == 0
 
 
-def test_a_public_address_is_refused(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_public_address_is_refused(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     configured(tmp_path, loopback_net, AWC_ADDRESS="192.0.2.1")
     code, text = run_service("--config-dir", str(tmp_path / "config"))
     assert (code, "not a loopback address" in text) == (2, True)
 
 
-def test_a_taken_port_is_a_clear_refusal(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_port_in_use_fails_at_startup(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     host = configured(tmp_path, loopback_net)
     with socket.create_server((host.address, API_PORT)):
         code, text = run_service("--config-dir", str(tmp_path / "config"))
     assert code == 1
-    assert f"{host.address}:{API_PORT} can't be bound" in text
+    assert f"cannot bind {host.address}:{API_PORT}" in text
 
 
-def test_a_second_service_is_refused_and_takes_nothing_from_the_first(
+def test_second_instance_fails_without_disturbing_the_first(
     tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
-    """Started by hand beside systemd's, it would replace its socket and start an etcd on its data."""
+    """It would otherwise replace the admin socket and start a second etcd on the same data."""
     host = configured(tmp_path, loopback_net, AWC_SECURITY="mtls")
     host.secure = True
     host.start()
     try:
         code, text = run_service("--config-dir", str(tmp_path / "config"))
-        assert (code, "stop that one first" in text) == (1, True), text
-        assert run_cli("--host", host.asked_at, "--output", "json", "get_members").returncode == 1
+        assert (code, "stop it first" in text) == (1, True), text
+        assert run_cli("--host", host.cli_target, "--output", "json", "get_members").returncode == 1
     finally:
         host.stop()
 
 
 @pytest.mark.parametrize("setting", ["AWC_STATE_DIR", "AWC_ADMIN_SOCKET"])
-def test_a_place_that_can_not_be_written_is_told_as_such(
-    tmp_path: Path, loopback_net: LoopbackNet, setting: str
-) -> None:
+def test_unwritable_path_fails_at_startup(tmp_path: Path, loopback_net: LoopbackNet, setting: str) -> None:
     (tmp_path / "file").write_text("")
     configured(tmp_path, loopback_net, AWC_SECURITY="mtls", **{setting: str(tmp_path / "file" / "x" / "y")})
     code, text = run_service("--config-dir", str(tmp_path / "config"))
     assert code == 1
-    assert "correct the setting that names it" in text
+    assert "correct the setting" in text
 
 
 def test_help_and_version() -> None:
@@ -99,7 +97,7 @@ def test_help_and_version() -> None:
 
 @pytest.fixture
 def host(tmp_path: Path, loopback_net: LoopbackNet) -> ClusterHost:
-    """A host that was a member, with its file as the service wrote it."""
+    """A stopped host with a valid member.json."""
     host = ClusterHost("host-1", loopback_net.host(1), tmp_path / "host-1")
     host.set_cards()
     host.configure()
@@ -120,7 +118,7 @@ def host(tmp_path: Path, loopback_net: LoopbackNet) -> ClusterHost:
     ],
     ids=["empty", "half", "zeros", "another id", "garbage"],
 )
-def test_a_torn_membership_file_starts_nothing(host: ClusterHost, tear: Callable[[bytes], bytes]) -> None:
+def test_corrupt_member_file_fails_at_startup(host: ClusterHost, tear: Callable[[bytes], bytes]) -> None:
     host.member_file.write_bytes(tear(host.member_file.read_bytes()))
     outcome = run_main(main, "awide-cluster", "--config-dir", str(host.directory / "config"))
     assert outcome.returncode == 2, outcome.stdout

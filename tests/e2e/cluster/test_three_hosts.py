@@ -18,11 +18,11 @@ from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
     ClusterHost,
-    ask_cluster,
     card,
     cards_of,
     cli_json,
     cluster_hosts,
+    get_cluster,
     join_all,
 )
 from tests.support.procs import wait_until
@@ -41,28 +41,28 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost
 
 
 def wait_healthy(hosts: list[ClusterHost]) -> None:
-    """Until every card is: for a moment one may be unknown, when its exporter is slow to answer."""
+    """Wait until every card is healthy. A slow exporter can make one briefly unknown."""
     serials = {"L0P1", "L0P2", "L0P3"}
 
     def probe() -> bool:
-        current = cards_of(ask_cluster(hosts[0]))
+        current = cards_of(get_cluster(hosts[0]))
         return {serial for serial, entry in current.items() if entry["health_xdp"] == 0} == serials
 
     wait_until(probe, "every card is healthy", every=0.1)
 
 
 def wait_card(host: ClusterHost, serial: str, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """Until get_cluster shows the card as wanted."""
+    """Wait until the card satisfies `predicate` in get_cluster."""
 
     def probe() -> dict[str, Any] | None:
-        current = cards_of(ask_cluster(host)).get(serial)
+        current = cards_of(get_cluster(host)).get(serial)
         return current if current is not None and predicate(current) else None
 
-    return wait_until(probe, f"card {serial} as wanted", every=0.1)
+    return wait_until(probe, f"card {serial} reaches the expected state", every=0.1)
 
 
 def snapshot(host: ClusterHost) -> ClusterSnapshot:
-    """The records, read by a client of the test's own."""
+    """Read the records directly from etcd."""
 
     async def read() -> ClusterSnapshot:
         async with EtcdClient([f"{host.address}:2379"], call_seconds=10.0) as client:
@@ -71,7 +71,7 @@ def snapshot(host: ClusterHost) -> ClusterSnapshot:
     return asyncio.run(read())
 
 
-def test_get_cluster_has_the_manuals_shape(hosts: list[ClusterHost]) -> None:
+def test_get_cluster_json_output(hosts: list[ClusterHost]) -> None:
     wait_healthy(hosts)
     document = cli_json(hosts[1], "get_cluster")
     assert document["name"] == "kv-cache"
@@ -94,11 +94,11 @@ def test_every_host_gives_the_same_members_and_cluster(hosts: list[ClusterHost])
     members = [cli_json(host, "get_members") for host in hosts]
     assert members[0] == members[1] == members[2]
     assert [m["client_urls"] for m in members[0]["members"]] == [[f"http://{h.address}:2379"] for h in hosts]
-    uuids = {ask_cluster(host)["cluster_uuid"] for host in hosts}
+    uuids = {get_cluster(host)["cluster_uuid"] for host in hosts}
     assert uuids == {members[0]["cluster_uuid"]}
 
 
-def test_tables_are_for_people(hosts: list[ClusterHost]) -> None:
+def test_table_output(hosts: list[ClusterHost]) -> None:
     outcome = run_cli("--host", hosts[0].api, "get_cluster")
     assert outcome.returncode == 0
     for word in ("cluster kv-cache", "host-1", "L0P1", "0 healthy", "etcd quorum of 3, tolerates 1"):
@@ -107,7 +107,7 @@ def test_tables_are_for_people(hosts: list[ClusterHost]) -> None:
 
 
 def test_create_and_add_are_idempotent_and_refuse_another_cluster(hosts: list[ClusterHost]) -> None:
-    uuid = ask_cluster(hosts[0])["cluster_uuid"]
+    uuid = get_cluster(hosts[0])["cluster_uuid"]
     assert cli_json(hosts[0], "create_cluster", "--name", "kv-cache")["cluster_uuid"] == uuid
     assert cli_json(hosts[2], "add_node", "-n", hosts[0].api)["cluster_uuid"] == uuid
     other = run_cli("--host", hosts[0].api, "create_cluster", "--name", "other")
@@ -121,14 +121,14 @@ def test_create_and_add_are_idempotent_and_refuse_another_cluster(hosts: list[Cl
     [
         (["remove_node", "-n", "nobody"], 1, ["no host nobody", "host-1, host-2, host-3"]),
         (["remove_node", "-n", "a/b"], 1, ["not a host name"]),
-        (["create_cluster", "--name", "bad name"], 1, ["is no name for a cluster"]),
+        (["create_cluster", "--name", "bad name"], 1, ["invalid cluster name"]),
         (["add_node", "-n", "192.0.2.1"], 1, ["not a loopback address"]),
         (["add_node", "-n", "1:2:3:4"], 1, ["more than one colon"]),
         (["add_node"], 2, ["Missing option"]),
         (["--output", "xml", "get_cluster"], 2, ["xml"]),
     ],
 )
-def test_refusals_are_one_sentence_and_an_exit_code(
+def test_errors_have_a_message_and_an_exit_code(
     hosts: list[ClusterHost], arguments: list[str], code: int, expected: list[str]
 ) -> None:
     outcome = run_cli("--host", hosts[0].api, *arguments)
@@ -148,7 +148,7 @@ def test_health_checking_and_reflection_are_on(hosts: list[ClusterHost]) -> None
         assert {"akv.v1.ClusterService", "grpc.health.v1.Health"} <= names
 
 
-def test_health_follows_the_exporter_and_an_exporter_that_is_away_is_never_sick(
+def test_health_follows_the_exporter_and_is_unknown_without_it(
     hosts: list[ClusterHost],
 ) -> None:
     host = hosts[1]
@@ -167,7 +167,7 @@ def test_health_follows_the_exporter_and_an_exporter_that_is_away_is_never_sick(
 
 
 @pytest.mark.parametrize("script", ["sleep 60", "exit 3", "echo garbage", 'echo \'{"cards": [{"id": 7}]}\''])
-def test_a_broken_card_cli_removes_nothing_and_is_logged_once(hosts: list[ClusterHost], script: str) -> None:
+def test_broken_card_cli_removes_nothing_and_is_logged_once(hosts: list[ClusterHost], script: str) -> None:
     host = hosts[2]
     before = len(host.running.events("card CLI failed"))
     host.set_cli(script)
@@ -179,17 +179,17 @@ def test_a_broken_card_cli_removes_nothing_and_is_logged_once(hosts: list[Cluste
     assert len(host.running.events("card CLI failed")) == before + 1
     recoveries = len(host.running.events("card CLI recovered"))
     host.set_cards(card(3))
-    wait_until(lambda: len(host.running.events("card CLI recovered")) > recoveries, "the card CLI answers")
+    wait_until(lambda: len(host.running.events("card CLI recovered")) > recoveries, "the card CLI recovers")
 
 
-def test_a_card_that_is_gone_is_removed_but_keeps_its_slot_and_comes_back_elsewhere(
+def test_unlisted_card_is_removed_and_returns_to_its_slot(
     hosts: list[ClusterHost],
 ) -> None:
-    before = ask_cluster(hosts[0])
+    before = get_cluster(hosts[0])
     slot = cards_of(before)["L0P3"]["slot"]
     hosts[2].set_cards()
-    wait_until(lambda: "L0P3" not in cards_of(ask_cluster(hosts[0])), "the card is gone")
-    gone = ask_cluster(hosts[0])
+    wait_until(lambda: "L0P3" not in cards_of(get_cluster(hosts[0])), "the card is gone")
+    gone = get_cluster(hosts[0])
     assert gone["fingerprint"] == before["fingerprint"]
     wait_until(lambda: not [r for r in snapshot(hosts[0]).health if r.xdp_serial == "L0P3"], "no health")
     hosts[2].set_cards(card(3, port=5555) | {"id": "xdp9"})
@@ -200,7 +200,7 @@ def test_a_card_that_is_gone_is_removed_but_keeps_its_slot_and_comes_back_elsewh
 
 
 def test_nothing_is_written_while_nothing_changes(hosts: list[ClusterHost]) -> None:
-    """Five cycles in a row; on a busy machine an exporter that answers late is a change now and then."""
+    """Retried, because a slow scrape on a busy machine is a real change."""
 
     def quiet() -> bool:
         wait_healthy(hosts)
@@ -212,13 +212,12 @@ def test_nothing_is_written_while_nothing_changes(hosts: list[ClusterHost]) -> N
     wait_until(quiet, "cycles without a write", 60.0)
 
 
-def test_the_leader_says_one_sentence_a_cycle(hosts: list[ClusterHost]) -> None:
+def test_leader_logs_one_summary_per_cycle(hosts: list[ClusterHost]) -> None:
     cycles = len(leader_of(hosts).running.events("cycle"))
-    wait_until(lambda: len(leader_of(hosts).running.events("cycle")) >= cycles + 3, "sentences")
+    wait_until(lambda: len(leader_of(hosts).running.events("cycle")) >= cycles + 3, "three more cycles")
     assert "3 voters" in leader_of(hosts).running.events("cycle")[-1]["summary"]
 
 
 def leader_of(hosts: list[ClusterHost]) -> ClusterHost:
-    """The host that leads now."""
-    name = wait_until(lambda: ask_cluster(hosts[0])["leader"], "a leader")
+    name = wait_until(lambda: get_cluster(hosts[0])["leader"], "a leader")
     return next(host for host in hosts if host.name == name)

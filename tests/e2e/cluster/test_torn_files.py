@@ -1,6 +1,6 @@
-"""Files that a crash or a failing disk has cut: read as what they were, or refused, never as something else.
+"""Truncate the files that akv's programs read at every byte. None may be mistaken for different content.
 
-The membership file, the ids in etcd's log and the card's store have their own tests beside this one.
+member.json, etcd's WAL and the software card's store have their own tests.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 from controlplane.agent.engines.environment import MANIFEST, DesiredEngine, Environment
 from controlplane.agent.files import DocumentError, read_document
-from controlplane.agent.launcher import WaitingStart, WaitingStarts
+from controlplane.agent.launcher import WaitingStart, WaitingStartStore
 from controlplane.agent.procfs import ProcessId
 from controlplane.agent.settings import load_agent_config
 from controlplane.agent.shards.spec import ShardSpec
@@ -31,7 +31,7 @@ from controlplane.cluster.etcd.runner import read_exit_reason
 from controlplane.cluster.monitoring.scrape_config import write_changed
 from controlplane.cluster.settings import SettingsError, load_settings
 from controlplane.gateway.state import PIN_FILE, StateDir, StateError
-from dataplane.places import HOST_UUID_FILE, PlaceError, host_uuid
+from dataplane.host import HOST_UUID_FILE, HostSetupError, host_uuid
 from tests.support.addresses import LoopbackNet
 from tests.support.pki import TestAuthority
 from tests.support.softcard import Card, card_cli
@@ -41,7 +41,7 @@ SHARD = ShardSpec("m-0-0", "m/0", "m", "p", 1, "llamacpp", "0.1", ("/bin/true",)
 
 
 def prefixes(path: Path) -> Iterator[bytes]:
-    """Let the file be each of its prefixes in turn; those that lack more than white space are given."""
+    """Truncate the file to each length, skipping cuts that remove only whitespace, then restore it."""
     whole = path.read_bytes()
     for kept in range(len(whole)):
         path.write_bytes(whole[:kept])
@@ -50,7 +50,7 @@ def prefixes(path: Path) -> Iterator[bytes]:
     path.write_bytes(whole)
 
 
-def test_every_prefix_of_a_pin_is_the_cluster_or_refused(tmp_path: Path) -> None:
+def test_truncated_cluster_pin_is_rejected(tmp_path: Path) -> None:
     with StateDir(tmp_path) as state:
         state.pin(UUID)
         path = tmp_path / PIN_FILE
@@ -64,7 +64,7 @@ def test_every_prefix_of_a_pin_is_the_cluster_or_refused(tmp_path: Path) -> None
                 state.pinned_uuid()
 
 
-def test_every_prefix_of_the_ping_targets_is_all_of_them_or_refused() -> None:
+def test_truncated_ping_targets_are_rejected() -> None:
     targets = targets_of("storage-1", [PingTarget("storage-2", "127.0.0.2"), PingTarget("storage-3", "::1")])
     whole = encode_targets(targets)
     for kept in range(len(whole)):
@@ -74,10 +74,8 @@ def test_every_prefix_of_the_ping_targets_is_all_of_them_or_refused() -> None:
             assert whole[:kept].strip() != whole.strip()
 
 
-def test_every_prefix_of_a_cards_record_is_the_card_or_a_failed_list(
-    tmp_path: Path, loopback_net: LoopbackNet
-) -> None:
-    """A list that fails is unknown; an empty one would take the card away."""
+def test_truncated_card_record_fails_the_listing(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    """A failed listing changes nothing, whereas an empty one would remove the card."""
     with Card(tmp_path / "state", loopback_net.host(1)) as card:
         path = card.state_dir / f"{card.serial}.card.json"
         whole = path.read_bytes()
@@ -93,8 +91,8 @@ def test_every_prefix_of_a_cards_record_is_the_card_or_a_failed_list(
 
 
 @pytest.mark.parametrize("name", ["ca.pem", "cert.pem", "key.pem", "ca.key"])
-def test_every_prefix_of_a_credentials_file_is_all_of_it_or_refused(tmp_path: Path, name: str) -> None:
-    """Never another identity, another root of trust, or a program that ends without a word."""
+def test_truncated_credentials_are_rejected(tmp_path: Path, name: str) -> None:
+    """They must never load as another identity or CA."""
     authority = TestAuthority(tmp_path)
     files = authority.issue(Role.HOST, "storage-1")
     ca_key = files.key.with_name("ca.key")
@@ -112,7 +110,7 @@ def test_every_prefix_of_a_credentials_file_is_all_of_it_or_refused(tmp_path: Pa
             assert whole[:kept].strip() != whole.strip(), name
 
 
-def test_every_prefix_of_an_agents_record_is_refused_and_no_incarnation_comes_twice(tmp_path: Path) -> None:
+def test_truncated_agent_state_never_repeats_an_incarnation(tmp_path: Path) -> None:
     with AgentState(tmp_path) as state:
         first = state.next_incarnation(1000.0)
         path = tmp_path / FILE
@@ -121,17 +119,17 @@ def test_every_prefix_of_an_agents_record_is_refused_and_no_incarnation_comes_tw
             path.write_bytes(whole[:kept])
             if whole[:kept].strip() != whole.strip():
                 with pytest.raises(DocumentError):
-                    read_document(path)
+                    read_document(path, dict)
             assert state.next_incarnation(1001.0) > first
 
 
-def test_every_prefix_of_a_shards_records_is_refused_or_the_wish_to_run(tmp_path: Path) -> None:
-    """What can't be read never drains, stops or starts anything, and is no other shard's."""
+def test_truncated_shard_records_are_rejected_or_use_the_default_intent(tmp_path: Path) -> None:
+    """An unreadable record must not drain, stop or start a shard."""
     shard = ShardDir(tmp_path / SHARD.shard_id)
     shard.create(SHARD, "token")
     state = ShimState("token", "running", ProcessId(7, 11, "b"), ProcessId(8, 12, "b"), 1000.0)
     shard.write_state(state)
-    shard.write_intent(Intent(wish="drain", ready=True, drain_until=2000.0, drain_seconds=60.0))
+    shard.write_intent(Intent(desired="drain", ready=True, drain_until=2000.0, drain_seconds=60.0))
     for _ in prefixes(shard.path / SPEC):
         with pytest.raises(DocumentError, match=SPEC):
             shard.spec()
@@ -143,12 +141,12 @@ def test_every_prefix_of_a_shards_records_is_refused_or_the_wish_to_run(tmp_path
     assert (shard.spec(), shard.state()) == ((SHARD, "token"), state)
 
 
-def test_a_torn_end_on_a_full_disk_is_refused(tmp_path: Path) -> None:
-    """It is written over blanks that were set aside: a torn one is followed by those."""
+def test_torn_exit_record_is_rejected(tmp_path: Path) -> None:
+    """The record overwrites preallocated spaces, so a torn write is padded with them."""
     shard = ShardDir(tmp_path / SHARD.shard_id)
     shard.create(SHARD, "token")
-    state = ShimState("token", "ended", ProcessId(7, 11, "b"), None, 1000.0)
-    shard.write_end(state)
+    state = ShimState("token", "exited", ProcessId(7, 11, "b"), None, 1000.0)
+    shard.write_final_state(state)
     assert shard.state() == state
     whole = (shard.path / STATE).read_bytes()
     for kept in range(len(whole.rstrip())):
@@ -157,8 +155,8 @@ def test_a_torn_end_on_a_full_disk_is_refused(tmp_path: Path) -> None:
             shard.state()
 
 
-def test_every_prefix_of_a_waiting_start_is_forgotten_and_starts_nothing(tmp_path: Path) -> None:
-    starts = WaitingStarts(tmp_path)
+def test_truncated_pending_start_is_ignored(tmp_path: Path) -> None:
+    starts = WaitingStartStore(tmp_path)
     start = WaitingStart(SHARD, "weights", 1000.0)
     starts.put(start)
     for _ in prefixes(tmp_path / f"{SHARD.shard_id}.json"):
@@ -166,8 +164,8 @@ def test_every_prefix_of_a_waiting_start_is_forgotten_and_starts_nothing(tmp_pat
     assert starts.read() == [start]
 
 
-def test_every_prefix_of_an_engines_record_makes_it_unfinished(tmp_path: Path) -> None:
-    """It is installed anew then."""
+def test_truncated_engine_manifest_marks_the_install_incomplete(tmp_path: Path) -> None:
+    """The engine is then reinstalled."""
     engine = Environment(tmp_path, DesiredEngine("llamacpp", "0.1"))
     engine.python.parent.mkdir(parents=True)
     engine.python.touch()
@@ -177,15 +175,15 @@ def test_every_prefix_of_an_engines_record_makes_it_unfinished(tmp_path: Path) -
         assert not engine.is_complete()
 
 
-def test_every_prefix_of_a_host_identifier_is_refused(tmp_path: Path) -> None:
+def test_truncated_host_uuid_is_rejected(tmp_path: Path) -> None:
     whole = host_uuid(tmp_path)
     for _ in prefixes(tmp_path / HOST_UUID_FILE):
-        with pytest.raises(PlaceError, match=HOST_UUID_FILE):
+        with pytest.raises(HostSetupError, match=HOST_UUID_FILE):
             host_uuid(tmp_path)
     assert host_uuid(tmp_path) == whole
 
 
-def test_every_prefix_of_what_prometheus_reads_is_put_right_by_the_next_cycle(tmp_path: Path) -> None:
+def test_truncated_prometheus_files_are_rewritten(tmp_path: Path) -> None:
     files = {"targets/cards.json": '[{"targets": ["a:1"]}]\n', "prometheus.yml": "global: {}\n"}
     write_changed(tmp_path, files)
     for name, content in files.items():
@@ -194,7 +192,7 @@ def test_every_prefix_of_what_prometheus_reads_is_put_right_by_the_next_cycle(tm
             assert (tmp_path / name).read_text() == content
 
 
-def test_every_prefix_of_etcds_log_tells_its_last_whole_reason(tmp_path: Path) -> None:
+def test_truncated_etcd_log_yields_the_last_complete_entry(tmp_path: Path) -> None:
     log, output = tmp_path / "etcd.log", tmp_path / "etcd.out"
     entries = [json.dumps({"level": "fatal", "msg": "m", "error": error}) for error in ("first", "second")]
     log.write_text("\n".join(entries) + "\n")
@@ -216,10 +214,8 @@ SERIALS = "AWC_XDP_SERIALS=xdp0:L0P0,xdp1:L0P1\n"
 
 
 @pytest.mark.parametrize(("name", "text"), [("awide-cluster.env", ENV), ("adpcli_compat.env", SERIALS)])
-def test_every_prefix_of_the_settings_is_read_or_refused_in_one_line(
-    tmp_path: Path, name: str, text: str
-) -> None:
-    """Cut settings find no membership, since what names its place comes last: such a host starts nothing."""
+def test_truncated_settings_load_or_fail_with_one_line(tmp_path: Path, name: str, text: str) -> None:
+    """AWC_STATE_DIR is last, so a truncated file finds no member.json and starts no etcd."""
     (tmp_path / name).write_text(text)
     messages = []
     for part in prefixes(tmp_path / name):
@@ -233,7 +229,7 @@ def test_every_prefix_of_the_settings_is_read_or_refused_in_one_line(
     assert not any("\n" in message for message in messages)
 
 
-def test_every_prefix_of_a_programs_yaml_is_read_or_refused(tmp_path: Path) -> None:
+def test_truncated_yaml_loads_or_raises_config_error(tmp_path: Path) -> None:
     gateway, agent = tmp_path / "gateway.yaml", tmp_path / "agent.yaml"
     gateway.write_text(
         "cluster_hostname: storage-1,storage-2\nnum_dbs: 128\nport: 5557\nshared_storage: true\n"
@@ -257,7 +253,7 @@ def test_every_prefix_of_a_programs_yaml_is_read_or_refused(tmp_path: Path) -> N
     assert refused > 100
 
 
-def test_every_prefix_of_the_secrets_has_the_whole_secrets_or_is_refused(tmp_path: Path) -> None:
+def test_truncated_secrets_file_yields_no_partial_secret(tmp_path: Path) -> None:
     secrets = {"one": bytes(range(32)), "two": bytes(32)}
     path = tmp_path / "secrets.yaml"
     path.touch(mode=0o600)

@@ -1,4 +1,4 @@
-"""What the leader says of a cycle that was broken off: what was done before is not said to be undone."""
+"""The leader's log summary when etcd fails during a cycle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from controlplane.store.errors import StoreUnavailable
 
 
 class FakeHealthUpdater:
-    """Has written something, or could not."""
+    """Returns a fixed summary, or fails."""
 
     def __init__(self, fails: bool) -> None:
         self.fails = fails
@@ -26,14 +26,14 @@ class FakeHealthUpdater:
         return "1 cards: 1 sick, changed: L0P0 is sick"
 
 
-def leader_of(tmp_path: Path, *, health_fails: bool = False, unreachable: bool = False) -> Leader:
-    """A leader whose etcd is asked for members in vain."""
-    picture = ClusterSnapshot(7, None, (), (HostRecord("h1", True, False, {}),), (), (), (), ())
+def leader_of(tmp_path: Path, *, health_fails: bool = False, etcd_down: bool = False) -> Leader:
+    """Return an elected leader whose membership calls fail."""
+    records = ClusterSnapshot(7, None, (), (HostRecord("h1", True, False, {}),), (), (), (), ())
 
     async def snapshot(_membership: Any) -> ClusterSnapshot:
-        if unreachable:
-            raise StoreUnavailable("no picture")
-        return picture
+        if etcd_down:
+            raise StoreUnavailable("no snapshot")
+        return records
 
     class Client:
         def __getattr__(self, name: str) -> Any:
@@ -44,7 +44,7 @@ def leader_of(tmp_path: Path, *, health_fails: bool = False, unreachable: bool =
         SimpleNamespace(membership=SimpleNamespace(has_run=True, phase="member")),
         SimpleNamespace(snapshot=snapshot, client=Client()),
         FakeHealthUpdater(health_fails),
-        SimpleNamespace(note=lambda *_: None),
+        SimpleNamespace(record=lambda *_: None),
         None,
     ]
     leader = Leader(load_settings(tmp_path, environment), *parts)
@@ -56,25 +56,23 @@ def leader_of(tmp_path: Path, *, health_fails: bool = False, unreachable: bool =
 @pytest.mark.parametrize(
     ("faults", "summary"),
     [
-        ({}, "leading: 1 cards: 1 sick, changed: L0P0 is sick; broken off: no members"),
-        ({"health_fails": True}, "leading; broken off: no health"),
-        ({"etcd_down": True}, "nothing done: no picture"),
+        ({}, "leading: 1 cards: 1 sick, changed: L0P0 is sick; aborted: no members"),
+        ({"health_fails": True}, "leading; aborted: no health"),
+        ({"etcd_down": True}, "skipped: no snapshot"),
     ],
 )
-async def test_a_cycle_that_is_broken_off_says_how_far_it_came(
+async def test_aborted_cycle_reports_the_completed_work(
     tmp_path: Path, faults: dict[str, bool], summary: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await leader_of(tmp_path, **faults).cycle()
     assert summary in capsys.readouterr().out
 
 
-async def test_a_follower_tells_an_outage_once_whatever_its_details(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """It looks every second, and each time another member may have given no answer."""
+async def test_follower_logs_an_outage_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The error text varies with the member that was tried."""
     leader = leader_of(tmp_path)
     leader._leadership = None
-    details = iter(["h1 is silent", "h2 is silent", "h1 refuses", None, "h3 is silent"])
+    details = iter(["h1 is down", "h2 is down", "h1 refuses", None, "h3 is down"])
     follower: Any = leader
 
     async def cycle() -> str:

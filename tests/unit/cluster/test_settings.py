@@ -14,7 +14,7 @@ from controlplane.cluster.settings import KEYS, SettingsError, load_settings
 INSECURE = {"AWC_SECURITY": "insecure-loopback"}
 
 
-def test_defaults_are_the_manuals(tmp_path: Path) -> None:
+def test_defaults(tmp_path: Path) -> None:
     settings = load_settings(tmp_path, INSECURE | {"AWC_HOST": "storage-1"})
     assert (settings.api_port, settings.etcd_client_port, settings.etcd_peer_port) == (5000, 2379, 2380)
     assert (settings.exporter_port, settings.cycle_seconds) == (7891, 6.0)
@@ -42,7 +42,7 @@ def test_environment_wins_over_files(tmp_path: Path) -> None:
     assert settings.xdp_serials == {"xdp0": "L0P0", "xdp1": "L0P1"}
 
 
-def test_what_the_record_tells_of_exporters_and_data_addresses(tmp_path: Path) -> None:
+def test_advertised_addresses(tmp_path: Path) -> None:
     storage = load_settings(tmp_path, INSECURE)
     assert (storage.addresses["ping"], "data" in storage.addresses) == ("127.0.0.1:9427", False)
     witness = load_settings(tmp_path, INSECURE | {"AWC_WITNESS": "1"})
@@ -89,8 +89,8 @@ def test_ipv6_loopback_is_bracketed_in_urls(tmp_path: Path) -> None:
         ({"AWC_SCRAPE_SECONDS": "0"}, ["AWC_SCRAPE_SECONDS"]),
         ({"AWC_MONITORING_DIR": "here"}, ["AWC_MONITORING_DIR", "relative"]),
         ({"AWC_DATA_DIR": "etcd"}, ["AWC_DATA_DIR", "relative"]),
-        ({"AWC_DATA_DIR": "/etcd\0"}, ["AWC_DATA_DIR", "can't be seen"]),
-        ({"AWC_ETCD_RUNNER": "podman"}, ["AWC_ETCD_RUNNER", "process or docker"]),
+        ({"AWC_DATA_DIR": "/etcd\0"}, ["AWC_DATA_DIR", "unprintable"]),
+        ({"AWC_ETCD_RUNNER": "podman"}, ["AWC_ETCD_RUNNER", "'process' or 'docker'"]),
         ({"AWC_ETCD_IMAGE": "etcd image"}, ["AWC_ETCD_IMAGE", "quay.io"]),
         ({"AWC_ETCD_CONTAINER": "-rm"}, ["AWC_ETCD_CONTAINER", "letters"]),
         ({"AWC_DOCKER_SOCKET": "docker.sock"}, ["AWC_DOCKER_SOCKET", "relative"]),
@@ -107,19 +107,19 @@ def test_ipv6_loopback_is_bracketed_in_urls(tmp_path: Path) -> None:
         ({"AWC_STATE_DIR": "/var/lib/etcd/state"}, ["AWC_STATE_DIR", "lost together"]),
     ],
 )
-def test_a_bad_value_is_named(tmp_path: Path, environment: dict[str, str], expected: list[str]) -> None:
+def test_bad_value_is_named(tmp_path: Path, environment: dict[str, str], expected: list[str]) -> None:
     with pytest.raises(SettingsError) as error:
         load_settings(tmp_path, INSECURE | environment)
     assert all(word in str(error.value) for word in expected), str(error.value)
 
 
-def test_a_misspelt_key_in_a_file_is_refused_with_the_right_spelling(tmp_path: Path) -> None:
+def test_misspelt_key_in_a_file_is_refused_with_the_right_spelling(tmp_path: Path) -> None:
     (tmp_path / "awide-cluster.env").write_text("AWC_CYCLE_SECOND=3\n")
     with pytest.raises(SettingsError, match="did you mean AWC_CYCLE_SECONDS"):
         load_settings(tmp_path, INSECURE)
 
 
-def test_a_settings_file_that_is_none_or_has_no_end_is_refused(tmp_path: Path) -> None:
+def test_special_or_oversized_settings_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "awide-cluster.env"
     os.mkfifo(path)
     with pytest.raises(SettingsError, match="is a pipe or a device; name a regular file"):
@@ -134,14 +134,14 @@ def test_a_settings_file_that_is_none_or_has_no_end_is_refused(tmp_path: Path) -
         load_settings(tmp_path, INSECURE)
 
 
-def test_a_missing_config_dir_is_refused(tmp_path: Path) -> None:
+def test_missing_config_dir_is_refused(tmp_path: Path) -> None:
     for path in (tmp_path / "none", tmp_path / ("long" * 2000), tmp_path / "a\0b"):
         with pytest.raises(SettingsError, match="not a directory"):
             load_settings(path, INSECURE)
 
 
 @given(key=st.sampled_from(sorted(KEYS)), text=st.text(max_size=80))
-def test_no_value_of_any_key_is_more_than_a_refusal(key: str, text: str) -> None:
+def test_arbitrary_values_raise_only_settings_error(key: str, text: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         (Path(directory) / "awide-cluster.env").write_text(f"{key}={text}\n", encoding="utf-8")
         for environment in (INSECURE, {key: text} | INSECURE):

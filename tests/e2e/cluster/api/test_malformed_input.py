@@ -1,4 +1,4 @@
-"""Garbage on the cluster port: other calls go on, and neither descriptors nor memory are left behind."""
+"""Malformed traffic on the API port must not disturb other calls or leak descriptors or memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
 from tests.support.addresses import LoopbackNet
-from tests.support.cluster_hosts import API_PORT, ClusterHost, ask_members, cli_json, cluster_hosts
+from tests.support.cluster_hosts import API_PORT, ClusterHost, cli_json, cluster_hosts, get_members
 from tests.support.procs import wait_until
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -71,14 +71,14 @@ def resident(pid: int) -> int:
 
 
 def send_garbage(host: ClusterHost, kind: Callable[[random.Random], bytes], source: random.Random) -> None:
-    """Send one kind on many connections; some are read from, some reset, some closed at once."""
+    """Send one kind of garbage on many connections, which are then read, reset or closed."""
     for number in range(CONNECTIONS):
         with socket.create_connection((host.address, API_PORT), timeout=5) as connection:
             with contextlib.suppress(OSError):  # the server may close while we still send
                 connection.sendall(kind(source))
             if number % 3 == 0:
                 connection.settimeout(0.02)
-                with contextlib.suppress(OSError):  # an answer, the end, a reset, or nothing for now
+                with contextlib.suppress(OSError):  # any response, close, reset or timeout is acceptable
                     connection.recv(65536)
             if number % 3 == 1:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -94,26 +94,26 @@ def test_garbage_harms_no_other_call_and_leaks_nothing(
     before, memory = descriptors(pid), resident(pid)
     for _ in range(3):
         send_garbage(host, kind, source)
-        assert ask_members(host)["members"], "another session goes on"
-    wait_until(lambda: descriptors(pid) <= before + 2, "descriptors are given back")
+        assert get_members(host)["members"], "other clients are still served"
+    wait_until(lambda: descriptors(pid) <= before + 2, "descriptors are released")
     assert resident(pid) < memory + MEMORY_SLACK
     assert host.running.returncode is None
 
 
 def test_half_open_connections_are_closed_by_the_server(host: ClusterHost) -> None:
     pid = host.running.pid
-    wait_until(lambda: ask_members(host)["members"], "the service answers")
+    wait_until(lambda: get_members(host)["members"], "the service responds")
     before = descriptors(pid)
     idle = [socket.create_connection((host.address, API_PORT), timeout=5) for _ in range(CONNECTIONS)]
     try:
-        assert ask_members(host)["members"], "another session goes on"
-        wait_until(lambda: descriptors(pid) <= before + 2, "the server gives up on them")
+        assert get_members(host)["members"], "other clients are still served"
+        wait_until(lambda: descriptors(pid) <= before + 2, "the server closes idle connections")
     finally:
         for connection in idle:
             connection.close()
 
 
-def test_an_oversized_request_is_refused_and_the_session_goes_on(host: ClusterHost) -> None:
+def test_oversized_request_is_rejected_and_the_channel_stays_usable(host: ClusterHost) -> None:
     with grpc.insecure_channel(host.api) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
         for size, code in (
@@ -124,7 +124,7 @@ def test_an_oversized_request_is_refused_and_the_session_goes_on(host: ClusterHo
                 stub.RemoveNode(cluster_pb2.RemoveNodeRequest(host="x" * size), timeout=5)
             assert isinstance(refused.value, grpc.Call)
             assert refused.value.code() is code
-            assert len(refused.value.details() or "") < 4096, "the refusal does not send it all back"
+            assert len(refused.value.details() or "") < 4096, "the error does not echo the whole request"
         assert stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=5).members
 
 
@@ -144,7 +144,9 @@ def test_an_oversized_request_is_refused_and_the_session_goes_on(host: ClusterHo
         ({"addresses": {"etcd_peer": "x" * 300}}, "too long"),
     ],
 )
-def test_a_join_request_is_checked(host: ClusterHost, change: dict[str, object], expected: str) -> None:
+def test_invalid_join_request_is_rejected(
+    host: ClusterHost, change: dict[str, object], expected: str
+) -> None:
     peer = "http://127.0.0.1:2380"
     fields: dict[str, object] = {
         "host": "joiner",

@@ -1,4 +1,4 @@
-"""Cards that are asked for their serial: right, wrong, silent, duplicate; forgetting one; events; plan."""
+"""Card discovery with software cards: serial checks, duplicates, forgetting, events and the slot plan."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
     ClusterHost,
-    ask_cards,
-    ask_cluster,
-    ask_events,
     card,
     cards_of,
     cli_json,
     cluster_hosts,
+    get_cards,
+    get_cluster,
+    get_events,
 )
 from tests.support.procs import Program, python_environment, python_module, wait_until
 from tests.support.softcard import Card
@@ -35,7 +35,7 @@ SOFTCARD = str(BESIDE) if BESIDE.exists() else shutil.which("akv-softcard")
 
 
 def listed(softcard: Card, device: str = "xdp0", **changes: Any) -> dict[str, Any]:
-    """A running software card as a card CLI lists it, with what the CLI says wrongly."""
+    """Return the card CLI entry for a software card, with `changes` applied."""
     return {
         "id": device,
         "serial": softcard.serial,
@@ -50,12 +50,11 @@ def listed(softcard: Card, device: str = "xdp0", **changes: Any) -> dict[str, An
 
 
 def cards_by_serial(host: ClusterHost) -> dict[str, dict[str, Any]]:
-    """The cards command's cards by serial."""
-    return {entry["xdp_serial"]: entry for entry in ask_cards(host)["cards"]}
+    return {entry["xdp_serial"]: entry for entry in get_cards(host)["cards"]}
 
 
 def wait_check(host: ClusterHost, serial: str, check: str) -> dict[str, Any]:
-    """Until one place of the card has this check; that place."""
+    """Wait until one of the card's locations has this check result, and return it."""
 
     def probe() -> dict[str, Any] | None:
         places = cards_by_serial(host).get(serial, {"places": []})["places"]
@@ -65,14 +64,14 @@ def wait_check(host: ClusterHost, serial: str, check: str) -> dict[str, Any]:
 
 
 def wait_joined(host: ClusterHost, serial: str) -> None:
-    """Until the card was checked, and is shown by both commands as one of the cluster's."""
+    """Wait until the card is verified, registered and in use."""
     wait_check(host, serial, "checked")
-    wait_until(lambda: serial in cards_of(ask_cluster(host)), f"{serial} is registered", every=0.2)
+    wait_until(lambda: serial in cards_of(get_cluster(host)), f"{serial} is registered", every=0.2)
     wait_until(lambda: cards_by_serial(host)[serial]["places"][0]["in_use"], f"{serial} is in use", every=0.2)
 
 
 def events(host: ClusterHost) -> list[dict[str, Any]]:
-    return list(ask_events(host)["events"])
+    return list(get_events(host)["events"])
 
 
 @pytest.fixture
@@ -82,7 +81,7 @@ def card_dir(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def host(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[ClusterHost]:
-    """A cluster of one host that lists no cards yet, and registers none without asking it."""
+    """A one-host cluster with no cards, which registers only verified cards."""
     with cluster_hosts(tmp_path / "hosts", loopback_net, 1, AWC_CARD_CHECK_SECONDS="3600") as (host,):
         host.set_cards()
         cli_json(host, "create_cluster", "--name", "kv-cache")
@@ -93,17 +92,17 @@ def restart(host: ClusterHost, **settings: str) -> None:
     host.running.stop()
     host.configure(**settings)
     host.start()
-    wait_until(lambda: responds(host), "the cluster answers again", TIMEOUT, 0.2)
+    wait_until(lambda: responds(host), "the cluster responds again", TIMEOUT, 0.2)
 
 
 def responds(host: ClusterHost) -> bool:
     try:
-        return bool(ask_cluster(host))
+        return bool(get_cluster(host))
     except CallError:
         return False
 
 
-def test_a_wrong_serial_is_reported_once_with_the_remedy_and_never_registered(
+def test_wrong_serial_is_reported_once_with_the_remedy_and_never_registered(
     host: ClusterHost, loopback_net: LoopbackNet, card_dir: Path
 ) -> None:
     with Card(card_dir, loopback_net.host(11), serial="L0P0") as softcard:
@@ -112,13 +111,15 @@ def test_a_wrong_serial_is_reported_once_with_the_remedy_and_never_registered(
         assert "AWC_XDP_SERIALS=xdp0:L0P0" in place["check_text"]
         assert not place["in_use"]
         assert cards_by_serial(host)["HW-4711"]["join_seq"] == 0
-        assert cards_of(ask_cluster(host)) == {}
-        (problem,) = wait_until(lambda: ask_cluster(host)["card_problems"], "the problem is shown")
+        assert cards_of(get_cluster(host)) == {}
+        (problem,) = wait_until(lambda: get_cluster(host)["card_problems"], "the problem is shown")
         assert problem.startswith("host-1 xdp0 (HW-4711): mismatch")
         cycles = len(host.running.events("cycle"))
         wait_until(lambda: len(host.running.events("cycle")) >= cycles + 6, "six more cycles", TIMEOUT)
         assert len(host.running.events("card check")) == 1
-        alarms = wait_until(lambda: [e for e in events(host) if e["kind"] == "alarm"], "the alarm is noted")
+        alarms = wait_until(
+            lambda: [e for e in events(host) if e["kind"] == "alarm"], "the alarm is recorded"
+        )
         assert [alarm["subject"] for alarm in alarms] == ["HW-4711"]
 
         restart(host, AWC_CARD_CHECK_SECONDS="3600", AWC_XDP_SERIALS="xdp0:L0P0")
@@ -126,10 +127,10 @@ def test_a_wrong_serial_is_reported_once_with_the_remedy_and_never_registered(
         cards = cards_by_serial(host)
         assert list(cards) == ["L0P0"]
         assert (cards["L0P0"]["join_seq"], cards["L0P0"]["places"][0]["in_use"]) == (1, True)
-        assert cards_of(ask_cluster(host))["L0P0"]["slot"] == cards["L0P0"]["slot"] >= 0
+        assert cards_of(get_cluster(host))["L0P0"]["slot"] == cards["L0P0"]["slot"] >= 0
 
 
-def test_a_silent_card_waits_and_is_registered_when_it_answers(
+def test_unresponsive_card_is_registered_once_it_responds(
     host: ClusterHost, loopback_net: LoopbackNet, card_dir: Path
 ) -> None:
     with Card(card_dir, loopback_net.host(11), serial="L0P0") as softcard:
@@ -138,47 +139,47 @@ def test_a_silent_card_waits_and_is_registered_when_it_answers(
         try:
             host.set_cards(listing)
             wait_check(host, "L0P0", "unchecked")
-            assert cards_of(ask_cluster(host)) == {}
+            assert cards_of(get_cluster(host)) == {}
         finally:
             softcard.resume()
         wait_joined(host, "L0P0")
-        assert cards_of(ask_cluster(host))["L0P0"]["state"] == "running"
+        assert cards_of(get_cluster(host))["L0P0"]["state"] == "running"
 
 
-def test_a_registered_card_that_falls_silent_stays(
-    host: ClusterHost, loopback_net: LoopbackNet, card_dir: Path
-) -> None:
+def test_stopped_card_stays_registered(host: ClusterHost, loopback_net: LoopbackNet, card_dir: Path) -> None:
     with Card(card_dir, loopback_net.host(11), serial="L0P0") as softcard:
         host.set_cards(listed(softcard))
         wait_joined(host, "L0P0")
         host.set_cards(listed(softcard, state="stopped"))
         wait_check(host, "L0P0", "unchecked")
-        wait_until(lambda: cards_of(ask_cluster(host))["L0P0"]["state"] == "stopped", "it is shown stopped")
+        wait_until(lambda: cards_of(get_cluster(host))["L0P0"]["state"] == "stopped", "it is shown stopped")
         host.set_cards(listed(softcard))
         wait_check(host, "L0P0", "checked")
 
 
-def test_a_card_that_never_answers_is_let_in_after_a_while(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_unresponsive_card_is_registered_after_the_grace_period(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
     with cluster_hosts(tmp_path, loopback_net, 1, AWC_CARD_CHECK_SECONDS="1") as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
-        wait_until(lambda: cards_of(ask_cluster(host)), "the card is registered", TIMEOUT, every=0.2)
+        wait_until(lambda: cards_of(get_cluster(host)), "the card is registered", TIMEOUT, every=0.2)
         place = wait_check(host, "L0P1", "unchecked")
         assert "can't be asked" in place["check_text"]
         assert place["in_use"]
 
 
-def test_a_second_serial_for_an_nqn_is_a_duplicate_until_the_first_is_forgotten(
+def test_second_serial_for_an_nqn_is_a_duplicate_until_the_first_is_forgotten(
     tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
     with cluster_hosts(tmp_path, loopback_net, 1) as (host,):
         host.set_cards(card(0) | {"serial": "WRONG"})
         cli_json(host, "create_cluster", "--name", "kv-cache")
-        wait_until(lambda: "WRONG" in cards_of(ask_cluster(host)), "WRONG is registered", TIMEOUT, every=0.2)
+        wait_until(lambda: "WRONG" in cards_of(get_cluster(host)), "WRONG is registered", TIMEOUT, every=0.2)
         slot = cards_by_serial(host)["WRONG"]["slot"]
         host.set_cards(card(0))
         place = wait_check(host, "L0P0", "duplicate")
         assert "clustercli cards forget WRONG" in place["check_text"]
-        assert list(cards_of(ask_cluster(host))) == ["WRONG"]
+        assert list(cards_of(get_cluster(host))) == ["WRONG"]
 
         refused = run_cli("--host", host.api, "cards", "forget", "WRONG")
         assert refused.returncode == 1
@@ -189,7 +190,7 @@ def test_a_second_serial_for_an_nqn_is_a_duplicate_until_the_first_is_forgotten(
 
         response = cli_json(host, "cards", "forget", "WRONG", "--even-if-listed")
         assert (response["freed_slot"], response["moved_serials"]) == (slot, [])
-        wait_until(lambda: list(cards_of(ask_cluster(host))) == ["L0P0"], "L0P0 joins", TIMEOUT, every=0.2)
+        wait_until(lambda: list(cards_of(get_cluster(host))) == ["L0P0"], "L0P0 joins", TIMEOUT, every=0.2)
         assert cards_by_serial(host)["L0P0"]["join_seq"] == 1
         expected = "was forgotten by an administrator"
         wait_until(
@@ -198,7 +199,7 @@ def test_a_second_serial_for_an_nqn_is_a_duplicate_until_the_first_is_forgotten(
 
 
 @pytest.mark.parametrize("one_card", [True, False])
-def test_one_serial_on_two_hosts_is_one_card_only_if_the_subsystem_says_so(
+def test_same_serial_on_two_hosts_is_one_card_only_if_namespaces_match(
     tmp_path: Path, loopback_net: LoopbackNet, one_card: bool
 ) -> None:
     uuids = [f"11111111-2222-3333-4444-{last:012d}" for last in (1, 1 if one_card else 2)]
@@ -219,9 +220,9 @@ def test_one_serial_on_two_hosts_is_one_card_only_if_the_subsystem_says_so(
             return {place["host"]: place for place in cards_by_serial(first)["L0P0"]["places"]}
 
         wait_until(lambda: places().get("host-2", {}).get("check") == wanted, wanted, TIMEOUT, every=0.2)
-        wait_until(lambda: places()["host-2"]["in_use"] == one_card, "whether it is in use", every=0.2)
+        wait_until(lambda: places()["host-2"]["in_use"] == one_card, "in_use is updated", every=0.2)
         assert places()["host-1"]["in_use"]
-        assert [entry["xdp_serial"] for entry in ask_cards(second)["cards"]] == ["L0P0"]
+        assert [entry["xdp_serial"] for entry in get_cards(second)["cards"]] == ["L0P0"]
         if not one_card:
             assert "also that of host-1 xdp0" in places()["host-2"]["check_text"]
 
@@ -237,7 +238,7 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
             host.set_cards(listed(softcard))
             wait_joined(host, "L0P0")
             plan = cli_json(host, "plan")
-            assert plan["fingerprint"] == ask_cluster(host)["fingerprint"]
+            assert plan["fingerprint"] == get_cluster(host)["fingerprint"]
             (slot,) = plan["slots"]
             assert (slot["xdp_serial"], slot["host"], slot["routable"]) == ("L0P0", "host-1", True)
             assert cli_json(host, "plan", "--num-dbs", "64")["fingerprint"] != plan["fingerprint"]
@@ -264,7 +265,7 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
             name="watched",
         )
         try:
-            wait_until(lambda: watched.tail().count('"cards"') >= 2, "two answers", TIMEOUT)
+            wait_until(lambda: watched.tail().count('"cards"') >= 2, "two updates", TIMEOUT)
         finally:
             os.kill(watched.pid, signal.SIGINT)
             assert watched.wait_exit() == 0
@@ -288,7 +289,7 @@ def start(device: str, address: str, state_dir: Path) -> Program:
 
 
 @pytest.mark.skipif(SOFTCARD is None, reason="akv-softcard is not built")
-def test_a_softcard_is_listed_killed_and_comes_back_under_another_name(
+def test_restarted_card_keeps_its_slot_under_a_new_device_name(
     tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
     cards = tmp_path / "softcards"
@@ -305,9 +306,9 @@ def test_a_softcard_is_listed_killed_and_comes_back_under_another_name(
         def wait_card(predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
             return wait_until(
                 lambda: next(
-                    (c for s, c in cards_of(ask_cluster(host)).items() if s == "L0P0" and predicate(c)), None
+                    (c for s, c in cards_of(get_cluster(host)).items() if s == "L0P0" and predicate(c)), None
                 ),
-                "card L0P0 as wanted",
+                "card L0P0 reaches the expected state",
                 every=0.1,
             )
 
@@ -316,9 +317,9 @@ def test_a_softcard_is_listed_killed_and_comes_back_under_another_name(
         first.kill()
         wait_card(lambda c: c["state"] == "stopped" and c["health_xdp"] == 1)
         with start("xdp5", loopback_net.host(12), cards):
-            # Health and the host's list are two sources: either may tell of the card first.
+            # Health and discovery update independently, in either order.
             after = wait_card(lambda c: c["health_xdp"] == 0 and c["device"] == "xdp5")
             assert after["slot"] == before["slot"]
             assert after["addresses"][0].startswith(f"tcp:{loopback_net.host(12)}:")
-            devices = [c["device"] for h in ask_cluster(host)["hosts"] for c in h["cards"]]
+            devices = [c["device"] for h in get_cluster(host)["hosts"] for c in h["cards"]]
             assert devices == ["xdp5"]

@@ -1,4 +1,4 @@
-"""clustercli doctor: a host that is ready, and what keeps others from joining."""
+"""`clustercli doctor` against real hosts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.softcard import Card
 
 
 def report(host: ClusterHost, *arguments: str) -> tuple[int, dict[str, dict[str, str]]]:
-    """The exit code, and the checks by name."""
+    """Run doctor and return its exit code and its checks by name."""
     outcome = run_cli("--host", host.api, "--output", "json", "doctor", *arguments)
     assert outcome.stdout, outcome.stderr
     document: dict[str, Any] = json.loads(outcome.stdout)
@@ -32,7 +32,7 @@ def listing(softcard: Card, serial: str) -> dict[str, Any]:
     return card(1) | {"serial": serial, "nqn": softcard.nqn, "addresses": [address]}
 
 
-def test_a_host_before_it_joins(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_checks_before_joining(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with (
         Card(tmp_path / "cards", loopback_net.host(11), serial="L0P1") as softcard,
         cluster_hosts(tmp_path / "hosts", loopback_net, 2, AWC_DATA_ADDRESSES="127.0.0.1") as (first, second),
@@ -43,16 +43,16 @@ def test_a_host_before_it_joins(tmp_path: Path, loopback_net: LoopbackNet) -> No
         second.start_exporter()
 
         code, checks = report(second, "-n", first.api)
-        # The disk of a busy machine may be too slow for etcd, and is told so.
+        # A busy machine may fail the disk latency check.
         failed = {name for name, check in checks.items() if check["result"] == "failed"}
         assert failed <= {"disk-latency"}, checks
         for name in ("port-2379", "port-2380", "exporter", "etcd-binary", "card-cli", "serial-xdp1"):
             assert checks[name]["result"] == "ok", checks[name]
         for name in ("cluster", "identity", "from-host-1", "clock-host-1"):
             assert checks[name]["result"] == "ok", checks[name]
-        assert first.api not in checks["to-host-1"]["text"], "it is reached"
-        assert "127.0.0.1 " not in checks["to-host-1"]["text"], "a data address is no endpoint"
-        assert checks["names-host-1"]["result"] == "warning", "nobody resolves the names of this test"
+        assert first.api not in checks["to-host-1"]["text"], "the API is reachable"
+        assert "127.0.0.1 " not in checks["to-host-1"]["text"], "data addresses are not probed"
+        assert checks["names-host-1"]["result"] == "warning", "test host names are not in DNS"
         assert checks["disk-latency"]["result"] in {"ok", "warning", "failed"}
         for port in (5000, 2379, 2380, 7891):
             assert f"{second.address}:{port}" in checks["from-host-1"]["text"]
@@ -66,14 +66,14 @@ def test_a_host_before_it_joins(tmp_path: Path, loopback_net: LoopbackNet) -> No
         assert "AWC_XDP_SERIALS=xdp1:L0P1" in checks["serial-xdp1"]["remedy"]
         assert checks["cluster"]["result"] == "skipped"
 
-        # The one connection that it takes is taken: to others it is silent, as behind a firewall.
+        # With its backlog full, the port drops new connections as a firewall would.
         peer = (second.address, 2380)
         with socket.create_server(peer, backlog=0), socket.create_connection(peer, timeout=10):
             code, checks = report(second, "-n", first.api)
         assert code == 1
         assert checks["from-host-1"]["result"] == "failed"
-        assert f"host-1 does not reach {second.address}:2380" in checks["from-host-1"]["text"]
-        assert "open these ports of this host towards host-1" in checks["from-host-1"]["remedy"]
+        assert f"host-1 cannot reach {second.address}:2380" in checks["from-host-1"]["text"]
+        assert "open these ports to host-1" in checks["from-host-1"]["remedy"]
 
         second.set_cli("exit 3")
         code, checks = report(second, "-n", f"{loopback_net.host(9)}:5000")
@@ -81,7 +81,7 @@ def test_a_host_before_it_joins(tmp_path: Path, loopback_net: LoopbackNet) -> No
         assert checks["card-cli"]["result"] == checks["cluster"]["result"] == "failed"
 
 
-def test_a_member_and_a_card_that_another_host_has(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
         cli_json(first, "create_cluster", "--name", "kv-cache")
         code, checks = report(first)
@@ -97,7 +97,7 @@ def test_a_member_and_a_card_that_another_host_has(tmp_path: Path, loopback_net:
             assert word in outcome.stdout
 
 
-def test_docker_where_it_is_chosen(tmp_path: Path) -> None:
+def test_docker_check(tmp_path: Path) -> None:
     docker = tmp_path / "docker.sock"
     with DockerServer(docker, Engine(tmp_path, {"etcd:v3.5.30": Path("/bin/true")})):
         finding = check_docker(docker, "etcd:v3.5.30")

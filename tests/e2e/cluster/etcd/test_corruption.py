@@ -1,4 +1,4 @@
-"""Data that are damaged in each way under a real etcd: it ends, and its end is judged as one of its data."""
+"""Corrupt a real etcd's files in several ways and check how its exit is classified."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def overwrite(offset: int, bad: bytes) -> Damage:
 
 
 def overwrite_data_pages(page: bytes) -> Damage:
-    """Every page but the first two, since which others are in use depends on how writes fell into commits."""
+    """Overwrite all but the two meta pages, since the set of pages in use varies between runs."""
     return lambda content: content[: 2 * PAGE] + page * (len(content) // PAGE - 2)
 
 
@@ -75,9 +75,7 @@ async def make_data(directory: Path, address: str) -> None:
     await runner.stop()
 
 
-async def test_damaged_data_of_every_kind_are_judged_as_such(
-    tmp_path: Path, loopback_net: LoopbackNet
-) -> None:
+async def test_every_corruption_is_classified_as_bad_data(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     await make_data(tmp_path / "good", address)
     causes = {}

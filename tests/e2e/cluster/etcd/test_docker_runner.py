@@ -1,4 +1,4 @@
-"""etcd as a container: the runner with the Docker SDK against an engine that is played by a small server."""
+"""DockerRunner with the real Docker SDK and etcd, against a simulated Docker daemon."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from controlplane.cluster.etcd.docker_runner import OWNER_LABEL, DockerRunner
 from controlplane.cluster.etcd.runner import EtcdConfig, EtcdRunnerError, etcd_arguments, etcdctl_environment
 from controlplane.cluster.security.host_credentials import etcd_tls_flags
 from tests.support.addresses import LoopbackNet
-from tests.support.cluster_hosts import ClusterHost, ask_members, cli_json
+from tests.support.cluster_hosts import ClusterHost, cli_json, get_members
 from tests.support.docker_engine import Container, DockerServer, Engine
 from tests.support.etcd import EtcdMember
 from tests.support.procs import wait_until
@@ -52,7 +52,7 @@ async def wait_serving(net: LoopbackNet) -> None:
     await asyncio.to_thread(wait_until, member.has_leader, "etcd serves", 30.0)
 
 
-async def test_a_container_is_made_with_the_hosts_network_and_no_privileges_and_serves(
+async def test_container_uses_host_network_and_no_privileges(
     engine: Engine, tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
     runner = runner_of(tmp_path)
@@ -77,13 +77,13 @@ async def test_a_container_is_made_with_the_hosts_network_and_no_privileges_and_
     assert engine.containers == {}
 
 
-def test_etcdctl_in_the_container_shows_the_hosts_certificate(tmp_path: Path) -> None:
-    """`docker exec etcd etcdctl member list`, as the manual has it, in the environment of the container."""
+def test_etcdctl_environment_uses_the_host_certificate(tmp_path: Path) -> None:
+    """The container's environment must make `docker exec etcd etcdctl member list` work under mTLS."""
     with run_tls_etcd(tmp_path) as etcd:
         data, log = tmp_path / "data", tmp_path / "log"
         flags = etcd_tls_flags(etcd.host_files)
         config = EtcdConfig(HOST, etcd.client_url, etcd.peer_url, data, log, "", "new", "t", flags=flags)
-        done = wait_until(lambda: member_list(etcdctl_environment(config)), "etcdctl is answered")
+        done = wait_until(lambda: member_list(etcdctl_environment(config)), "etcdctl succeeds")
     assert f"started, {HOST}, {etcd.peer_url}, {etcd.client_url}" in done
 
 
@@ -94,7 +94,7 @@ def member_list(environment: dict[str, str]) -> str | None:
     return done.stdout if done.returncode == 0 else None
 
 
-async def test_an_end_is_told_with_its_code_and_a_killed_one_with_its_signal(
+async def test_exit_code_and_signal_are_reported(
     engine: Engine, tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
     runner = runner_of(tmp_path)
@@ -116,7 +116,7 @@ async def test_an_end_is_told_with_its_code_and_a_killed_one_with_its_signal(
     await runner.stop()
 
 
-async def test_a_container_that_an_earlier_run_left_is_replaced_and_a_removed_one_is_noticed(
+async def test_leftover_container_is_replaced_and_removal_is_detected(
     engine: Engine, tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
     config = etcd_config(loopback_net, tmp_path)
@@ -127,7 +127,7 @@ async def test_a_container_that_an_earlier_run_left_is_replaced_and_a_removed_on
     runner = runner_of(tmp_path)
     await runner.start(config)
     assert leftover.id not in engine.containers
-    assert leftover.stopped_with == [3], "it was asked to stop, with time to do so"
+    assert leftover.stopped_with == [3], "stopped with a grace period"
     present = engine.find("etcd")
     assert present is not None
     engine.remove(present)
@@ -135,32 +135,30 @@ async def test_a_container_that_an_earlier_run_left_is_replaced_and_a_removed_on
         assert (await runner.wait()).reason == "its container was removed"
 
 
-async def test_what_docker_can_not_do_is_told_with_the_way_out(
-    engine: Engine, tmp_path: Path, loopback_net: LoopbackNet
-) -> None:
+async def test_docker_errors_name_the_fix(engine: Engine, tmp_path: Path, loopback_net: LoopbackNet) -> None:
     config = etcd_config(loopback_net, tmp_path)
     await runner_of(tmp_path).start(config)
-    with pytest.raises(EtcdRunnerError, match=r"not of this service.*docker rm"):
+    with pytest.raises(EtcdRunnerError, match=r"not created by this service.*docker rm"):
         await runner_of(tmp_path, owner="another").start(config)
-    assert engine.find("etcd") is not None, "another's container is left alone"
+    assert engine.find("etcd") is not None, "a foreign container is left alone"
     await runner_of(tmp_path).stop()
     with pytest.raises(EtcdRunnerError, match="docker load"):
         await runner_of(tmp_path, image="quay.io/coreos/etcd:v9").start(config)
     with pytest.raises(EtcdBinaryError, match="too old"):
         await runner_of(tmp_path, image=OLD_IMAGE).start(config)
-    assert engine.containers == {}, "nothing is left of the version check"
+    assert engine.containers == {}, "the version check leaves no container"
     unreachable = DockerRunner(tmp_path / "no.sock", IMAGE, "etcd", "h1")
-    with pytest.raises(EtcdRunnerError, match=r"no\.sock can't start etcd"):
+    with pytest.raises(EtcdRunnerError, match=r"no\.sock cannot start etcd"):
         await unreachable.start(config)
 
 
 def new_container(engine: Engine, leftover: Container | None) -> Container | None:
-    """The container `etcd` when it is not the one that was left."""
+    """Return the `etcd` container unless it is still `leftover`."""
     found = engine.find("etcd")
     return found if found is not leftover else None
 
 
-def test_a_host_runs_its_member_as_a_container_and_takes_it_over_after_a_kill(
+def test_container_survives_a_service_crash_and_is_replaced_on_restart(
     engine: Engine, tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:
     host = ClusterHost("host-1", loopback_net.host(1), tmp_path / "host-1")
@@ -171,14 +169,14 @@ def test_a_host_runs_its_member_as_a_container_and_takes_it_over_after_a_kill(
     host.start()
     try:
         cli_json(host, "create_cluster", "--name", "kv-cache")
-        before = ask_members(host)["members"]
+        before = get_members(host)["members"]
         leftover = engine.find("etcd")
         host.running.kill()
-        wait_until(host.etcd.has_leader, "the member serves on while its service is away")
+        wait_until(host.etcd.has_leader, "etcd keeps serving while the service is down")
         host.start()
         wait_until(lambda: new_container(engine, leftover), "a new container", 30.0)
         wait_until(host.etcd.has_leader, "etcd serves", 30.0)
-        wait_until(lambda: ask_members(host)["members"] == before, "the members are as before")
+        wait_until(lambda: get_members(host)["members"] == before, "the members are as before")
     finally:
         host.stop()
     assert engine.find("etcd") is None, "a clean stop removes the container"

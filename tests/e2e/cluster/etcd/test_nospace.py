@@ -1,4 +1,4 @@
-"""etcd out of space: the service beside the raft leader frees it, without a leader of ours."""
+"""Recovery from etcd's NOSPACE alarm."""
 
 from __future__ import annotations
 
@@ -68,9 +68,7 @@ async def recovery_for(
     return NospaceRecovery(settings, connection, EventLog(settings.host, connection), clock=clock), connection
 
 
-async def test_only_the_service_beside_the_raft_leader_acts_and_writes_work_again(
-    full: EtcdCluster, tmp_path: Path
-) -> None:
+async def test_only_the_raft_leaders_host_recovers(full: EtcdCluster, tmp_path: Path) -> None:
     async with EtcdClient(full.endpoints, call_seconds=10.0) as client:
         with pytest.raises(StoreUnavailable, match="space exceeded"):
             await Lease.grant(client, 5)
@@ -90,7 +88,7 @@ async def test_only_the_service_beside_the_raft_leader_acts_and_writes_work_agai
         assert max(sizes) < QUOTA / 2, "every member's file shrank"
 
 
-async def test_records_that_fill_the_quota_are_told_and_the_alarm_stays(
+async def test_alarm_stays_and_is_reported_if_live_data_fills_the_quota(
     full: EtcdCluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     clock = ManualClock()
@@ -104,7 +102,7 @@ async def test_records_that_fill_the_quota_are_told_and_the_alarm_stays(
     await connection.close()
     lines = capfd.readouterr().out.splitlines()
     logged = [line for line in lines if "etcd alarm not cleared" in line]
-    # Each time every member stands still for a while: it is not done again in every cycle.
+    # Recovery backs off instead of pausing the members in every cycle.
     assert sum("etcd history compacted" in line for line in lines) == 2
     async with EtcdClient(full.endpoints, call_seconds=10.0) as client:
         assert [alarm.kind for alarm in await list_alarms(client)] != []
@@ -113,7 +111,7 @@ async def test_records_that_fill_the_quota_are_told_and_the_alarm_stays(
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["insecure", "mtls"])
-def test_a_service_frees_its_etcd_and_notes_it(
+def test_service_recovers_and_records_an_event(
     tmp_path: Path, loopback_net: LoopbackNet, *, secure: bool
 ) -> None:
     quota = {"AWC_ETCD_QUOTA_BYTES": str(QUOTA)}
@@ -131,7 +129,7 @@ def test_a_service_frees_its_etcd_and_notes_it(
 
 
 async def fill(host: ClusterHost) -> None:
-    """Overwrite one key until etcd takes no more; the service may free it meanwhile."""
+    """Overwrite one key until etcd rejects writes. The service may recover concurrently."""
     credentials = ReloadingCredentials(CredentialFiles.in_directory(host.pki_dir)) if host.secure else None
     async with EtcdClient([f"{host.address}:2379"], call_seconds=5.0, credentials=credentials) as client:
         with contextlib.suppress(StoreUnavailable, OutcomeUnknown):

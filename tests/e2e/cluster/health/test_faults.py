@@ -1,7 +1,6 @@
-"""Health through exporters and Prometheus: what is evidence makes a card sick, what is missing never does.
+"""Card health under faults: real failures make a card sick, and missing metrics never do.
 
-Two storage hosts with a card each and a witness, in network namespaces, each with its own real Prometheus;
-and a gateway that uses the cards.
+Runs two storage hosts, a witness and a gateway in network namespaces, with a real Prometheus on each host.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ ALL_HEALTHY = {VICTIM: HEALTHY, OTHER: HEALTHY}
 
 
 class MonitoredCluster:
-    """The scene, and its hosts by what they are to the tests."""
+    """The cluster fixture with named hosts and log helpers."""
 
     def __init__(self, scene: ClusterFixture) -> None:
         self.scene = scene
@@ -74,23 +73,23 @@ class MonitoredCluster:
         return next(host for host in (self.storage, self.second) if host is not leader)
 
     def events(self, event: str) -> list[dict[str, Any]]:
-        """What the hosts logged under that name since the test began."""
+        """Return the log events with this name from all hosts since the test began."""
         logs = [host.running.events()[self._seen.get(host.running, 0) :] for host in self.hosts]
         return [found for log in logs for found in log if found.get("event") == event]
 
     def marked_sick(self) -> set[str]:
-        """Serials of the cards that a leader wrote as sick since the test began.
+        """Return the serials marked sick since the test began.
 
-        Unknown may come at any time on a loaded machine, when two scrapes in a row take too long.
+        Unknown is not tracked, because slow scrapes on a busy machine can cause it at any time.
         """
         return {event["serial"] for event in self.events("health") if event["health_xdp"] == "sick"}
 
     def wait_event(self, event: str, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """Until a host has logged such an event."""
+        """Wait until any host logs a matching event."""
         return self.scene.wait(lambda: next(filter(predicate, self.events(event)), None), f"event {event}")
 
     def wait_cycles(self, count: int) -> None:
-        """Until the host that leads has led that many more cycles."""
+        """Wait for the leader to run `count` more cycles."""
         leader = self.leader().running
         before = len(leader.events("cycle"))
         self.scene.wait(lambda: len(leader.events("cycle")) >= before + count, f"{count} cycles")
@@ -123,7 +122,7 @@ def read_json(path: Path) -> Any:
 
 
 def watches(host: MonitoredHost, names: list[str]) -> bool:
-    """Its Prometheus is told to ask the exporters for cards and for pings of just these hosts."""
+    """Return True if the host's card and ping scrape targets are exactly `names`."""
     files = [host.monitoring_dir / "targets" / f"{name}.json" for name in ("cards", "ping")]
     return all([group["labels"]["host"] for group in read_json(file)] == names for file in files)
 
@@ -139,7 +138,7 @@ def test_every_host_watches_all_hosts_and_pings_the_others(monitored: MonitoredC
     assert cycle["summary"].startswith("leading")
 
 
-def test_a_card_that_is_killed_is_sick_and_healthy_when_it_is_back(monitored: MonitoredCluster) -> None:
+def test_card_that_is_killed_is_sick_and_healthy_when_it_is_back(monitored: MonitoredCluster) -> None:
     monitored.storage.cards[VICTIM].kill()
     document = monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
     assert "xdp_service_status 0" in cards_of(document)[VICTIM]["reason"]
@@ -148,7 +147,7 @@ def test_a_card_that_is_killed_is_sick_and_healthy_when_it_is_back(monitored: Mo
     assert monitored.marked_sick() == {VICTIM}
 
 
-def test_a_suspended_prometheus_makes_no_card_sick_though_one_dies_meanwhile(
+def test_no_card_is_marked_sick_while_prometheus_is_suspended(
     monitored: MonitoredCluster,
 ) -> None:
     leader = monitored.leader()
@@ -157,7 +156,7 @@ def test_a_suspended_prometheus_makes_no_card_sick_though_one_dies_meanwhile(
     monitored.storage.cards[VICTIM].kill()
     document = monitored.scene.wait_health({VICTIM: UNKNOWN, OTHER: UNKNOWN})
     assert OTHER in monitored.scene.gateways[0].active_cards()
-    assert "gave no answer" in cards_of(document)[VICTIM]["reason"]
+    assert "timed out" in cards_of(document)[VICTIM]["reason"]
     monitored.wait_cycles(3)
     assert monitored.marked_sick() == set()
     assert len(monitored.events("metrics unavailable")) == 1
@@ -166,7 +165,7 @@ def test_a_suspended_prometheus_makes_no_card_sick_though_one_dies_meanwhile(
 
 
 @pytest.mark.parametrize("how", ["killed", "suspended"])
-def test_an_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredCluster, how: str) -> None:
+def test_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredCluster, how: str) -> None:
     exporter = monitored.storage.exporter
     assert exporter is not None
     if how == "killed":
@@ -174,7 +173,7 @@ def test_an_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredClu
     else:
         monitored.storage.suspend(exporter.pid)
     document = monitored.scene.wait_health({VICTIM: UNKNOWN, OTHER: HEALTHY})
-    assert "does not answer Prometheus" in cards_of(document)[VICTIM]["reason"]
+    assert "Prometheus cannot scrape" in cards_of(document)[VICTIM]["reason"]
     monitored.wait_cycles(3)
     assert monitored.marked_sick() == set()
     assert monitored.scene.all_gateways_use({VICTIM, OTHER})
@@ -183,14 +182,14 @@ def test_an_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredClu
 def test_loss_that_two_hosts_see_makes_a_card_sick(monitored: MonitoredCluster) -> None:
     monitored.storage.drop_pings(monitored.second.net, monitored.witness.net)
     document = monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
-    assert "storage-2, witness-1 don't reach" in cards_of(document)[VICTIM]["reason"]
+    assert "storage-2, witness-1 cannot reach" in cards_of(document)[VICTIM]["reason"]
     monitored.scene.wait_in_use({OTHER})
     monitored.storage.allow_pings()
     monitored.scene.wait_health(ALL_HEALTHY)
     monitored.scene.wait_in_use({VICTIM, OTHER})
 
 
-def test_loss_that_one_host_sees_is_told_and_not_acted_on(monitored: MonitoredCluster) -> None:
+def test_loss_seen_by_one_host_is_only_logged(monitored: MonitoredCluster) -> None:
     monitored.storage.drop_pings(monitored.second.net)
     logged = monitored.wait_event("packet loss unconfirmed", lambda e: e["subject"] == VICTIM)
     assert "storage-2" in logged["reason"]
@@ -198,7 +197,7 @@ def test_loss_that_one_host_sees_is_told_and_not_acted_on(monitored: MonitoredCl
     assert monitored.marked_sick() == set()
 
 
-def test_a_host_that_is_cut_off_makes_nobodys_card_sick_but_its_own(monitored: MonitoredCluster) -> None:
+def test_isolated_host_makes_only_its_own_card_sick(monitored: MonitoredCluster) -> None:
     cut = monitored.follower()
     (serial,) = cut.specs
     (other,) = {VICTIM, OTHER} - {serial}
@@ -209,11 +208,11 @@ def test_a_host_that_is_cut_off_makes_nobodys_card_sick_but_its_own(monitored: M
     assert cards_of(document)[serial]["reason"].startswith("packet loss")
 
 
-def test_a_witness_that_is_silent_is_told_once_and_changes_no_card(monitored: MonitoredCluster) -> None:
+def test_unreachable_witness_is_logged_once_and_changes_no_card(monitored: MonitoredCluster) -> None:
     assert monitored.witness.exporter is not None
     monitored.witness.exporter.kill()
     logged = monitored.wait_event("witness unreachable", lambda e: e["subject"] == "witness-1")
-    assert "does not answer Prometheus" in logged["reason"]
+    assert "Prometheus cannot scrape" in logged["reason"]
     monitored.wait_cycles(3)
     assert len(monitored.events("witness unreachable")) == 1
     assert monitored.marked_sick() == set()
@@ -221,7 +220,7 @@ def test_a_witness_that_is_silent_is_told_once_and_changes_no_card(monitored: Mo
     monitored.wait_event("witness unreachable: resolved", lambda e: e["subject"] == "witness-1")
 
 
-def test_every_part_of_the_monitoring_is_restarted_in_turn(monitored: MonitoredCluster) -> None:
+def test_rolling_monitoring_restart_makes_no_card_sick(monitored: MonitoredCluster) -> None:
     for host in monitored.hosts:
         for program in (host.ping, host.exporter, host.prometheus):
             assert program is not None
@@ -234,7 +233,7 @@ def test_every_part_of_the_monitoring_is_restarted_in_turn(monitored: MonitoredC
     assert monitored.scene.all_gateways_use({VICTIM, OTHER})
 
 
-def test_a_new_leader_without_metrics_makes_no_card_sick(monitored: MonitoredCluster) -> None:
+def test_new_leader_without_metrics_makes_no_card_sick(monitored: MonitoredCluster) -> None:
     leader, victim = monitored.leader(), monitored.follower()
     (serial,) = victim.specs
     for host in monitored.hosts:

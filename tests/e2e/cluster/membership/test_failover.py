@@ -1,4 +1,4 @@
-"""What breaks under a cluster of three: services, etcd members, their data; killed or suspended, and back."""
+"""Failover in a three-host cluster when services or etcd members are killed, suspended or lose data."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
     ClusterHost,
-    ask_cluster,
-    ask_members,
     cards_of,
     cli_json,
     cluster_hosts,
+    get_cluster,
+    get_members,
     join_all,
     wait_voters,
 )
@@ -39,7 +39,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost
 
 @pytest.fixture
 def hosts(three: list[ClusterHost]) -> list[ClusterHost]:
-    """The three hosts, all well at the start of each test, also after one that failed half-way."""
+    """Three healthy hosts, restored even if the previous test failed."""
     for host in three:
         if host.running.returncode is not None:
             host.start()
@@ -62,11 +62,11 @@ def leader_of(hosts: list[ClusterHost], via: ClusterHost | None = None) -> Clust
 def wait_document(
     via: ClusterHost, predicate: Callable[[dict[str, Any]], object], what: str
 ) -> dict[str, Any]:
-    """get_cluster's document, once it is answered and right."""
+    """Poll get_cluster until `predicate` holds, and return the result."""
 
     def probe() -> dict[str, Any] | None:
         with contextlib.suppress(CallError):
-            document = ask_cluster(via)
+            document = get_cluster(via)
             return document if predicate(document) else None
         return None
 
@@ -74,12 +74,12 @@ def wait_document(
 
 
 def wait_cards(via: ClusterHost) -> None:
-    """Until the host answers, with all cards."""
+    """Wait until get_cluster lists all cards."""
     wait_document(via, lambda document: set(cards_of(document)) == CARDS, "all cards")
 
 
 def member_ids(host: ClusterHost) -> dict[str, str]:
-    return {member["host"]: member["member_id"] for member in ask_members(host)["members"]}
+    return {member["host"]: member["member_id"] for member in get_members(host)["members"]}
 
 
 def test_another_host_leads_when_the_leaders_service_is_killed(hosts: list[ClusterHost]) -> None:
@@ -88,26 +88,26 @@ def test_another_host_leads_when_the_leaders_service_is_killed(hosts: list[Clust
     etcd_pid = leader.etcd_pid()
     ids = member_ids(hosts[0])
     leader.running.kill()
-    wait_until(lambda: not Path(f"/proc/{etcd_pid}").exists(), "its etcd ended with it")
+    wait_until(lambda: not Path(f"/proc/{etcd_pid}").exists(), "etcd exits with its service")
     follower = wait_until(
-        lambda: next((h for h in others if leader_of(hosts, others[0]) is h), None), "another leads"
+        lambda: next((h for h in others if leader_of(hosts, others[0]) is h), None), "another host is leader"
     )
     wait_cards(follower)
     leader.start()
     settle(hosts)
-    assert member_ids(hosts[0]) == ids, "the restarted host is the member it was"
+    assert member_ids(hosts[0]) == ids, "the restarted host keeps its member ID"
 
 
-def test_a_clean_stop_hands_the_leadership_on(hosts: list[ClusterHost]) -> None:
+def test_clean_stop_transfers_leadership(hosts: list[ClusterHost]) -> None:
     leader = leader_of(hosts)
     other = next(host for host in hosts if host is not leader)
     assert leader.running.stop(10.0) == 0
-    wait_until(lambda: leader_of(hosts, other) is not leader, "another leads")
+    wait_until(lambda: leader_of(hosts, other) is not leader, "another host is leader")
     leader.start()
     settle(hosts)
 
 
-def test_lost_data_of_a_running_member_are_replaced_through_the_others(hosts: list[ClusterHost]) -> None:
+def test_member_is_replaced_after_losing_data_while_running(hosts: list[ClusterHost]) -> None:
     ids = member_ids(hosts[0])
     shutil.rmtree(hosts[1].data_dir)
     wait_until(
@@ -118,10 +118,10 @@ def test_lost_data_of_a_running_member_are_replaced_through_the_others(hosts: li
     now = member_ids(hosts[0])
     assert (now["host-1"], now["host-3"]) == (ids["host-1"], ids["host-3"])
     quorum = {"members": 3, "tolerated_failures": 1}
-    wait_document(hosts[1], lambda document: document["etcd_quorum"] == quorum, "the quorum is whole")
+    wait_document(hosts[1], lambda document: document["etcd_quorum"] == quorum, "the quorum is restored")
 
 
-def test_data_lost_while_the_leaders_host_was_down_are_replaced_too(hosts: list[ClusterHost]) -> None:
+def test_member_is_replaced_after_losing_data_while_stopped(hosts: list[ClusterHost]) -> None:
     leader = leader_of(hosts)
     ids = member_ids(hosts[0])
     leader.running.kill()
@@ -131,7 +131,7 @@ def test_data_lost_while_the_leaders_host_was_down_are_replaced_too(hosts: list[
     assert member_ids(hosts[0])[leader.name] != ids[leader.name]
 
 
-def test_foreign_data_are_not_served(hosts: list[ClusterHost]) -> None:
+def test_another_members_data_is_never_served(hosts: list[ClusterHost]) -> None:
     victim, donor = hosts[2], hosts[1]
     ids = member_ids(hosts[0])
     victim.running.kill()
@@ -147,23 +147,25 @@ def test_foreign_data_are_not_served(hosts: list[ClusterHost]) -> None:
     assert now["host-2"] == ids["host-2"]
 
 
-def test_a_suspended_member_is_kept_and_works_again(hosts: list[ClusterHost]) -> None:
+def test_suspended_member_is_kept_and_works_again(hosts: list[ClusterHost]) -> None:
     ids = member_ids(hosts[0])
     pid = hosts[2].etcd_pid()
     suspend(pid)
     try:
         cycles = len(leader_of(hosts).running.events("cycle"))
         wait_until(
-            lambda: len(leader_of(hosts).running.events("cycle")) > cycles + 4, "the leader goes on", 30.0
+            lambda: len(leader_of(hosts).running.events("cycle")) > cycles + 4,
+            "the leader runs more cycles",
+            30.0,
         )
-        wait_cards(hosts[2])  # it asks the others
+        wait_cards(hosts[2])  # served through the other members
         assert member_ids(hosts[0]) == ids
     finally:
         os.kill(pid, signal.SIGCONT)
     settle(hosts)
 
 
-def test_a_suspended_leader_is_followed_by_another_and_writes_nothing_when_it_wakes(
+def test_suspended_leader_is_replaced_and_steps_down_on_resume(
     hosts: list[ClusterHost],
 ) -> None:
     leader = leader_of(hosts)
@@ -171,23 +173,23 @@ def test_a_suspended_leader_is_followed_by_another_and_writes_nothing_when_it_wa
     lost = len(leader.running.events("leadership lost"))
     leader.running.suspend()
     try:
-        wait_until(lambda: leader_of(hosts, other) is not leader, "another leads")
+        wait_until(lambda: leader_of(hosts, other) is not leader, "another host is leader")
     finally:
         leader.running.resume()
-    wait_until(lambda: len(leader.running.events("leadership lost")) > lost, "it notices")
+    wait_until(lambda: len(leader.running.events("leadership lost")) > lost, "the old leader steps down")
     assert leader_of(hosts, other) is not leader
     settle(hosts)
 
 
-def test_without_a_quorum_members_are_still_told_and_get_cluster_says_why_not(
+def test_without_quorum_get_members_works_and_get_cluster_fails(
     hosts: list[ClusterHost],
 ) -> None:
-    before = ask_members(hosts[0])
+    before = get_members(hosts[0])
     pids = [hosts[1].etcd_pid(), hosts[2].etcd_pid()]
     for pid in pids:
         suspend(pid)
     try:
-        assert [m["member_id"] for m in ask_members(hosts[0])["members"]] == [
+        assert [m["member_id"] for m in get_members(hosts[0])["members"]] == [
             m["member_id"] for m in before["members"]
         ]
         outcome = run_cli("--host", hosts[0].api, "get_cluster")
@@ -211,18 +213,18 @@ def test_remove_node_is_refused_when_it_would_cost_the_quorum(hosts: list[Cluste
     suspend(pid)
     try:
         # Raft may have to choose another leader first.
-        wait_document(hosts[0], lambda document: document["hosts"], "the others answer")
+        wait_document(hosts[0], lambda document: document["hosts"], "the other members respond")
         outcome = run_cli("--host", hosts[0].api, "remove_node", "-n", "host-2")
         assert outcome.returncode == 1
         assert "quorum would be lost" in outcome.stderr
-        assert ask_cluster(hosts[0])["hosts"][1]["enabled"] == 1
+        assert get_cluster(hosts[0])["hosts"][1]["enabled"] == 1
     finally:
         os.kill(pid, signal.SIGCONT)
         hosts[2].running.resume()
     settle(hosts)
 
 
-def test_a_host_that_was_removed_while_it_was_down_stays_out_until_add_node(hosts: list[ClusterHost]) -> None:
+def test_host_that_was_removed_while_it_was_down_stays_out_until_add_node(hosts: list[ClusterHost]) -> None:
     gone = hosts[2]
     old_id = member_ids(hosts[0])[gone.name]
     gone.running.stop()
@@ -236,7 +238,7 @@ def test_a_host_that_was_removed_while_it_was_down_stays_out_until_add_node(host
     assert cards_of(cluster)["L0P3"]["slot"] >= 0, "its card keeps its slot"
     refused = run_cli("--host", gone.api, "get_cluster")
     assert refused.returncode == 1
-    assert "in no cluster" in refused.stderr
+    assert "not in a cluster" in refused.stderr
     # Restoring the old data directory must not bring the old member back.
     gone.running.stop()
     shutil.rmtree(gone.data_dir)

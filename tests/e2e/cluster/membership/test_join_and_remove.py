@@ -1,4 +1,4 @@
-"""Hosts come and go: one, two (a learner), three; out by remove_node and in again; interrupted joins."""
+"""Growing and shrinking a cluster with create_cluster, add_node and remove_node."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
     ClusterHost,
-    ask_cluster,
-    ask_members,
     cards_of,
     cli_json,
     cluster_hosts,
+    get_cluster,
+    get_members,
     wait_voters,
 )
 from tests.support.procs import Program, python_module, wait_until
@@ -32,57 +32,57 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost
 
 
 def roles(host: ClusterHost) -> dict[str, str]:
-    return {m["host"]: "learner" if m["learner"] else "voter" for m in ask_members(host)["members"]}
+    return {m["host"]: "learner" if m["learner"] else "voter" for m in get_members(host)["members"]}
 
 
 def has_cards(host: ClusterHost, *serials: str) -> bool:
     try:
-        return set(serials) == set(cards_of(ask_cluster(host)))
+        return set(serials) == set(cards_of(get_cluster(host)))
     except CallError:
         return False
 
 
 def leader_name(host: ClusterHost) -> str:
-    """Who leads, as the host says; nobody while it does not answer."""
+    """Return the leader's name, or an empty string if the call fails."""
     try:
-        return str(ask_cluster(host)["leader"])
+        return str(get_cluster(host)["leader"])
     except CallError:
         return ""
 
 
-def test_a_host_in_no_cluster_says_so(hosts: list[ClusterHost]) -> None:
+def test_commands_fail_outside_a_cluster(hosts: list[ClusterHost]) -> None:
     for command in (["get_cluster"], ["get_members"], ["remove_node", "-n", "host-2"]):
         outcome = run_cli("--host", hosts[0].api, *command)
         assert outcome.returncode == 1
-        assert "in no cluster" in outcome.stderr
+        assert "not in a cluster" in outcome.stderr
     outcome = run_cli("--host", hosts[1].api, "add_node", "-n", hosts[0].api)
     assert outcome.returncode == 1
-    assert "in no cluster" in outcome.stderr
+    assert "not in a cluster" in outcome.stderr
 
 
-def test_one_host_is_a_cluster_that_tolerates_nothing(hosts: list[ClusterHost]) -> None:
+def test_single_host_cluster_tolerates_no_failure(hosts: list[ClusterHost]) -> None:
     cli_json(hosts[0], "create_cluster", "--name", "kv-cache")
-    assert ask_cluster(hosts[0])["etcd_quorum"] == {"members": 1, "tolerated_failures": 0}
+    assert get_cluster(hosts[0])["etcd_quorum"] == {"members": 1, "tolerated_failures": 0}
     wait_until(lambda: has_cards(hosts[0], "L0P1"), "its card")
     refused = run_cli("--host", hosts[0].api, "remove_node", "-n", "host-1")
     assert refused.returncode == 1
     assert "last host" in refused.stderr
 
 
-def test_the_second_host_stays_a_learner(hosts: list[ClusterHost]) -> None:
+def test_second_host_stays_a_learner(hosts: list[ClusterHost]) -> None:
     cli_json(hosts[1], "add_node", "-n", hosts[0].api)
     wait_until(lambda: has_cards(hosts[1], "L0P1", "L0P2"), "both cards")
     cycles = len(hosts[0].running.events("cycle"))
-    wait_until(lambda: len(hosts[0].running.events("cycle")) > cycles + 4, "the leader goes on")
+    wait_until(lambda: len(hosts[0].running.events("cycle")) > cycles + 4, "the leader runs more cycles")
     assert roles(hosts[0]) == {"host-1": "voter", "host-2": "learner"}
-    document = ask_cluster(hosts[1])
+    document = get_cluster(hosts[1])
     assert document["etcd_quorum"] == {"members": 1, "tolerated_failures": 0}
     assert document["etcd_learners"] == 1
 
 
-def test_a_join_survives_a_killed_joiner(hosts: list[ClusterHost]) -> None:
+def test_join_survives_a_killed_joiner(hosts: list[ClusterHost]) -> None:
     joiner = hosts[2]
-    # Its etcd can't start at first: the join is between "accepted" and "runs" when the service is killed.
+    # Break etcd, so that the service is killed after the join is accepted but before the member runs.
     wrapper = joiner.directory / "etcd-fast"
     good = wrapper.read_text()
     wrapper.write_text(good.replace("exec ", 'case "$*" in *--data-dir*) exit 1;; esac; exec '))
@@ -98,13 +98,13 @@ def test_a_join_survives_a_killed_joiner(hosts: list[ClusterHost]) -> None:
     wait_voters(hosts[0], 3)
     assert set(roles(hosts[0]).values()) == {"voter"}
     wait_until(lambda: has_cards(joiner, "L0P1", "L0P2", "L0P3"), "all cards")
-    assert ask_cluster(joiner)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+    assert get_cluster(joiner)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
 
 
-def test_a_host_with_anothers_name_or_address_is_not_let_in(
+def test_duplicate_host_name_is_rejected(
     hosts: list[ClusterHost], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    members = ask_members(hosts[0])
+    members = get_members(hosts[0])
     stranger = ClusterHost("host-2", hosts[0].address[:-1] + "9", tmp_path_factory.mktemp("stranger"))
     stranger.set_cards()
     stranger.configure()
@@ -115,48 +115,48 @@ def test_a_host_with_anothers_name_or_address_is_not_let_in(
         assert "choose another AWC_HOST" in outcome.stderr
     finally:
         stranger.stop()
-    assert ask_members(hosts[0])["members"] == members["members"]
+    assert get_members(hosts[0])["members"] == members["members"]
 
 
-def test_remove_node_takes_a_host_out_and_forgets_its_cards_when_asked(hosts: list[ClusterHost]) -> None:
+def test_remove_node_with_forget_cards(hosts: list[ClusterHost]) -> None:
     leaving = hosts[2]
-    slots = {serial: card["slot"] for serial, card in cards_of(ask_cluster(hosts[0])).items()}
+    slots = {serial: card["slot"] for serial, card in cards_of(get_cluster(hosts[0])).items()}
     response = cli_json(hosts[0], "remove_node", "-n", leaving.name, "--forget-cards")
     assert response == {"host": "host-3", "forgotten_serials": ["L0P3"]}
     leaving.running.wait_event("host left the cluster")
-    document = ask_cluster(hosts[0])
+    document = get_cluster(hosts[0])
     assert [host["enabled"] for host in document["hosts"]] == [1, 1, 0]
     assert set(cards_of(document)) == {"L0P1", "L0P2"}
     assert {serial: card["slot"] for serial, card in cards_of(document).items()}.items() <= slots.items()
-    wait_until(lambda: "host-3" not in roles(hosts[0]), "it is no member")
-    wait_until(lambda: not leaving.member_file.exists(), "it forgets what it was")
+    wait_until(lambda: "host-3" not in roles(hosts[0]), "its member is removed")
+    wait_until(lambda: not leaving.member_file.exists(), "member.json is deleted")
 
 
 def test_add_node_on_a_removed_host_joins_it_again(hosts: list[ClusterHost]) -> None:
     cli_json(hosts[2], "add_node", "-n", hosts[1].api)
     wait_voters(hosts[0], 3)
     wait_until(lambda: has_cards(hosts[2], "L0P1", "L0P2", "L0P3"), "all cards")
-    assert (hosts[2].data_dir / "member.previous").is_dir(), "the old data are kept once, aside"
+    assert (hosts[2].data_dir / "member.previous").is_dir(), "the old data is archived"
 
 
-def test_the_leaders_own_host_can_be_removed_through_itself(hosts: list[ClusterHost]) -> None:
-    name = ask_cluster(hosts[0])["leader"]
+def test_leader_can_remove_itself(hosts: list[ClusterHost]) -> None:
+    name = get_cluster(hosts[0])["leader"]
     leader = next(host for host in hosts if host.name == name)
     other = next(host for host in hosts if host is not leader)
     assert cli_json(leader, "remove_node", "-n", leader.name)["forgotten_serials"] == []
-    wait_until(lambda: leader_name(other) not in {"", leader.name}, "another leads", 60.0)
-    wait_until(lambda: not leader.member_file.exists(), "the host has seen that it is out", 30.0)
+    wait_until(lambda: leader_name(other) not in {"", leader.name}, "another host is leader", 60.0)
+    wait_until(lambda: not leader.member_file.exists(), "the host has noticed its removal", 30.0)
     cli_json(leader, "add_node", "-n", other.api)
     wait_voters(other, 3)
 
 
-def test_two_hosts_that_stay_come_to_one_voter_and_a_learner(hosts: list[ClusterHost]) -> None:
+def test_two_remaining_hosts_become_one_voter_and_one_learner(hosts: list[ClusterHost]) -> None:
     wait_voters(hosts[0], 3)
     cli_json(hosts[0], "remove_node", "-n", hosts[2].name)
     wait_until(partial(_has_learner, hosts[0]), "one of them is a learner", 60.0)
     wait_voters(hosts[0], 1)
     for host in hosts[:2]:
-        wait_until(partial(_has_single_voter, host), f"what {host.name} says of the quorum", 30.0)
+        wait_until(partial(_has_single_voter, host), f"{host.name} reports one voter", 30.0)
 
 
 def _has_learner(host: ClusterHost) -> bool:
@@ -168,14 +168,14 @@ def _has_learner(host: ClusterHost) -> bool:
 
 def _has_single_voter(host: ClusterHost) -> bool:
     try:
-        return bool(ask_cluster(host)["etcd_quorum"] == {"members": 1, "tolerated_failures": 0})
+        return bool(get_cluster(host)["etcd_quorum"] == {"members": 1, "tolerated_failures": 0})
     except CallError:
         return False
 
 
-def test_a_machine_that_was_taken_out_joins_under_another_name(hosts: list[ClusterHost]) -> None:
+def test_removed_host_can_rejoin_under_another_name(hosts: list[ClusterHost]) -> None:
     first, machine = hosts[0], hosts[2]
-    wait_until(lambda: not machine.member_file.exists(), "the host has seen that it is out", 30.0)
+    wait_until(lambda: not machine.member_file.exists(), "the host has noticed its removal", 30.0)
     machine.running.stop()
     machine.configure(AWC_HOST="host-9")
     machine.start()
@@ -183,4 +183,4 @@ def test_a_machine_that_was_taken_out_joins_under_another_name(hosts: list[Clust
     wait_voters(first, 3)
     assert set(roles(first)) == {"host-1", "host-2", "host-9"}
     assert cli_json(first, "remove_node", "-n", "host-3")["forgotten_serials"] == []
-    assert set(roles(first)) == {"host-1", "host-2", "host-9"}, "its old name takes nothing with it"
+    assert set(roles(first)) == {"host-1", "host-2", "host-9"}, "removing the old name has no effect"

@@ -1,7 +1,4 @@
-"""Situations of a host's membership: stuck and moved hosts, damaged and old data, other clusters, full disks.
-
-Each test ends with the cluster as it began: five hosts, of which the first three are joined.
-"""
+"""Member replacement after stuck joins, address changes, corruption, reinstalls and full disks."""
 
 from __future__ import annotations
 
@@ -21,11 +18,11 @@ from clustercli.call import CallError
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import (
     ClusterHost,
-    ask_cluster,
-    ask_members,
     card,
     cli_json,
     cluster_hosts,
+    get_cluster,
+    get_members,
     join_all,
     wait_voters,
 )
@@ -45,7 +42,7 @@ def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]
 
 @pytest.fixture
 def hosts(five: list[ClusterHost]) -> list[ClusterHost]:
-    """Five hosts, the first three in the cluster, all well; whatever the test before left is put right."""
+    """Five running hosts, the first three in a healthy cluster, whatever the previous test left behind."""
     for host in five:
         if host.service is None or host.running.returncode is not None:
             host.start()
@@ -61,25 +58,25 @@ def hosts(five: list[ClusterHost]) -> list[ClusterHost]:
 
 
 def cluster_or_empty(host: ClusterHost) -> dict[str, Any]:
-    """get_cluster's document, empty when it is not answered."""
+    """Return the get_cluster result, or an empty dict if the call fails."""
     with contextlib.suppress(CallError):
-        return ask_cluster(host)
+        return get_cluster(host)
     return {}
 
 
 def members(host: ClusterHost) -> dict[str, dict[str, Any]]:
     with contextlib.suppress(CallError):
-        return {member["host"]: member for member in ask_members(host)["members"]}
+        return {member["host"]: member for member in get_members(host)["members"]}
     return {}
 
 
 def member_id(via: ClusterHost, host: ClusterHost) -> str:
-    """The id of the host's member; empty when it has none."""
+    """Return the host's member ID, or an empty string if it has none."""
     return str(members(via).get(host.name, {}).get("member_id", ""))
 
 
 def wait_quorum(host: ClusterHost, size: int) -> dict[str, Any]:
-    """Until the host shows a quorum of so many; its document."""
+    """Wait until get_cluster reports `size` voters, and return the result."""
     quorum = {"members": size, "tolerated_failures": (size - 1) // 2}
 
     def probe() -> dict[str, Any] | None:
@@ -90,14 +87,14 @@ def wait_quorum(host: ClusterHost, size: int) -> dict[str, Any]:
 
 
 def wait_replaced(via: ClusterHost, host: ClusterHost, before: str) -> str:
-    """Until the host has another member that is a voter among three; its id."""
+    """Wait until the host has a new voting member, and return its ID."""
     wait_until(lambda: member_id(via, host) not in {"", before}, f"a new member of {host.name}", 60.0)
     wait_voters(via, 3, 60.0)
     return member_id(via, host)
 
 
 def reasons(host: ClusterHost, since: int = 0) -> list[str]:
-    """What the host said of its missing member."""
+    """Return the reasons of the host's `etcd member down` events."""
     return [str(event["reason"]) for event in host.running.events("etcd member down")[since:]]
 
 
@@ -109,7 +106,7 @@ def wait_reason(host: ClusterHost, text: str, seconds: float = 40.0) -> str:
 
 @contextlib.contextmanager
 def broken_etcd(host: ClusterHost, message: str = "boom") -> Iterator[None]:
-    """The host's etcd ends at once when it is to serve."""
+    """Make the host's etcd exit immediately on start."""
     wrapper = host.directory / "etcd-fast"
     good = wrapper.read_text()
     bad = f'case "$*" in *--data-dir*) echo "{message}" >&2; exit 1;; esac; exec '
@@ -124,25 +121,27 @@ def add_node_in_background(host: ClusterHost, via: ClusterHost) -> Program:
     return Program(python_module("clustercli.main", "--host", host.api, "add_node", "-n", via.api))
 
 
-def test_a_learner_that_never_starts_is_given_up_told_and_blocks_no_one(hosts: list[ClusterHost]) -> None:
+def test_stuck_learner_times_out_and_unblocks_the_next_host(hosts: list[ClusterHost]) -> None:
     stuck, next_one = hosts[3], hosts[4]
     with broken_etcd(stuck):
         with add_node_in_background(stuck, hosts[0]):
             wait_until(lambda: members(hosts[0]).get(stuck.name), "a learner that does not start", 30.0)
             cli_json(next_one, "add_node", "-n", hosts[0].api)
-            wait_until(lambda: members(hosts[0]).get(next_one.name, {}).get("started"), "the next one is in")
-        # On a slow machine others may be late too, and come back by themselves.
-        logged = wait_until(lambda: timeout_reasons(hosts[:3], stuck), "the learner is given up")
+            wait_until(
+                lambda: members(hosts[0]).get(next_one.name, {}).get("started"), "the next host has joined"
+            )
+        # On a slow machine other learners may also time out and rejoin.
+        logged = wait_until(lambda: timeout_reasons(hosts[:3], stuck), "the learner times out")
         assert "never started" in logged[0]
-        assert "was taken back" in wait_reason(stuck, "was taken back")
+        assert "previous learner was removed" in wait_reason(stuck, "previous learner was removed")
     wait_voters(hosts[0], 5, 60.0)
     wait_quorum(hosts[0], 5)
 
 
-def test_a_join_goes_on_through_the_others_when_the_host_that_was_named_is_suspended(
+def test_join_fails_over_when_the_contacted_host_is_suspended(
     hosts: list[ClusterHost],
 ) -> None:
-    """It leads too: until its lease has ended nobody lets anyone in."""
+    """That host is also the leader, so the join must wait for its lease to expire."""
     newcomer = hosts[3]
     leader = next(host for host in hosts[:3] if host.name == cluster_or_empty(hosts[0])["leader"])
     other = next(host for host in hosts[:3] if host is not leader)
@@ -151,18 +150,18 @@ def test_a_join_goes_on_through_the_others_when_the_host_that_was_named_is_suspe
         wait_until(lambda: len(newcomer.running.events("add_node waiting")) > since, "the join waits")
         leader.running.suspend()
         try:
-            wait_until(lambda: members(other).get(newcomer.name, {}).get("started"), "it is in", 60.0)
+            wait_until(lambda: members(other).get(newcomer.name, {}).get("started"), "it has joined", 60.0)
         finally:
             leader.running.resume()
 
 
 def timeout_reasons(hosts: list[ClusterHost], learner: ClusterHost) -> list[str]:
-    """Why the hosts gave a learner up."""
+    """Return the logged reasons for the learner's timeouts."""
     events = [event for host in hosts for event in host.running.events("learner timed out")]
     return [event["reason"] for event in events if event["host"] == learner.name]
 
 
-def test_two_silent_members_of_five_are_removed_after_their_strikes_and_come_back(
+def test_two_dead_voters_of_five_are_removed_and_rejoin(
     hosts: list[ClusterHost],
 ) -> None:
     for host in hosts[3:]:
@@ -172,13 +171,13 @@ def test_two_silent_members_of_five_are_removed_after_their_strikes_and_come_bac
         host.running.kill()
     wait_voters(hosts[0], 3, 60.0)
     cluster = wait_quorum(hosts[0], 3)
-    assert [host["enabled"] for host in cluster["hosts"]] == [1] * 5, "they are still wanted"
+    assert [host["enabled"] for host in cluster["hosts"]] == [1] * 5, "the hosts stay enabled"
     for host in hosts[3:]:
         host.start()
     wait_voters(hosts[0], 5, 90.0)
 
 
-def test_a_host_whose_peer_address_changed_gets_a_new_member(hosts: list[ClusterHost]) -> None:
+def test_host_whose_peer_address_changed_gets_a_new_member(hosts: list[ClusterHost]) -> None:
     moved = hosts[1]
     before = member_id(hosts[0], moved)
     moved.running.stop()
@@ -193,23 +192,23 @@ def test_a_host_whose_peer_address_changed_gets_a_new_member(hosts: list[Cluster
         addresses = {host["host"]: host["addresses"]["etcd_peer"] for host in records}
         return str(addresses.get(moved.name)).endswith(":2390")
 
-    wait_until(written, "the host writes its new address down")
+    wait_until(written, "the host record has the new address")
 
 
-def test_damaged_data_are_replaced_and_never_served(hosts: list[ClusterHost]) -> None:
+def test_member_with_corrupt_data_is_replaced(hosts: list[ClusterHost]) -> None:
     host = hosts[2]
     before = member_id(hosts[0], host)
     host.running.kill()
     for log in (host.data_dir / "member" / "wal").glob("*.wal"):
-        with log.open("r+b") as file:  # behind the ids, which are read before a start
+        with log.open("r+b") as file:  # keep the IDs in the WAL header intact
             file.seek(300)
             file.write(bytes(1 << 20))
     host.start()
-    wait_reason(host, "corrupt data")
+    wait_reason(host, "its data is corrupt")
     wait_replaced(hosts[0], host, before)
 
 
-def test_a_host_that_was_installed_anew_takes_the_place_it_had(hosts: list[ClusterHost]) -> None:
+def test_reinstalled_host_replaces_its_old_member(hosts: list[ClusterHost]) -> None:
     host = hosts[2]
     before = member_id(hosts[0], host)
     host.running.kill()
@@ -219,12 +218,12 @@ def test_a_host_that_was_installed_anew_takes_the_place_it_had(hosts: list[Clust
     wait_replaced(hosts[0], host, before)
 
 
-def test_a_member_that_was_removed_while_it_was_suspended_is_given_up_by_its_service(
+def test_service_detects_removal_of_its_suspended_member(
     hosts: list[ClusterHost],
 ) -> None:
     host = hosts[2]
     pid = host.etcd_pid()
-    suspend(pid)  # it hears of nothing; its service has to find out
+    suspend(pid)  # etcd cannot notice its own removal now
     try:
         cli_json(hosts[0], "remove_node", "-n", host.name)
         host.running.wait_event("host left the cluster", 40.0)
@@ -235,27 +234,27 @@ def test_a_member_that_was_removed_while_it_was_suspended_is_given_up_by_its_ser
     cli_json(host, "add_node", "-n", hosts[0].api)
 
 
-def test_an_etcd_that_ends_again_and_again_is_told_once_and_serves_when_it_can(
+def test_crash_loop_is_logged_once_and_etcd_restarts_from_its_data(
     hosts: list[ClusterHost],
 ) -> None:
     host = hosts[1]
     since = len(host.running.events("etcd member down"))
     before = members(hosts[0])
     starts = len(host.running.events("etcd started"))
-    with broken_etcd(host, "no such luck"):
+    with broken_etcd(host, "injected failure"):
         host.kill_etcd()
         wait_until(lambda: len(host.running.events("etcd started")) >= starts + 5, "five tries", 40.0)
     wait_until(host.etcd.has_leader, "it serves again", 40.0)
     messages = reasons(host, since)
-    assert [reason for reason in messages if "no such luck" in reason] == [
-        "etcd ended with code 1: no such luck"
+    assert [reason for reason in messages if "injected failure" in reason] == [
+        "etcd exited with code 1: injected failure"
     ]
     assert any("code -9" in reason for reason in messages)
     wait_until(lambda: members(hosts[0]) == before, "the members are unchanged")
-    assert len(messages) <= 2, "the kill, and what came after it"
+    assert len(messages) <= 2, "one entry for the kill and one for the crash loop"
 
 
-def test_a_changed_host_name_is_refused_with_the_way_back(hosts: list[ClusterHost]) -> None:
+def test_changed_host_name_fails_at_startup(hosts: list[ClusterHost]) -> None:
     host = hosts[1]
     host.running.stop()
     arguments = ("--config-dir", str(host.directory / "config"))
@@ -273,7 +272,7 @@ def test_a_changed_host_name_is_refused_with_the_way_back(hosts: list[ClusterHos
     host.start()
 
 
-def test_a_host_of_another_cluster_gives_no_place_and_is_written_nothing(hosts: list[ClusterHost]) -> None:
+def test_peer_in_another_cluster_rejects_the_replacement(hosts: list[ClusterHost]) -> None:
     first, second = hosts[3], hosts[4]
     cli_json(first, "create_cluster", "--name", "pair")
     cli_json(second, "add_node", "-n", first.api)
@@ -284,9 +283,9 @@ def test_a_host_of_another_cluster_gives_no_place_and_is_written_nothing(hosts: 
         first.start()
         cli_json(first, "create_cluster", "--name", "other")
         shutil.rmtree(second.data_dir)
-        assert "it is in cluster other" in wait_reason(second, "it has no place to give")
-        assert second.member_file.exists(), "it is still of its own cluster"
-        cluster = wait_until(lambda: cluster_or_empty(first).get("hosts"), "its own cluster answers")
+        assert "peer belongs to cluster other" in wait_reason(second, "cannot replace the member")
+        assert second.member_file.exists(), "it keeps its membership"
+        cluster = wait_until(lambda: cluster_or_empty(first).get("hosts"), "the new cluster responds")
         assert [host["host"] for host in cluster] == [first.name]
     finally:
         for host in (first, second):
@@ -295,31 +294,31 @@ def test_a_host_of_another_cluster_gives_no_place_and_is_written_nothing(hosts: 
 
 
 def wipe_state(host: ClusterHost) -> None:
-    """The host was never in a cluster."""
+    """Delete member.json and etcd's data, as a reinstall would."""
     host.member_file.unlink(missing_ok=True)
     shutil.rmtree(host.data_dir, ignore_errors=True)
 
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
-def test_a_full_disk_under_etcd_costs_no_data_and_is_told(hosts: list[ClusterHost]) -> None:
+def test_full_disk_is_reported_and_loses_no_data(hosts: list[ClusterHost]) -> None:
     host = hosts[2]
     host.running.stop()
     with small_disk(host.data_dir):
         before = member_id(hosts[0], host)
-        host.start()  # its data are gone with the mount: it gets a new member there
+        host.start()  # the mount hides the data, so the member is replaced
         present = wait_replaced(hosts[0], host, before)
         filler = host.data_dir / "filler"
         fill(filler)
         with changing_cards(hosts[0]):
             wait_reason(host, "free some space")
-        wait_quorum(hosts[0], 3)  # the others go on
+        wait_quorum(hosts[0], 3)  # the other members keep serving
         filler.unlink()
         wait_until(host.etcd.has_leader, "it serves again", 40.0)
-        assert member_id(hosts[0], host) == present, "with the data it had"
-        assert not any("can't be used" in reason for reason in reasons(host))
+        assert member_id(hosts[0], host) == present, "the member was not replaced"
+        assert not any("corrupt" in reason for reason in reasons(host))
         host.running.stop()
-    host.start()  # with the data that were below the mount, which are those of a removed member
+    host.start()  # unmounting exposes the data of a removed member
     wait_replaced(hosts[0], host, present)
 
 

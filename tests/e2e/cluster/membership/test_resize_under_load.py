@@ -1,4 +1,4 @@
-"""1, 3, 5 and 3 members again while gateways poll and keys are written: no poll fails."""
+"""Resize a cluster from 1 to 3, 5 and 3 members under load. No gateway poll may fail."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_program
-from tests.support.cluster_hosts import ClusterHost, ask_cluster, cli_json, cluster_hosts, wait_voters
+from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_cluster, wait_voters
 from tests.support.procs import wait_until
 
 GATEWAYS = 4
-# The product's deadline is 0.5 s (cluster_etcd_timeout_ms); a shared machine needs more to be fair.
+# The default cluster_etcd_timeout_ms of 0.5 s is too tight for a shared test machine.
 POLL_SECONDS = float(os.environ.get("AKV_TEST_POLL_SECONDS", "2"))
 VALUE = b"x" * 2048
 
 
 class Gateway:
-    """Polls as a gateway does, ten times a second; keeps what went wrong and the slowest poll."""
+    """Polls like a gateway, ten times a second, and records failures and the slowest poll."""
 
     def __init__(self, hosts: list[ClusterHost]) -> None:
         source = MemberSource([parse_host_port(host.api) for host in hosts], POLL_SECONDS)
@@ -51,7 +51,7 @@ class Gateway:
 
 
 async def write_forever(hosts: list[ClusterHost], counts: dict[str, int]) -> None:
-    """Keep writing keys that are no records; a write may fail (the quorum moves), but not for long."""
+    """Write unrelated keys continuously. Single writes may fail during a membership change."""
     async with EtcdClient([f"{host.address}:2379" for host in hosts], call_seconds=POLL_SECONDS) as client:
         number = 0
         while True:
@@ -69,11 +69,11 @@ async def under_load(hosts: list[ClusterHost]) -> AsyncIterator[tuple[list[Gatew
     gateways = [Gateway(hosts) for _ in range(GATEWAYS)]
     counts = {"written": 0, "failed": 0}
     tasks = [asyncio.create_task(gateway.run()) for gateway in gateways]
-    tasks += [asyncio.create_task(gateway.reader.keep_members(0.2)) for gateway in gateways]
+    tasks += [asyncio.create_task(gateway.reader.run_member_refresh(0.2)) for gateway in gateways]
     tasks.append(asyncio.create_task(write_forever(hosts, counts)))
     try:
         yield gateways, counts
-        assert not [task for task in tasks if task.done()], "the load went on to the end"
+        assert not [task for task in tasks if task.done()], "no load task exited early"
     finally:
         for task in tasks:
             task.cancel()
@@ -83,7 +83,6 @@ async def under_load(hosts: list[ClusterHost]) -> AsyncIterator[tuple[list[Gatew
 
 
 def raft_leader(hosts: list[ClusterHost]) -> str:
-    """The host whose etcd member leads raft."""
     for host in hosts:
         status = host.etcd.status()
         if status is not None and status["header"]["member_id"] == status.get("leader"):
@@ -92,7 +91,7 @@ def raft_leader(hosts: list[ClusterHost]) -> str:
 
 
 async def run_command(host: ClusterHost, *arguments: str) -> None:
-    """clustercli, beside the load."""
+    """Run clustercli without blocking the load."""
     await asyncio.to_thread(cli_json, host, *arguments, run=run_program)
 
 
@@ -111,9 +110,9 @@ async def test_no_poll_fails_while_members_come_and_go(tmp_path: Path, loopback_
             for host in hosts[3:]:
                 await run_command(host, "add_node", "-n", first.api)
             await wait_for_voters(first, 5)
-            cluster = await asyncio.to_thread(ask_cluster, first)
+            cluster = await asyncio.to_thread(get_cluster, first)
             assert cluster["etcd_quorum"] == {"members": 5, "tolerated_failures": 2}
-            # Our leader goes, and raft's, which gateways notice most; or another when they are one.
+            # Remove the Raft leader and the cluster leader, or one more host if they are the same.
             names = [await asyncio.to_thread(raft_leader, hosts), cluster["leader"], "host-5", "host-4"]
             leaving = [next(h for h in hosts if h.name == name) for name in list(dict.fromkeys(names))[:2]]
             staying = [host for host in hosts if host not in leaving]
@@ -131,5 +130,5 @@ async def test_no_poll_fails_while_members_come_and_go(tmp_path: Path, loopback_
         print(f"polls {sum(g.polls for g in gateways)}, slowest {slowest:.3f} s, writes {counts}")
         assert [gateway.failed for gateway in gateways] == [[]] * GATEWAYS
         assert counts["written"] > 100
-        cluster = await asyncio.to_thread(ask_cluster, staying[0])
+        cluster = await asyncio.to_thread(get_cluster, staying[0])
         assert cluster["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}

@@ -1,4 +1,4 @@
-"""A cluster of one host: nobody can replace its member, so nothing is created in its place."""
+"""A one-host cluster, whose member cannot be replaced."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
-from tests.support.cluster_hosts import ClusterHost, ask_members, cli_json, cluster_hosts
+from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_members
 from tests.support.procs import wait_until
 
 
@@ -25,9 +25,9 @@ def wait_reason(host: ClusterHost, text: str) -> None:
     host.running.wait_event("etcd member down", 40.0, where=lambda event: text in event["reason"])
 
 
-def test_a_changed_peer_address_is_told_with_the_way_back(pair: list[ClusterHost]) -> None:
+def test_changed_peer_address_is_reported_with_the_fix(pair: list[ClusterHost]) -> None:
     host = pair[0]
-    before = ask_members(host)["members"]
+    before = get_members(host)["members"]
     host.running.stop()
     host.configure(AWC_ETCD_PEER_PORT="2390")
     host.start()
@@ -36,10 +36,10 @@ def test_a_changed_peer_address_is_told_with_the_way_back(pair: list[ClusterHost
     host.configure()
     host.start()
     wait_until(host.etcd.has_leader, "it serves again", 40.0)
-    wait_until(lambda: ask_members(host)["members"] == before, "the members are as before")
+    wait_until(lambda: get_members(host)["members"] == before, "the members are as before")
 
 
-def test_a_host_that_gives_another_hosts_peer_address_is_not_let_in(pair: list[ClusterHost]) -> None:
+def test_duplicate_peer_address_is_rejected(pair: list[ClusterHost]) -> None:
     first, stranger = pair
     stranger.running.stop()
     environment = {"AWC_ADDRESS": first.address, "AWC_API_PORT": "5001", "AWC_ETCD_CLIENT_PORT": "2399"}
@@ -47,11 +47,11 @@ def test_a_host_that_gives_another_hosts_peer_address_is_not_let_in(pair: list[C
     stranger.start()
     outcome = run_cli("--host", f"{first.address}:5001", "add_node", "-n", first.api)
     assert outcome.returncode == 1
-    assert "is that of host-1: correct AWC_ADDRESS or AWC_HOST" in outcome.stderr
-    assert [member["host"] for member in ask_members(first)["members"]] == ["host-1"]
+    assert "is already used by host-1: correct AWC_ADDRESS or AWC_HOST" in outcome.stderr
+    assert [member["host"] for member in get_members(first)["members"]] == ["host-1"]
 
 
-def test_lost_data_of_the_only_host_are_not_replaced_by_an_empty_cluster(pair: list[ClusterHost]) -> None:
+def test_data_loss_does_not_create_an_empty_cluster(pair: list[ClusterHost]) -> None:
     host = pair[0]
     shutil.rmtree(host.data_dir)
     wait_reason(host, "no other host can replace it: restore the data directory")
@@ -60,4 +60,4 @@ def test_lost_data_of_the_only_host_are_not_replaced_by_an_empty_cluster(pair: l
     assert refused.returncode == 1
     assert len(host.running.events("etcd started")) == starts
     assert not list(Path(host.data_dir).glob("member/wal/*"))
-    assert host.member_file.exists(), "what it was stays known"
+    assert host.member_file.exists(), "member.json is kept"

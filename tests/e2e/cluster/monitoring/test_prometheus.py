@@ -80,7 +80,7 @@ class MonitoringStack:
         return wait_until(probe, what, 30.0, every=0.1)
 
     def raw_query(self, metric: str) -> dict[str, str]:
-        """What Prometheus shows of a metric when it is simply asked, by host."""
+        """Query a metric without the staleness filter, and return its values by host."""
         url = f"http://{self.address}:{PORT}/api/v1/query?query={metric}"
         with urllib.request.urlopen(url, timeout=15) as response:
             series = json.load(response)["data"]["result"]
@@ -111,7 +111,7 @@ def shared_stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Monitorin
 
 @pytest.fixture
 def stack(shared_stack: MonitoringStack) -> MonitoringStack:
-    """All exporters answer, and Prometheus has read them."""
+    """The stack with all exporters healthy and scraped."""
     shared_stack.exporters["cards1"].text = card_status(A=1)
     shared_stack.exporters["cards2"].text = card_status(B=1)
     shared_stack.exporters["ping1"].text = ping_loss("s1", s2=("192.0.2.2", 0))
@@ -119,57 +119,57 @@ def stack(shared_stack: MonitoringStack) -> MonitoringStack:
     shared_stack.write_targets("s1", "s2")
     shared_stack.wait(
         lambda e: shared_stack.statuses(e) == {"s1": {"A": 1}, "s2": {"B": 1}} and len(e.loss) == 2,
-        "both hosts are well",
+        "both hosts are healthy",
     )
     return shared_stack
 
 
-def test_the_configuration_is_one_that_prometheus_takes(stack: MonitoringStack) -> None:
+def test_promtool_accepts_the_generated_config(stack: MonitoringStack) -> None:
     command = [str(promtool()), "check", "config", str(stack.directory / "prometheus.yml")]
     checked = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-def test_status_and_loss_come_through(stack: MonitoringStack) -> None:
+def test_status_and_loss_are_read(stack: MonitoringStack) -> None:
     stack.exporters["cards1"].text = card_status(A=0)
     stack.exporters["ping2"].text = ping_loss("s2", s1=("192.0.2.1", 75))
     metrics = stack.wait(lambda e: stack.statuses(e)["s1"] == {"A": 0} and e.loss[1].percent == 75, "both")
     assert metrics.loss == (PathLoss("s1", "s2", "192.0.2.2", 0.0), PathLoss("s2", "s1", "192.0.2.1", 75.0))
 
 
-def test_an_exporter_that_answers_errors_garbage_or_another_hosts_metrics(stack: MonitoringStack) -> None:
+def test_broken_exporter_does_not_affect_other_hosts(stack: MonitoringStack) -> None:
     stack.exporters["cards1"].text = None
     stack.exporters["ping1"].text = ping_loss("s2", s2=("192.0.2.2", 100))
     metrics = stack.wait(lambda e: bool(e.samples["s1"].error) and len(e.loss) == 1, "an error")
     assert metrics.samples["s1"].error == "Prometheus cannot scrape its exporter"
     assert stack.statuses(metrics) == {"s1": {}, "s2": {"B": 1.0}}
     stack.exporters["cards1"].text = card_status(A=1)
-    stack.wait(lambda e: not e.samples["s1"].error, "an answer")
+    stack.wait(lambda e: not e.samples["s1"].error, "a successful scrape")
     stack.exporters["cards1"].text = "xdp_service_status{{{"
     stack.wait(lambda e: bool(e.samples["s1"].error), "an error")
     # Series without labels, or with the labels of `up`, must not spoil the query for the others.
     stack.exporters["cards1"].text = "xdp_service_status 0\nping_loss_percent 100\n"
-    metrics = stack.wait(lambda e: not e.samples["s1"].error, "an answer")
+    metrics = stack.wait(lambda e: not e.samples["s1"].error, "a successful scrape")
     assert stack.statuses(metrics) == {"s1": {}, "s2": {"B": 1.0}}
 
 
-def test_a_suspended_prometheus_gives_nothing_and_comes_back(stack: MonitoringStack) -> None:
+def test_suspended_prometheus_times_out_and_recovers(stack: MonitoringStack) -> None:
     stack.server.suspend()
     try:
-        # Until all its threads stand still it may answer once more, even with an error.
-        timed_out = "gave no answer within 0.5 s"
-        metrics = stack.wait(lambda e: str(e.problem).endswith(timed_out), "no answer", timeout=0.5)
+        # It may respond once more before all its threads have stopped.
+        timed_out = "timed out after 0.5 s"
+        metrics = stack.wait(lambda e: str(e.problem).endswith(timed_out), "a timeout", timeout=0.5)
         assert stack.statuses(metrics) == {"s1": {}, "s2": {}}
         assert all(sample.error == metrics.problem for sample in metrics.samples.values())
     finally:
         stack.server.resume()
-    stack.wait(lambda e: stack.statuses(e) == {"s1": {"A": 1}, "s2": {"B": 1}}, "Prometheus answers again")
+    stack.wait(lambda e: stack.statuses(e) == {"s1": {"A": 1}, "s2": {"B": 1}}, "Prometheus responds again")
 
 
-def test_what_a_restarted_prometheus_remembers_is_stale(stack: MonitoringStack) -> None:
-    """It goes on showing series of before its restart for five minutes; they are no evidence."""
+def test_samples_from_before_a_restart_are_ignored(stack: MonitoringStack) -> None:
+    """Prometheus keeps returning those samples for five minutes."""
     stack.exporters["cards1"].text = card_status(A=0)
-    stack.wait(lambda e: stack.statuses(e)["s1"] == {"A": 0}, "a card that does not run")
+    stack.wait(lambda e: stack.statuses(e)["s1"] == {"A": 0}, "the card is down")
     stack.server.kill()
     assert str(stack.read().problem).endswith("is unreachable")
     stack.write_targets("s2")

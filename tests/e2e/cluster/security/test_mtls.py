@@ -1,4 +1,4 @@
-"""Three hosts under mTLS: tokens, roles, and everyone who is refused, with real services and real etcd."""
+"""Tokens, roles and rejected callers in a real three-host cluster under mTLS."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ import grpc
 import pytest
 from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
-from controlplane.base.join_token import parse_join_token
 from controlplane.base.security import pki, tls
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
 from controlplane.cluster.security.enrollment import enroll
+from controlplane.cluster.security.join_token import parse_join_token
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import Refusal, RequestRefused
@@ -32,10 +32,10 @@ from tests.support.cli import Outcome, run_cli
 from tests.support.cluster_hosts import (
     API_PORT,
     ClusterHost,
-    ask_cluster,
     card,
     cli_json,
     cluster_hosts,
+    get_cluster,
     join_all,
     wait_voters,
 )
@@ -89,19 +89,19 @@ def gateway(hosts: list[ClusterHost], tmp_path_factory: pytest.TempPathFactory) 
 
 def issue(host: ClusterHost, role: str, name: str, directory: Path) -> Issued:
     outcome = run_cli(
-        "--host", host.asked_at, "pki", "issue", "--role", role, "--name", name, "--out", str(directory)
+        "--host", host.cli_target, "pki", "issue", "--role", role, "--name", name, "--out", str(directory)
     )
     assert outcome.returncode == 0, outcome
     return Issued(CredentialFiles.in_directory(directory))
 
 
 def run_as(host: ClusterHost, issued: Issued, *command: str) -> Outcome:
-    """clustercli over the network, with a certificate."""
+    """Run clustercli over the network with a certificate."""
     return run_cli("--host", host.api, *issued.options, "--output", "json", *command)
 
 
 def status(host: ClusterHost, credentials: grpc.ChannelCredentials) -> tuple[grpc.StatusCode, str]:
-    """What GetCluster answers to these credentials, without clustercli's own checks."""
+    """Call GetCluster directly with these credentials, and return the status and details."""
 
     async def call() -> tuple[grpc.StatusCode, str]:
         options = list(tls.TLS_OPTIONS)
@@ -117,14 +117,14 @@ def status(host: ClusterHost, credentials: grpc.ChannelCredentials) -> tuple[grp
 
 
 def authority_of(host: ClusterHost, directory: Path) -> TestAuthority:
-    """The cluster's own CA, as one who has a host's files has it."""
+    """Load the cluster's CA from a host's files."""
     certificate = (host.pki_dir / "ca.pem").read_bytes()
     key = (host.pki_dir / "ca.key").read_bytes()
     return TestAuthority(directory, pki.load_authority(certificate, key, pki.utc_now()))
 
 
 def audit(host: ClusterHost, call: str, who: str) -> dict[str, Any]:
-    """The record of a call; the answer may be here before the log is read."""
+    """Wait for the audit log entry of a call."""
     return host.running.wait_event(
         "audit", SECONDS, lambda event: event["call"].endswith(call) and event["who"] == who
     )
@@ -132,7 +132,7 @@ def audit(host: ClusterHost, call: str, who: str) -> dict[str, Any]:
 
 def test_three_hosts_are_a_quorum(hosts: list[ClusterHost]) -> None:
     for host in hosts:
-        document = ask_cluster(host)
+        document = get_cluster(host)
         assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
         assert [listed["host"] for listed in document["hosts"]] == ["host-1", "host-2", "host-3"]
         urls = [url for listed in document["hosts"] for url in listed["addresses"].values() if "://" in url]
@@ -141,16 +141,14 @@ def test_three_hosts_are_a_quorum(hosts: list[ClusterHost]) -> None:
 
 
 def doctor(host: ClusterHost, *arguments: str) -> dict[str, dict[str, str]]:
-    """The checks of a host by name."""
-    outcome = run_cli("--host", host.asked_at, "--output", "json", "doctor", *arguments)
+    """Run doctor and return its checks by name."""
+    outcome = run_cli("--host", host.cli_target, "--output", "json", "doctor", *arguments)
     assert outcome.stdout, outcome.stderr
     return {check["name"]: check for check in json.loads(outcome.stdout)["checks"]}
 
 
-def test_a_host_without_a_certificate_is_looked_at_by_all_hosts_before_it_joins(
-    hosts: list[ClusterHost], tmp_path: Path
-) -> None:
-    """The token that is shown for it stays good; what the others don't reach, and what is taken, is told."""
+def test_preflight_probes_a_host_without_a_certificate(hosts: list[ClusterHost], tmp_path: Path) -> None:
+    """It reports blocked ports and duplicate serials, and does not consume the token."""
     net = hosts[0].address.rpartition(".")[0]
     names = [f"{check}-{host.name}" for host in hosts for check in ("to", "from", "clock", "names")]
     newcomer = ClusterHost("host-9", f"{net}.9", tmp_path / "host-9", secure=True)
@@ -169,27 +167,25 @@ def test_a_host_without_a_certificate_is_looked_at_by_all_hosts_before_it_joins(
         for port in (API_PORT, 2379, 2380, 5001, 7891, 9427):
             assert f"{newcomer.address}:{port}" in checks["from-host-2"]["text"]
 
-        newcomer.set_cards(card(9) | {"serial": "L0P1"})  # that of host-1's card, which has another NQN
+        newcomer.set_cards(card(9) | {"serial": "L0P1"})  # host-1's serial with a different NQN
         taken = (newcomer.address, 2380)
         with socket.create_server(taken, backlog=0), socket.create_connection(taken, timeout=10):
             checks = doctor(newcomer, "-n", hosts[2].api, "--token", token)
         assert checks["duplicate-xdp9"]["result"] == "failed"
         for host in hosts:
-            assert (
-                f"{host.name} does not reach {newcomer.address}:2380" in checks[f"from-{host.name}"]["text"]
-            )
+            assert f"{host.name} cannot reach {newcomer.address}:2380" in checks[f"from-{host.name}"]["text"]
 
         wrong = token.split(".")
         wrong[2] = "0" * 12
         checks = doctor(newcomer, "-n", hosts[0].api, "--token", ".".join(wrong))
         assert checks["cluster"]["result"] == "failed"
-        assert "join token is not known" in checks["cluster"]["text"]
+        assert "unknown join token" in checks["cluster"]["text"]
         assert token.split(".")[2] in {t["token_id"] for t in cli_json(hosts[0], "pki", "show")["tokens"]}
     finally:
-        newcomer.end()
+        newcomer.kill_all()
 
 
-def test_private_files_are_the_owners_alone(hosts: list[ClusterHost]) -> None:
+def test_keys_and_admin_socket_are_private(hosts: list[ClusterHost]) -> None:
     for host in hosts:
         modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in host.pki_dir.iterdir()}
         assert modes == {"ca.pem": 0o644, "cert.pem": 0o644, "key.pem": 0o600, "ca.key": 0o600}
@@ -197,7 +193,7 @@ def test_private_files_are_the_owners_alone(hosts: list[ClusterHost]) -> None:
         assert stat.S_IMODE(host.admin_socket.stat().st_mode) == 0o600
 
 
-def test_an_administrator_works_from_afar(hosts: list[ClusterHost], admin: Issued) -> None:
+def test_remote_administration(hosts: list[ClusterHost], admin: Issued) -> None:
     outcome = run_as(hosts[2], admin, "get_cluster")
     assert outcome.returncode == 0, outcome.stderr
     assert json.loads(outcome.stdout)["name"] == "kv-cache"
@@ -206,7 +202,7 @@ def test_an_administrator_works_from_afar(hosts: list[ClusterHost], admin: Issue
     assert {("host", "host-1"), ("host", "host-2"), ("host", "host-3"), ("admin", "alice")} <= named
 
 
-def test_administrative_calls_leave_a_record(hosts: list[ClusterHost], admin: Issued) -> None:
+def test_administrative_calls_are_audited(hosts: list[ClusterHost], admin: Issued) -> None:
     outcome = run_as(hosts[2], admin, "remove_node", "-n", "host-9")
     assert outcome.returncode == 1
     record = audit(hosts[2], "RemoveNode", "admin alice")
@@ -229,7 +225,7 @@ def test_no_secret_is_in_a_log(hosts: list[ClusterHost]) -> None:
     assert not [line for line in used if "akv1." in line]
 
 
-def test_a_gateway_reads_the_cluster(hosts: list[ClusterHost], gateway: Issued, tmp_path: Path) -> None:
+def test_gateway_reads_the_cluster(hosts: list[ClusterHost], gateway: Issued, tmp_path: Path) -> None:
     pod = Pod(tmp_path / "pod", [host.api for host in hosts], **gateway.yaml)
     dataplane = RecordingDataplane(pod.socket)
     try:
@@ -243,7 +239,7 @@ def test_a_gateway_reads_the_cluster(hosts: list[ClusterHost], gateway: Issued, 
         dataplane.stop()
 
 
-def test_a_gateway_administers_nothing(hosts: list[ClusterHost], gateway: Issued) -> None:
+def test_gateway_is_denied_admin_commands(hosts: list[ClusterHost], gateway: Issued) -> None:
     commands = (
         ("remove_node", "-n", "host-3"),
         ("pki", "token"),
@@ -253,12 +249,12 @@ def test_a_gateway_administers_nothing(hosts: list[ClusterHost], gateway: Issued
     for command in commands:
         outcome = run_as(hosts[0], gateway, *command)
         assert outcome.returncode == 1, outcome
-        assert "is for the role admin, and the certificate is that of gateway pod-1" in outcome.stderr
+        assert "requires role admin, but the caller is gateway pod-1" in outcome.stderr
     assert run_as(hosts[0], gateway, "get_members").returncode == 0
     assert audit(hosts[0], "RemoveNode", "gateway pod-1")["result"] == "PERMISSION_DENIED"
 
 
-def test_a_gateway_writes_nothing_to_etcd(hosts: list[ClusterHost], gateway: Issued) -> None:
+def test_gateway_cannot_write_to_etcd(hosts: list[ClusterHost], gateway: Issued) -> None:
     async def attempt() -> None:
         credentials = tls.ReloadingCredentials(gateway.files)
         endpoints = [f"{host.address}:2379" for host in hosts]
@@ -272,7 +268,7 @@ def test_a_gateway_writes_nothing_to_etcd(hosts: list[ClusterHost], gateway: Iss
     asyncio.run(attempt())
 
 
-def test_a_gateway_renews_its_own_certificate(hosts: list[ClusterHost], tmp_path: Path) -> None:
+def test_gateway_renews_its_own_certificate(hosts: list[ClusterHost], tmp_path: Path) -> None:
     issued = issue(hosts[0], "gateway", "pod-2", tmp_path / "pod-2")
     before = issued.files.load()
     outcome = run_as(hosts[1], issued, "pki", "renew")
@@ -286,16 +282,16 @@ def refuses(host: ClusterHost, issued: Issued) -> bool:
     return run_as(host, issued, "get_members").returncode == 1
 
 
-def test_a_revoked_administrator_is_refused_by_every_host(hosts: list[ClusterHost], tmp_path: Path) -> None:
+def test_revoked_administrator_is_refused_by_every_host(hosts: list[ClusterHost], tmp_path: Path) -> None:
     mallory = issue(hosts[0], "admin", "mallory", tmp_path / "mallory")
     assert run_as(hosts[1], mallory, "get_members").returncode == 0
-    assert run_cli("--host", hosts[0].asked_at, "pki", "revoke", "--name", "mallory").returncode == 0
+    assert run_cli("--host", hosts[0].cli_target, "pki", "revoke", "--name", "mallory").returncode == 0
     for host in hosts:
-        wait_until(partial(refuses, host, mallory), f"{host.name} knows", SECONDS)
+        wait_until(partial(refuses, host, mallory), f"{host.name} rejects the name", SECONDS)
     assert "the certificates of admin mallory were revoked" in run_as(hosts[2], mallory, "pki", "show").stderr
 
 
-def test_a_host_joins_only_as_itself(hosts: list[ClusterHost]) -> None:
+def test_host_joins_only_as_itself(hosts: list[ClusterHost]) -> None:
     files = CredentialFiles.in_directory(hosts[1].pki_dir)
 
     async def attempt() -> tuple[grpc.StatusCode, str]:
@@ -309,10 +305,12 @@ def test_a_host_joins_only_as_itself(hosts: list[ClusterHost]) -> None:
 
     code, expected = asyncio.run(attempt())
     assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert "host host-2 can't join as 'host-3'" in expected
+    assert "host host-2 cannot join as 'host-3'" in expected
 
 
-def test_those_without_the_right_certificate_are_refused(hosts: list[ClusterHost], tmp_path: Path) -> None:
+def test_missing_foreign_and_wrong_role_certificates_are_rejected(
+    hosts: list[ClusterHost], tmp_path: Path
+) -> None:
     host, ours = hosts[0], authority_of(hosts[0], tmp_path)
     ca = ours.authority.certificate_pem
     other = TestAuthority(tmp_path / "other").issue(Role.ADMIN, "eve").load()
@@ -322,27 +320,28 @@ def test_those_without_the_right_certificate_are_refused(hosts: list[ClusterHost
     valid = ours.issue(Role.ADMIN, "bob").load()
     assert status(host, tls.channel_credentials(valid))[0] is grpc.StatusCode.OK
     key, eve = pki.new_key(), pki.Identity(Role.ADMIN, "eve")
-    nameless = ours.odd(key.public_key(), eve, common_name=False)
+    nameless = ours.issue_unchecked(key.public_key(), eve, common_name=False)
     code, expected = status(host, grpc.ssl_channel_credentials(ca, pki.key_pem(key), nameless))
     assert code is grpc.StatusCode.UNAUTHENTICATED
     assert "0 common names" in expected
     code, expected = status(host, tls.channel_credentials(ours.issue(Role.AGENT, "gpu-1").load()))
     assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert "is for the role admin or gateway or host" in expected
+    assert "requires role admin or gateway or host" in expected
 
 
-def test_an_expired_certificate_is_refused(hosts: list[ClusterHost], tmp_path: Path) -> None:
-    """The same key and name twice; only the end differs."""
+def test_expired_certificate_is_refused(hosts: list[ClusterHost], tmp_path: Path) -> None:
     ours, key, bob = authority_of(hosts[0], tmp_path), pki.new_key(), pki.Identity(Role.ADMIN, "bob")
     ends = {timedelta(hours=1): grpc.StatusCode.OK, timedelta(minutes=-1): grpc.StatusCode.UNAVAILABLE}
     for end, expected in ends.items():
-        pem = ours.odd(key.public_key(), bob, begin=timedelta(days=-2), end=end)
+        pem = ours.issue_unchecked(key.public_key(), bob, begin=timedelta(days=-2), end=end)
         credentials = grpc.ssl_channel_credentials(ours.authority.certificate_pem, pki.key_pem(key), pem)
         assert status(hosts[0], credentials)[0] is expected
 
 
-def test_clustercli_says_what_is_missing(hosts: list[ClusterHost], admin: Issued, tmp_path: Path) -> None:
-    """Without a certificate, with another cluster's, and with a host's certificate in the place of the CA."""
+def test_clustercli_explains_certificate_errors(
+    hosts: list[ClusterHost], admin: Issued, tmp_path: Path
+) -> None:
+    """Covers no certificate, another cluster's certificate, and a host certificate passed as the CA."""
     bare = run_cli("--host", hosts[0].api, "get_cluster")
     assert bare.returncode == 3
     assert "give --ca, --cert and --key" in bare.stderr
@@ -362,10 +361,7 @@ def test_clustercli_says_what_is_missing(hosts: list[ClusterHost], admin: Issued
     assert "--cert, --key is missing" in half.stderr
 
 
-def test_a_host_without_token_or_with_a_used_one_stays_outside(
-    hosts: list[ClusterHost], tmp_path: Path
-) -> None:
-    """It answers its own administrator only, and says what it needs."""
+def test_join_needs_an_unused_token(hosts: list[ClusterHost], tmp_path: Path) -> None:
     token = cli_json(hosts[0], "pki", "token")["token"]
     asyncio.run(enroll(hosts[0].address, parse_join_token(token), "host-7", "192.0.2.7"))
     late = ClusterHost("host-8", LoopbackNet.pick().host(8), tmp_path / "host-8", secure=True)
@@ -374,11 +370,11 @@ def test_a_host_without_token_or_with_a_used_one_stays_outside(
     late.start()
     try:
         for options, expected in (
-            ((), "has no certificate of the cluster: give add_node a --token"),
+            ((), "has no certificate: pass --token to add_node"),
             (("--token", "akv1.x"), "not a join token"),
-            (("--token", token), "it is good for one host only"),
+            (("--token", token), "already used"),
         ):
-            outcome = run_cli("--host", late.asked_at, "add_node", "-n", hosts[0].api, *options)
+            outcome = run_cli("--host", late.cli_target, "add_node", "-n", hosts[0].api, *options)
             assert outcome.returncode == 1, outcome
             assert expected in outcome.stderr
         with pytest.raises(OSError, match="refused"):
@@ -387,8 +383,7 @@ def test_a_host_without_token_or_with_a_used_one_stays_outside(
         late.stop()
 
 
-def test_a_host_that_lost_its_data_comes_back(hosts: list[ClusterHost]) -> None:
-    """The whole way of a lost member under TLS: the others are asked, the member is replaced."""
+def test_member_is_replaced_after_data_loss(hosts: list[ClusterHost]) -> None:
     third = hosts[2]
     before = {member["host"]: member["member_id"] for member in wait_voters(hosts[0], 3)["members"]}
     third.stop()
@@ -402,13 +397,13 @@ def test_a_host_that_lost_its_data_comes_back(hosts: list[ClusterHost]) -> None:
     wait_until(replaced, "host-3 has a new member", 60.0, every=0.2)
 
 
-def test_a_removed_host_joins_again_with_its_certificate(hosts: list[ClusterHost]) -> None:
+def test_removed_host_joins_again_with_its_certificate(hosts: list[ClusterHost]) -> None:
     cli_json(hosts[0], "remove_node", "-n", "host-2")
     cli_json(hosts[1], "add_node", "-n", hosts[0].api)
     wait_voters(hosts[0], 3, 60.0)
 
 
-def test_a_host_that_moves_to_another_address_is_a_member_there(hosts: list[ClusterHost]) -> None:
+def test_host_rejoins_after_an_address_change(hosts: list[ClusterHost]) -> None:
     moved = hosts[2]
     moved.running.stop()
     moved.address = moved.address.rsplit(".", 1)[0] + ".9"
@@ -421,4 +416,4 @@ def test_a_host_that_moves_to_another_address_is_a_member_there(hosts: list[Clus
         return urls == [[f"https://{moved.address}:2380"]]
 
     wait_until(at_new_address, "the member at the new address", 60.0, every=0.5)
-    assert ask_cluster(moved)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+    assert get_cluster(moved)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}

@@ -1,4 +1,4 @@
-"""The server of the cluster API: no call and no stream lasts longer than the host's own deadline."""
+"""The API server applies its own deadline to every call and stream."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMEOUT = 30.0
 
 
 class HangingOperations:
-    """Operations that are never done, as behind an etcd that says nothing."""
+    """Operations that never complete, as with a hung etcd."""
 
     def __getattr__(self, name: str) -> Any:
         async def wait(*_: object) -> None:
@@ -46,14 +46,14 @@ async def serving(net: LoopbackNet) -> AsyncIterator[grpc.aio.Channel]:
 
 
 async def code_of(call: Any) -> tuple[grpc.StatusCode, str]:
-    """How a call without a deadline of its own ends, and why."""
+    """Await a failing call and return its status code and details."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     assert dict(caught.value.trailing_metadata() or ())["awide-host"] == "host-1"
     return caught.value.code(), caught.value.details() or ""
 
 
-async def test_calls_end_by_the_servers_deadline(
+async def test_calls_time_out_on_the_server(
     loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("READ_SECONDS", "JOIN_SECONDS", "CHANGE_SECONDS"):
@@ -65,10 +65,10 @@ async def test_calls_end_by_the_servers_deadline(
         results = await asyncio.gather(*map(code_of, calls))
     assert len(results) == 6
     assert {code for code, _ in results} == {grpc.StatusCode.DEADLINE_EXCEEDED}
-    assert all("ask again" in details for _, details in results)
+    assert all("try again" in details for _, details in results)
 
 
-async def test_streams_end_by_the_servers_deadline(loopback_net: LoopbackNet) -> None:
+async def test_streams_time_out_on_the_server(loopback_net: LoopbackNet) -> None:
     async def watch(channel: grpc.aio.Channel) -> None:
         stub: health_pb2_grpc.HealthAsyncStub = health_pb2_grpc.HealthStub(channel)
         async for response in stub.Watch(health_pb2.HealthCheckRequest()):
@@ -87,4 +87,4 @@ async def test_streams_end_by_the_servers_deadline(loopback_net: LoopbackNet) ->
     async with serving(loopback_net) as channel:
         results = await asyncio.gather(code_of(watch(channel)), code_of(reflect(channel)))
     assert {code for code, _ in results} == {grpc.StatusCode.DEADLINE_EXCEEDED}
-    assert all("begin a new one" in details for _, details in results)
+    assert all("open a new one" in details for _, details in results)

@@ -1,4 +1,4 @@
-"""The etcd runner with the real server: it serves, stops, and never outlives the process that started it."""
+"""ProcessRunner with a real etcd."""
 
 from __future__ import annotations
 
@@ -29,9 +29,7 @@ async def wait_serving(member: EtcdMember) -> None:
     await asyncio.to_thread(wait_until, member.has_leader, "etcd serves")
 
 
-async def test_it_serves_keeps_its_data_private_and_stops_when_asked(
-    tmp_path: Path, loopback_net: LoopbackNet
-) -> None:
+async def test_start_stop_and_archive(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     config = etcd_config(loopback_net, tmp_path)
     runner = ProcessRunner(lambda: find_etcd().path)
     assert not has_data(config.data_dir)
@@ -55,7 +53,7 @@ async def test_it_serves_keeps_its_data_private_and_stops_when_asked(
     assert (config.data_dir / "member.previous").is_dir()
 
 
-async def test_a_start_that_fails_says_why(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+async def test_failed_start_has_a_nonzero_exit_code(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     config = etcd_config(loopback_net, tmp_path)
     server = await asyncio.start_server(lambda _reader, writer: writer.close(), loopback_net.host(1), 2380)
     runner = ProcessRunner(lambda: find_etcd().path)
@@ -81,7 +79,7 @@ asyncio.run(main())
 """
 
 
-def test_it_does_not_outlive_a_killed_owner(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_etcd_does_not_outlive_a_killed_parent(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     config = etcd_config(loopback_net, tmp_path)
     arguments = [config.name, config.client_url, config.peer_url, str(config.data_dir), str(config.log_dir)]
     command = [sys.executable, "-c", OWNER, str(find_etcd().path), *arguments]
@@ -90,7 +88,7 @@ def test_it_does_not_outlive_a_killed_owner(tmp_path: Path, loopback_net: Loopba
         member = EtcdMember("h1", loopback_net.host(1), config.data_dir)
         wait_until(member.has_leader, "etcd serves")
         owner.kill()
-        wait_until(lambda: not alive(etcd_pid), "etcd ended with its owner")
+        wait_until(lambda: not alive(etcd_pid), "etcd exits with its parent")
 
 
 def alive(pid: int) -> bool:

@@ -1,4 +1,4 @@
-"""Hosts that are taken out at the same time, through different hosts: one stays, for someone has to lead."""
+"""Concurrent remove_node calls must leave one host enabled."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ HOSTS = ("h1", "h2", "h3")
 
 
 class Events:
-    """Takes events and keeps none."""
+    """EventSink that discards everything."""
 
-    def note(self, kind: str, subject: str, text: str) -> None:
-        """Forget it."""
+    def record(self, kind: str, subject: str, text: str) -> None:
+        """Discard the event."""
 
 
 async def fill(client: EtcdClient) -> None:
@@ -45,9 +45,7 @@ async def enabled(client: EtcdClient) -> list[str]:
 
 
 @pytest.mark.parametrize("order", [HOSTS, HOSTS[:2]], ids=["three", "two"])
-async def test_of_hosts_that_are_taken_out_at_the_same_time_one_stays(
-    etcd: EtcdCluster, order: tuple[str, ...]
-) -> None:
+async def test_concurrent_removals_keep_the_last_host(etcd: EtcdCluster, order: tuple[str, ...]) -> None:
     links = [EtcdConnection(etcd.endpoints[0]) for _ in order]
     async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
         await fill(client)

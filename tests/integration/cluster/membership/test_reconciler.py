@@ -1,4 +1,4 @@
-"""Membership steps against a real etcd: recorded, fenced, put off when things have changed."""
+"""Membership steps against a real etcd: recording, fencing and precondition checks."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def main():
         leadership = await campaign(client, await Lease.grant(client, 5), "former")
         try:
             seen = await list_members(client)
-            print("said", await execute_step(client, leadership, AddLearner("h9", url), seen))
+            print("outcome", await execute_step(client, leadership, AddLearner("h9", url), seen))
         except LeadershipLost as error:
             print("lost", error, flush=True)
 
@@ -70,7 +70,7 @@ asyncio.run(main())
 STALE_STEP = MembershipStep("left", "add", "h9", 0, "http://127.0.0.9:2380", (1,))
 
 
-async def test_a_step_is_done_and_its_record_cleared(client: EtcdClient, loopback_net: LoopbackNet) -> None:
+async def test_step_is_done_and_its_record_cleared(client: EtcdClient, loopback_net: LoopbackNet) -> None:
     leadership = await lead(client)
     url = f"http://{loopback_net.host(9)}:2380"
     outcome = await execute_step(client, leadership, AddLearner("h9", url), await list_members(client))
@@ -87,16 +87,16 @@ async def test_a_step_is_done_and_its_record_cleared(client: EtcdClient, loopbac
 
 
 class LostResponseClient(EtcdClient):
-    """Hears nothing of the transaction that takes the step's record away, though it is carried out."""
+    """Loses the response to the transaction that deletes the step record."""
 
     async def txn(self, compare: Any, success: Any, failure: Any = (), **options: Any) -> Any:
         response = await super().txn(compare, success, failure, **options)
         if any(operation.HasField("request_delete_range") for operation in success):
-            raise OutcomeUnknown("no answer")
+            raise OutcomeUnknown("no response")
         return response
 
 
-async def test_a_step_that_was_made_is_told_though_its_record_could_not_be_cleared(
+async def test_completed_step_is_reported_even_if_clearing_its_record_fails(
     etcd: EtcdCluster, loopback_net: LoopbackNet
 ) -> None:
     url = f"http://{loopback_net.host(9)}:2380"
@@ -106,10 +106,10 @@ async def test_a_step_that_was_made_is_told_though_its_record_could_not_be_clear
         added = next(m for m in await list_members(client) if url in m.peer_urls)
         await remove_member(client, added.id)
         await leadership.lease.close()
-    assert outcome == "add of h9 done; its record stays for the next cycle (no answer)"
+    assert outcome == "add of h9 done; the next cycle clears its record (no response)"
 
 
-async def test_a_changed_member_list_puts_the_step_off(client: EtcdClient, loopback_net: LoopbackNet) -> None:
+async def test_changed_member_list_postpones_the_step(client: EtcdClient, loopback_net: LoopbackNet) -> None:
     leadership = await lead(client)
     members = [replace(member, id=member.id + 1) for member in await list_members(client)]
     outcome = await execute_step(
@@ -121,18 +121,16 @@ async def test_a_changed_member_list_puts_the_step_off(client: EtcdClient, loopb
     await leadership.lease.close()
 
 
-async def test_a_member_that_answers_again_is_not_removed(client: EtcdClient) -> None:
+async def test_recovered_member_is_not_removed(client: EtcdClient) -> None:
     leadership = await lead(client)
     members = await list_members(client)
-    step = Remove(members[0].id, "etcd-1", "silent", only_if_unresponsive=True)
+    step = Remove(members[0].id, "etcd-1", "timeout", only_if_unresponsive=True)
     assert "the member is responsive again" in await execute_step(client, leadership, step, members)
     assert await list_members(client) == members
     await leadership.lease.close()
 
 
-async def test_a_lease_that_ends_too_soon_puts_the_step_off(
-    client: EtcdClient, loopback_net: LoopbackNet
-) -> None:
+async def test_short_lease_postpones_the_step(client: EtcdClient, loopback_net: LoopbackNet) -> None:
     leadership = await lead(client, ttl=2)
     url = f"http://{loopback_net.host(9)}:2380"
     outcome = await execute_step(client, leadership, AddLearner("h9", url), await list_members(client))
@@ -141,9 +139,7 @@ async def test_a_lease_that_ends_too_soon_puts_the_step_off(
     await leadership.lease.close()
 
 
-async def test_who_does_not_lead_any_more_can_not_begin(
-    client: EtcdClient, loopback_net: LoopbackNet
-) -> None:
+async def test_former_leader_cannot_begin_a_step(client: EtcdClient, loopback_net: LoopbackNet) -> None:
     former = await lead(client)
     await former.lease.close()
     url = f"http://{loopback_net.host(9)}:2380"
@@ -152,9 +148,7 @@ async def test_who_does_not_lead_any_more_can_not_begin(
     assert len(await list_members(client)) == 1
 
 
-async def test_a_left_step_blocks_until_the_new_leader_clears_it(
-    client: EtcdClient, loopback_net: LoopbackNet
-) -> None:
+async def test_stale_step_blocks_until_cleared(client: EtcdClient, loopback_net: LoopbackNet) -> None:
     leadership = await lead(client)
     assert await begin_step(client, leadership, STALE_STEP)
     url = f"http://{loopback_net.host(8)}:2380"
@@ -165,21 +159,21 @@ async def test_a_left_step_blocks_until_the_new_leader_clears_it(
     await leadership.lease.close()
 
 
-async def test_a_leader_that_was_suspended_before_its_call_does_not_make_it_when_it_wakes(
+async def test_suspended_leader_does_not_send_its_call_after_resuming(
     etcd: EtcdCluster, client: EtcdClient, loopback_net: LoopbackNet
 ) -> None:
     url = f"http://{loopback_net.host(9)}:2380"
     command = [sys.executable, "-c", SUSPENDED_LEADER, etcd.endpoints[0], url]
     with Program(command, env=python_environment()) as former:
         await asyncio.to_thread(former.wait_line, "decided", 30.0)
-        assert await read_step(client) is not None, "what it was about to do stands written"
+        assert await read_step(client) is not None, "the step is recorded"
         leadership = await next_leader(client)
         await clear_stale_step(client, leadership)
         former.resume()
-        await asyncio.to_thread(former.wait_exit, 30.0)  # the loss of its lease is told before it would call
+        await asyncio.to_thread(former.wait_exit, 30.0)  # it notices the expired lease first
         try:
-            assert any("add of h9 is not made" in line for line in former.lines), former.tail()
-            assert len(await list_members(client)) == 1, "the step of a leader that is none was not made"
+            assert any("add of h9 cancelled" in line for line in former.lines), former.tail()
+            assert len(await list_members(client)) == 1, "the former leader added no member"
             assert await read_step(client) is None
         finally:
             for member in await list_members(client):
@@ -189,7 +183,7 @@ async def test_a_leader_that_was_suspended_before_its_call_does_not_make_it_when
 
 
 async def next_leader(client: EtcdClient) -> Leadership:
-    """Lead once the former leader's lease has ended."""
+    """Become leader once the previous lease has expired."""
     lease = await Lease.grant(client, 20)
     async with asyncio.timeout(30):
         while True:
@@ -199,7 +193,7 @@ async def next_leader(client: EtcdClient) -> Leadership:
             await asyncio.sleep(0.1)
 
 
-async def test_a_raft_leader_that_is_removed_hands_raft_over_first(
+async def test_raft_leadership_is_transferred_before_removal(
     etcd_cluster: EtcdCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
     leaving = etcd_cluster.leader()
@@ -208,11 +202,9 @@ async def test_a_raft_leader_that_is_removed_hands_raft_over_first(
         members = await list_members(client)
         member = next(m for m in members if leaving.peer_url in m.peer_urls)
         step = Remove(member.id, leaving.name, "test", only_if_unresponsive=False)
-        async with asyncio.timeout(60):  # etcd calls itself unhealthy for some seconds after a start
+        async with asyncio.timeout(60):  # etcd rejects membership changes for 5 s after a start
             while len(await list_members(client)) == 3:
-                await clear_stale_step(
-                    client, leadership
-                )  # of an answer that came too late, as a leader does
+                await clear_stale_step(client, leadership)  # left behind if the last call timed out
                 await execute_step(client, leadership, step, members)
         await leadership.lease.close()
     logged = capfd.readouterr().out

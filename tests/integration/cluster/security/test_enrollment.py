@@ -1,4 +1,4 @@
-"""The listener for new hosts against those who send it anything else."""
+"""The enrollment server under malformed requests and connection floods."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SECONDS = 30.0
 
 @dataclass
 class RecordingIssuer:
-    """Stands for the issuer: takes note of what reaches it, and refuses it."""
+    """Fake issuer that records requests and rejects them."""
 
     requests: list[dict[str, str]] = field(default_factory=list)
     probed: list[str] = field(default_factory=list)
@@ -57,7 +57,7 @@ class RecordingIssuer:
 
 @dataclass
 class Listener:
-    """The listener, its place and who is behind it."""
+    """A running enrollment server and its issuer."""
 
     url: str
     endpoint: HostPort
@@ -106,33 +106,35 @@ def body(**changes: Any) -> bytes:
         (b"", "not JSON"),
         (b"\xff\xfe{", "not JSON"),
         (b"[]", "not an object"),
-        (b"{}", "not an object with the texts token_id, secret"),
-        (body(host=7), "not an object with the texts"),
-        (body(secret=None), "not an object with the texts"),
-        (body(request_pem="\ud800"), "not an object with the texts"),
+        (b"{}", "not an object with the string fields token_id, secret"),
+        (body(host=7), "not an object with the string fields"),
+        (body(secret=None), "not an object with the string fields"),
+        (body(request_pem="\ud800"), "not an object with the string fields"),
         (b"[" * 8000, "not JSON"),
     ],
 )
-async def test_what_is_no_request_reaches_nobody(listener: Listener, sent: bytes, expected: str) -> None:
+async def test_malformed_request_does_not_reach_the_issuer(
+    listener: Listener, sent: bytes, expected: str
+) -> None:
     code, text = await post(listener, sent)
     assert code == 400
     assert expected in json.loads(text)["error"]
     assert listener.issuer.requests == []
 
 
-async def test_a_request_that_is_too_long_is_cut_off(listener: Listener) -> None:
+async def test_oversized_request_is_rejected(listener: Listener) -> None:
     code, _ = await post(listener, b"x" * (MAX_BYTES + 1))
     assert code == 413
     assert listener.issuer.requests == []
 
 
-async def test_a_refusal_comes_with_its_sentence_and_more_fields_are_not_heard(listener: Listener) -> None:
+async def test_rejection_has_a_message_and_extra_fields_are_ignored(listener: Listener) -> None:
     code, text = await post(listener, body(role="admin"))
     assert (code, json.loads(text)) == (403, {"error": "not known"})
     assert set(listener.issuer.requests[0]) == {"token_id", "secret", "host", "address", "request_pem"}
 
 
-async def test_only_who_has_a_token_is_looked_at(listener: Listener) -> None:
+async def test_preflight_requires_a_valid_token(listener: Listener) -> None:
     fields = {"token_id": "t", "secret": "s", "host": "h", "endpoints": "192.0.2.1:5000,192.0.2.1:2379"}
     code, text = await post(listener, json.dumps(fields).encode(), PREFLIGHT_PATH)
     assert (code, json.loads(text)) == (403, {"error": "not known"})
@@ -145,10 +147,9 @@ async def test_only_who_has_a_token_is_looked_at(listener: Listener) -> None:
     assert listener.issuer.probed == ["h", "192.0.2.1:5000", "192.0.2.1:2379"]
 
 
-async def test_refusals_are_recorded_once_a_minute_for_each_kind(
+async def test_rejections_are_rate_limited_in_the_audit_log(
     listener: Listener, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Whatever names a stranger gives, and however often, it does not fill the log."""
     for number in range(20):
         assert (await post(listener, body(host=f"host-{number}", token_id=str(number))))[0] == 403
         assert (await post(listener, b"no JSON"))[0] == 400
@@ -158,10 +159,10 @@ async def test_refusals_are_recorded_once_a_minute_for_each_kind(
     assert "token, as host host-0" in logged[0]
 
 
-async def test_connections_beyond_the_bound_are_closed_at_once(
+async def test_connections_over_the_limit_are_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also those that never say a word of TLS; once they are given up there is room again."""
+    """Connections that never start TLS count until their handshake times out."""
     monkeypatch.setattr(enrollment, "MAX_CONNECTIONS", 4)
     refused: list[object] = []
 
@@ -184,7 +185,7 @@ async def test_connections_beyond_the_bound_are_closed_at_once(
 async def test_connections_are_bounded_in_number_and_in_time(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Silent ones are ended, also while more than the listener takes come at once."""
+    """Idle connections are closed even during a flood."""
     monkeypatch.setattr(enrollment, "CONNECTION_SECONDS", 0.5)
     monkeypatch.setattr(enrollment, "MAX_CONNECTIONS", 4)
     address = (listener.endpoint.host, listener.endpoint.port)
@@ -202,7 +203,7 @@ async def test_connections_are_bounded_in_number_and_in_time(
     assert code == 403
 
 
-async def test_the_certificate_of_the_ca_is_given_to_anyone(listener: Listener, tmp_path: Path) -> None:
+async def test_ca_certificate_is_public(listener: Listener, tmp_path: Path) -> None:
     async with (
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=SECONDS)) as session,
         session.get(listener.url + CA_PATH, ssl=unverified_tls()) as response,

@@ -1,4 +1,4 @@
-"""Who gets a certificate: names, roles, tokens and their end, against a real etcd under TLS."""
+"""Certificate issuance, revocation and join tokens, against a real etcd with TLS."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ import pytest_asyncio
 from akv.v1 import cluster_pb2
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.join_token import JoinToken, parse_join_token
 from controlplane.base.request_errors import (
     InvalidRequest,
     NotFound,
@@ -31,6 +30,7 @@ from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.security.enrollment import EnrollServer, enroll
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
 from controlplane.cluster.security.issuer import MAX_OPEN_TOKENS, Issuer, Revocations
+from controlplane.cluster.security.join_token import JoinToken, parse_join_token
 from controlplane.cluster.settings import ClusterSettings, load_settings
 from controlplane.model.cards import HostRecord
 from controlplane.store.cluster_records import update_host
@@ -53,7 +53,7 @@ class Clock:
 
 @dataclass
 class SigningHost:
-    """A host that can sign, its clock and where it gives certificates."""
+    """An issuer and its dependencies."""
 
     issuer: Issuer
     host_credentials: HostCredentials
@@ -91,7 +91,7 @@ async def signer(etcd: TlsEtcd, tmp_path: Path) -> AsyncIterator[SigningHost]:
 
 @pytest_asyncio.fixture
 async def enrolling_signer(signer: SigningHost) -> AsyncIterator[SigningHost]:
-    """The same, with its listener for new hosts."""
+    """The signing host with its enrollment server running."""
     endpoint = HostPort(signer.settings.address, signer.settings.enroll_port)
     server = EnrollServer(endpoint, signer.host_credentials, signer.issuer, no_preflight)
     await server.start()
@@ -100,7 +100,7 @@ async def enrolling_signer(signer: SigningHost) -> AsyncIterator[SigningHost]:
 
 
 async def no_preflight(_request: cluster_pb2.CheckPeerRequest) -> cluster_pb2.PreflightReport:
-    raise AssertionError("nobody asked for it")
+    raise AssertionError("unexpected preflight request")
 
 
 def request_of(identity: Identity) -> tuple[pki.PrivateKey, str]:
@@ -115,8 +115,8 @@ async def join(
     return pki.load_certificate(enrolled.certificate_pem)
 
 
-async def test_a_gateway_gets_what_it_asked_for_and_no_more(signer: SigningHost) -> None:
-    """The request itself claims to be an administrator: only its key counts."""
+async def test_identity_in_the_signing_request_is_ignored(signer: SigningHost) -> None:
+    """The request claims the admin role, but only its public key is used."""
     key, request = request_of(Identity(Role.ADMIN, "eve"))
     response = await signer.issuer.issue("gateway", "pod-1", request, 30)
     certificate = pki.load_certificate(response.certificate_pem.encode())
@@ -127,8 +127,8 @@ async def test_a_gateway_gets_what_it_asked_for_and_no_more(signer: SigningHost)
     assert ("gateway", "pod-1", HOST) in {(c.role, c.name, c.issued_by) for c in overview.certificates}
 
 
-async def test_a_name_has_one_role_for_ever(signer: SigningHost) -> None:
-    """Else a gateway of a host's name would be etcd's administrator."""
+async def test_name_is_bound_to_one_role(signer: SigningHost) -> None:
+    """Otherwise a gateway with a host's name would be an etcd administrator."""
     _, request = request_of(Identity(Role.GATEWAY, HOST))
     with pytest.raises(RequestError, match=f"the name {HOST} belongs to a certificate of role host"):
         await signer.issuer.issue("gateway", HOST, request, 0)
@@ -141,24 +141,25 @@ async def test_a_name_has_one_role_for_ever(signer: SigningHost) -> None:
 @pytest.mark.parametrize(
     ("role", "name", "expected"),
     [
-        ("host", "storage-9", "'host' is no role to issue"),
-        ("root", "x", "'root' is no role"),
-        ("", "x", "'' is no role"),
+        ("host", "storage-9", "invalid role 'host'"),
+        ("root", "x", "invalid role 'root'"),
+        ("", "x", "invalid role ''"),
         ("gateway", "root", "can't be the name"),
-        # Root at the socket stands in the records as this, and can't be revoked.
+        # Reserved for callers on the admin socket, who cannot be revoked.
         ("admin", "local", "can't be the name"),
         ("gateway", "", "can't be the name"),
         ("gateway", "a/b", "can't be the name"),
     ],
 )
-async def test_what_nobody_gets(signer: SigningHost, role: str, name: str, expected: str) -> None:
+async def test_invalid_roles_and_names_are_rejected(
+    signer: SigningHost, role: str, name: str, expected: str
+) -> None:
     _, request = request_of(Identity(Role.GATEWAY, "x"))
     with pytest.raises(InvalidRequest, match=expected):
         await signer.issuer.issue(role, name, request, 0)
 
 
-async def test_a_revoked_name_is_gone_for_good(signer: SigningHost, etcd: TlsEtcd) -> None:
-    """Its connection to etcd ends to be of use at once, and no certificate is given for it again."""
+async def test_revocation_is_immediate_in_etcd_and_permanent(signer: SigningHost, etcd: TlsEtcd) -> None:
     _, request = request_of(Identity(Role.GATEWAY, "pod-9"))
     await signer.issuer.issue("gateway", "pod-9", request, 0)
     revocations = Revocations(signer.connection)
@@ -183,16 +184,16 @@ async def test_a_revoked_name_is_gone_for_good(signer: SigningHost, etcd: TlsEtc
             await read_snapshot(client)
 
 
-async def test_who_can_not_be_revoked(signer: SigningHost) -> None:
+async def test_enabled_host_and_unknown_name_cannot_be_revoked(signer: SigningHost) -> None:
     await update_host(signer.connection.client, HOST, lambda _: HostRecord(HOST, True, False, {}))
-    with pytest.raises(InvalidRequest, match="is a host of the cluster: take it out by remove_node"):
+    with pytest.raises(InvalidRequest, match="is still in the cluster: run remove_node"):
         await signer.issuer.revoke(HOST)
-    with pytest.raises(NotFound, match="nobody has a certificate of the name 'nobody'"):
+    with pytest.raises(NotFound, match="no certificate was issued to 'nobody'"):
         await signer.issuer.revoke("nobody")
 
 
-async def test_a_host_that_was_taken_out_is_shut_out(enrolling_signer: SigningHost, etcd: TlsEtcd) -> None:
-    """Its certificate was etcd's administrator; afterwards it reads nothing, and nobody gets its name."""
+async def test_removed_host_can_be_revoked(enrolling_signer: SigningHost, etcd: TlsEtcd) -> None:
+    """It loses etcd access, and its name cannot be reused."""
     await enroll(enrolling_signer.settings.address, await enrolling_signer.token(), "stolen", "192.0.2.7")
     await update_host(
         enrolling_signer.connection.client, "stolen", lambda _: HostRecord("stolen", False, False, {})
@@ -209,26 +210,26 @@ async def test_a_host_that_was_taken_out_is_shut_out(enrolling_signer: SigningHo
         await join(enrolling_signer, await enrolling_signer.token(), "stolen")
 
 
-async def test_renewal_is_of_what_the_caller_is(signer: SigningHost) -> None:
+async def test_renewal_keeps_the_callers_identity(signer: SigningHost) -> None:
     _, request = request_of(Identity(Role.ADMIN, "eve"))
     response = await signer.issuer.renew(Identity(Role.AGENT, "gpu-2"), request)
     assert pki.identity_of(response.certificate_pem.encode()) == Identity(Role.AGENT, "gpu-2")
-    with pytest.raises(InvalidRequest, match="renews its certificate by itself"):
+    with pytest.raises(InvalidRequest, match="renewed automatically"):
         await signer.issuer.renew(Identity(Role.HOST, HOST), request)
 
 
-async def test_a_token_brings_a_host_in_once(enrolling_signer: SigningHost) -> None:
+async def test_token_is_single_use(enrolling_signer: SigningHost) -> None:
     token = await enrolling_signer.token()
     enrolled = await enroll(enrolling_signer.settings.address, token, "storage-2", "192.0.2.2")
     certificate = pki.load_certificate(enrolled.certificate_pem)
     assert pki.identity_of(enrolled.certificate_pem) == Identity(Role.HOST, "storage-2")
     assert pki.load_key(enrolled.key_pem).public_key() == certificate.public_key()
     pki.load_authority(enrolled.ca_pem, enrolled.ca_key_pem, pki.utc_now())
-    with pytest.raises(RequestError, match="good for one host only"):
+    with pytest.raises(RequestError, match="already used"):
         await join(enrolling_signer, token, "storage-3")
 
 
-async def test_two_hosts_with_one_token_at_once(enrolling_signer: SigningHost) -> None:
+async def test_only_one_of_two_concurrent_token_uses_succeeds(enrolling_signer: SigningHost) -> None:
     token = await enrolling_signer.token()
     outcomes = await asyncio.gather(
         join(enrolling_signer, token, "storage-4"),
@@ -239,49 +240,47 @@ async def test_two_hosts_with_one_token_at_once(enrolling_signer: SigningHost) -
     assert sum(isinstance(outcome, pki.Certificate) for outcome in outcomes) == 1
 
 
-async def test_an_expired_token_is_refused(enrolling_signer: SigningHost) -> None:
+async def test_expired_token_is_refused(enrolling_signer: SigningHost) -> None:
     token = await enrolling_signer.token()
     enrolling_signer.clock.now += timedelta(hours=25)
     secret = base64.b64encode(token.secret).decode()
     _, request = request_of(Identity(Role.HOST, "late"))
-    with pytest.raises(PermissionDenied, match="has expired: make another"):
+    with pytest.raises(PermissionDenied, match="has expired: create another"):
         await enrolling_signer.issuer.enroll(token.token_id, secret, "late", "192.0.2.2", request)
     assert token.token_id not in {
         overview.token_id for overview in (await enrolling_signer.issuer.overview()).tokens
     }
 
 
-async def test_a_wrong_secret_costs_no_token(enrolling_signer: SigningHost) -> None:
+async def test_invalid_request_does_not_consume_the_token(enrolling_signer: SigningHost) -> None:
     token = await enrolling_signer.token()
-    with pytest.raises(RequestError, match="is not known"):
+    with pytest.raises(RequestError, match="unknown join token"):
         await join(enrolling_signer, replace(token, secret=b"\0" * 32), "storage-6")
     with pytest.raises(RequestError, match="can't be the name"):
         await join(enrolling_signer, token, "root")
     assert await join(enrolling_signer, token, "storage-6")
 
 
-async def test_the_secret_goes_to_the_right_cluster_only(
-    enrolling_signer: SigningHost, tmp_path: Path
-) -> None:
-    """A token of another CA ends the attempt before anything but the CA's certificate was asked for."""
+async def test_secret_is_not_sent_to_another_cluster(enrolling_signer: SigningHost, tmp_path: Path) -> None:
+    """A fingerprint mismatch aborts enrollment right after the CA certificate is fetched."""
     token = await enrolling_signer.token()
     other = pki.fingerprint(TestAuthority(tmp_path / "other").authority.certificate)
-    with pytest.raises(RequestError, match=r"not of the cluster that made the token.*find out who answers"):
+    with pytest.raises(RequestError, match=r"CA fingerprint mismatch.*check that this address"):
         await join(enrolling_signer, replace(token, ca_fingerprint=other), "storage-7")
     assert await join(enrolling_signer, token, "storage-7")
 
 
-async def test_nobody_at_the_port_is_an_outage(signer: SigningHost) -> None:
+async def test_closed_enrollment_port_raises_unavailable(signer: SigningHost) -> None:
     token = await signer.token()
-    with pytest.raises(Unavailable, match=r"gives no certificates .*AWC_ENROLL_PORT"):
+    with pytest.raises(Unavailable, match=r"cannot reach the enrollment server .*AWC_ENROLL_PORT"):
         await join(signer, token, "storage-8")
 
 
-async def test_open_tokens_are_bounded_and_expired_ones_make_room(signer: SigningHost) -> None:
+async def test_token_limit_excludes_expired_tokens(signer: SigningHost) -> None:
     present = len((await signer.issuer.overview()).tokens)
     for _ in range(MAX_OPEN_TOKENS - present):
         await signer.issuer.create_token(60)
-    with pytest.raises(RequestError, match=f"{MAX_OPEN_TOKENS} join tokens are open"):
+    with pytest.raises(RequestError, match=f"{MAX_OPEN_TOKENS} unused join tokens"):
         await signer.issuer.create_token(60)
     signer.clock.now += timedelta(days=2)
     assert await signer.issuer.create_token(60)

@@ -1,4 +1,4 @@
-"""Cards and the slot plan as an operator gets them, from one snapshot."""
+"""ListCards and ShowPlan responses built from a snapshot."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SNAPSHOT = ClusterSnapshot(
 )
 
 
-def test_the_plan_is_the_registrys_and_says_what_keeps_a_slot_from_routing() -> None:
+def test_plan_explains_unroutable_slots() -> None:
     response = plan_response(MEMBERSHIP, SNAPSHOT, 64)
     plan = plan_slots(REGISTRY)
     assert {slot.slot: slot.xdp_serial for slot in response.slots} == dict(plan.slots)
@@ -52,17 +52,17 @@ def test_the_plan_is_the_registrys_and_says_what_keeps_a_slot_from_routing() -> 
     slots = {slot.xdp_serial: slot for slot in response.slots}
     assert (slots["L0P0"].routable, slots["L0P0"].reason) == (True, "")
     assert (slots["L0P1"].routable, slots["L0P1"].reason) == (False, "because")
-    assert not slots["L0P2"].routable, "unknown keeps what it had: sick"
-    assert slots["L0P3"].reason == "its host h1 says that it is stopped"
+    assert not slots["L0P2"].routable, "unknown falls back to the last known health"
+    assert slots["L0P3"].reason == "host h1 reports it as stopped"
     assert slots["L0P4"].reason == "its host h2 is disabled"
     assert slots["L0P5"].reason == "no host lists it"
 
 
-def test_cards_are_shown_with_their_checks_and_those_that_are_not_registered_last() -> None:
+def test_cards_include_checks_and_unregistered_cards_come_last() -> None:
     checks = [
         CardCheck("h1", "xdp0", "L0P0", "nqn.0", "checked"),
         CardCheck("h1", "xdp1", "OTHER", "nqn.1", "mismatch", "why"),
-        CardCheck("h1", "xdp9", "NEW", "nqn.9", "unchecked", "silent"),
+        CardCheck("h1", "xdp9", "NEW", "nqn.9", "unchecked", "timeout"),
         CardCheck("h2", "xdp8", "GONE", "nqn.8", "mismatch", "of a disabled host"),
     ]
     cards = {card.xdp_serial: card for card in cards_response(MEMBERSHIP, SNAPSHOT, checks).cards}
@@ -70,7 +70,7 @@ def test_cards_are_shown_with_their_checks_and_those_that_are_not_registered_las
     assert list(cards)[9:] == ["NEW", "OTHER"]
     assert (cards["L0P0"].join_seq, cards["L0P0"].places[0].check) == (1, "checked")
     assert cards["L0P0"].places[0].addresses == ["tcp:[::1]:4420"]
-    assert cards["L0P1"].places[0].check == "unchecked", "the check is of another serial"
+    assert cards["L0P1"].places[0].check == "unchecked", "the check is for another serial"
     assert cards["L0P4"].places[0].state == "disabled"
     assert cards["L0P8"].slot == -1
     (rejected,) = cards["OTHER"].places
@@ -78,6 +78,6 @@ def test_cards_are_shown_with_their_checks_and_those_that_are_not_registered_las
     assert (cards["OTHER"].join_seq, cards["OTHER"].slot, cards["OTHER"].nqn) == (0, -1, "nqn.1")
 
 
-def test_a_card_is_listed_at_enabled_hosts_only() -> None:
+def test_card_is_listed_at_enabled_hosts_only() -> None:
     assert card_locations(SNAPSHOT, "L0P0") == ["h1 xdp0"]
     assert card_locations(SNAPSHOT, "L0P4") == []

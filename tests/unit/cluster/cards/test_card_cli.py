@@ -1,4 +1,4 @@
-"""The card CLI: a good list is read, and everything else is an error, never an empty list."""
+"""Parsing the card CLI's output. Anything invalid is an error, never an empty list."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def listing(*cards: Any) -> str:
     return json.dumps({"cards": list(cards)})
 
 
-def test_a_good_list_comes_out_canonical_and_sorted() -> None:
+def test_valid_list_is_normalized_and_sorted() -> None:
     other = GOOD | {"id": "xdp1", "serial": " L0P1  ", "state": "stopped", "addresses": [], "uuid": None}
     first, second = parse_card_list(listing(other, GOOD))
     assert (first.device, first.paths[0].traddr, first.paths[0].trsvcid) == ("xdp0", "127.0.0.1", "4420")
@@ -63,12 +63,12 @@ def test_one_bad_card_makes_the_whole_list_unusable(change: dict[str, Any]) -> N
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"cards": {}}', "[" * 5000, '{"cards": [null]}'])
-def test_what_is_no_list_is_an_error(text: str) -> None:
+def test_malformed_output_is_an_error(text: str) -> None:
     with pytest.raises(CardCliError):
         parse_card_list(text)
 
 
-def test_a_device_listed_twice_and_too_many_cards_are_errors() -> None:
+def test_device_listed_twice_and_too_many_cards_are_errors() -> None:
     with pytest.raises(CardCliError, match="twice"):
         parse_card_list(listing(GOOD, GOOD))
     with pytest.raises(CardCliError, match="more than"):
@@ -76,7 +76,7 @@ def test_a_device_listed_twice_and_too_many_cards_are_errors() -> None:
 
 
 @given(st.text())
-def test_no_text_breaks_the_reader(text: str) -> None:
+def test_arbitrary_text_raises_only_card_cli_error(text: str) -> None:
     try:
         parse_card_list(text)
     except CardCliError:
@@ -90,7 +90,7 @@ def script(directory: Path, body: str) -> str:
     return str(path)
 
 
-async def test_the_command_is_run(tmp_path: Path) -> None:
+async def test_command_is_run(tmp_path: Path) -> None:
     cli = CardCli([script(tmp_path, f"echo '{listing(GOOD)}'")], 10.0)
     assert [card.serial for card in await cli.list_cards()] == ["L0P0"]
 
@@ -105,24 +105,24 @@ async def test_the_command_is_run(tmp_path: Path) -> None:
         ("true", "not JSON"),
     ],
 )
-async def test_a_failing_command_is_an_error(tmp_path: Path, body: str, expected: str) -> None:
+async def test_failing_command_is_an_error(tmp_path: Path, body: str, expected: str) -> None:
     with pytest.raises(CardCliError, match=expected):
         await CardCli([script(tmp_path, body)], 10.0).list_cards()
 
 
-async def test_a_missing_command_is_an_error(tmp_path: Path) -> None:
+async def test_missing_command_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(CardCliError, match="can't be run"):
         await CardCli([str(tmp_path / "none")], 1.0).list_cards()
 
 
-async def test_a_hanging_command_ends_at_the_deadline_with_its_children(tmp_path: Path) -> None:
+async def test_hung_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> None:
     marker = tmp_path / "pid"
     cli = CardCli([script(tmp_path, f"sleep 60 & echo $! > {marker}; wait")], 0.5)
     started_at = time.monotonic()
     with pytest.raises(CardCliError, match="no answer within"):
         await cli.list_cards()
     assert time.monotonic() - started_at < 5
-    await asyncio.to_thread(wait_until, lambda: etcd_exit(marker.read_text().strip()), "its child ended")
+    await asyncio.to_thread(wait_until, lambda: etcd_exit(marker.read_text().strip()), "its child has exited")
 
 
 def etcd_exit(pid: str) -> bool:

@@ -1,12 +1,12 @@
-"""When cards are asked: new and changed ones at once, silent ones with growing pauses, settled ones never."""
+"""Scheduling and caching of serial checks."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
 
-from controlplane.base.card_identify import Identified, IdentifyError
 from controlplane.base.nvme import CardPath
+from controlplane.cluster.cards.identify import IdentifyError, SubsystemIdentity
 from controlplane.cluster.cards.serial_check import MAX_BACKOFF, SerialChecker
 from controlplane.model.cards import CardRecord
 from tests.support.manual_clock import ManualClock
@@ -16,7 +16,7 @@ CARD = CardRecord("h1", "xdp0", "L0P0", "nqn.x", "", (ONE,))
 
 
 class FakeIdentifier:
-    """Answers by NQN; no serial: silence. Counts how often it is asked."""
+    """Returns serials by NQN, fails for unknown NQNs, and counts calls."""
 
     def __init__(self) -> None:
         self.serials = {"nqn.x": "L0P0"}
@@ -24,12 +24,12 @@ class FakeIdentifier:
         self.gate = asyncio.Event()
         self.gate.set()
 
-    async def ask(self, path: CardPath, nqn: str) -> Identified:
+    async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         self.calls += 1
         await self.gate.wait()
         if not self.serials.get(nqn):
-            raise IdentifyError("silence")
-        return Identified(self.serials[nqn], nqn, False, ())
+            raise IdentifyError("timeout")
+        return SubsystemIdentity(self.serials[nqn], nqn, False, ())
 
 
 async def schedule(checker: SerialChecker, *cards: CardRecord) -> None:
@@ -37,7 +37,7 @@ async def schedule(checker: SerialChecker, *cards: CardRecord) -> None:
     await checker.wait_pending(10.0)
 
 
-async def test_a_card_that_gave_its_serial_is_not_asked_again_until_it_changes() -> None:
+async def test_verified_card_is_not_rechecked_until_it_changes() -> None:
     cards, clock = FakeIdentifier(), ManualClock(100.0)
     checker = SerialChecker(cards, clock)
     for _ in range(5):
@@ -46,16 +46,16 @@ async def test_a_card_that_gave_its_serial_is_not_asked_again_until_it_changes()
     assert cards.calls == 1
     assert checker.results(CARD)[ONE].serial == "L0P0"
     await schedule(checker, replace(CARD, device="xdp7"))
-    assert cards.calls == 1, "a device name is no identity"
+    assert cards.calls == 1, "renaming the device needs no check"
     await schedule(checker, replace(CARD, paths=(CardPath("tcp", "127.0.0.2", "4420"),)))
     assert cards.calls == 2
     await schedule(checker, replace(CARD, state="stopped"))
     assert checker.results(CARD) == {}
     await schedule(checker, CARD)
-    assert cards.calls == 3, "who comes back may be another card"
+    assert cards.calls == 3, "a restarted card may be a different one"
 
 
-async def test_silence_is_asked_about_with_growing_pauses_and_how_long_it_lasts_is_known() -> None:
+async def test_unresponsive_card_is_retried_with_backoff() -> None:
     cards, clock = FakeIdentifier(), ManualClock(100.0)
     cards.serials = {}
     checker = SerialChecker(cards, clock)
@@ -64,10 +64,10 @@ async def test_silence_is_asked_about_with_growing_pauses_and_how_long_it_lasts_
         clock.now += 1.0
     assert 600 / MAX_BACKOFF <= cards.calls <= 600 / (MAX_BACKOFF / 2) + 8
     assert checker.pending_seconds(CARD) == 600.0
-    assert checker.results(CARD)[ONE].error == "silence"
+    assert checker.results(CARD)[ONE].error == "timeout"
 
 
-async def test_discovery_does_not_wait_for_a_card_and_no_inquiry_is_left_behind() -> None:
+async def test_checks_run_in_the_background_and_are_cancelled_on_close() -> None:
     cards = FakeIdentifier()
     cards.gate.clear()
     checker = SerialChecker(cards)
@@ -76,7 +76,7 @@ async def test_discovery_does_not_wait_for_a_card_and_no_inquiry_is_left_behind(
     assert checker.results(CARD) == {}
     checker.schedule([CARD])
     await asyncio.sleep(0)
-    assert cards.calls == 1, "one inquiry at a time"
+    assert cards.calls == 1, "one check per card at a time"
     before = len(asyncio.all_tasks())
     await checker.close()
     assert len(asyncio.all_tasks()) == before - 1

@@ -1,4 +1,4 @@
-"""The doctor's checks, each with what is well and with what is not, and a remedy for all that is not."""
+"""Individual doctor checks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DATA_DIR = Path("/var/lib/etcd")
 
 
 def result_and_remedy(finding: Finding) -> tuple[str, str]:
-    """The result, and the remedy: there is one for all that is not well, and for nothing else."""
+    """Return both, asserting that exactly the warnings and failures have a remedy."""
     assert bool(finding.remedy) == (finding.result in {"failed", "warning"}), finding
     return finding.result, finding.remedy
 
@@ -41,7 +41,7 @@ def listening(host: str) -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def test_a_port_is_free_taken_or_at_an_address_of_another_machine(loopback_net: LoopbackNet) -> None:
+def test_port_check(loopback_net: LoopbackNet) -> None:
     host = loopback_net.host(1)
     assert (
         result_and_remedy(check_port("port-2379", HostPort(host, free_port(host)), "etcd clients"))[0] == "ok"
@@ -53,7 +53,7 @@ def test_a_port_is_free_taken_or_at_an_address_of_another_machine(loopback_net: 
     assert (result, "correct AWC_ADDRESS" in remedy) == ("failed", True)
 
 
-def test_prometheus_and_the_exporters_answer_or_not(loopback_net: LoopbackNet) -> None:
+def test_listening_check(loopback_net: LoopbackNet) -> None:
     host = loopback_net.host(1)
 
     def check(port: int) -> Finding:
@@ -64,7 +64,7 @@ def test_prometheus_and_the_exporters_answer_or_not(loopback_net: LoopbackNet) -
     assert result_and_remedy(check(free_port(host))) == ("warning", "start Prometheus")
 
 
-def test_room_and_speed_of_the_disk() -> None:
+def test_disk_space_and_latency_thresholds() -> None:
     assert result_and_remedy(check_free_space(DATA_DIR, 4 << 30))[0] == "ok"
     assert result_and_remedy(check_free_space(DATA_DIR, (4 << 30) - 1)) == (
         "warning",
@@ -74,11 +74,11 @@ def test_room_and_speed_of_the_disk() -> None:
     assert results == ["ok", "warning", "warning", "failed"]
 
 
-def test_a_disk_that_is_measured_and_one_that_can_not_be_written(tmp_path: Path) -> None:
+def test_writable_and_unwritable_data_directory(tmp_path: Path) -> None:
     assert [finding.name for finding in check_disk(tmp_path / "etcd")] == ["disk-space", "disk-latency"]
-    assert not list(tmp_path.iterdir()), "nothing is left"
+    assert not list(tmp_path.iterdir()), "no temporary file remains"
     (finding,) = check_disk(Path("/proc/etcd"))
-    assert (result_and_remedy(finding)[0], "can't be written" in finding.text) == ("failed", True)
+    assert (result_and_remedy(finding)[0], "cannot write" in finding.text) == ("failed", True)
 
 
 def etcd_of(directory: Path, version: str) -> Path:
@@ -88,7 +88,7 @@ def etcd_of(directory: Path, version: str) -> Path:
     return program
 
 
-def test_the_etcd_that_would_be_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etcd_binary_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     good, old = etcd_of(tmp_path, "3.5.30"), tmp_path / "old"
     old.mkdir()
     bad = etcd_of(old, "3.5.1")
@@ -108,19 +108,19 @@ def test_the_etcd_that_would_be_started(tmp_path: Path, monkeypatch: pytest.Monk
     ("difference", "round_trip", "result"),
     [
         (0.9, 0.0, "ok"),
-        (-1.2, 0.3, "ok"),  # what the call took may be all of it
+        (-1.2, 0.3, "ok"),  # within the measurement uncertainty
         (1.2, 0.1, "warning"),
         (-30.2, 0.1, "failed"),
         (30.2, 0.1, "failed"),
     ],
 )
-def test_clocks(difference: float, round_trip: float, result: str) -> None:
+def test_clock_skew(difference: float, round_trip: float, result: str) -> None:
     finding = check_clock_skew("storage-2", difference, round_trip)
     assert finding.name == "clock-storage-2"
     assert (result_and_remedy(finding)[0], "chrony" in finding.remedy) == (result, result != "ok")
 
 
-def test_names_are_to_be_found_on_both_hosts() -> None:
+def test_names_must_resolve_in_both_directions() -> None:
     assert (
         result_and_remedy(check_name_resolution("storage-1", "storage-2", ["192.0.2.2"], ["192.0.2.1"]))[0]
         == "ok"
@@ -131,7 +131,7 @@ def test_names_are_to_be_found_on_both_hosts() -> None:
     assert (result_and_remedy(finding)[0], "storage-1 on storage-2" in finding.text) == ("warning", True)
 
 
-async def test_a_peer_tells_what_it_reaches_what_it_resolves_and_its_time(loopback_net: LoopbackNet) -> None:
+async def test_check_peer_reports_reachability_dns_and_time(loopback_net: LoopbackNet) -> None:
     host = loopback_net.host(1)
     closed = f"{host}:{free_port(host)}"
     with listening(host) as port:
@@ -146,6 +146,6 @@ async def test_a_peer_tells_what_it_reaches_what_it_resolves_and_its_time(loopba
 
 
 @pytest.mark.parametrize("endpoints", [["storage-1"], ["a:b"], ["127.0.0.1:1"] * 9])
-async def test_a_peer_is_no_port_scanner(endpoints: list[str]) -> None:
+async def test_check_peer_rejects_invalid_or_too_many_endpoints(endpoints: list[str]) -> None:
     with pytest.raises(InvalidRequest):
         await check_peer("storage-2", pb.CheckPeerRequest(host="storage-1", endpoints=endpoints))

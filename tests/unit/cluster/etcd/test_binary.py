@@ -1,4 +1,4 @@
-"""The search for an etcd server: order, refusal of old versions, one unpacking for parallel callers."""
+"""Finding, version-checking and installing the etcd binary."""
 
 import stat
 import subprocess
@@ -12,7 +12,7 @@ from tests.support.paths import REPO_ROOT
 
 
 def program(directory: Path, version: str, name: str = "etcd") -> Path:
-    """An executable that says it is etcd of that version."""
+    """Create a script that prints an etcd version."""
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / name
     path.write_text(f"#!/bin/sh\necho 'etcd Version: {version}'\necho 'Git SHA: x'\n")
@@ -21,7 +21,7 @@ def program(directory: Path, version: str, name: str = "etcd") -> Path:
 
 
 @pytest.mark.parametrize("version", ["3.5.28", "3.5.30", "3.6.0", "3.10.1"])
-def test_new_enough(tmp_path: Path, version: str) -> None:
+def test_supported_versions(tmp_path: Path, version: str) -> None:
     found = find_etcd(program(tmp_path, version))
     assert found.version_text == version
 
@@ -37,18 +37,18 @@ def test_new_enough(tmp_path: Path, version: str) -> None:
         ("2.3.8", "membership"),
     ],
 )
-def test_too_old_is_refused_with_a_way_out(tmp_path: Path, version: str, why: str) -> None:
+def test_old_versions_are_rejected_with_the_fix(tmp_path: Path, version: str, why: str) -> None:
     with pytest.raises(EtcdBinaryError, match=f"etcd {version}, which is too old.*{why}.*use 3.5.28"):
         find_etcd(program(tmp_path, version))
 
 
-def test_a_configured_path_is_never_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configured_path_has_no_fallback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(program(tmp_path / "bin", "3.5.30").parent))
     with pytest.raises(EtcdBinaryError, match="cannot run"):
         find_etcd(tmp_path / "missing")
 
 
-def test_not_etcd(tmp_path: Path) -> None:
+def test_other_programs_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(EtcdBinaryError, match="is not an etcd server"):
         find_etcd(program(tmp_path, "unknown"))
     broken = program(tmp_path, "3.5.30", "broken")

@@ -1,4 +1,4 @@
-"""Why etcd ended: words without times out of its log, and which kind of fault they are."""
+"""Extracting and classifying the reason for an etcd exit."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def exit_reason(tmp_path: Path, log: str, output: str = "", since: int = 0) -> s
     return read_exit_reason(tmp_path / "etcd.log", since, tmp_path / "etcd.out")
 
 
-def test_the_last_fatal_entry_is_told_without_times(tmp_path: Path) -> None:
+def test_last_fatal_entry_is_used_without_its_timestamp(tmp_path: Path) -> None:
     log = (
         entry("fatal", "old", "x")
         + entry("warn", "slow")
@@ -43,7 +43,7 @@ def test_the_last_fatal_entry_is_told_without_times(tmp_path: Path) -> None:
     assert exit_reason(tmp_path, log.replace("12:00", "13:00")) == "discovery failed: walpb: crc mismatch"
 
 
-def test_what_was_written_before_this_start_is_not_told(tmp_path: Path) -> None:
+def test_entries_from_earlier_runs_are_ignored(tmp_path: Path) -> None:
     before = entry("fatal", "old")
     (tmp_path / "etcd.log").write_text(before)
     since = log_size(tmp_path / "etcd.log")
@@ -52,7 +52,7 @@ def test_what_was_written_before_this_start_is_not_told(tmp_path: Path) -> None:
     assert exit_reason(tmp_path, entry("fatal", "n"), since=since) == "n", "a rotated log is shorter"
 
 
-def test_a_panic_is_told_by_its_own_line_with_addresses_blanked(tmp_path: Path) -> None:
+def test_panic_line_is_used_with_addresses_masked(tmp_path: Path) -> None:
     output = "panic: cannot use 0x1314951689c8 as id\n\ngoroutine 1 [running]:\nraft.newRaft(0x131)\n"
     assert exit_reason(tmp_path, "", output) == "panic: cannot use 0x… as id"
     assert (
@@ -63,8 +63,8 @@ def test_a_panic_is_told_by_its_own_line_with_addresses_blanked(tmp_path: Path) 
     assert exit_reason(tmp_path, entry("panic", "tocommit(7) is bad")) == "panic: tocommit(7) is bad"
 
 
-def test_memory_that_can_not_be_read_is_told_with_its_fault(tmp_path: Path) -> None:
-    """As Go prints it for a database that is shorter than it says: the word `fault` alone tells nothing."""
+def test_memory_fault_includes_the_fault_address_line(tmp_path: Path) -> None:
+    """Go prints this for a truncated database. The word `fault` alone would be ambiguous."""
     output = (
         "unexpected fault address 0x7fedf0090000\nfatal error: fault\n"
         "[signal SIGBUS: bus error code=0x2 addr=0x7fedf0090000 pc=0xa500ca]\n\ngoroutine 132 [running]:\n"
@@ -75,17 +75,17 @@ def test_memory_that_can_not_be_read_is_told_with_its_fault(tmp_path: Path) -> N
     assert exit_reason(tmp_path, "", f"{output}panic: later\n") == "panic: later"
 
 
-def test_of_several_panics_the_last_is_told_and_the_log_comes_before_the_output(tmp_path: Path) -> None:
+def test_last_panic_wins_and_the_log_takes_precedence(tmp_path: Path) -> None:
     output = "{a log line}\npanic: first\n  panic: second \n\ngoroutine 1\n"
     assert exit_reason(tmp_path, "", output) == "panic: second"
     assert exit_reason(tmp_path, entry("fatal", "from the log"), output) == "from the log"
-    assert exit_reason(tmp_path, entry("error", "no end"), output) == "panic: second"
+    assert exit_reason(tmp_path, entry("error", "not fatal"), output) == "panic: second"
     assert exit_reason(tmp_path, entry("dpanic", "raft", "bad")) == "panic: raft: bad"
     assert exit_reason(tmp_path, '["fatal"]\n"fatal"\n') == ""
     assert exit_reason(tmp_path, "", '{"level":"info"}\n') == ""
 
 
-def test_of_a_long_log_only_the_end_is_read_and_of_long_words_only_the_beginning(tmp_path: Path) -> None:
+def test_log_tail_and_reason_length_are_bounded(tmp_path: Path) -> None:
     far = entry("fatal", "far back") + "x" * (256 << 10)
     assert exit_reason(tmp_path, far) == ""
     assert exit_reason(tmp_path, "x" * (1 << 20) + "\n" + entry("fatal", "near")) == "near"
@@ -94,7 +94,7 @@ def test_of_a_long_log_only_the_end_is_read_and_of_long_words_only_the_beginning
     assert read_exit_reason(tmp_path / "etcd.log", 0, tmp_path / "none") == "read all the same"
 
 
-def test_no_files_tell_nothing(tmp_path: Path) -> None:
+def test_missing_files_yield_no_reason(tmp_path: Path) -> None:
     assert read_exit_reason(tmp_path / "no", 7, tmp_path / "none") == ""
     assert log_size(tmp_path / "no") == 0
 
@@ -146,11 +146,11 @@ def test_no_files_tell_nothing(tmp_path: Path) -> None:
         (0, "", 0, ExitCause.OTHER),
     ],
 )
-def test_an_end_is_sorted(code: int, reason: str, free: int, kind: ExitCause) -> None:
+def test_exit_classification(code: int, reason: str, free: int, kind: ExitCause) -> None:
     assert classify_exit(EtcdExit(code, reason), free) is kind
 
 
-def test_the_command_line_bounds_the_log_and_lets_flags_be_added(tmp_path: Path) -> None:
+def test_command_line_bounds_the_log_and_lets_flags_be_added(tmp_path: Path) -> None:
     config = EtcdConfig(
         "h1",
         "http://127.0.0.1:2379",

@@ -1,4 +1,4 @@
-"""The membership file: what is saved comes back; a damaged one is refused."""
+"""Saving, loading and corruption detection for member.json."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MEMBERSHIP = Membership(
 )
 
 
-def test_a_saved_membership_comes_back_and_is_private(tmp_path: Path) -> None:
+def test_round_trip_and_file_mode(tmp_path: Path) -> None:
     file = MembershipFile(tmp_path / "state")
     assert file.load() is None
     file.save(MEMBERSHIP)
@@ -49,8 +49,8 @@ def test_every_torn_prefix_is_refused(tmp_path: Path) -> None:
             file.load()
 
 
-def test_a_torn_last_write_is_the_old_place_the_new_one_or_refused(tmp_path: Path) -> None:
-    """The new bytes up to some point over the old file, or zeros behind it, as a failing disk leaves them."""
+def test_torn_write_loads_as_old_or_new_or_is_rejected(tmp_path: Path) -> None:
+    """Simulates a partial overwrite followed by either the old bytes or zeros."""
     file, path = MembershipFile(tmp_path), tmp_path / FILE_NAME
     new = replace(MEMBERSHIP, member_id=0x1234567812345678, peers=())
     file.save(new)
@@ -66,7 +66,7 @@ def test_a_torn_last_write_is_the_old_place_the_new_one_or_refused(tmp_path: Pat
                 continue
 
 
-def test_a_write_that_was_cut_before_its_rename_leaves_the_old_place(tmp_path: Path) -> None:
+def test_crash_before_rename_keeps_the_old_file(tmp_path: Path) -> None:
     file = MembershipFile(tmp_path)
     file.save(MEMBERSHIP)
     (tmp_path / FILE_NAME).with_suffix(".tmp").write_text('{"version": 2, "pha')
@@ -75,7 +75,7 @@ def test_a_write_that_was_cut_before_its_rename_leaves_the_old_place(tmp_path: P
     assert file.load() == replace(MEMBERSHIP, member_id=7)
 
 
-def test_a_file_that_can_not_be_written_leaves_the_old_place(tmp_path: Path) -> None:
+def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
     file = MembershipFile(tmp_path)
     file.save(MEMBERSHIP)
     (tmp_path / "member.tmp").mkdir()
@@ -88,7 +88,7 @@ def test_a_file_that_can_not_be_written_leaves_the_old_place(tmp_path: Path) -> 
     "change",
     [('"version": 2', '"version": 3'), ('"member"', '"retired"'), ('"5f0c"', '""'), ('"peers"', '"friends"')],
 )
-def test_a_file_of_another_kind_is_refused(tmp_path: Path, change: tuple[str, str]) -> None:
+def test_edited_file_is_rejected(tmp_path: Path, change: tuple[str, str]) -> None:
     file = MembershipFile(tmp_path)
     file.save(MEMBERSHIP)
     path = tmp_path / FILE_NAME

@@ -1,4 +1,4 @@
-"""The head of etcd's log: recorded bytes give the ids, and no bytes at all break the reader."""
+"""Parsing member IDs from etcd's WAL header."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def varint(value: int) -> bytes:
 
 CRC = frame(bytes([0x08, 4, 0x10, 0, 0x1A, 0]))
 IDS = bytes([0x08, 0x96, 0x01, 0x10, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x01])
-IDS_CRC = 0xED54541E  # of IDS, by ISA-L
+IDS_CRC = 0xED54541E  # CRC-32C of IDS, computed with ISA-L
 METADATA = frame(bytes([0x08, 1, 0x10]) + varint(IDS_CRC) + bytes([0x1A, len(IDS)]) + IDS)
 
 
-def test_ids_come_out_of_the_metadata_record() -> None:
+def test_ids_are_read_from_the_metadata_record() -> None:
     assert parse_ids(CRC + METADATA + b"\xee" * 50) == MemberIds(150, 2**64 - 1)
 
 
-def test_no_torn_head_gives_other_ids() -> None:
+def test_torn_header_never_yields_wrong_ids() -> None:
     whole = CRC + METADATA
     zeros = bytes(len(whole))
     for length in range(len(whole)):
@@ -46,14 +46,14 @@ def test_no_torn_head_gives_other_ids() -> None:
                 continue
 
 
-def test_a_later_file_of_the_log_goes_on_from_the_checksum_before() -> None:
+def test_checksum_continues_from_the_previous_file() -> None:
     assert parse_ids(frame(bytes([0x08, 4, 0x10, 0])) + METADATA) == MemberIds(150, 2**64 - 1)
     with pytest.raises(WalError, match="checksum"):
         parse_ids(frame(bytes([0x08, 4, 0x10, 7])) + METADATA)
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_ids_or_a_wal_error(head: bytes) -> None:
+def test_arbitrary_bytes_raise_only_wal_error(head: bytes) -> None:
     for text in (head, CRC + head, (CRC + METADATA)[: len(head)]):
         try:
             parse_ids(text)
@@ -61,7 +61,7 @@ def test_any_bytes_are_ids_or_a_wal_error(head: bytes) -> None:
             continue
 
 
-def test_unreadable_data_are_data_without_known_ids(tmp_path: Path) -> None:
+def test_corrupt_wal_counts_as_data_without_ids(tmp_path: Path) -> None:
     assert not has_data(tmp_path)
     assert read_member_ids(tmp_path) is None
     wal = tmp_path / "member" / "wal"

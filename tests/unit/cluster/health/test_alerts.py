@@ -1,4 +1,4 @@
-"""What is wrong is told once when it begins and once when it is over."""
+"""AlertTracker reports each alert once when raised and once when resolved."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ A, B = ("loss", "L0P0"), ("witness", "w1")
 
 
 def transitions(cycles: list[set[tuple[str, str]]], resolve_after: int = 3) -> list[str]:
-    """+topic and -topic by cycle."""
+    """Return one string per cycle, with +name for raised and -name for resolved alerts."""
     tracker = AlertTracker(resolve_after)
     lines = []
     for active in cycles:
@@ -23,7 +23,7 @@ def transitions(cycles: list[set[tuple[str, str]]], resolve_after: int = 3) -> l
     return lines
 
 
-def test_a_topic_is_told_when_it_begins_and_when_it_has_been_quiet() -> None:
+def test_alert_resolves_after_quiet_cycles() -> None:
     assert transitions([{A}, {A}, set(), set(), set(), set(), {A}]) == [
         "+loss",
         "",
@@ -35,23 +35,23 @@ def test_a_topic_is_told_when_it_begins_and_when_it_has_been_quiet() -> None:
     ]
 
 
-def test_one_that_comes_and_goes_is_told_once() -> None:
+def test_intermittent_alert_is_raised_once() -> None:
     assert transitions([{A}, set(), {A}, set(), set(), {A}, set()]) == ["+loss", *[""] * 6]
 
 
-def test_a_cycle_that_could_not_look_ends_nothing() -> None:
+def test_incomplete_cycle_resolves_nothing() -> None:
     tracker = AlertTracker(1)
     assert tracker.update({A: "why"}).raised
     assert not tracker.update({B: "no metrics"}, incomplete=True).resolved
     assert set(tracker.update({}).resolved) == {A, B}
 
 
-def test_topics_do_not_disturb_each_other() -> None:
+def test_alerts_are_independent() -> None:
     assert transitions([{A, B}, {B}, {B}, {B}]) == ["+loss+witness", "", "", "-loss"]
 
 
 @given(st.lists(st.sets(st.sampled_from([A, B])), max_size=60), st.integers(1, 5))
-def test_begin_and_over_alternate(cycles: list[set[tuple[str, str]]], resolve_after: int) -> None:
+def test_raised_and_resolved_alternate(cycles: list[set[tuple[str, str]]], resolve_after: int) -> None:
     tracker = AlertTracker(resolve_after)
     raised: set[tuple[str, str]] = set()
     for active in cycles:

@@ -1,4 +1,4 @@
-"""Damping of a card's health: sick at once, unknown when it lasts, recoveries ever slower while it flaps."""
+"""Flap damping. Sequences have one letter per cycle: H healthy, S sick, U or u unknown."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from controlplane.cluster.health.verdict import Verdict
 from controlplane.model.cards import Health
 
 UP, DOWN = Verdict(Health.HEALTHY, "runs"), Verdict(Health.SICK, "stopped")
-UNREACHABLE, SLOW = Verdict(Health.UNKNOWN, "away"), Verdict(Health.UNKNOWN, "slow")
+UNREACHABLE, SLOW = Verdict(Health.UNKNOWN, "unreachable"), Verdict(Health.UNKNOWN, "slow")
 LIMITS = DampingLimits(unknown_cycles=2, immediate_recoveries=1, recovery_cap=8, stable_cycles=20)
 
 
@@ -26,7 +26,7 @@ def run(inputs: Iterable[Verdict], stored: Verdict | None = None) -> list[Damped
 
 
 def published(states: list[DampedHealth]) -> str:
-    """One letter a cycle."""
+    """Return the published health as one letter per cycle."""
     return "".join("HSU"[state.published.health] for state in states)
 
 
@@ -34,11 +34,11 @@ def inputs(letters: str) -> list[Verdict]:
     return [{"H": UP, "S": DOWN, "U": UNREACHABLE, "u": SLOW}[letter] for letter in letters]
 
 
-def test_sick_and_the_first_recovery_are_shown_at_once() -> None:
+def test_sick_and_first_recovery_are_immediate() -> None:
     assert published(run(inputs("HHSSHHH"))) == "HHSSHHH"
 
 
-def test_one_missed_reading_is_no_change_and_two_are() -> None:
+def test_unknown_needs_two_cycles() -> None:
     assert published(run(inputs("HUHUUHUUUH"))) == "HHHHUHHUUH"
 
 
@@ -48,7 +48,7 @@ def test_each_further_recovery_must_last_twice_as_long() -> None:
     )
 
 
-def test_an_operator_who_stops_a_card_twice_waits_for_nothing() -> None:
+def test_two_recoveries_are_immediate_by_default() -> None:
     states = [first(UP, None, None)]
     for observed in inputs("SHSHSH"):
         states.append(step(states[-1], observed))
@@ -56,39 +56,39 @@ def test_an_operator_who_stops_a_card_twice_waits_for_nothing() -> None:
     assert [state.flapping for state in states] == [False] * 6 + [True]
 
 
-def test_a_card_that_flaps_every_cycle_stays_sick() -> None:
+def test_card_that_flaps_every_cycle_stays_sick() -> None:
     states = run(inputs("SH" * 50))
     assert published(states)[2:] == "S" * 98
     assert states[-1].flapping
 
 
-def test_a_calm_forgets_the_flapping() -> None:
+def test_stable_period_resets_flapping() -> None:
     states = run(inputs("SHSHSH" + "H" * 20 + "SH"))
     assert published(states)[-2:] == "SH"
     assert not states[-1].flapping
 
 
-def test_unknown_between_does_not_hide_that_the_card_was_sick() -> None:
+def test_unknown_does_not_reset_the_recovery_delay() -> None:
     assert published(run(inputs("SHSUUHH"))) == "SHSSUUH"
 
 
-def test_a_record_counts_as_what_was_shown_before() -> None:
+def test_stored_verdict_is_the_initial_state() -> None:
     assert published(run(inputs("UU"), stored=DOWN)) == "SU"
     assert published(run(inputs("H"), stored=DOWN)) == "H"
     assert published(run(inputs("U"), stored=None)) == "U"
 
 
-def test_another_reason_is_shown_when_it_lasts() -> None:
+def test_new_reason_is_published_once_it_persists() -> None:
     states = run(inputs("UUuUuUuuu"))
     reasons = [state.published.reason for state in states]
-    assert reasons == ["away"] * 7 + ["slow"] * 2
+    assert reasons == ["unreachable"] * 7 + ["slow"] * 2
 
 
 LETTERS = st.text(alphabet="HSUu", max_size=120)
 
 
 @given(LETTERS)
-def test_what_is_shown_anew_was_seen_in_that_cycle(letters: str) -> None:
+def test_published_change_matches_the_current_observation(letters: str) -> None:
     states = run(inputs(letters))
     for before, after in pairwise(states):
         if after.published != before.published:
@@ -96,20 +96,20 @@ def test_what_is_shown_anew_was_seen_in_that_cycle(letters: str) -> None:
 
 
 @given(LETTERS)
-def test_sick_is_shown_in_the_very_cycle_that_sees_it(letters: str) -> None:
+def test_sick_is_never_delayed(letters: str) -> None:
     for state in run(inputs(letters)):
         assert state.observed.health is not Health.SICK or state.published.health is Health.SICK
 
 
 @given(LETTERS, st.sampled_from("HSU"))
-def test_an_input_that_stays_is_shown_in_the_end(letters: str, last: str) -> None:
+def test_constant_input_is_eventually_published(letters: str, last: str) -> None:
     states = run(inputs(letters + last * LIMITS.recovery_cap))
     assert published(states)[-1] == last
 
 
 @given(st.text(alphabet="HS", min_size=1, max_size=200))
-def test_flapping_is_shown_ever_more_rarely(letters: str) -> None:
-    """Between two calms, the recoveries that are shown take 1, 2, 4, … cycles each, up to the cap."""
+def test_published_recoveries_are_bounded(letters: str) -> None:
+    """Between stable periods, recoveries take 1, 2, 4, … cycles each, up to the cap."""
     states = run(inputs(letters))
     recoveries = sum(a.published is DOWN and b.published is UP for a, b in pairwise(states))
     stable_periods = sum(state.streak == LIMITS.stable_cycles for state in states)

@@ -17,7 +17,7 @@ from controlplane.model.cards import CardRecord, Health, HealthRecord
 ADDRESS = "192.0.2.1"
 CARD = CardRecord("storage-1", "xdp0", "L0P0", "nqn.2020-01.x:L0P0", "", (CardPath("tcp", ADDRESS, "4420"),))
 UP, DOWN = HostSample({"L0P0": 1.0}), HostSample({"L0P0": 0.0})
-UNREACHABLE, EMPTY = HostSample({}, "its exporter does not answer"), HostSample({})
+UNREACHABLE, EMPTY = HostSample({}, "its exporter is unreachable"), HostSample({})
 ODD = HostSample({"L0P0": 0.5})
 OTHER = HostSample({"L9P9": 0.0})
 HOSTS = ("storage-2", "storage-3", "witness-1")
@@ -32,7 +32,7 @@ def write(
 def ping_results(
     lost_by: tuple[str, ...] = (), reached_by: tuple[str, ...] = (), isolated: bool = False
 ) -> tuple[PathLoss, ...]:
-    """What the hosts of both groups see of the card; each reaches its neighbour unless `alone`."""
+    """Build ping results for the card. Each source also reaches a third host unless `isolated`."""
     views = [PathLoss(host, CARD.host, ADDRESS, 100.0) for host in lost_by]
     views += [PathLoss(host, CARD.host, ADDRESS, 0.0) for host in reached_by]
     other = 100.0 if isolated else 0.0
@@ -42,7 +42,7 @@ def ping_results(
 
 
 class Term:
-    """A leader's term over one card: the record as it is written, cycle by cycle."""
+    """Simulates a leader's term for one card and tracks the stored record."""
 
     def __init__(self, record: HealthRecord | None = None, pinging: tuple[str, ...] = HOSTS) -> None:
         self.record = record
@@ -91,7 +91,7 @@ def test_warm_up_writes_healthy_only() -> None:
     assert write(None, UP, 1, warm=True) is not None
 
 
-def test_a_record_of_another_serial_has_no_say() -> None:
+def test_record_with_another_serial_is_ignored() -> None:
     down = write(None, DOWN, 1)
     assert down is not None
     fresh = write(replace(down, xdp_serial="L7P7"), UNREACHABLE, 9)
@@ -107,16 +107,16 @@ def test_health_of_a_gone_card_is_deleted_but_not_of_an_unreadable_one() -> None
     assert plan_health(replace(inputs, unreadable=frozenset({("storage-1", "xdp0")})), {}).delete == ()
 
 
-def test_a_host_that_was_not_asked_keeps_its_health() -> None:
+def test_unmonitored_host_keeps_its_health() -> None:
     assert plan_health(HealthInput((CARD,), (), MetricsSnapshot(), 1), {}).put == ()
 
 
-def test_two_hosts_that_lose_a_card_and_reach_others_make_it_sick_with_their_names() -> None:
+def test_loss_confirmed_by_two_hosts_makes_the_card_sick() -> None:
     term = Term()
     assert term.cycle(UP) is Health.HEALTHY
     assert term.cycle(UP, ping_results(lost_by=("storage-2", "witness-1"))) is Health.SICK
     assert term.record is not None
-    assert term.record.reason.startswith("packet loss: storage-2, witness-1 don't reach")
+    assert term.record.reason.startswith("packet loss: storage-2, witness-1 cannot reach")
     assert term.cycle(UP, ping_results(reached_by=HOSTS)) is Health.HEALTHY
 
 
@@ -131,7 +131,7 @@ def test_two_hosts_that_lose_a_card_and_reach_others_make_it_sick_with_their_nam
         ),
     ],
 )
-def test_weaker_loss_is_told_and_not_acted_on(loss: tuple[PathLoss, ...], expected: str) -> None:
+def test_unconfirmed_loss_is_only_reported(loss: tuple[PathLoss, ...], expected: str) -> None:
     term = Term()
     term.cycle(UP)
     assert term.cycle(UP, loss) is Health.HEALTHY
@@ -140,7 +140,7 @@ def test_weaker_loss_is_told_and_not_acted_on(loss: tuple[PathLoss, ...], expect
     assert not term.plan.notes
 
 
-def test_a_card_is_lost_only_when_all_its_paths_are() -> None:
+def test_card_is_lost_only_when_all_its_paths_are() -> None:
     second = CardPath("tcp", "2001:db8::1", "4420")
     card = replace(CARD, paths=(*CARD.paths, second))
     lost = ping_results(lost_by=("storage-2", "storage-3"))
@@ -154,7 +154,7 @@ def test_a_card_is_lost_only_when_all_its_paths_are() -> None:
         assert plan_health(inputs, {}).put[0].health_xdp is health
 
 
-def test_the_cards_own_host_and_pings_to_itself_do_not_count() -> None:
+def test_cards_own_host_and_pings_to_itself_do_not_count() -> None:
     own = (
         PathLoss(CARD.host, CARD.host, ADDRESS, 100.0),
         PathLoss("storage-2", CARD.host, ADDRESS, 100.0),
@@ -186,7 +186,7 @@ def test_hosts_that_are_split_into_halves_make_no_card_sick() -> None:
     assert len(plan.notes) == 4
 
 
-def test_a_lost_card_is_not_healthy_again_because_nobody_looks_any_more() -> None:
+def test_missing_ping_metrics_do_not_end_a_packet_loss_verdict() -> None:
     term = Term()
     lost = ping_results(lost_by=("storage-2", "storage-3"))
     assert term.cycle(UP, lost) is Health.SICK
@@ -196,7 +196,7 @@ def test_a_lost_card_is_not_healthy_again_because_nobody_looks_any_more() -> Non
     assert term.cycle(UP, ping_results(reached_by=("storage-2",))) is Health.HEALTHY
 
 
-def test_a_new_leader_knows_from_the_record_that_a_card_was_lost() -> None:
+def test_new_leader_knows_from_the_record_that_a_card_was_lost() -> None:
     term = Term()
     term.cycle(UP, ping_results(lost_by=("storage-2", "storage-3")))
     next_term = Term(term.record)
@@ -204,7 +204,7 @@ def test_a_new_leader_knows_from_the_record_that_a_card_was_lost() -> None:
     assert next_term.cycle(UP, ping_results(reached_by=("storage-2",)), warm=True) is Health.HEALTHY
 
 
-def test_a_new_leader_knows_from_an_unknown_record_that_the_card_was_lost_before() -> None:
+def test_new_leader_knows_from_an_unknown_record_that_the_card_was_lost_before() -> None:
     term = Term()
     for loss in (ping_results(lost_by=("storage-2", "storage-3")), (), ()):
         term.cycle(UP, loss)
@@ -220,11 +220,11 @@ def test_without_any_ping_exporter_the_storage_service_alone_decides() -> None:
     assert term.cycle(UP) is Health.HEALTHY
 
 
-def test_a_host_that_is_silent_and_unreachable_is_sick() -> None:
+def test_confirmed_loss_makes_a_card_sick_without_its_exporter() -> None:
     assert Term().cycle(UNREACHABLE, ping_results(lost_by=("storage-2", "storage-3"))) is Health.SICK
 
 
-def test_the_reason_of_a_loss_stays_while_the_hosts_that_see_it_change() -> None:
+def test_changing_reporters_cause_no_rewrite() -> None:
     term = Term()
     term.cycle(UP, ping_results(lost_by=("storage-2", "storage-3")))
     for hosts in (HOSTS, HOSTS[:2], HOSTS[1:], HOSTS):
@@ -246,7 +246,7 @@ LOSSES = st.lists(
 
 
 def evidence_against(sample: HostSample, loss: tuple[PathLoss, ...]) -> bool:
-    """Whether there is any: written down apart from the code under test."""
+    """Independent oracle: return True if the metrics could justify a sick verdict."""
     if sample is DOWN:
         return True
     to_card = [
@@ -257,7 +257,7 @@ def evidence_against(sample: HostSample, loss: tuple[PathLoss, ...]) -> bool:
 
 
 @given(st.lists(st.tuples(SAMPLES, LOSSES, st.booleans()), max_size=40))
-def test_sick_is_written_only_on_evidence_of_that_very_cycle(
+def test_sick_is_written_only_on_current_evidence(
     history: list[tuple[HostSample, tuple[PathLoss, ...], bool]],
 ) -> None:
     term = Term()
@@ -277,13 +277,13 @@ def test_missing_data_never_make_a_card_sick(history: list[tuple[HostSample, boo
 
 
 @given(SAMPLES, st.booleans(), st.integers(1, 60))
-def test_an_input_that_stays_is_written_at_most_once(sample: HostSample, warm: bool, cycles: int) -> None:
+def test_constant_input_is_written_at_most_once(sample: HostSample, warm: bool, cycles: int) -> None:
     term = Term()
     for _ in range(cycles):
         term.cycle(sample, (), warm)
     assert term.writes <= 1
 
 
-def test_causes_are_not_confused_by_their_words() -> None:
+def test_verdict_kind_prefers_cause_over_reason() -> None:
     assert Verdict(Health.SICK, "a", LOSS).kind == Verdict(Health.SICK, "b", LOSS).kind
     assert Verdict(Health.SICK, "a").kind != Verdict(Health.SICK, "b").kind

@@ -1,4 +1,4 @@
-"""What is seen of members: who answers as itself, strikes, and the learners' time."""
+"""Member probes, strikes and the learner and even-voter timers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def member(number: int, *, learner: bool = True, ready: bool = False) -> MemberV
     return MemberView(number, f"h{number}", f"http://h{number}:2380", learner, ready, ready)
 
 
-def test_strikes_are_counted_in_a_row_and_forgotten_with_the_member() -> None:
+def test_strikes_are_consecutive_and_dropped_with_the_member() -> None:
     strikes = StrikeCounter()
     for responsive in ({1: False, 2: False}, {1: False, 2: True}, {1: False, 2: False}):
         strikes.update(responsive)
@@ -37,7 +37,7 @@ def test_strikes_are_counted_in_a_row_and_forgotten_with_the_member() -> None:
     assert (strikes.count(1), strikes.count(2)) == (0, 2)
 
 
-def test_a_learner_is_overdue_after_its_time_without_a_break() -> None:
+def test_learner_timer_resets_when_the_learner_is_ready() -> None:
     clock = ManualClock(100.0)
     timer = LearnerTimer(10.0, clock)
     late = [m.member_id for m in timer.update((member(1), member(2))) if m.overdue]
@@ -56,7 +56,7 @@ def test_a_learner_is_overdue_after_its_time_without_a_break() -> None:
     ("responsive", "caught_up", "overdue"),
     [(True, True, False), (True, False, True), (False, True, True), (False, False, True)],
 )
-def test_a_learner_is_ready_when_it_answers_and_has_caught_up(
+def test_learner_is_ready_when_responsive_and_caught_up(
     responsive: bool, caught_up: bool, overdue: bool
 ) -> None:
     clock = ManualClock(100.0)
@@ -69,7 +69,7 @@ def test_a_learner_is_ready_when_it_answers_and_has_caught_up(
     assert replace(updated, overdue=False) == learner
 
 
-def test_a_learner_whose_place_was_given_anew_has_its_time_anew() -> None:
+def test_learner_timer_resets_when_the_learner_is_added_again() -> None:
     clock = ManualClock(100.0)
     timer = LearnerTimer(10.0, clock)
     timer.update((member(1),))
@@ -86,7 +86,7 @@ def test_voters_are_never_overdue() -> None:
     assert not timer.update((member(1, learner=False),))[0].overdue
 
 
-def test_an_even_number_of_voters_is_told_after_its_time_without_a_break() -> None:
+def test_even_voters_timer() -> None:
     clock = ManualClock(100.0)
     timer = EvenVotersTimer(10.0, clock)
     two, three = [member(n, learner=False) for n in (1, 2)], [member(n, learner=False) for n in (1, 2, 3)]
@@ -95,19 +95,19 @@ def test_an_even_number_of_voters_is_told_after_its_time_without_a_break() -> No
     assert not timer.update(two)
     assert not timer.update(three)
     clock.now += 0.1
-    assert not timer.update([*two, member(3)]), "it was odd meanwhile; a learner does not count"
+    assert not timer.update([*two, member(3)]), "the odd count reset the timer, and learners do not count"
     clock.now += 10.0
     assert timer.update(two)
 
 
 class FakeStatusClient:
-    """Stands for etcd's client: the status that each endpoint gives, or that none comes from there."""
+    """Fake etcd client with a fixed status or error per endpoint."""
 
     def __init__(self, **statuses: pb.StatusResponse | StoreError) -> None:
         self.statuses = statuses
 
-    async def ask(self, endpoint: str, *_: Any) -> pb.StatusResponse:
-        response = self.statuses[endpoint.partition(":")[0]]  # KeyError: no endpoint of the client's
+    async def call_member(self, endpoint: str, *_: Any) -> pb.StatusResponse:
+        response = self.statuses[endpoint.partition(":")[0]]  # like the real client, KeyError if unknown
         if isinstance(response, StoreError):
             raise response
         return response
@@ -134,13 +134,13 @@ async def observe_members(
 @pytest.mark.parametrize(
     "response",
     [
-        StoreUnavailable("silent"),
+        StoreUnavailable("timeout"),
         status(7),  # another server at its address
         status(2, leader=0),  # cut off from the quorum
     ],
-    ids=["silent", "another", "no leader"],
+    ids=["timeout", "another", "no leader"],
 )
-async def test_who_does_not_answer_as_itself_with_a_leader_is_silent(response: Any) -> None:
+async def test_failed_foreign_or_leaderless_status_is_unresponsive(response: Any) -> None:
     strikes = StrikeCounter()
     for expected in (1, 2):
         views = await observe_members(strikes, h1=status(1), h2=response, h3=status(3))
@@ -150,25 +150,21 @@ async def test_who_does_not_answer_as_itself_with_a_leader_is_silent(response: A
     assert (await observe_members(strikes, h1=status(1), h2=status(2), h3=status(3)))["h2"].strikes == 0
 
 
-async def test_nothing_is_held_against_anyone_while_no_strikes_are_counted() -> None:
-    views = await observe_members(None, h1=status(1), h2=StoreUnavailable("silent"), h3=status(3))
+async def test_no_strikes_without_a_counter() -> None:
+    views = await observe_members(None, h1=status(1), h2=StoreUnavailable("timeout"), h3=status(3))
     assert [view.strikes for view in views.values()] == [0, 0, 0]
     assert not views["h2"].responsive
 
 
 @pytest.mark.parametrize(("applied", "caught_up"), [(90, True), (89, False), (0, False), (100, True)])
-async def test_a_learner_has_caught_up_when_it_has_applied_nine_tenths_of_the_newest(
-    applied: int, caught_up: bool
-) -> None:
-    """What it has received and not applied does not count, nor what a member behind it has; what the others
-    have received does.
-    """
+async def test_learner_is_caught_up_at_90_percent(applied: int, caught_up: bool) -> None:
+    """The learner's applied index is compared with the highest Raft index of any member."""
     first, second = status(1, applied=10, raft=100), status(2, applied=5, raft=10)
     views = await observe_members(h1=first, h2=second, h3=status(3, applied=applied, raft=100))
     assert views["h3"].caught_up is caught_up
 
 
-async def test_a_member_is_seen_as_etcd_lists_it() -> None:
+async def test_view_copies_the_member_fields() -> None:
     views = await observe_members(h1=status(1), h2=status(2), h3=status(3))
     third = views["h3"]
     assert (third.member_id, third.peer_url, third.learner) == (3, "http://h3:2380", True)
@@ -176,10 +172,10 @@ async def test_a_member_is_seen_as_etcd_lists_it() -> None:
     assert len(await observe(FakeStatusClient(), [])) == 0  # type: ignore[arg-type]
 
 
-async def test_a_member_is_asked_at_its_first_address_only_and_one_without_any_is_silent() -> None:
+async def test_only_the_first_client_url_is_probed() -> None:
     members: Any = FakeStatusClient(h1=status(1), h2=status(2))
     assert await probe_member(members, Member(4, "", ("http://h4:2380",), (), True)) is None
-    assert await probe_member(members, listed(1, urls=("gone:2379", "h1:2379"))) is None, "it is no endpoint"
+    assert await probe_member(members, listed(1, urls=("gone:2379", "h1:2379"))) is None, "unknown endpoint"
     found = await probe_member(members, listed(1, urls=("h1:2379", "gone:2379")))
     assert found is not None
     assert found.member_id == 1
@@ -187,18 +183,18 @@ async def test_a_member_is_asked_at_its_first_address_only_and_one_without_any_i
     assert (nameless.peer_url, nameless.responsive, nameless.started) == ("", False, False)
 
 
-def test_the_planner_gets_who_is_in_who_waits_and_who_is_where() -> None:
+def test_quorum_view_combines_hosts_members_and_joins() -> None:
     hosts = (
         HostRecord("h1", True, False, {"etcd_peer": "http://h1:2380"}),
         HostRecord("h2", False, False, {"etcd_peer": "http://h2:2380"}),
-        HostRecord("h3", True, True, {}),  # its address was given to another
+        HostRecord("h3", True, True, {}),  # another host took over its peer URL
     )
     snapshot = ClusterSnapshot(7, None, (), hosts, (), ())
     nameless = replace(member(3), peer_url="", name="")
     view = quorum_view(snapshot, (member(1), nameless), [JoinRecord("h4", "http://h4:2380", 77)], 5)
     assert view.enabled_hosts == {"h1", "h3"}
     assert view.hosts_by_peer_url == {"http://h1:2380": "h1", "http://h2:2380": "h2"}
-    assert view.host_of(nameless) == "", "a host without an address is nobody's"
+    assert view.host_of(nameless) == "", "an empty peer URL matches no host"
     assert view.members == (member(1), nameless)
     assert view.joins == (JoinRequest("h4", "http://h4:2380", 77),)
     assert view.strikes_limit == 5

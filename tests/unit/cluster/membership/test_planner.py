@@ -1,4 +1,4 @@
-"""The membership planner against a model of etcd: it converges, keeps voters odd, never costs the quorum."""
+"""The membership planner against a model of etcd: it converges, keeps voters odd and never loses quorum."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def url(host: str) -> str:
 
 @dataclass
 class FakeEtcd:
-    """etcd's membership rules, as measured: what an action does, and what would lose the quorum."""
+    """Model of etcd 3.5's membership rules."""
 
     enabled: set[str]
     joins: list[JoinRequest]
@@ -56,7 +56,7 @@ class FakeEtcd:
         )
 
     def _leader(self) -> str:
-        """The host of a voter that answers."""
+        """Return the host of any responsive voter."""
         observed = (self._observe(member) for member in self.members)
         return next((m.name for m in observed if m.responsive and not m.learner), "")
 
@@ -118,18 +118,18 @@ def settle(etcd: FakeEtcd, limit: int = 60) -> str:
         before = etcd.has_quorum()
         etcd.apply(step)
         assert etcd.has_quorum() or not before, f"{step} cost the quorum"
-    raise AssertionError("the planner does not come to rest")
+    raise AssertionError("the planner does not converge")
 
 
 @given(st.integers(1, 7), st.integers(1, 2))
-def test_a_growing_cluster_ends_with_an_odd_number_of_voters(hosts: int, max_learners: int) -> None:
+def test_growing_cluster_ends_with_an_odd_number_of_voters(hosts: int, max_learners: int) -> None:
     etcd = grown(hosts, max_learners)
     assert etcd.voters() == (hosts if hosts % 2 else hosts - 1)
     assert len(etcd.members) == hosts
     assert not etcd.joins
 
 
-def test_the_second_host_stays_a_learner_until_a_third_asks() -> None:
+def test_second_host_stays_a_learner_until_a_third_joins() -> None:
     etcd = grown(2)
     assert [m.learner for m in etcd.members] == [False, True]
     etcd.enabled.add(HOSTS[2])
@@ -139,7 +139,7 @@ def test_the_second_host_stays_a_learner_until_a_third_asks() -> None:
     assert etcd.voters() == 3
 
 
-def test_with_two_learner_places_the_second_waits_until_the_third_has_caught_up() -> None:
+def test_with_two_learners_allowed_promotion_waits_for_the_third_host() -> None:
     etcd = grown(2, max_learners=2)
     etcd.enabled.add(HOSTS[2])
     etcd.joins.append(JoinRequest(HOSTS[2], url(HOSTS[2])))
@@ -152,7 +152,7 @@ def test_with_two_learner_places_the_second_waits_until_the_third_has_caught_up(
     assert isinstance(plan_step(etcd.view()), Promote)
 
 
-def test_a_lost_member_is_removed_before_its_host_is_added_again() -> None:
+def test_lost_member_is_removed_before_its_host_is_added_again() -> None:
     etcd = grown(3)
     lost = next(m for m in etcd.members if m.peer_url == url(HOSTS[1]))
     etcd.unresponsive.add(HOSTS[1])
@@ -169,16 +169,16 @@ def test_a_lost_member_is_removed_before_its_host_is_added_again() -> None:
     assert etcd.voters() == 3
 
 
-def test_a_member_that_answers_is_not_replaced() -> None:
+def test_responsive_member_is_not_replaced() -> None:
     etcd = grown(3)
     present = next(m for m in etcd.members if m.peer_url == url(HOSTS[1]))
     etcd.joins.append(JoinRequest(HOSTS[1], url(HOSTS[1]), replaces=present.member_id))
     step = plan_step(etcd.view())
     assert isinstance(step, Hold)
-    assert "its present one answers" in str(step.reason)
+    assert "its current member is responsive" in str(step.reason)
 
 
-def test_a_silent_voter_is_kept_unless_a_learner_can_take_its_place() -> None:
+def test_unresponsive_voter_is_kept_unless_a_learner_can_replace_it() -> None:
     etcd = grown(3)
     etcd.unresponsive.add(HOSTS[2])
     assert isinstance(plan_step(etcd.view()), Hold)
@@ -189,7 +189,7 @@ def test_a_silent_voter_is_kept_unless_a_learner_can_take_its_place() -> None:
     assert voters == {url(HOSTS[0]), url(HOSTS[1]), url(HOSTS[3])}
 
 
-def test_a_silent_voter_makes_room_for_a_host_that_waits_since_etcd_takes_no_learner_before() -> None:
+def test_unresponsive_voter_is_removed_before_a_waiting_host_is_added() -> None:
     etcd = grown(3)
     etcd.unresponsive.add(HOSTS[2])
     request_join(etcd, HOSTS[3])
@@ -198,7 +198,7 @@ def test_a_silent_voter_makes_room_for_a_host_that_waits_since_etcd_takes_no_lea
     assert {m.peer_url for m in etcd.members if not m.learner} == {url(h) for h in (*HOSTS[:2], HOSTS[3])}
 
 
-def test_a_silent_voter_is_removed_only_after_its_strikes() -> None:
+def test_unresponsive_voter_is_removed_only_after_its_strikes() -> None:
     etcd = grown(4)
     etcd.unresponsive.add(HOSTS[2])
     view = etcd.view()
@@ -210,7 +210,7 @@ def test_a_silent_voter_is_removed_only_after_its_strikes() -> None:
 @pytest.mark.parametrize(
     ("hosts", "unresponsive", "left"), [(3, 1, 3), (5, 1, 5), (5, 2, 3), (7, 2, 5), (7, 3, 5)]
 )
-def test_silent_voters_are_removed_where_the_rest_tolerates_more_without_them(
+def test_unresponsive_voters_are_removed_if_that_improves_fault_tolerance(
     hosts: int, unresponsive: int, left: int
 ) -> None:
     etcd = grown(hosts)
@@ -219,7 +219,7 @@ def test_silent_voters_are_removed_where_the_rest_tolerates_more_without_them(
     assert etcd.voters() == left
 
 
-def test_a_learner_that_never_starts_makes_room_and_its_request_is_withdrawn() -> None:
+def test_unstarted_learner_is_removed_and_its_request_withdrawn() -> None:
     etcd = grown(3)
     etcd.unresponsive.add(HOSTS[3])
     request_join(etcd, HOSTS[3])
@@ -235,7 +235,7 @@ def test_a_learner_that_never_starts_makes_room_and_its_request_is_withdrawn() -
     assert plan_step(etcd.view()) == AddLearner(HOSTS[4], url(HOSTS[4]))
 
 
-def test_a_learner_that_answers_but_does_not_catch_up_is_removed() -> None:
+def test_lagging_learner_is_removed() -> None:
     view = overdue(grown(2).view())
     behind = tuple(replace(m, caught_up=False) if m.learner else m for m in view.members)
     step = plan_step(replace(view, members=behind))
@@ -243,23 +243,23 @@ def test_a_learner_that_answers_but_does_not_catch_up_is_removed() -> None:
     assert "did not catch up" in step.reason
 
 
-def test_a_silent_learner_with_data_is_kept_until_another_host_waits() -> None:
+def test_unresponsive_learner_is_kept_until_another_host_waits() -> None:
     etcd = grown(2)
     etcd.unresponsive.add(HOSTS[1])
-    assert "no other host waits" in hold(overdue(etcd.view()))
+    assert "no other host is waiting" in hold(overdue(etcd.view()))
     request_join(etcd, HOSTS[2])
     assert isinstance(plan_step(overdue(etcd.view())), Remove)
 
 
-def test_a_host_whose_service_is_away_is_neither_added_nor_counted_on() -> None:
+def test_unreachable_joiner_is_ignored() -> None:
     etcd = grown(2)
     request_join(etcd, HOSTS[2])
     view = etcd.view()
     unreachable = replace(view, joins=tuple(replace(join, alive=False) for join in view.joins))
-    assert "its service does not answer" in hold(unreachable), "and the second stays a learner"
+    assert "its service is unreachable" in hold(unreachable), "and the second stays a learner"
 
 
-def test_a_host_that_moved_is_removed_at_its_old_url_and_added_at_the_new_one() -> None:
+def test_host_that_moved_is_removed_at_its_old_url_and_added_at_the_new_one() -> None:
     etcd = grown(3)
     moved, new_url = HOSTS[1], "http://elsewhere:2380"
     old = next(m for m in etcd.members if m.peer_url == url(moved))
@@ -272,7 +272,7 @@ def test_a_host_that_moved_is_removed_at_its_old_url_and_added_at_the_new_one() 
     assert plan_step(etcd.view()) == AddLearner(moved, new_url)
 
 
-def test_a_request_ends_when_the_member_to_be_replaced_answers_wherever_it_is() -> None:
+def test_replacement_request_is_dropped_if_the_old_member_responds() -> None:
     etcd = grown(3)
     old = next(m for m in etcd.members if m.peer_url == url(HOSTS[1]))
     etcd.joins.append(JoinRequest(HOSTS[1], "http://elsewhere:2380", replaces=old.member_id))
@@ -294,14 +294,14 @@ def hold(view: QuorumView) -> str:
     return step.reason or ""
 
 
-def test_the_last_voter_is_never_removed() -> None:
+def test_last_voter_is_never_removed() -> None:
     etcd = grown(1)
     etcd.enabled.clear()
-    assert "cost the quorum" in settle(etcd)
+    assert "quorum would be lost" in settle(etcd)
     assert etcd.voters() == 1
 
 
-def test_a_learner_takes_over_from_a_disabled_only_voter() -> None:
+def test_learner_takes_over_from_a_disabled_only_voter() -> None:
     etcd = grown(2)
     etcd.enabled.discard(HOSTS[0])
     settle(etcd)
@@ -310,13 +310,11 @@ def test_a_learner_takes_over_from_a_disabled_only_voter() -> None:
 
 
 @pytest.mark.parametrize(("before", "left", "voters"), [(3, 2, 1), (5, 4, 3)])
-def test_a_cluster_that_shrinks_to_an_even_number_takes_one_voter_out_after_a_while(
-    before: int, left: int, voters: int
-) -> None:
+def test_even_voter_count_is_corrected_after_the_timeout(before: int, left: int, voters: int) -> None:
     etcd = grown(before)
     etcd.enabled.discard(HOSTS[1])
     settle(etcd)
-    assert etcd.voters() == left, "not at once: the host may be coming back"
+    assert etcd.voters() == left, "no change before the timeout"
     etcd.even_voters_expired = True
     step = plan_step(etcd.view())
     assert isinstance(step, Remove)
@@ -331,7 +329,7 @@ def test_a_cluster_that_shrinks_to_an_even_number_takes_one_voter_out_after_a_wh
     assert etcd.voters() == before
 
 
-def test_an_even_number_of_voters_stays_while_another_host_waits() -> None:
+def test_even_number_of_voters_stays_while_another_host_waits() -> None:
     etcd = grown(3)
     etcd.enabled.discard(HOSTS[1])
     settle(etcd)
@@ -341,7 +339,7 @@ def test_an_even_number_of_voters_stays_while_another_host_waits() -> None:
     assert isinstance(plan_step(etcd.view()), AddLearner)
 
 
-def test_a_member_that_nobody_knows_is_left_alone() -> None:
+def test_unknown_member_is_left_alone() -> None:
     etcd = grown(3)
     etcd.members.append(MemberView(999, "stranger", "http://192.0.2.1:2380", True, True))
     assert isinstance(plan_step(etcd.view()), Hold)
@@ -349,7 +347,7 @@ def test_a_member_that_nobody_knows_is_left_alone() -> None:
 
 @settings(max_examples=300)
 @given(st.data())
-def test_no_sequence_of_joins_leaves_and_outages_costs_a_quorum_that_was_there(data: st.DataObject) -> None:
+def test_no_sequence_of_events_makes_a_step_lose_quorum(data: st.DataObject) -> None:
     etcd = grown(data.draw(st.integers(1, 5)), data.draw(st.integers(1, 2)))
     for _ in range(data.draw(st.integers(1, 25))):
         action = data.draw(st.sampled_from(ACTIONS))

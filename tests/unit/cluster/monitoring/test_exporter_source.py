@@ -1,4 +1,4 @@
-"""Reading exporters: whatever goes wrong is a sample with an error or a missing metric, never a 0."""
+"""Direct exporter scrapes. Failures yield an error or a missing metric, never a status of 0."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.http_exporter import HttpExporter, ping_loss
 
 
-def test_the_metric_is_read_by_serial() -> None:
+def test_metric_is_read_by_serial() -> None:
     body = (
         b'xdp_service_status{xdp="xdp0",serial="L0P0"} 1\nxdp_service_status{xdp="x",serial="S"} 0\nother 5\n'
     )
@@ -28,7 +28,7 @@ def test_the_metric_is_read_by_serial() -> None:
     assert (sample.status, sample.error) == ({"L0P0": 1.0, "S": 0.0}, None)
 
 
-def test_a_serial_with_two_values_or_nan_is_left_out() -> None:
+def test_serial_with_two_values_or_nan_is_left_out() -> None:
     lines = ('{serial="A"} 1', '{serial="A"} 0', '{serial="B"} NaN')
     assert parse_sample("".join(f"xdp_service_status{line}\n" for line in lines).encode()).status == {}
 
@@ -59,12 +59,12 @@ def test_loss_is_read_by_source_and_address() -> None:
         "ping_loss_percent{{{\n",
     ],
 )
-def test_loss_that_makes_no_sense_says_nothing(line: str) -> None:
+def test_invalid_loss_samples_are_ignored(line: str) -> None:
     assert parse_loss("a", line.encode()) == ()
 
 
 @given(st.binary())
-def test_no_bytes_break_the_reader_or_make_a_card_sick(body: bytes) -> None:
+def test_arbitrary_bytes_yield_no_samples(body: bytes) -> None:
     assert parse_sample(body).status == {}
     assert parse_loss("a", body) == ()
 
@@ -88,12 +88,12 @@ async def serve_bytes(net: LoopbackNet, text: bytes) -> tuple[asyncio.Server, st
         (b"HTTP/1.1 302 no\r\nLocation: http://192.0.2.1/\r\nContent-Length: 0\r\n\r\n", "HTTP 302"),
         (b"garbage\r\n\r\n", "is unreachable"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nxdp_service", "is unreachable"),
-        (b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 2_000_000, "answered more than 1048576 bytes"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n{{{{{{", "can't be read"),
-        (b"", "no answer within"),
+        (b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 2_000_000, "returned more than 1048576 bytes"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n{{{{{{", "malformed"),
+        (b"", "timed out"),
     ],
 )
-async def test_a_bad_exporter_is_a_sample_with_an_error(
+async def test_bad_exporter_is_a_sample_with_an_error(
     loopback_net: LoopbackNet, text: bytes, expected: str
 ) -> None:
     server, endpoint = await serve_bytes(loopback_net, text)
@@ -107,7 +107,7 @@ async def test_a_bad_exporter_is_a_sample_with_an_error(
         server.close()
 
 
-async def test_loss_is_read_from_the_ping_exporters_and_one_that_is_away_says_nothing(
+async def test_unreachable_ping_exporter_yields_no_loss(
     loopback_net: LoopbackNet,
 ) -> None:
     ping = ping_loss("s1", s2=("192.0.2.2", 100))
@@ -124,7 +124,7 @@ async def test_loss_is_read_from_the_ping_exporters_and_one_that_is_away_says_no
     assert (dict(metrics.samples), metrics.problem) == ({}, None)
 
 
-async def test_one_silent_exporter_does_not_delay_the_others_beyond_its_deadline(
+async def test_hung_exporters_do_not_block_the_others(
     loopback_net: LoopbackNet,
 ) -> None:
     hung, hung_at = await serve_bytes(loopback_net, b"")

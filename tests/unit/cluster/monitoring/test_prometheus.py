@@ -1,4 +1,4 @@
-"""Prometheus' answers, good and bad, and the files that are written for it: the pure parts."""
+"""Parsing Prometheus responses and generating its configuration."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def response(*result: Any, **extra: Any) -> bytes:
     return json.dumps(document).encode()
 
 
-def test_status_is_taken_from_the_target_that_our_configuration_names() -> None:
+def test_status_is_grouped_by_host_label() -> None:
     body = response(
         up("s1"), up("s2"), status("s1", "A", "1"), status("s2", "A", "0"), status("s9", "B", "0")
     )
@@ -62,16 +62,16 @@ def test_status_is_taken_from_the_target_that_our_configuration_names() -> None:
     assert not metrics.problem
 
 
-def test_a_target_that_is_down_or_missing_is_an_error_whatever_its_series_say() -> None:
+def test_down_or_missing_target_is_an_error() -> None:
     metrics = metrics_from_series(
         parse_query_response(response(up("s1", "0"), status("s1", "A", "0"))), HOSTS
     )
-    assert "does not answer Prometheus" in str(metrics.samples["s1"].error)
+    assert "Prometheus cannot scrape" in str(metrics.samples["s1"].error)
     assert "no fresh scrape" in str(metrics.samples["s2"].error)
     assert all(not sample.status for sample in metrics.samples.values())
 
 
-def test_loss_counts_only_where_source_and_target_are_one_host() -> None:
+def test_loss_source_must_match_the_scraped_host() -> None:
     labels = {"destination": "s2", "address": "192.0.2.2"}
     good = series("ping_loss_percent", "75", job="akv-ping", host="s1", source="s1", **labels)
     copied = series("ping_loss_percent", "100", job="akv-ping", host="s2", source="s1", **labels)
@@ -84,28 +84,28 @@ def test_loss_counts_only_where_source_and_target_are_one_host() -> None:
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
-        (b"", "not JSON"),
-        (b"[" * 100_000, "not JSON"),
+        (b"", "invalid JSON"),
+        (b"[" * 100_000, "invalid JSON"),
         (b"[]", "reported a failed query"),
         (b'{"status": "error", "error": "boom"}', "reported a failed query"),
-        (response(warnings=["remote read: boom"]), "calls its answer partial"),
+        (response(warnings=["remote read: boom"]), "partial result"),
         (b'{"status": "success"}', "did not return a vector"),
-        (b'{"status": "success", "data": {"resultType": "matrix", "result": []}}', "with a vector"),
-        (b'{"status": "success", "data": {"resultType": "vector", "result": {}}}', "no list"),
-        (response(up("s1"), "x"), "can't be read"),
-        (response({"metric": {}, "value": [1]}), "can't be read"),
-        (response({"metric": {}, "value": [1, "1"]}), "no texts"),
-        (response(series("up", 1)), "no texts"),
-        (response(series("up", "one")), "no number"),
+        (b'{"status": "success", "data": {"resultType": "matrix", "result": []}}', "did not return a vector"),
+        (b'{"status": "success", "data": {"resultType": "vector", "result": {}}}', "not a list"),
+        (response(up("s1"), "x"), "malformed"),
+        (response({"metric": {}, "value": [1]}), "malformed"),
+        (response({"metric": {}, "value": [1, "1"]}), "non-string"),
+        (response(series("up", 1)), "non-string"),
+        (response(series("up", "one")), "non-numeric"),
     ],
 )
-def test_an_answer_that_is_not_wholly_right_is_no_answer(body: bytes, expected: str) -> None:
+def test_invalid_response_is_rejected_entirely(body: bytes, expected: str) -> None:
     with pytest.raises(PrometheusResponseError, match=expected):
         parse_query_response(body)
 
 
 @given(st.binary())
-def test_no_bytes_break_the_reader(body: bytes) -> None:
+def test_arbitrary_bytes_are_rejected(body: bytes) -> None:
     with pytest.raises(PrometheusResponseError):
         parse_query_response(body)
 
@@ -121,7 +121,7 @@ JSON = st.recursive(
 
 
 @given(st.lists(JSON, max_size=4))
-def test_no_document_breaks_the_reader(result: list[Any]) -> None:
+def test_arbitrary_json_raises_only_response_error(result: list[Any]) -> None:
     try:
         found = parse_query_response(response(*result))
     except PrometheusResponseError:
@@ -175,7 +175,7 @@ def test_targets_are_the_enabled_hosts_and_their_data_addresses() -> None:
     )
 
 
-def test_a_host_that_cannot_be_read_keeps_its_targets_and_a_disabled_one_does_not() -> None:
+def test_host_that_cannot_be_read_keeps_its_targets_and_a_disabled_one_does_not() -> None:
     before = host_targets(SNAPSHOT, ())
     unreadable = tuple(UnreadableRecord("node", name) for name in ("s2", "gone", "s7"))
     hosts = tuple(record for record in SNAPSHOT.hosts if record.host != "s2")
@@ -189,7 +189,7 @@ def test_a_host_that_cannot_be_read_keeps_its_targets_and_a_disabled_one_does_no
     assert [target.host for target in host_targets(disabled, before)] == ["s1", "w1"]
 
 
-def test_the_configuration_scrapes_both_jobs() -> None:
+def test_configuration_scrapes_both_jobs() -> None:
     config = yaml.safe_load(prometheus_config(5))
     assert config["global"] == {"scrape_interval": "5000ms", "scrape_timeout": "4000ms"}
     files = {job["job_name"]: job["file_sd_configs"][0]["files"] for job in config["scrape_configs"]}
@@ -207,7 +207,7 @@ def test_files_are_replaced_only_when_they_differ_and_are_readable_by_prometheus
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["cards.json", "prometheus.yml", "targets"]
 
 
-def test_a_directory_that_is_missing_is_not_made(tmp_path: Path) -> None:
+def test_missing_directory_is_not_created(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match=r"AWC_MONITORING_DIR=.*create it"):
         write_changed(tmp_path / "no", {"a": "b"})
     assert not (tmp_path / "no").exists()

@@ -1,4 +1,4 @@
-"""Roles: every method that a host serves is decided, by role, and refusals say what is needed."""
+"""Role checks and audit rules for every RPC."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ METHODS = [
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 ]
-# Read-only calls that a gateway may make, and nothing else of ours.
+# The only akv methods that a gateway may call.
 GATEWAY_MAY = {
     "/akv.v1.ClusterService/GetMembers",
     "/akv.v1.ClusterService/GetCluster",
@@ -36,19 +36,19 @@ def may(role: Role) -> set[str]:
     return {method for method in METHODS if role in allowed_roles(method)}
 
 
-def test_a_gateway_reads_and_no_more() -> None:
+def test_gateway_permissions() -> None:
     assert may(GATEWAY) == GATEWAY_MAY
 
 
-def test_an_agent_has_its_stream_and_no_more() -> None:
+def test_agent_permissions() -> None:
     assert may(AGENT) == AGENT_MAY
 
 
-def test_an_administrator_may_do_all_but_be_an_agent() -> None:
+def test_admin_may_call_everything_but_the_agent_stream() -> None:
     assert set(METHODS) - may(ADMIN) == {"/akv.v1.AgentService/Connect"}
 
 
-def test_a_host_administers_nothing_by_itself() -> None:
+def test_host_permissions() -> None:
     refused = set(METHODS) - may(HOST)
     assert {
         "/akv.v1.ClusterService/CreateCluster",
@@ -64,32 +64,32 @@ def test_a_host_administers_nothing_by_itself() -> None:
 
 
 @pytest.mark.parametrize("method", ["/akv.v1.NewService/Do", "/grpc.reflection.v1alpha.X/Y", "/", ""])
-def test_what_is_not_listed_is_for_administrators(method: str) -> None:
+def test_unlisted_methods_require_admin(method: str) -> None:
     assert allowed_roles(method) == {ADMIN}
 
 
-def test_everyone_may_ask_for_health() -> None:
+def test_every_role_may_check_health() -> None:
     assert allowed_roles("/grpc.health.v1.Health/Check") == set(Role)
 
 
-def test_a_host_joins_as_itself_only() -> None:
+def test_host_joins_as_itself_only() -> None:
     request = cluster_pb2.JoinClusterRequest(host="storage-2")
     assert denial_reason(JOIN, Identity(HOST, "storage-2"), request) is None
     reason = denial_reason(JOIN, Identity(HOST, "storage-1"), request)
     assert "host storage-1 cannot join as 'storage-2'" in str(reason)
 
 
-def test_a_refusal_says_who_is_asked_for_and_who_came() -> None:
+def test_denial_names_the_required_role_and_the_caller() -> None:
     method = "/akv.v1.ClusterService/RemoveNode"
     reason = denial_reason(method, Identity(GATEWAY, "pod-7"), cluster_pb2.RemoveNodeRequest())
     assert reason == (
-        "akv.v1.ClusterService/RemoveNode is for the role admin, and the certificate is that of gateway "
-        "pod-7: show one of the right role (clustercli pki issue)"
+        "akv.v1.ClusterService/RemoveNode requires role admin, but the caller is gateway pod-7: use a "
+        "certificate with that role (clustercli pki issue)"
     )
 
 
-def test_every_call_that_changes_something_is_recorded_and_no_other() -> None:
-    """All methods are named, so that one that is added later is decided about here too."""
+def test_only_mutating_calls_are_audited() -> None:
+    """Lists every method, so that adding one forces a decision here."""
     recorded = {method.rpartition("/")[2] for method in METHODS if is_audited(method)}
     assert recorded == {
         *("CreateCluster", "AddNode", "RemoveNode", "ForgetCard"),
@@ -105,7 +105,7 @@ def test_every_call_that_changes_something_is_recorded_and_no_other() -> None:
     assert not is_audited("/grpc.health.v1.Health/Check")
 
 
-def test_a_summary_hides_secrets_and_stays_short() -> None:
+def test_summary_hides_secrets_and_stays_short() -> None:
     request = cluster_pb2.AddNodeRequest(via_host="storage-1", token="akv1.5001.x.SECRET.y")
     assert summarize_request(request) == "via_host='storage-1' token=(hidden)"
     long = summarize_request(cluster_pb2.AddNodeRequest(via_host="a\n" * 4000))

@@ -1,4 +1,4 @@
-"""What a host does with its certificate: it makes the CA, and signs itself anew in time."""
+"""Creating the CA and renewing the host certificate."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def host_credentials(tmp_path: Path, clock: Clock) -> HostCredentials:
     return HostCredentials(settings, clock)
 
 
-async def test_a_new_host_has_no_certificate_and_says_how_to_get_one(
+async def test_missing_certificate_error_names_the_fix(
     host_credentials: HostCredentials,
 ) -> None:
     assert not host_credentials.ready
@@ -48,7 +48,7 @@ async def test_a_new_host_has_no_certificate_and_says_how_to_get_one(
         host_credentials.channel("192.0.2.8:5000")
 
 
-async def test_the_first_host_makes_the_authority(host_credentials: HostCredentials) -> None:
+async def test_first_host_creates_the_ca(host_credentials: HostCredentials) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     assert host_credentials.ready
     assert host_credentials.generation == 1
@@ -59,7 +59,7 @@ async def test_the_first_host_makes_the_authority(host_credentials: HostCredenti
     assert stat.S_IMODE(host_credentials.files.key.parent.stat().st_mode) == 0o700
 
 
-async def test_a_certificate_is_renewed_in_its_last_third(
+async def test_certificate_is_renewed_in_its_last_third(
     host_credentials: HostCredentials, clock: Clock
 ) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
@@ -75,7 +75,7 @@ async def test_a_certificate_is_renewed_in_its_last_third(
     assert host_credentials.generation == 2
 
 
-async def test_a_host_that_moved_signs_itself_for_its_new_address(
+async def test_certificate_is_renewed_after_an_address_change(
     host_credentials: HostCredentials, clock: Clock, tmp_path: Path
 ) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
@@ -87,10 +87,10 @@ async def test_a_host_that_moved_signs_itself_for_its_new_address(
     assert moved.load().identity == host_credentials.load().identity
     assert moved.generation == 1
     moved.renew_when_due()
-    assert moved.generation == 1, "once is enough"
+    assert moved.generation == 1, "no second renewal"
 
 
-async def test_without_the_authoritys_key_the_host_keeps_what_it_has(
+async def test_certificate_is_kept_if_the_ca_key_is_missing(
     host_credentials: HostCredentials, clock: Clock
 ) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
@@ -98,29 +98,25 @@ async def test_without_the_authoritys_key_the_host_keeps_what_it_has(
     clock.now = START + timedelta(days=300)
     host_credentials.renew_when_due()
     assert host_credentials.load().identity.name == "storage-1"
-    with pytest.raises(RequestError, match=r"storage-1 can't sign: .*ca\.key.*ask another host"):
+    with pytest.raises(RequestError, match=r"storage-1 cannot sign: .*ca\.key.*use another host"):
         host_credentials.load_authority()
 
 
-async def test_an_expired_certificate_is_told(host_credentials: HostCredentials, clock: Clock) -> None:
+async def test_expired_certificate_is_rejected(host_credentials: HostCredentials, clock: Clock) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     clock.now = START + timedelta(days=400)
     with pytest.raises(RequestError, match=r"cert\.pem: expired at"):
         host_credentials.load()
 
 
-async def test_a_host_that_was_off_for_long_signs_itself_anew(
-    host_credentials: HostCredentials, clock: Clock
-) -> None:
+async def test_expired_certificate_is_renewed(host_credentials: HostCredentials, clock: Clock) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     clock.now = START + timedelta(days=400)
     host_credentials.renew_when_due()
     assert host_credentials.load().identity == Identity(Role.HOST, "storage-1")
 
 
-async def test_a_certificate_that_was_signed_while_the_clock_was_ahead_is_signed_anew(
-    host_credentials: HostCredentials, clock: Clock
-) -> None:
+async def test_not_yet_valid_certificate_is_renewed(host_credentials: HostCredentials, clock: Clock) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     clock.now = START + timedelta(days=400)
     host_credentials.renew_when_due()
@@ -134,7 +130,7 @@ async def test_a_certificate_that_was_signed_while_the_clock_was_ahead_is_signed
     assert host_credentials.generation == generation
 
 
-async def test_a_clock_before_the_authoritys_time_is_told_once(
+async def test_renewal_failure_is_logged_once(
     host_credentials: HostCredentials, clock: Clock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
@@ -153,7 +149,7 @@ async def test_etcds_peers_are_hosts_only(host_credentials: HostCredentials) -> 
     assert flags["enable-grpc-gateway"] == "false"
 
 
-async def test_insecure_loopback_has_none_of_it(tmp_path: Path) -> None:
+async def test_insecure_loopback_needs_no_credentials(tmp_path: Path) -> None:
     host_credentials = HostCredentials(
         load_settings(tmp_path, {"AWC_HOST": "h", "AWC_SECURITY": "insecure-loopback"})
     )

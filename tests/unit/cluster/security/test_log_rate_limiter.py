@@ -1,4 +1,4 @@
-"""Records that strangers cause: once a minute for each of them, and bounded however many there are."""
+"""Rate limiting of audit log entries."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from controlplane.cluster.security.authorization import (
 from tests.support.manual_clock import ManualClock
 
 
-def test_one_record_a_minute_says_how_many_it_stands_for() -> None:
+def test_one_entry_per_interval_with_a_suppressed_count() -> None:
     clock = ManualClock()
     limit = LogRateLimiter(clock)
     assert [limit.admit("a") for _ in range(5)] == [0, None, None, None, None]
-    assert limit.admit("b") == 0, "another's record is not held back"
+    assert limit.admit("b") == 0, "keys are limited independently"
     clock.now += LOG_INTERVAL_SECONDS - 0.1
     assert limit.admit("a") is None
     clock.now += 0.1
@@ -26,13 +26,13 @@ def test_one_record_a_minute_says_how_many_it_stands_for() -> None:
     assert repeat_field(5) == {"repeated": 5}
 
 
-def test_however_many_names_come_the_records_and_the_memory_are_bounded() -> None:
+def test_entries_and_memory_are_bounded_for_any_number_of_keys() -> None:
     clock = ManualClock()
     limit = LogRateLimiter(clock)
     admitted = sum(limit.admit(("stranger", number)) is not None for number in range(10_000))
     assert admitted == MAX_LOG_KEYS + 1
-    assert len(limit._last) == MAX_LOG_KEYS + 1
+    assert len(limit._windows) == MAX_LOG_KEYS + 1
     clock.now += LOG_INTERVAL_SECONDS
-    assert limit.admit("someone new") == 0, "those of the minute before have made room"
+    assert limit.admit("someone new") == 0, "expired keys were evicted"
     assert limit.admit(("stranger", 3)) == 0
-    assert len(limit._last) <= MAX_LOG_KEYS + 1
+    assert len(limit._windows) <= MAX_LOG_KEYS + 1
