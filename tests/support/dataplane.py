@@ -1,25 +1,26 @@
-"""The dataplane process under test: configuration, process, plans over gRPC."""
+"""Runs one akv-dataplane and gives tests full control over its settings and plans."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import grpc
 import yaml
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc
+from akv_client import Client, connect
 
-from controlplane.gateway.messages import plan_to_message
-from controlplane.model.cards import CardPath, RegistryEntry
+from controlplane.base.nvme import CardPath
+from controlplane.gateway.dataplane import plan_to_message
+from controlplane.model.cards import RegistryEntry
 from controlplane.model.plan import GatewayPlan, PlannedCard
 from controlplane.model.slots import plan_slots
-from integration.client import Client, ClientConfig, client_class
 from tests.support.addresses import LoopbackNet, free_port
-from tests.support.procs import PATIENCE, Program, lasting_descriptors, python_module, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, Program, descriptors, python_module, wait_until
 from tests.support.softcard import Card
 
 CLUSTER = "6f3c1fb0-6a8f-4b5e-9d62-0c1b0a5d7e11"
@@ -28,7 +29,7 @@ RPC_SECONDS = 30.0
 
 @dataclass(frozen=True)
 class TestCard:
-    """A card of a plan: memory cards need no address."""
+    """A plan entry. The kv-memory backend ignores the address."""
 
     __test__ = False
 
@@ -39,7 +40,6 @@ class TestCard:
 
     @classmethod
     def of(cls, card: Card, *, routable: bool = True) -> TestCard:
-        """A running software card."""
         return cls(card.serial, card.address[0], card.address[1], routable)
 
     @property
@@ -48,7 +48,7 @@ class TestCard:
 
 
 def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUSTER) -> GatewayPlan:
-    """The plan that the control process would make of cards that joined in this order."""
+    """Build the plan for cards that joined in this order."""
     registry = [RegistryEntry(card.serial, card.nqn, "", seq) for seq, card in enumerate(cards)]
     by_serial = {card.serial: card for card in cards}
     planned = tuple(
@@ -58,8 +58,7 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
             by_serial[serial].nqn,
             "",
             (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port)),),
-            by_serial[serial].routable,
-            "" if by_serial[serial].routable else "sick",
+            None if by_serial[serial].routable else "sick",
         )
         for slot, serial in plan_slots(registry).slots.items()
     )
@@ -67,7 +66,7 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
 
 
 class Dataplane:
-    """Directory, configuration and process of one `akv-dataplane`. A context manager that ends it."""
+    """A dataplane process, started and stopped as a context manager. `settings` are gateway.yaml keys."""
 
     def __init__(self, directory: Path, net: LoopbackNet | None = None, **settings: Any) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -85,8 +84,8 @@ class Dataplane:
             "client_socket": str(self.client_socket),
             "state_dir": str(directory),
             "status_file": str(directory / "status.prom"),
-            "shared_memory_size": 64 << 20,
-            # No card that is well needs as long, however busy the machine.
+            "shared_memory_size": 256 << 20,
+            # Long enough for a healthy card on a loaded machine.
             "io_timeout_ms": 5000,
             **settings,
         }
@@ -98,9 +97,7 @@ class Dataplane:
         self.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
     @property
@@ -113,7 +110,7 @@ class Dataplane:
         return self.program
 
     def command(self) -> list[str]:
-        """Writes the configuration; the command line that runs it."""
+        """Write the configuration file and return the command line."""
         self.config.write_text(yaml.safe_dump(self.settings))
         return python_module("dataplane.main", "--config", str(self.config))
 
@@ -128,17 +125,16 @@ class Dataplane:
         return self.program
 
     def stop(self) -> None:
-        """SIGTERM; a process that still runs must end by itself and cleanly."""
-        self.forget_channel()
+        """Send SIGTERM and require a clean exit."""
+        self._close_channel()
         if self.program is not None and self.program.returncode is None:
             assert self.program.stop() == 0, self.program.tail()
 
     def kill(self) -> None:
-        """SIGKILL."""
-        self.forget_channel()
+        self._close_channel()
         self.running.kill()
 
-    def forget_channel(self) -> None:
+    def _close_channel(self) -> None:
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -148,51 +144,56 @@ class Dataplane:
         assert self._channel is not None
         return dataplane_pb2_grpc.DataplaneServiceStub(self._channel)
 
-    def apply(self, cards: Sequence[TestCard], wait_active: bool = True, **plan: Any) -> GatewayPlan:
-        """Give it the next plan over these cards, and wait until the routable ones are live."""
-        made = make_plan(cards, **plan)
+    def apply(self, cards: Sequence[TestCard], wait_active: bool = True, **options: Any) -> GatewayPlan:
+        """Apply a plan with these cards and wait until the routable ones are active."""
+        plan = make_plan(cards, **options)
         self.sequence += 1
-        request = dataplane_pb2.ApplyPlanRequest(plan=plan_to_message(made, self.sequence))
+        request = dataplane_pb2.ApplyPlanRequest(plan=plan_to_message(plan, self.sequence))
         self.stub.ApplyPlan(request, timeout=RPC_SECONDS)
         if wait_active:
             self.wait_active({card.serial for card in cards if card.routable})
-        return made
+        return plan
 
     def status(self) -> dataplane_pb2.GetStatusResponse:
-        answer = self.stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=RPC_SECONDS)
-        assert isinstance(answer, dataplane_pb2.GetStatusResponse)
-        return answer
+        response = self.stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=RPC_SECONDS)
+        assert isinstance(response, dataplane_pb2.GetStatusResponse)
+        return response
 
     def counter(self, name: str) -> int:
         return self.status().counters[name]
 
-    def wait_active(self, serials: set[str], seconds: float = PATIENCE) -> None:
+    def wait_active(self, serials: set[str], seconds: float = DEFAULT_TIMEOUT) -> None:
         def probe() -> bool:
             return {card.serial for card in self.status().cards if card.active} == serials
 
         wait_until(probe, f"active cards {sorted(serials)}", seconds)
 
-    def wait_counter(self, name: str, value: int, seconds: float = PATIENCE) -> None:
+    def wait_counter(self, name: str, value: int, seconds: float = DEFAULT_TIMEOUT) -> None:
         wait_until(lambda: self.counter(name) == value, f"{name} = {value}", seconds)
 
     def descriptors(self) -> int:
-        return lasting_descriptors(self.running.pid)
+        return len(descriptors(self.running.pid))
 
     def resident_bytes(self) -> int:
         pages = Path(f"/proc/{self.running.pid}/statm").read_text(encoding="ascii").split()[1]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
-    def client(self, **settings: Any) -> Client:
-        """A strict client over the Unix socket; over TCP with socket=None. Connected, or refused."""
+    def client(self, namespace: str = "default", *, tcp: bool = False, **options: Any) -> Client:
+        """Connect a client that is strict and has generous timeouts, unless `options` say otherwise."""
         defaults: dict[str, Any] = {
-            "socket": str(self.client_socket),
-            "port": self.port,
+            **({"host": self.host, "port": self.port} if tcp else {"socket": self.client_socket}),
             "strict": True,
             "arena_bytes": 16 << 20,
-            **settings,
+            "timeout": DEFAULT_TIMEOUT,
+            "connect_timeout": DEFAULT_TIMEOUT,
         }
-        defaults["host"] = self.host if defaults["socket"] is None else None
-        made = client_class(None)(ClientConfig(**defaults))
-        # A call before the first session would raise; a refused secret is told at once.
-        made.wait_connected(PATIENCE)
-        return made
+        return connect(namespace=namespace, **defaults | options)
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        self.running.suspend()
+        try:
+            yield
+        finally:
+            if self.running.returncode is None:
+                self.running.resume()

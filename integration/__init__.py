@@ -1,1 +1,0 @@
-"""What installs into an engine's environment: the local client and the connectors."""

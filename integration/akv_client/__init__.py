@@ -1,0 +1,38 @@
+"""Client for the akv gateway. It depends only on the standard library."""
+
+from akv_client._memory.regions import Region
+from akv_client._speedups import NATIVE
+from akv_client.aio import AsyncClient
+from akv_client.client import Client, connect
+from akv_client.config import ClientConfig
+from akv_client.errors import (
+    AuthenticationError,
+    ClientError,
+    DeadlineExceededError,
+    GatewayUnavailableError,
+    ProtocolError,
+    RequestRefusedError,
+)
+from akv_client.request import Completion, Request
+from akv_client.values import GetResult, Key, Status, Value
+
+__all__ = [
+    "NATIVE",
+    "AsyncClient",
+    "AuthenticationError",
+    "Client",
+    "ClientConfig",
+    "ClientError",
+    "Completion",
+    "DeadlineExceededError",
+    "GatewayUnavailableError",
+    "GetResult",
+    "Key",
+    "ProtocolError",
+    "Region",
+    "Request",
+    "RequestRefusedError",
+    "Status",
+    "Value",
+    "connect",
+]

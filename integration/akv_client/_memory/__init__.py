@@ -1,0 +1,1 @@
+"""The caller's buffers and the memory shared with the gateway."""

@@ -1,0 +1,105 @@
+"""Client memory that cards read and write directly."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import mmap
+import os
+import weakref
+from dataclasses import dataclass, field
+from typing import Any
+
+from akv_client._memory.buffers import pin_buffer
+from akv_client.values import Buffer
+
+
+class SharedFile:
+    """The file range behind a region. Owns `fd`, which every new session needs for REGISTER."""
+
+    def __init__(self, fd: int, offset: int, address: int, size: int) -> None:
+        weakref.finalize(self, os.close, fd)
+        self.fd = fd
+        self.address = address
+        self.size = size
+        # REGISTER needs a page-aligned offset, so the registered range starts `padding` bytes early.
+        self.padding = offset % os.fstatvfs(fd).f_bsize
+        self.aligned_offset = offset - self.padding
+
+
+@dataclass(eq=False)
+class Region:
+    """Shared memory returned by `Client.allocate` or `Client.register`.
+
+    Attributes:
+        view: The memory as writable bytes. Empty after `Client.unregister`.
+    """
+
+    view: memoryview
+
+
+def allocate_region(size: int) -> tuple[Region, SharedFile]:
+    if size < 1:
+        raise ValueError(f"region size must be positive, not {size}")
+    with open(os.memfd_create("akv-region", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "r+b", 0) as file:
+        file.truncate(size)
+        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        view, address, _ = pin_buffer(mmap.mmap(file.fileno(), size), True)
+        return Region(view), SharedFile(os.dup(file.fileno()), 0, address, size)
+
+
+def wrap_region(buffer: Buffer, fd: int | None) -> tuple[Region, SharedFile]:
+    owner, address, size = pin_buffer(buffer, True)
+    if not size:
+        raise ValueError("cannot register an empty buffer")
+    mapping = _find_mapping(address, size)
+    file = SharedFile(_open_mapped_file(mapping, fd), address - mapping.origin, address, size)
+    array: Any = (ctypes.c_ubyte * size).from_address(address)
+    array.owner = owner
+    return Region(memoryview(array).cast("B")), file
+
+
+@dataclass(frozen=True)
+class _Mapping:
+    device: int
+    inode: int
+    origin: int  # The address that corresponds to file offset 0.
+    path: str = field(compare=False)
+
+    def is_backed_by(self, file: int | str) -> bool:
+        status = os.stat(file)
+        return (status.st_dev, status.st_ino) == (self.device, self.inode)
+
+
+def _find_mapping(address: int, size: int) -> _Mapping:
+    # madvise and mbind split a mapping into several lines, which compare equal here.
+    found = set()
+    with open("/proc/self/maps", encoding="utf-8", errors="surrogateescape") as lines:
+        for line in lines:
+            bounds, permissions, offset, device, inode, *path = line.rstrip().split(maxsplit=5)
+            start, end = (int(bound, 16) for bound in bounds.split("-"))
+            if start < address + size and address < end:
+                if not permissions.endswith("s"):
+                    raise ValueError("buffer is private memory; map a file with MAP_SHARED or use allocate()")
+                device_id = os.makedev(*(int(number, 16) for number in device.split(":")))
+                found.add(_Mapping(device_id, int(inode), start - int(offset, 16), "".join(path)))
+    if len(found) != 1:
+        raise ValueError("buffer spans several mappings; register each one separately")
+    return found.pop()
+
+
+def _open_mapped_file(mapping: _Mapping, fd: int | None) -> int:
+    if fd is not None:
+        if not mapping.is_backed_by(fd):
+            raise ValueError(f"buffer is a mapping of {mapping.path}, not of descriptor {fd}")
+        return os.dup(fd)
+    # A memfd or an unlinked file can be reached only through a descriptor that is still open.
+    for path in (mapping.path, *(f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd"))):
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            if mapping.is_backed_by(path):
+                opened = os.open(path, os.O_RDWR)
+                if mapping.is_backed_by(opened):  # Another thread may have reused the descriptor number.
+                    return opened
+                os.close(opened)
+    raise ValueError(f"cannot open {mapping.path}, the file behind the buffer; pass fd= or use allocate()")

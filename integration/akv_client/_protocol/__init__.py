@@ -1,0 +1,1 @@
+"""Encoding of the wire protocol (docs/reference/protocol.md). No I/O."""

@@ -1,0 +1,106 @@
+"""The HELLO exchange: feature negotiation and mutual authentication."""
+
+from __future__ import annotations
+
+import hmac
+import struct
+from typing import NamedTuple
+
+from akv_client._protocol import wire
+from akv_client.config import ClientConfig
+from akv_client.errors import AuthenticationError, ProtocolError
+
+FEATURE_ARENA, FEATURE_REGIONS, FEATURE_PIDFD = 1, 2, 4
+NONCE_BYTES = 32
+
+_VERSION = 1
+_REQUEST = struct.Struct("<HHIQ32s32sH")
+_REPLY = struct.Struct("<H2xIQIIIIII8x32s")
+
+
+class Limits(NamedTuple):
+    """The features and limits that the gateway granted to a session."""
+
+    features: int
+    arena_bytes: int
+    max_regions: int
+    max_batch: int
+    credits: int
+    max_frame: int
+    max_value: int
+    max_entries: int
+
+
+def session_mac(label: bytes, secret: bytes, nonces: bytes, namespace: bytes) -> bytes:
+    return hmac.digest(secret, label + nonces + struct.pack("<H", len(namespace)) + namespace, "sha256")
+
+
+class Handshake:
+    """The client's side of one handshake."""
+
+    def __init__(self, config: ClientConfig, nonce: bytes) -> None:
+        self._config = config
+        self._namespace = config.namespace.encode()
+        self._nonce = nonce
+        self._client_mac = bytes(32)
+        self._server_mac: bytes | None = None
+        self._features = self._arena_bytes = 0
+        if config.host is None:
+            self._arena_bytes = config.arena_bytes
+            self._features = FEATURE_REGIONS | FEATURE_PIDFD | (FEATURE_ARENA if config.arena_bytes else 0)
+
+    def hello(self) -> bytes:
+        body = _REQUEST.pack(
+            _VERSION,
+            _VERSION,
+            self._features,
+            self._arena_bytes,
+            self._nonce,
+            self._client_mac,
+            len(self._namespace),
+        )
+        return wire.encode_frame(wire.HELLO, 0, body + self._namespace)
+
+    def receive(self, reply: wire.Reply) -> Limits | None:
+        """Return the session's limits, or None if `hello()` must be sent again to answer a challenge.
+
+        Raises:
+            ClientError: The handshake failed.
+        """
+        if reply.status == wire.AUTH_REQUIRED:
+            self._accept_challenge(reply.body)
+            return None
+        if reply.status == wire.AUTH_FAILED:
+            raise AuthenticationError(
+                f"gateway rejected namespace {self._config.namespace!r} ({reply.message}); "
+                "check the secret on both sides"
+            )
+        if refusal := reply.refusal(wire.HELLO):
+            raise refusal
+        wire.check_length(reply.body, _REPLY.size)
+        version, *fields, mac = _REPLY.unpack(reply.body)
+        if self._config.secret and not (self._server_mac and hmac.compare_digest(mac, self._server_mac)):
+            raise AuthenticationError(
+                "gateway did not prove that it knows the secret; check it on both sides"
+            )
+        limits = Limits(*fields)
+        if (
+            version != _VERSION
+            or limits.features & ~self._features
+            or bool(limits.features & FEATURE_ARENA) != bool(limits.arena_bytes)
+            or 0 in (limits.max_batch, limits.credits, limits.max_value, limits.max_entries)
+            or limits.max_frame < limits.max_value + limits.max_batch * wire.ENTRY_BYTES
+        ):
+            raise ProtocolError(f"invalid HELLO reply: version {version}, {limits}")
+        return limits
+
+    def _accept_challenge(self, server_nonce: memoryview) -> None:
+        secret = self._config.secret
+        if secret is None:
+            raise AuthenticationError(f"namespace {self._config.namespace!r} requires a secret; pass secret=")
+        if self._server_mac is not None:
+            raise ProtocolError("gateway sent a second authentication challenge")
+        wire.check_length(server_nonce, NONCE_BYTES)
+        nonces = self._nonce + server_nonce
+        self._client_mac = session_mac(b"akv-hello-1", secret, nonces, self._namespace)
+        self._server_mac = session_mac(b"akv-welcome-1", secret, nonces, self._namespace)

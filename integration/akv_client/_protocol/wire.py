@@ -1,0 +1,107 @@
+"""Frame layout, constants and key encoding."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from akv_client.errors import ProtocolError, RequestRefusedError
+from akv_client.values import Key
+
+# Opcodes.
+HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER, UNREGISTER = range(1, 11)
+REPLY = 0x8000
+RELEASED = 0x800B
+ERROR = 0xFFFF
+
+# Frame statuses.
+AUTH_REQUIRED = 2
+AUTH_FAILED = 3
+_REFUSALS = {
+    1: "BUSY",
+    4: "BAD_REQUEST",
+    5: "UNSUPPORTED",
+    6: "NO_MEMORY",
+    7: "NO_SUCH_REGION",
+    8: "SHUTTING_DOWN",
+}
+
+# Entry statuses that callers see as MISS or NOT_STORED.
+BAD_BUFFER = 4
+LATE = 6
+
+ARENA_REGION = 0
+INLINE_REGION = 0xFFFF
+
+KEY_BYTES = 32
+ENTRY_BYTES = 48
+MAX_PREFIX_KEYS = 65_536
+MAX_HELLO_BYTES = 4096
+MAX_TIMEOUT_MS = 0xFFFFFFFF
+
+MAGIC = b"AKV1"
+HEADER = struct.Struct("<4sIHHIQII")
+REGISTER_BODY = struct.Struct("<QQ")
+REPORT_BODY = struct.Struct("<QQ")
+REGION_ID = struct.Struct("<H6x")
+
+
+class Reply(NamedTuple):
+    opcode: int
+    status: int
+    entries: int
+    request_id: int
+    body: memoryview
+
+    @property
+    def message(self) -> str:
+        return str(self.body[:1024], "utf-8", "replace")
+
+    def refusal(self, request_opcode: int) -> RequestRefusedError | None:
+        """Return the gateway's refusal, if any. Raises ProtocolError for a mismatched reply."""
+        if self.opcode == request_opcode | REPLY and not self.status:
+            return None
+        if self.opcode in (request_opcode | REPLY, ERROR) and self.status in _REFUSALS:
+            return RequestRefusedError(f"gateway replied {_REFUSALS[self.status]}: {self.message}")
+        raise ProtocolError(f"opcode {request_opcode} got reply {self.opcode:#x} with status {self.status}")
+
+
+def encode_frame(
+    opcode: int,
+    request_id: int,
+    body: bytes = b"",
+    count: int = 0,
+    status: int = 0,
+    timeout_ms: int = 0,
+    prefix_count: int = 0,
+    inline_bytes: int = 0,
+) -> bytes:
+    """Encode a request. The caller sends `inline_bytes` of values after it."""
+    length = len(body) + inline_bytes
+    return HEADER.pack(MAGIC, length, opcode, status, count, request_id, timeout_ms, prefix_count) + body
+
+
+def check_length(body: memoryview, expected: int) -> None:
+    if len(body) != expected:
+        raise ProtocolError(f"reply body has {len(body)} bytes instead of {expected}")
+
+
+def encode_keys(keys: Iterable[Key]) -> bytes:
+    """Return the concatenated 32-byte wire keys."""
+    if isinstance(keys, (str, bytes)):
+        raise TypeError("expected a sequence of keys, not a single key")
+    return b"".join(
+        [key if type(key) is bytes and len(key) == KEY_BYTES else _encode_key(key) for key in keys]
+    )
+
+
+def _encode_key(key: Any) -> bytes:
+    try:
+        raw = key.encode() if isinstance(key, str) else bytes(memoryview(key))
+    except TypeError:
+        raise TypeError(f"a key must be bytes or str, not {type(key).__name__}") from None
+    if not raw:
+        raise ValueError("a key must not be empty")
+    return raw if len(raw) == KEY_BYTES else blake2b(raw, digest_size=KEY_BYTES).digest()

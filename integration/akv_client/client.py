@@ -1,0 +1,257 @@
+"""The blocking client, and the non-blocking calls that it shares with the asyncio client."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from akv_client._memory.buffers import PinnedValues
+from akv_client._memory.regions import Region, allocate_region, wrap_region
+from akv_client._transport.dispatcher import MAX_OPERATIONS, Dispatcher
+from akv_client._transport.mailbox import Mailbox
+from akv_client._transport.operations import Delete, Exists, MatchPrefix, Operation, Stats
+from akv_client._transport.transfers import Get, Put
+from akv_client.config import ClientConfig, check_timeout
+from akv_client.errors import ClientError, GatewayUnavailableError
+from akv_client.request import Completion, Request
+from akv_client.values import Buffer, GetResult, Key, Status, Value
+
+_T = TypeVar("_T")
+
+_clients: weakref.WeakSet[BaseClient] = weakref.WeakSet()
+
+
+def _close_clients_after_fork() -> None:
+    for client in _clients:
+        client._dispatcher.close_after_fork()
+        client._completions.close_after_fork()
+
+
+os.register_at_fork(after_in_child=_close_clients_after_fork)
+
+
+class BaseClient:
+    """The calls that never wait for the gateway. Construction starts connecting in the background."""
+
+    def __init__(self, config: ClientConfig) -> None:
+        self.config = config
+        self._completions: Mailbox[Completion] = Mailbox(capacity=2 * MAX_OPERATIONS)
+        self._dispatcher = Dispatcher(config)
+        weakref.finalize(self, self._dispatcher.stop).atexit = False
+        _clients.add(self)
+
+    @property
+    def connected(self) -> bool:
+        """True if the client has a session with a responsive gateway."""
+        return self._dispatcher.connected
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """A snapshot of this client's counts of sessions, failures and transfer paths."""
+        return self._dispatcher.diagnostics.counters.copy()
+
+    @property
+    def last_error(self) -> ClientError | None:
+        """The most recent gateway failure. Recovery does not clear it."""
+        return self._dispatcher.diagnostics.last_error
+
+    def allocate(self, size: int) -> Region:
+        """Create `size` bytes of zeroed shared memory and register it. See `register`."""
+        return self._dispatcher.add_region(*allocate_region(size))
+
+    def register(self, buffer: Buffer, fd: int | None = None) -> Region:
+        """Let cards access existing shared memory directly, in this session and all later ones.
+
+        Later calls recognise buffers inside the region by address. If the gateway refuses the region, they
+        are copied instead, and the refusal is logged and counted.
+
+        Args:
+            buffer: All or part of a `MAP_SHARED` mapping of a memfd, tmpfs or hugetlbfs file. The file must
+                not shrink while it is registered.
+            fd: A descriptor of that file, which is duplicated. By default it is found through `/proc/self`.
+
+        Returns:
+            A handle for `unregister`.
+
+        Raises:
+            ValueError: The buffer is not a writable shared mapping of one file, or the file cannot be found.
+        """
+        return self._dispatcher.add_region(*wrap_region(buffer, fd))
+
+    def unregister(self, region: Region) -> None:
+        """Stop using a region for new transfers. Earlier requests keep their buffers until released."""
+        self._dispatcher.remove_region(region)
+        region.view = memoryview(b"")
+
+    def is_busy(self, buffer: Value) -> bool:
+        """Return True if a card may still access part of `buffer` for a failed or cancelled transfer."""
+        return self._dispatcher.quarantine.overlaps(PinnedValues([buffer], writable=False).spans(0))
+
+    def submit_match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Request[int]:
+        """Start `match_prefix` without blocking."""
+        return self._submit(MatchPrefix(keys, self._timeout(timeout)))
+
+    def submit_exists(self, keys: Sequence[Key], *, timeout: float | None = None) -> Request[list[bool]]:
+        """Start `exists` without blocking."""
+        return self._submit(Exists(keys, self._timeout(timeout)))
+
+    def submit_get(
+        self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
+    ) -> Request[list[GetResult]]:
+        """Start `get` without blocking. Do not reuse the buffers until the request is released."""
+        return self._submit(Get(keys, buffers, self._timeout(timeout)))
+
+    def submit_put(
+        self,
+        keys: Sequence[Key],
+        buffers: Sequence[Value],
+        prefix: Sequence[Key] = (),
+        *,
+        timeout: float | None = None,
+    ) -> Request[list[Status]]:
+        """Start `put` without blocking. Do not modify the buffers until the request is released."""
+        return self._submit(Put(keys, buffers, prefix, self._timeout(timeout)))
+
+    def fileno(self) -> int:
+        """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""
+        return self._completions.fd
+
+    def poll(self) -> list[Completion]:
+        """Return the completions of submitted requests since the last poll. The newest 8,192 are kept."""
+        with self._completions.lock:
+            return self._completions.drain()
+
+    def _timeout(self, timeout: float | None) -> float:
+        return self.config.timeout if timeout is None else check_timeout(timeout)
+
+    def _submit(self, operation: Operation[_T]) -> Request[_T]:
+        request = Request(self._dispatcher, operation)
+
+        def post_completion() -> None:
+            self._dispatcher.diagnostics.counters["completions_dropped"] += self._completions.full
+            self._completions.put(Completion(request, request.released))
+
+        operation.listener = post_completion
+        self._dispatcher.submit(operation)
+        return request
+
+    def _wait_for_first_attempt(self) -> None:
+        self._dispatcher.first_attempt.wait(2 * self.config.connect_timeout)
+        if self.config.strict and not self.connected:
+            self._close()
+            raise self.last_error or GatewayUnavailableError(f"cannot reach gateway at {self.config.address}")
+
+    def _close(self) -> None:
+        self._dispatcher.stop()
+        self._dispatcher.join()
+        self._completions.close()
+
+
+class Client(BaseClient):
+    """A thread-safe connection to a gateway, created by `connect`. As a context manager it closes on exit.
+
+    Every `timeout` is in seconds and defaults to the client's. A call that reaches it returns the work that
+    finished. Gateway failures are reported as misses, or raised as `ClientError` by a strict client.
+    """
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Cancel pending requests, wait up to a second for their buffers to be released, and disconnect."""
+        self._close()
+
+    def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
+        """Return the number of leading keys that are stored, given a prompt's block hashes in order."""
+        return self._call(MatchPrefix(keys, self._timeout(timeout)))
+
+    def exists(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
+        """Return, per key, True if it is stored."""
+        return self._call(Exists(keys, self._timeout(timeout)))
+
+    def get(
+        self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
+    ) -> list[GetResult]:
+        """Read blocks into the caller's buffers.
+
+        Args:
+            keys: Block hashes in prompt order.
+            buffers: Per key, a writable buffer or CPU tensor, or a list of them to fill in order.
+            timeout: Seconds to wait. Blocks that have not arrived by then are misses.
+
+        Returns:
+            One result per key, with its status and its length in bytes. After a miss the buffer's contents
+            are undefined, and a buffer in a region must not be reused while `is_busy`.
+
+        Raises:
+            ValueError: The sequences differ in length, or a buffer is empty, read-only or not contiguous.
+            TypeError: A key or buffer has an unsupported type.
+        """
+        return self._call(Get(keys, buffers, self._timeout(timeout)))
+
+    def put(
+        self,
+        keys: Sequence[Key],
+        buffers: Sequence[Value],
+        prefix: Sequence[Key] = (),
+        *,
+        timeout: float | None = None,
+    ) -> list[Status]:
+        """Store blocks.
+
+        Args:
+            keys: Block hashes in prompt order.
+            buffers: Per key, a buffer or CPU tensor, or a list of them to concatenate.
+            prefix: All keys of the prompt before `keys`. The gateway uses them to keep a chat on one card.
+            timeout: Seconds to wait. Blocks that are not confirmed by then are NOT_STORED.
+
+        Returns:
+            One status per key. After NOT_STORED, a buffer in a region must not be modified while `is_busy`.
+
+        Raises:
+            ValueError: `keys` and `buffers` differ in length, or a buffer is empty or not contiguous.
+            TypeError: A key or buffer has an unsupported type.
+        """
+        return self._call(Put(keys, buffers, prefix, self._timeout(timeout)))
+
+    def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
+        """Delete blocks and return, per key, True if every card confirmed that it is gone."""
+        return self._call(Delete(keys, self._timeout(timeout)))
+
+    def stats(self, *, timeout: float | None = None) -> dict[str, int]:
+        """Return the gateway's counters over all clients, or an empty dict if it is unavailable."""
+        return self._call(Stats(self._timeout(timeout)))
+
+    def _call(self, operation: Operation[_T]) -> _T:
+        try:
+            self._dispatcher.submit(operation)
+            self._dispatcher.wait(operation)
+        except BaseException:  # Raised by a signal handler, such as KeyboardInterrupt.
+            self._dispatcher.abandon(operation)
+            raise
+        return self._dispatcher.result(operation)
+
+
+def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **options: Any) -> Client:
+    """Create a client and wait for its first connection attempt.
+
+    Args:
+        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
+        namespace: Key space. Clients share blocks only within a namespace.
+        **options: Other fields of `ClientConfig`.
+
+    Returns:
+        The client. If the gateway is absent, calls miss while the client reconnects in the background.
+
+    Raises:
+        ValueError: An option is invalid.
+        ClientError: The attempt failed and `strict` is set.
+    """
+    client = Client(ClientConfig(socket=socket, namespace=namespace, **options))
+    client._wait_for_first_attempt()
+    return client

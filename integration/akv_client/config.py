@@ -1,0 +1,71 @@
+"""Client settings."""
+
+from __future__ import annotations
+
+import math
+import os
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+
+_DEFAULT_SOCKET = "/run/akv/gateway.sock"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientConfig:
+    """The options of `connect`. Invalid values raise ValueError.
+
+    Attributes:
+        namespace: Key space, 1 to 128 bytes of UTF-8.
+        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
+        host: IP address or `localhost`, to use TCP instead. Names are rejected because DNS can block.
+        port: TCP port.
+        secret: The namespace's 32-byte secret, if it has one.
+        timeout: Default timeout of a call in seconds.
+        arena_bytes: Shared memory to request for staging buffers that are not in a region.
+        strict: Raise `ClientError` on gateway failures instead of reporting misses.
+        connect_timeout: Seconds allowed for one connection attempt, including the handshake.
+        unresponsive_timeout: Seconds after a missed reply until a silent connection is replaced.
+    """
+
+    namespace: str
+    socket: str | os.PathLike[str] | None = None
+    host: str | None = None
+    port: int = 5557
+    secret: bytes | None = field(default=None, repr=False)
+    timeout: float = 6.0
+    arena_bytes: int = 256 << 20
+    strict: bool = False
+    connect_timeout: float = 5.0
+    unresponsive_timeout: float = 10.0
+
+    def __post_init__(self) -> None:
+        if not 1 <= len(self.namespace.encode()) <= 128 or "\0" in self.namespace:
+            raise ValueError(f"namespace must be 1 to 128 bytes without NUL, not {self.namespace!r}")
+        if self.secret is not None and (not isinstance(self.secret, bytes) or len(self.secret) != 32):
+            raise ValueError("secret must be a bytes object of length 32")
+        if self.socket is not None and self.host is not None:
+            raise ValueError("pass either socket or host, not both")
+        if self.host is not None and self.host != "localhost":
+            try:
+                ip_address(self.host)
+            except ValueError:
+                raise ValueError(f"host must be an IP address or localhost, not {self.host!r}") from None
+        if not 1 <= self.port <= 65535:
+            raise ValueError(f"port must be between 1 and 65535, not {self.port}")
+        if not isinstance(self.arena_bytes, int) or not 0 <= self.arena_bytes < 1 << 63:
+            raise ValueError(f"arena_bytes must be a non-negative integer, not {self.arena_bytes}")
+        for name in ("timeout", "connect_timeout", "unresponsive_timeout"):
+            check_timeout(getattr(self, name), name)
+
+    @property
+    def address(self) -> str | tuple[str, int]:
+        """The socket path, or the IP address and port."""
+        if self.host is not None:
+            return "127.0.0.1" if self.host == "localhost" else self.host, self.port
+        return os.fspath(self.socket or os.environ.get("AKV_GATEWAY_SOCKET") or _DEFAULT_SOCKET)
+
+
+def check_timeout(seconds: float, name: str = "timeout") -> float:
+    if not 0 < seconds < math.inf:
+        raise ValueError(f"{name} must be a positive, finite number of seconds, not {seconds}")
+    return seconds

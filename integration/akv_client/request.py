@@ -1,0 +1,53 @@
+"""Handles for non-blocking calls."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from akv_client._transport.dispatcher import Dispatcher
+from akv_client._transport.operations import Operation
+
+_T = TypeVar("_T")
+
+
+class Request(Generic[_T]):
+    """A call started by a `submit_*` method. It makes progress and times out without being polled."""
+
+    def __init__(self, dispatcher: Dispatcher, operation: Operation[_T]) -> None:
+        self._dispatcher = dispatcher
+        self._operation = operation
+
+    @property
+    def done(self) -> bool:
+        """True once `result` returns without blocking."""
+        return self._operation.done
+
+    @property
+    def released(self) -> bool:
+        """True once all buffers may be reused. It lags `done` only for failed transfers in a region."""
+        return self._operation.released
+
+    def result(self) -> _T:
+        """Wait until the request is done, at most for its timeout, and return the blocking call's result.
+
+        Raises:
+            ClientError: The client is strict and the gateway failed.
+        """
+        return self._dispatcher.result(self._operation)
+
+    def cancel(self) -> None:
+        """Finish promptly with the results it has. Its buffers are in use until `released`."""
+        if not self.done:
+            self._dispatcher.cancel(self._operation)
+
+
+class Completion(NamedTuple):
+    """An event returned by `Client.poll`.
+
+    Attributes:
+        request: A request that is done.
+        released: True if its buffers may be reused. Otherwise a second completion follows when they may.
+    """
+
+    request: Request[Any]
+    released: bool

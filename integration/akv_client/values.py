@@ -1,0 +1,38 @@
+"""Argument and result types of the client's calls."""
+
+from enum import IntEnum
+from typing import Any, NamedTuple, TypeAlias
+
+Key: TypeAlias = bytes | str
+"""A block hash. Strings are encoded as UTF-8, and any length other than 32 bytes is hashed to 32."""
+
+Buffer: TypeAlias = Any
+"""A contiguous CPU tensor or object with the buffer protocol. Python 3.10 has no static type for these."""
+
+Value: TypeAlias = Buffer | list[Buffer] | tuple[Buffer, ...]
+"""A contiguous buffer or CPU tensor, or a list of them that is stored as their concatenation."""
+
+
+class Status(IntEnum):
+    """Outcome of reading or writing one key.
+
+    Attributes:
+        OK: The value was read or stored.
+        MISS: No valid value arrived in time.
+        NOT_STORED: The write failed or was not confirmed in time.
+        TOO_LARGE: The value exceeds the gateway's `max_value_size`.
+        TOO_SMALL: The buffer is shorter than the stored value.
+    """
+
+    OK = 0
+    MISS = 1
+    NOT_STORED = 2
+    TOO_LARGE = 3
+    TOO_SMALL = 5
+
+
+class GetResult(NamedTuple):
+    """Outcome of reading one key. `length` is the value's size in bytes for OK and TOO_SMALL, otherwise 0."""
+
+    status: Status
+    length: int
