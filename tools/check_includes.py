@@ -1,70 +1,67 @@
-"""Check the direction of #include between the folders of dataplane/core.
+"""Enforce one-way #include dependencies between the folders of dataplane/core.
 
 Usage: check_includes.py [CORE_DIR]
 
-Each folder may include itself and the folders before it in ORDER; softcard is a program of its own that
-shares nothing with the gateway's side but the protocol, so it may include base and nvme alone, and nobody
-includes softcard. probe, which measures the initiator alone, may include that and what it stands on. client
-is built into the engines' environment and includes base alone.
-Prints one line per violation; exit code 1 when there is any.
+Prints one line per violation and exits with status 1 if there are any.
 """
 
 import re
 import sys
 from collections.abc import Iterator
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
-ORDER = ("base", "nvme", "fabric", "card", "kv", "arena", "gateway", "python")
-ALLOWED: dict[str, frozenset[str]] = {
-    **{part: frozenset(ORDER[: index + 1]) for index, part in enumerate(ORDER)},
-    "softcard": frozenset({"softcard", "base", "nvme"}),
-    "probe": frozenset({"probe", "base", "nvme", "fabric"}),
-    "client": frozenset({"client", "base"}),
-}
-INCLUDE = re.compile(r'^\s*#\s*include\s*([<"])([^">]+)[">]')
+# In each stack, a folder may include itself and the folders before it. A folder's entry covers only the
+# files directly in it. The software card shares just base/ and nvme/ with the initiator that it is tested
+# against, and its store and transport are independent of each other.
+STACKS = (
+    "base nvme fabric card kv arena"
+    " gateway/protocol gateway/cache gateway/io gateway/placement gateway/session gateway python",
+    "base nvme fabric probe",
+    "base nvme softcard/common softcard/store softcard/target softcard/cli",
+    "base nvme softcard/common softcard/transport softcard/target softcard/cli",
+)
+INCLUDE = re.compile(r'\s*#\s*include\s*([<"])([^">]+)[">]')
 SUFFIXES = {".hpp", ".cpp", ".h", ".cc", ".ipp"}
 
 
-def included_parts(text: str) -> Iterator[tuple[int, str, str]]:
-    """(line number, path as written, part) of every include that names a path of this tree."""
+def allowed_folders(folder: str) -> set[str]:
+    """Return the folders that `folder` may include, or an empty set if it is not in STACKS."""
+    stacks = [stack for stack in map(str.split, STACKS) if folder in stack]
+    return {lower for stack in stacks for lower in stack[: stack.index(folder) + 1]}
+
+
+def project_includes(text: str) -> Iterator[tuple[int, PurePosixPath]]:
+    """Yield (line number, path) for each include, except system headers and bare file names."""
     for number, line in enumerate(text.splitlines(), start=1):
         match = INCLUDE.match(line)
-        if match is None:
+        if match is None or "/" not in match[2]:
             continue
-        quote, path = match.groups()
-        part, separator, _ = path.partition("/")
-        if separator and (quote == '"' or part in ALLOWED):
-            yield number, path, part
-
-
-def violations_in(path: Path, part: str) -> Iterator[str]:
-    """One sentence for each include of `path` that `part` may not have."""
-    for number, included, other in included_parts(path.read_text(encoding="utf-8")):
-        if other not in ALLOWED:
-            yield f'{path}:{number}: "{included}" does not begin with a folder of dataplane/core'
-        elif other not in ALLOWED[part]:
-            may = ", ".join(sorted(ALLOWED[part]))
-            yield f'{path}:{number}: {part}/ includes "{included}", but may include only {may}'
+        header = PurePosixPath(match[2])
+        if match[1] == '"' or allowed_folders(str(header.parent)):
+            yield number, header
 
 
 def violations(core: Path) -> Iterator[str]:
-    """Every violation below `core`, folders that this table does not know included."""
+    """Yield a message for each forbidden include and each source file in an unknown folder."""
     for path in sorted(core.rglob("*")):
         if path.suffix not in SUFFIXES:
             continue
-        part = path.relative_to(core).parts[0]
-        if part in ALLOWED:
-            yield from violations_in(path, part)
-        else:
-            yield f"{path}: add {part}/ to the table in tools/check_includes.py"
+        folder = path.parent.relative_to(core).as_posix()
+        allowed = allowed_folders(folder)
+        if not allowed:
+            yield f"{path}: add {folder}/ to STACKS in tools/check_includes.py"
+            continue
+        for number, header in project_includes(path.read_text(encoding="utf-8")):
+            if str(header.parent) not in allowed:
+                choices = ", ".join(sorted(allowed))
+                yield f'{path}:{number}: {folder}/ includes "{header}", but may include only {choices}'
 
 
 def main() -> int:
-    """Check the tree that the command line names, this project's by default."""
+    """Check the directory given on the command line, or dataplane/core."""
     default = Path(__file__).resolve().parent.parent / "dataplane/core"
-    core = Path(sys.argv[1]) if len(sys.argv) > 1 else default
-    found = list(violations(core))
-    print("\n".join(found) if found else f"C++ includes: every folder of {core.name}/ keeps its direction")
+    found = list(violations(Path(sys.argv[1]) if len(sys.argv) > 1 else default))
+    print("\n".join(found) if found else "C++ includes: no layering violations")
     return 1 if found else 0
 
 

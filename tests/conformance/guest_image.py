@@ -1,7 +1,4 @@
-"""A Linux kernel and a first file system for a guest, from Debian packages that are unpacked, not installed.
-
-Everything lands in one cache folder and is made again only when a part of it changed.
-"""
+"""Builds and caches a guest kernel and initramfs from Debian packages, without installing them."""
 
 from __future__ import annotations
 
@@ -23,20 +20,20 @@ DIRECTORY, REGULAR = 0o040755, 0o100755
 
 
 class LabError(Exception):
-    """The lab can't run here; the text says what is missing and what to do."""
+    """A prerequisite is missing or the guest failed."""
 
 
 @dataclass(frozen=True)
 class GuestImage:
-    """What QEMU boots."""
+    """A kernel and initramfs for QEMU."""
 
-    release: str  # the kernel's, as `uname -r`
+    release: str  # as in `uname -r`
     kernel: Path
     initrd: Path
 
 
 def make_image(cache: Path, modules: Iterable[str], init: str) -> GuestImage:
-    """A kernel and an initrd that loads `modules` in order and runs `init` (a busybox shell script)."""
+    """Build an image with `modules`, their dependencies and the BusyBox script `init`."""
     cache.mkdir(parents=True, exist_ok=True)
     kernel_root = _unpacked(cache, _kernel_package())
     busybox = _find(_unpacked(cache, "busybox-static"), "busybox")
@@ -56,31 +53,31 @@ def make_image(cache: Path, modules: Iterable[str], init: str) -> GuestImage:
 
 
 def _run(command: list[str], cwd: Path | None = None) -> str:
-    """Standard output of a command, or a LabError with its last words."""
+    """Return a command's stdout, or raise LabError with the end of its stderr."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, cwd=cwd, capture_output=True, text=True, timeout=DOWNLOAD_SECONDS, check=False
         )
     except FileNotFoundError as missing:
         raise LabError(f"there is no {command[0]}: the lab needs Debian's package tools") from missing
     except subprocess.TimeoutExpired as late:
         raise LabError(f"{' '.join(command)} took longer than {DOWNLOAD_SECONDS} s") from late
-    if done.returncode != 0:
-        raise LabError(f"{' '.join(command)} failed: {done.stderr.strip()[-400:]}")
-    return done.stdout
+    if result.returncode != 0:
+        raise LabError(f"{' '.join(command)} failed: {result.stderr.strip()[-400:]}")
+    return result.stdout
 
 
 def _kernel_package() -> str:
-    """The package that Debian's linux-image-amd64 stands for."""
+    """Resolve the linux-image-amd64 metapackage."""
     listing = _run(["apt-cache", "depends", "linux-image-amd64"])
     found = re.search(r"Depends: (linux-image-\d\S*)", listing)
     if found is None:
-        raise LabError("apt knows no linux-image-amd64: run apt-get update (as root) and try again")
+        raise LabError("apt cannot find linux-image-amd64: run apt-get update (as root) and try again")
     return found.group(1)
 
 
 def _unpacked(cache: Path, package: str) -> Path:
-    """The files of a Debian package, downloaded once."""
+    """Download and extract a package unless it is cached, and return its directory."""
     root = cache / package
     if root.exists():
         return root
@@ -88,7 +85,7 @@ def _unpacked(cache: Path, package: str) -> Path:
     new = cache / f"{package}.new"
     shutil.rmtree(new, ignore_errors=True)
     (new / "deb").mkdir(parents=True)
-    # As root, apt downloads as another user, who may not write here: it says so and goes on as root.
+    # As root, apt may print a harmless warning about its sandbox user.
     _run(["apt-get", "download", package], cwd=new / "deb")
     for archive in (new / "deb").glob("*.deb"):
         _run(["dpkg-deb", "-x", str(archive), str(new)])
@@ -112,7 +109,7 @@ def _modules_root(kernel_root: Path) -> Path:
 
 
 def _boot_file(cache: Path, packed: Path) -> Path:
-    """The bare kernel out of the packed one: an emulated machine takes long to unpack it by itself."""
+    """Extract the ELF kernel from vmlinuz, because decompression is slow under emulation."""
     bare = cache / f"{packed.name}.elf"
     if bare.exists():
         return bare
@@ -131,7 +128,7 @@ def _boot_file(cache: Path, packed: Path) -> Path:
 
 
 def _with_dependencies(tree: Path, wanted: Iterable[str]) -> list[tuple[str, bytes]]:
-    """Module files in the order in which they can be loaded."""
+    """Return (name, content) of the modules and their dependencies, in load order."""
     paths = {_module_name(path): path for path in tree.rglob("*.ko*")}
     order: dict[str, bytes] = {}
 
@@ -162,7 +159,7 @@ def _module_bytes(path: Path) -> bytes:
 
 
 def _cpio(files: dict[str, bytes]) -> bytes:
-    """An archive of the kernel's "newc" form, with the folders that `files` lie in."""
+    """Build a "newc" cpio archive, including parent directories."""
     folders = sorted({str(parent) for name in files for parent in Path(name).parents} - {"."})
     entries = [(folder, DIRECTORY, b"") for folder in folders]
     entries += [(name, REGULAR, content) for name, content in files.items()]
@@ -179,7 +176,7 @@ def _padded(content: bytes) -> bytes:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Whole or not at all: an interrupted run leaves nothing that looks finished."""
+    """Write a file atomically."""
     new = path.with_suffix(".new")
     new.write_bytes(content)
     new.rename(path)

@@ -1,7 +1,7 @@
-"""Run by `make lab`: our initiator against Linux nvmet in a virtual machine; writes the table of results.
+"""Runs the initiator against Linux nvmet in QEMU and writes linux-nvmet.md (`make lab`).
 
-A target that runs elsewhere is used when AKV_LAB_TRADDR, AKV_LAB_TRSVCID, AKV_LAB_NQN and AKV_LAB_SERIAL name
-it; then only the cases that need no hand on the target are run, and no table is written.
+To use an external target, set AKV_LAB_TRADDR, AKV_LAB_TRSVCID, AKV_LAB_NQN and AKV_LAB_SERIAL. Tests that
+reconfigure the target are then skipped and no report is written.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from typing import Any
 
 from tests.conformance.guest_image import LabError
 from tests.conformance.nvmet_guest import NvmetGuest
+from tests.support.paths import REPO_ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = ROOT / "build" / "asan" / "tests" / "native" / "lab_tests"
+PROGRAM = REPO_ROOT / "build" / "asan" / "tests" / "native" / "lab_tests"
 TABLE = Path(__file__).with_name("linux-nvmet.md")
-ELSEWHERE = ("AKV_LAB_TRADDR", "AKV_LAB_TRSVCID", "AKV_LAB_NQN", "AKV_LAB_SERIAL")
-NEEDS_THE_GUEST = "-BlockRestart.*:Namespace.*:Hung.*:ConnectRefused.AHost*:CardLab.*"
+TARGET_VARIABLES = ("AKV_LAB_TRADDR", "AKV_LAB_TRSVCID", "AKV_LAB_NQN", "AKV_LAB_SERIAL")
+EXCLUDE_GUEST_TESTS = "-BlockRestart.*:Namespace.*:Hung.*:ConnectRefused.DisallowedHost"
 RUN_SECONDS = 1800
 
 
 @dataclass(frozen=True)
 class Row:
-    """One case and what was seen."""
+    """One test case in the report."""
 
     group: str
     case: str
@@ -37,16 +37,16 @@ class Row:
     failed: bool
 
     def line(self) -> str:
-        """As a line of a Markdown table."""
+        """Format as a Markdown table row."""
         cells = (self.group, self.case, f"FAILED: {self.seen}" if self.failed else self.seen)
         return "| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |"
 
 
 def main(arguments: list[str]) -> int:
-    """Exit code 0 when every case holds; 2 when the lab can't run here."""
+    """Return the tests' exit code, or 2 if a prerequisite is missing."""
     try:
-        if all(os.environ.get(name) for name in ELSEWHERE):
-            return run_tests({}, [f"--gtest_filter={NEEDS_THE_GUEST}", *arguments])
+        if all(os.environ.get(name) for name in TARGET_VARIABLES):
+            return run_tests({}, [f"--gtest_filter={EXCLUDE_GUEST_TESTS}", *arguments])
         return with_guest(arguments)
     except LabError as error:
         print(f"lab: {error}", file=sys.stderr)
@@ -54,26 +54,24 @@ def main(arguments: list[str]) -> int:
 
 
 def with_guest(arguments: list[str]) -> int:
-    """Boot, test, and write the table when all cases were run."""
+    """Boot the guest and run the tests. Write the report unless they were filtered."""
     with tempfile.TemporaryDirectory(prefix="akv-lab-") as folder:
         results = Path(folder) / "results.json"
-        guest = NvmetGuest(ROOT / "build" / "lab", Path(folder))
+        guest = NvmetGuest(REPO_ROOT / "build" / "lab", Path(folder))
         print(f"lab: booting Linux {guest.image.release}", flush=True)
         with guest:
             code = run_tests(guest.environment(), [f"--gtest_output=json:{results}", *arguments])
         if not results.exists():
-            raise LabError(
-                f"the tests ended without a report (exit code {code}); what they said last is above"
-            )
+            raise LabError(f"the tests ended without a report (exit code {code}); see their output above")
         rows = list(read_rows(json.loads(results.read_text())))
     if not arguments:
         TABLE.write_text(table(rows, short_release(guest.image.release)))
-        print(f"lab: {len(rows)} cases in {TABLE.relative_to(ROOT)}")
+        print(f"lab: {len(rows)} cases in {TABLE.relative_to(REPO_ROOT)}")
     return code
 
 
 def run_tests(environment: dict[str, str], arguments: list[str]) -> int:
-    """The native tests' exit code."""
+    """Run lab_tests and return its exit code."""
     command = [str(PROGRAM), *arguments]
     return subprocess.run(
         command, env={**os.environ, **environment}, timeout=RUN_SECONDS, check=False
@@ -81,7 +79,7 @@ def run_tests(environment: dict[str, str], arguments: list[str]) -> int:
 
 
 def read_rows(report: dict[str, Any]) -> Iterator[Row]:
-    """The tests that say which case they are, in the order in which they ran."""
+    """Yield a row for each test in the GoogleTest report that has a "case" property."""
     for suite in report["testsuites"]:
         for test in suite["testsuite"]:
             if "case" in test:
@@ -90,22 +88,22 @@ def read_rows(report: dict[str, Any]) -> Iterator[Row]:
 
 
 def group_of(suite: str) -> str:
-    """`Cut/Wire` and `BlockIo` in words: the folder of parameters says more than the test's class."""
+    """Turn a suite name into a label: `Cut/Wire` becomes "cut" and `BlockIo` "block io"."""
     name = suite.split("/", maxsplit=1)[0]
     return "".join(f" {letter.lower()}" if letter.isupper() else letter for letter in name).strip()
 
 
 def short_release(release: str) -> str:
-    """`6.1.0-57-amd64` is Linux 6.1 to a reader."""
+    """Shorten `6.1.0-57-amd64` to `6.1`."""
     return ".".join(release.split(".")[:2])
 
 
 def table(rows: list[Row], release: str) -> str:
-    """The whole page."""
+    """Render the Markdown report."""
     head = f"""# The initiator against Linux {release} nvmet
 
-Written by `make lab`: Debian's kernel in a virtual machine, our initiator under AddressSanitizer.
-Statuses are the target's.
+Generated by `make lab`, with Debian's kernel in QEMU as the target. Do not edit.
+NVMe statuses are those that the target returned.
 
 | group | case | result |
 | --- | --- | --- |

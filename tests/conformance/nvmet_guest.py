@@ -19,7 +19,7 @@ SERIAL = "AKVLAB01"
 DISK_MEGABYTES = 64
 MEMORY_MEGABYTES = 1024
 BOOT_SECONDS = 300.0
-# In the order of loading; what they depend on comes by itself.
+# In load order. Dependencies are added automatically.
 MODULES = (
     "virtio_pci",
     "virtio_net",
@@ -33,7 +33,7 @@ MODULES = (
 
 
 class NvmetGuest:
-    """A context manager: inside it the target serves; at its end the machine is gone."""
+    """Context manager that boots the guest, waits for nvmet and kills QEMU on exit."""
 
     def __init__(self, cache: Path, run_dir: Path) -> None:
         if shutil.which("qemu-system-x86_64") is None:
@@ -48,13 +48,13 @@ class NvmetGuest:
 
     @property
     def pid(self) -> int:
-        """Of the machine: it can be suspended."""
+        """QEMU's process ID, for tests that suspend the target."""
         if self._machine is None:
             raise LabError("the guest is not running")
         return self._machine.pid
 
     def environment(self) -> dict[str, str]:
-        """How the native tests find target and guest."""
+        """Return the environment variables that lab_tests reads."""
         return {
             "AKV_LAB_TRADDR": "127.0.0.1",
             "AKV_LAB_TRSVCID": str(self.port),
@@ -72,18 +72,18 @@ class NvmetGuest:
         try:
             self._wait_until_ready()
         except BaseException:
-            self._end()
+            self._kill()
             raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._end()
+        self._kill()
 
     def _command(self) -> list[str]:
         settings = f"lab.nqn={NQN} lab.serial={SERIAL} lab.megabytes={DISK_MEGABYTES}"
-        # QEMU emulates "rep movsb" byte by byte, so the guest is not told that it is fast.
+        # Disable ERMS and FSRM, because QEMU emulates "rep movsb" one byte at a time.
         return [
             "qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", "max,-erms,-fsrm",
             "-m", str(MEMORY_MEGABYTES), "-smp", "1", "-nodefaults", "-display", "none", "-no-reboot",
@@ -100,9 +100,9 @@ class NvmetGuest:
         while "GUEST READY" not in self._console_text():
             failed = self._machine is None or self._machine.poll() is not None
             if failed or "GUEST FAILED" in self._console_text():
-                raise LabError(f"the guest did not start: {self._last_words()}")
+                raise LabError(f"the guest did not start: {self._log_tail()}")
             if time.monotonic() > end:
-                raise LabError(f"the guest was not ready within {BOOT_SECONDS:.0f} s: {self._last_words()}")
+                raise LabError(f"the guest was not ready within {BOOT_SECONDS:.0f} s: {self._log_tail()}")
             time.sleep(0.1)
 
     def _console_text(self) -> str:
@@ -110,11 +110,11 @@ class NvmetGuest:
             return self._console.read_text(errors="replace")
         return ""
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         text = self._errors.read_text(errors="replace") + self._console_text()
-        return " | ".join(text.split("\n")[-6:]) or "it said nothing"
+        return " | ".join(text.split("\n")[-6:]) or "no output"
 
-    def _end(self) -> None:
+    def _kill(self) -> None:
         if self._machine is None or self._machine.poll() is not None:
             return
         os.kill(self._machine.pid, signal.SIGCONT)  # a test may have suspended it

@@ -85,11 +85,11 @@ class Pair:
         def named() -> bool:
             self.hits(self.bad.serial)
             status = self.status(self.bad)
-            return status.trouble == trouble and told in status.last_error
+            return status.fault == trouble and told in status.last_error
 
         wait_until(named, f"the card's trouble is {trouble!r}: {told!r}", 60)
         assert self.hits(self.well.serial) == BLOCKS
-        assert self.status(self.well).trouble in {"", "slow"}
+        assert self.status(self.well).fault in {"", "slow"}
 
     def strike(self) -> None:
         """GETs of the bad card's blocks until the fault has struck; the other card answers all the while."""
@@ -128,7 +128,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         ("drop", "reset", "Connection reset by peer"),
         ("half-close", "closed", "the target closed the connection"),
         ("wrong-id", "wrong-id", "no outstanding command has id"),
-        ("hang", "hung", "commands in a row passed their deadline of 1000 ms"),
+        ("hang", "hung", "consecutive commands timed out after 1000 ms"),
     ],
 )
 def test_a_card_that_leaves_service_says_why(pair: Pair, fault: str, trouble: str, told: str) -> None:

@@ -1,7 +1,4 @@
-"""A tiny NVMe/TCP initiator in plain Python, written from the specification and not from the product's code.
-
-It is the second opinion in tests of the software card: slow, strict, one command at a time.
-"""
+"""A strict, minimal NVMe/TCP initiator, written from the specification independently of the C++ code."""
 
 from __future__ import annotations
 
@@ -23,6 +20,7 @@ from tests.support.nvme_wire import (
     Wire,
 )
 
+STORE, RETRIEVE, LIST, DELETE, EXIST = 0x01, 0x02, 0x06, 0x10, 0x14
 IN_CAPSULE, TRANSPORT = 0x01, 0x5A
 HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:5f0c9e2e-3b1f-4b39-9c39-4f2c0b7d6a11"
 HOST_ID = bytes(range(16))
@@ -51,7 +49,7 @@ def sqe(
 
 @dataclass(frozen=True)
 class Completion:
-    """`status` without phase, `code` = SCT and SC without DNR; `data` of all C2HData PDUs."""
+    """A CQE and its C2H data. `status` omits the phase bit, and `code` is only SCT and SC."""
 
     status: int
     result: int
@@ -64,15 +62,15 @@ class Completion:
 
 
 class Queue:
-    """One queue pair; commands one at a time unless `submit` and `complete` are used apart."""
+    """A synchronous queue pair. Use `submit` and `complete` to pipeline commands."""
 
     def __init__(self, address: tuple[str, int], options: Options | None = None) -> None:
         self.wire = Wire(address, options)
-        self.wire.greet()
+        self.wire.handshake()
         self._next_cid = 1
         self._data: dict[int, bytes] = {}
         self._received: dict[int, bytearray] = {}
-        self.answered: set[int] = set()  # command ids of all completions so far
+        self.completed: set[int] = set()  # command ids of all completions so far
 
     def __enter__(self) -> Queue:
         return self
@@ -83,7 +81,7 @@ class Queue:
         self.wire.close()
 
     def submit(self, entry: bytes, data: bytes = b"", in_capsule: bool = True) -> int:
-        """Send a command and give its id. Data that is not sent in the capsule goes out when R2T asks."""
+        """Send a command and return its CID. Unless `in_capsule`, data is sent on R2T."""
         cid = self._next_cid
         self._next_cid = cid % 0xFFF0 + 1
         entry = entry[:2] + struct.pack("<H", cid) + entry[4:]
@@ -93,13 +91,13 @@ class Queue:
         return cid
 
     def complete(self, cid: int | None = None) -> tuple[int, Completion]:
-        """Serve PDUs until a completion (of `cid`, where given) has come."""
+        """Process PDUs until `cid` (or any command) completes. Return the CID and completion."""
         while True:
             pdu = self.wire.receive()
             if pdu.kind == R2T:
-                self._answer_r2t(pdu)
+                self._send_h2c_data(pdu)
             elif pdu.kind == C2H_DATA:
-                self._take_data(pdu)
+                self._receive_c2h_data(pdu)
             elif pdu.kind == RESP:
                 got, completion = self._completion(pdu)
                 if cid is None or got == cid:
@@ -140,48 +138,48 @@ class Queue:
 
     def store(self, key: bytes, value: bytes, options: int = 0, in_capsule: bool | None = None) -> Completion:
         inline = len(value) <= 8192 if in_capsule is None else in_capsule
-        return self.command(kv(0x01, key, len(value), options=options, in_capsule=inline), value, inline)
+        return self.command(kv(STORE, key, len(value), options=options, in_capsule=inline), value, inline)
 
     def retrieve(self, key: bytes, buffer: int) -> Completion:
-        return self.command(kv(0x02, key, buffer))
+        return self.command(kv(RETRIEVE, key, buffer))
 
     def exist(self, key: bytes) -> int:
-        return self.command(kv(0x14, key)).code
+        return self.command(kv(EXIST, key)).code
 
     def delete(self, key: bytes) -> int:
-        return self.command(kv(0x10, key)).code
+        return self.command(kv(DELETE, key)).code
 
     def list_keys(self, start: bytes = b"", buffer: int = 4096) -> list[bytes]:
-        answer = self.command(kv(0x06, start, buffer))
-        if answer.code:
-            raise ProtocolError(f"list: status {answer.code:#x}")
-        (count,) = struct.unpack_from("<I", answer.data)
+        completion = self.command(kv(LIST, start, buffer))
+        if completion.code:
+            raise ProtocolError(f"list: status {completion.code:#x}")
+        (count,) = struct.unpack_from("<I", completion.data)
         keys, at = [], 4
         for _ in range(count):
-            (length,) = struct.unpack_from("<H", answer.data, at)
-            keys.append(answer.data[at + 2 : at + 2 + length])
+            (length,) = struct.unpack_from("<H", completion.data, at)
+            keys.append(completion.data[at + 2 : at + 2 + length])
             at += (2 + length + 3) // 4 * 4
         return keys
 
-    def answer_r2t(self) -> None:
-        """Take the next PDU, which must be an R2T, and send what it asks for."""
+    def serve_r2t(self) -> None:
+        """Receive an R2T and send the requested data."""
         pdu = self.wire.receive()
         if pdu.kind != R2T:
             raise ProtocolError(f"PDU type {pdu.kind} instead of R2T")
-        self._answer_r2t(pdu)
+        self._send_h2c_data(pdu)
 
-    def _answer_r2t(self, pdu: Pdu) -> None:
+    def _send_h2c_data(self, pdu: Pdu) -> None:
         cid, tag, offset, length = struct.unpack_from("<HHII", pdu.header, 8)
         data = self._data[cid]
         if offset + length > len(data):
             raise ProtocolError("R2T beyond the command's data")
-        piece = min(self.wire.max_h2c_data, self.wire.options.h2c_piece)
+        piece = min(self.wire.max_h2c_data, self.wire.options.h2c_bytes)
         for at in range(offset, offset + length, piece):
             part = data[at : min(at + piece, offset + length)]
             last = LAST if at + len(part) == offset + length else 0
             self.wire.send(H2C_DATA, struct.pack("<HHII4x", cid, tag, at, len(part)), part, last)
 
-    def _take_data(self, pdu: Pdu) -> None:
+    def _receive_c2h_data(self, pdu: Pdu) -> None:
         cid, _, offset, length = struct.unpack_from("<HHII", pdu.header, 8)
         if length != len(pdu.data):
             raise ProtocolError("DATAL is not the length of the data")
@@ -195,7 +193,7 @@ class Queue:
     def _completion(self, pdu: Pdu) -> tuple[int, Completion]:
         result, sqhd, _, cid, status = struct.unpack_from("<QHHHH", pdu.header, 8)
         self._data.pop(cid, None)
-        self.answered.add(cid)
+        self.completed.add(cid)
         return cid, Completion(status >> 1, result, bytes(self._received.pop(cid, b"")), sqhd)
 
 
@@ -207,7 +205,7 @@ def kv(
     low = struct.unpack("<II", padded[:8])
     high = struct.unpack("<II", padded[8:16])
     kind = IN_CAPSULE if in_capsule else TRANSPORT
-    moved = size if opcode in (0x01, 0x02, 0x06) else 0
+    moved = size if opcode in (STORE, RETRIEVE, LIST) else 0
     cdw = (size, len(key) | options << 8, 0, 0, *high)
     return sqe(opcode, nsid=nsid, data=sgl(kind, moved), cdw2=low[0], cdw3=low[1], cdw=cdw)
 
@@ -223,10 +221,10 @@ class Host:
         self.options = options
         self.admin = Queue(address, options)
         self.queues: list[Queue] = []
-        answer = self.admin.connect(nqn, kato=kato)
-        if answer.status:
-            raise ProtocolError(f"Connect: status {answer.status:#x}")
-        self.cntlid = answer.result & 0xFFFF
+        completion = self.admin.connect(nqn, kato=kato)
+        if completion.status:
+            raise ProtocolError(f"Connect: status {completion.status:#x}")
+        self.cntlid = completion.result & 0xFFFF
         self.admin.property_set(0x14, 0x460061)  # entry sizes 64 and 16 bytes, all command sets, enable
         if self.admin.property_get(0x1C).result & 3 != 1:
             raise ProtocolError("the controller is not ready")
@@ -240,12 +238,12 @@ class Host:
         self.close()
 
     def queue(self, options: Options | None = None, sqsize: int = 127) -> Queue:
-        """The next I/O queue."""
+        """Connect and return a new I/O queue."""
         queue = Queue(self.address, options or self.options)
-        answer = queue.connect(self.nqn, qid=len(self.queues) + 1, cntlid=self.cntlid, sqsize=sqsize)
-        if answer.status:
+        completion = queue.connect(self.nqn, qid=len(self.queues) + 1, cntlid=self.cntlid, sqsize=sqsize)
+        if completion.status:
             queue.wire.close()
-            raise ProtocolError(f"Connect: status {answer.status:#x}")
+            raise ProtocolError(f"Connect: status {completion.status:#x}")
         self.queues.append(queue)
         return queue
 

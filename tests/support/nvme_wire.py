@@ -1,4 +1,4 @@
-"""NVMe/TCP's PDUs on a socket, in plain Python, written from the specification, not from the product."""
+"""NVMe/TCP PDU framing for the Python test initiator."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TABLE = _crc_table()
 
 
 def crc32c(data: bytes) -> int:
-    """CRC-32C (Castagnoli), as digests use it."""
+    """Compute CRC-32C (Castagnoli)."""
     value = 0xFFFFFFFF
     for byte in data:
         value = (value >> 8) ^ _TABLE[(value ^ byte) & 0xFF]
@@ -35,7 +35,7 @@ def crc32c(data: bytes) -> int:
 
 @dataclass(frozen=True)
 class Pdu:
-    """One PDU as it came: `header` without digest, `data` without digest."""
+    """A received PDU with its digests removed."""
 
     kind: int
     flags: int
@@ -44,11 +44,11 @@ class Pdu:
 
 
 class ProtocolError(Exception):
-    """The card said something that the specification forbids."""
+    """The target violated the specification."""
 
 
 class Terminated(Exception):
-    """The card ended the connection by a termination request."""
+    """The target sent C2HTermReq."""
 
     def __init__(self, fes: int, fei: int, header: bytes) -> None:
         super().__init__(f"C2HTermReq fes={fes} fei={fei}")
@@ -59,21 +59,21 @@ class Terminated(Exception):
 
 @dataclass
 class Options:
-    """How a connection talks: digests, the alignment it asks for, and the size of its H2CData pieces."""
+    """Connection parameters. `corrupt` may alter each outgoing PDU."""
 
     header_digest: bool = False
     data_digest: bool = False
     padded_digests: bool = False
-    """Data digests go over the data padded with zeros to whole dwords, as SPDK has them."""
+    """Zero-pad data to a dword boundary before computing its digest, as SPDK does."""
     hpda: int = 0
     maxr2t: int = 0
-    h2c_piece: int = 1 << 30
+    h2c_bytes: int = 1 << 30
     timeout: float = 10.0
     corrupt: Callable[[int, bytes], bytes] = field(default=lambda kind, pdu: pdu)
 
 
 class Wire:
-    """A socket that speaks PDUs; `greet` exchanges ICReq and ICResp."""
+    """A TCP connection that sends and receives PDUs. `handshake` exchanges ICReq and ICResp."""
 
     def __init__(self, address: tuple[str, int], options: Options | None = None) -> None:
         self.options = options or Options()
@@ -93,21 +93,21 @@ class Wire:
     def close(self) -> None:
         self.socket.close()
 
-    def greet(self) -> None:
+    def handshake(self) -> None:
         options = self.options
         wanted = (HDGST if options.header_digest else 0) | (DDGST if options.data_digest else 0)
         body = struct.pack("<HBBI112x", 0, options.hpda, wanted, options.maxr2t)
         self.socket.sendall(struct.pack("<BBBBI", ICREQ, 0, 128, 0, 128) + body)
         reply = self.receive()
         if reply.kind != ICRESP:
-            raise ProtocolError(f"ICReq answered by PDU type {reply.kind}")
+            raise ProtocolError(f"expected ICResp, got PDU type {reply.kind}")
         pfv, cpda, digests, self.max_h2c_data = struct.unpack_from("<HBBI", reply.header, 8)
         if pfv != 0 or cpda != 0 or digests != wanted or self.max_h2c_data < 4096:
             raise ProtocolError(f"ICResp {reply.header[:16].hex()}")
         self._digests = digests
 
     def frame(self, kind: int, specific: bytes, data: bytes = b"", flags: int = 0) -> bytes:
-        """The bytes of one PDU with the digests agreed on."""
+        """Encode a PDU with the negotiated digests."""
         hlen = 8 + len(specific)
         header_digest = self._digests & HDGST
         offset = hlen + (4 if header_digest else 0)
@@ -132,17 +132,17 @@ class Wire:
         self.socket.sendall(self.options.corrupt(kind, self.frame(kind, specific, data, flags)))
 
     def receive(self) -> Pdu:
-        """The next PDU, verified. EOFError at the end of the stream; Terminated for a termination request."""
-        common = self._exactly(8)
+        """Receive and verify a PDU. Raise EOFError on EOF and Terminated on C2HTermReq."""
+        common = self._read_exactly(8)
         kind, flags, hlen, pdo, plen = struct.unpack("<BBBBI", common)
         if plen > 64 << 20 or hlen < 24 or plen < hlen:
             raise ProtocolError(f"common header {common.hex()}")
-        header = common + self._exactly(hlen - 8)
+        header = common + self._read_exactly(hlen - 8)
         if bool(flags & HDGST) != bool(self._digests & HDGST) and kind not in (ICRESP, C2H_TERM):
             raise ProtocolError(f"header digest flag of {common.hex()}")
         read = hlen
         if flags & HDGST:
-            (digest,) = struct.unpack("<I", self._exactly(4))
+            (digest,) = struct.unpack("<I", self._read_exactly(4))
             read += 4
             if digest != crc32c(header):
                 raise ProtocolError("header digest")
@@ -159,14 +159,14 @@ class Wire:
         alignment = (self.options.hpda + 1) * 4
         if start < read or (kind == C2H_DATA and start % alignment):
             raise ProtocolError(f"data offset {pdo}")
-        self._exactly(start - read)
+        self._read_exactly(start - read)
         tail = 4 if flags & DDGST else 0
-        data = self._exactly(plen - start - tail)
-        if tail and struct.unpack("<I", self._exactly(4))[0] != self._data_digest(data):
+        data = self._read_exactly(plen - start - tail)
+        if tail and struct.unpack("<I", self._read_exactly(4))[0] != self._data_digest(data):
             raise ProtocolError("data digest")
         return data
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         buffer = bytearray(count)
         view = memoryview(buffer)
         while view:

@@ -22,16 +22,16 @@ from typing import Any, TypeVar
 ROOT = Path(__file__).resolve().parents[2]
 KEPT_LINES = 20_000
 # Generous, because only a failing test waits this long.
-PATIENCE = 30.0
-# Open while a dataplane or card is busy (docs/design/decisions/0020-short-wakeups.md).
-LATENCY_DEVICE = "/dev/cpu_dma_latency"
+DEFAULT_TIMEOUT = 30.0
 # Field added to each event: its arrival time in Unix seconds. The child's own clock may be skewed.
 ARRIVED = "arrived"
 
 T = TypeVar("T")
 
 
-def wait_until(probe: Callable[[], T | None], what: str, seconds: float = PATIENCE, every: float = 0.02) -> T:
+def wait_until(
+    probe: Callable[[], T | None], what: str, seconds: float = DEFAULT_TIMEOUT, every: float = 0.02
+) -> T:
     """Poll `probe` and return its first truthy result. Raises AssertionError after `seconds`."""
     deadline = time.monotonic() + seconds
     while True:
@@ -64,11 +64,6 @@ def descriptors(pid: int) -> list[str]:
         with contextlib.suppress(FileNotFoundError):
             found.append(os.readlink(link))
     return found
-
-
-def lasting_descriptors(pid: int) -> int:
-    """How many it has open, without the one that comes and goes with its load."""
-    return sum(name != LATENCY_DEVICE for name in descriptors(pid))
 
 
 def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -137,7 +132,10 @@ class Program:
             return [event for event in self._events if name is None or event.get("event") == name]
 
     def wait_event(
-        self, name: str, seconds: float = PATIENCE, where: Callable[[dict[str, Any]], bool] = lambda _: True
+        self,
+        name: str,
+        seconds: float = DEFAULT_TIMEOUT,
+        where: Callable[[dict[str, Any]], bool] = lambda _: True,
     ) -> dict[str, Any]:
         """The first event of that name that satisfies `where`; AssertionError with the log otherwise."""
         return self._wait(
@@ -146,13 +144,13 @@ class Program:
             seconds,
         )
 
-    def wait_line(self, text: str, seconds: float = PATIENCE) -> str:
+    def wait_line(self, text: str, seconds: float = DEFAULT_TIMEOUT) -> str:
         """The first line that contains `text`."""
         return self._wait(
             lambda: next((x for x in list(self.lines) if text in x), None), f"line {text!r}", seconds
         )
 
-    def wait_port(self, host: str, port: int, seconds: float = PATIENCE) -> None:
+    def wait_port(self, host: str, port: int, seconds: float = DEFAULT_TIMEOUT) -> None:
         """Wait until host:port accepts connections."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -162,7 +160,7 @@ class Program:
             time.sleep(0.02)
         raise AssertionError(f"{self.name} does not listen on {host}:{port} after {seconds} s\n{self.tail()}")
 
-    def wait_exit(self, seconds: float = PATIENCE) -> int:
+    def wait_exit(self, seconds: float = DEFAULT_TIMEOUT) -> int:
         """The exit code; AssertionError when it still runs after `seconds`."""
         try:
             code = self._process.wait(seconds)
@@ -182,10 +180,10 @@ class Program:
     def kill(self) -> None:
         """Send SIGKILL and wait for the exit."""
         self._process.kill()
-        self._process.wait(PATIENCE)
+        self._process.wait(DEFAULT_TIMEOUT)
         self._close()
 
-    def stop(self, seconds: float = PATIENCE) -> int | None:
+    def stop(self, seconds: float = DEFAULT_TIMEOUT) -> int | None:
         """SIGTERM (after a SIGCONT), SIGKILL when it is not gone in time. Returns the exit code."""
         if self.returncode is None:
             self._process.send_signal(signal.SIGCONT)
@@ -194,7 +192,7 @@ class Program:
                 self._process.wait(seconds)
             except subprocess.TimeoutExpired:
                 self._process.kill()
-                self._process.wait(PATIENCE)
+                self._process.wait(DEFAULT_TIMEOUT)
         self._close()
         return self.returncode
 

@@ -1,4 +1,4 @@
-"""Software cards for tests: the real program on a loopback address of the test's own."""
+"""Runs akv-softcard as a child process for tests."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from typing import Any, Self
 
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
-from tests.support.procs import PATIENCE, ROOT, Program, lasting_descriptors, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, ROOT, Program, descriptors, wait_until
 
 
 def softcard_program() -> str:
-    """AKV_SOFTCARD, the installed program, or the newest one built in this tree."""
+    """Locate the binary: $AKV_SOFTCARD, then the virtual environment, then the newest build."""
     named = os.environ.get("AKV_SOFTCARD")
     installed = shutil.which("akv-softcard", path=str(Path(sys.executable).parent))
     built = sorted(
@@ -33,15 +33,15 @@ def softcard_program() -> str:
 
 
 def card_cli(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the card CLI to its end."""
+    """Run akv-softcard and capture its output."""
     command = [softcard_program(), *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 
 def list_cards(state_dir: Path) -> list[dict[str, Any]]:
-    done = card_cli("list", "--json", "--state-dir", str(state_dir))
-    assert done.returncode == 0, done.stderr
-    cards: list[dict[str, Any]] = json.loads(done.stdout)["cards"]
+    result = card_cli("list", "--json", "--state-dir", str(state_dir))
+    assert result.returncode == 0, result.stderr
+    cards: list[dict[str, Any]] = json.loads(result.stdout)["cards"]
     return cards
 
 
@@ -79,7 +79,7 @@ class Card(Program):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """A card that still runs must stop cleanly (a sanitizer's report would be another exit code)."""
+        """Stop the card and require exit code 0, which also catches sanitizer reports."""
         running = self.returncode is None
         code = self.stop()
         assert error is not None or not running or code == 0, self.tail()
@@ -91,32 +91,32 @@ class Card(Program):
         return self._control("stats")
 
     def fault(self, *words: str) -> dict[str, Any]:
-        """Switch a fault on, or `list` or `clear` them (docs/softcard.md, "Fault switches")."""
+        """Run `ctl fault` with a fault specification, `list` or `clear`."""
         return self._control("fault", *words)
 
     def hits(self) -> int:
-        """How often the faults that are on have struck."""
+        """Return the total number of times the injected faults have triggered."""
         return sum(fault["hits"] for fault in self.fault("list")["faults"])
 
     def _control(self, *words: str) -> dict[str, Any]:
-        done = card_cli("ctl", "--state-dir", str(self.state_dir), "--id", self.card_id, *words)
-        assert done.returncode == 0, done.stderr
-        answer: dict[str, Any] = json.loads(done.stdout)
-        return answer
+        result = card_cli("ctl", "--state-dir", str(self.state_dir), "--id", self.card_id, *words)
+        assert result.returncode == 0, result.stderr
+        completion: dict[str, Any] = json.loads(result.stdout)
+        return completion
 
     def descriptors(self) -> int:
-        return lasting_descriptors(self.pid)
+        return len(descriptors(self.pid))
 
     def resident_bytes(self) -> int:
         return self._memory_bytes(1)
 
     def allocated_bytes(self) -> int:
-        """Of its own memory, whether it was touched yet or not."""
+        """Return the size of the data segment, including untouched pages."""
         return self._memory_bytes(5)
 
     def _memory_bytes(self, field: int) -> int:
         pages = Path(f"/proc/{self.pid}/statm").read_text(encoding="ascii").split()[field]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
-    def wait_connections(self, count: int, seconds: float = PATIENCE) -> None:
+    def wait_connections(self, count: int, seconds: float = DEFAULT_TIMEOUT) -> None:
         wait_until(lambda: self.stats()["connections"] == count, f"{count} connections", seconds)

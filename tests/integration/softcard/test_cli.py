@@ -1,4 +1,4 @@
-"""The software card as a program: arguments, signals, files, digests."""
+"""The akv-softcard command line, state directory, control socket and signal handling."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def card(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[Card]:
 
 def test_required_digests(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with Card(tmp_path, loopback_net.host(1), extra=("--digests", "require")) as card:
-        with pytest.raises(Terminated) as ended:
+        with pytest.raises(Terminated) as raised:
             card.host(Options(header_digest=True))
-        assert (ended.value.fes, ended.value.fei) == (6, 11)
+        assert (raised.value.fes, raised.value.fei) == (6, 11)
         with card.host(Options(header_digest=True, data_digest=True)) as host:
             assert host.queue().store(b"k", b"v").status == 0
 
@@ -43,7 +43,7 @@ def test_files_are_private(card: Card) -> None:
     [
         (("--listen", "10.0.0.1:4420"), "not a loopback address"),
         (("--listen", "127.0.0.1"), "listen '127.0.0.1' has no port"),
-        (("--listen", "::1:4420"), "needs brackets"),
+        (("--listen", "::1:4420"), "must use brackets"),
         (("--listen", "localhost:4420"), "listen 'localhost' is not an IPv4 or IPv6 address"),
         (("--capacity", "12X"), "capacity '12X' must be a number of bytes"),
         (("--capacity", "99999999999T"), "must be a number of bytes"),
@@ -60,9 +60,7 @@ def test_files_are_private(card: Card) -> None:
         (("--max-queues", "0"), "max-queues"),
     ],
 )
-def test_bad_arguments_name_value_and_remedy(
-    tmp_path: Path, arguments: tuple[str, str], message: str
-) -> None:
+def test_invalid_argument_is_a_usage_error(tmp_path: Path, arguments: tuple[str, str], message: str) -> None:
     values = {
         "--id": "xdp0",
         "--serial": "L0P0",
@@ -72,9 +70,9 @@ def test_bad_arguments_name_value_and_remedy(
         "--state-dir": str(tmp_path / "state"),
     }
     values[arguments[0]] = arguments[1]
-    done = card_cli("serve", *(part for pair in values.items() for part in pair))
-    assert done.returncode == 2
-    assert message in done.stderr
+    result = card_cli("serve", *(part for pair in values.items() for part in pair))
+    assert result.returncode == 2
+    assert message in result.stderr
     assert not (tmp_path / "state").exists()
 
 
@@ -88,31 +86,31 @@ def test_help_and_version() -> None:
 @pytest.mark.parametrize(
     "sent", [b"stop", b"stop" + b" " * 300, b"fault any drop" + b" " * 300 + b"count=1\n"]
 )
-def test_a_control_line_that_is_cut_is_refused(card: Card, sent: bytes) -> None:
+def test_rejects_truncated_control_line(card: Card, sent: bytes) -> None:
     with socket.socket(socket.AF_UNIX) as control:
         control.settimeout(10)
         control.connect(str(card.state_dir / "L0P0.card.sock"))
         control.sendall(sent)
         control.shutdown(socket.SHUT_WR)
-        assert "a command is one line" in json.loads(control.makefile().readline())["error"]
+        assert "a command must be one line" in json.loads(control.makefile().readline())["error"]
     assert card.stats()["state"] == "running"
     assert card.fault("list")["faults"] == []
 
 
-def test_records_that_cannot_be_read(card: Card) -> None:
-    """One of a dead card is left out and named; of a living card, the list would be wrong without it."""
+def test_unreadable_records(card: Card) -> None:
+    """`list` skips a stopped card's unreadable record, but fails on a running card's."""
     dead = card.state_dir / "DEAD.card.json"
     dead.write_text("{")
-    done = card_cli("list", "--json", "--state-dir", str(card.state_dir))
-    assert (done.returncode, len(json.loads(done.stdout)["cards"])) == (0, 1)
-    assert str(dead) in done.stderr
-    assert "remove it" in done.stderr
+    result = card_cli("list", "--json", "--state-dir", str(card.state_dir))
+    assert (result.returncode, len(json.loads(result.stdout)["cards"])) == (0, 1)
+    assert str(dead) in result.stderr
+    assert "remove it" in result.stderr
     (card.state_dir / "L0P0.card.json").write_text("{")
-    done = card_cli("list", "--json", "--state-dir", str(card.state_dir))
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "restart the card L0P0" in done.stderr
+    result = card_cli("list", "--json", "--state-dir", str(card.state_dir))
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "restart the card L0P0" in result.stderr
 
 
-def test_sigint_stops_as_sigterm_does(card: Card) -> None:
+def test_sigint_stops_cleanly(card: Card) -> None:
     card._process.send_signal(signal.SIGINT)
     assert card.wait_exit() == 0

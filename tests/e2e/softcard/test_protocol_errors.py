@@ -1,4 +1,4 @@
-"""What a software card must outlive: garbage, wrong digests, hosts that hang or are killed."""
+"""Software card against malformed PDUs, digest errors, and stalled or killed hosts."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ MIB = 1 << 20
 LIMITS = ("--max-connections", "40", "--handshake-timeout-ms", "1000", "--stall-timeout-ms", "1000")
 
 
-class Witness(threading.Thread):
-    """Another host's connection that stores and reads all the while; any hiccup is an error."""
+class BackgroundHost(threading.Thread):
+    """A well-behaved host that stores and verifies values continuously and must see no errors."""
 
     def __init__(self, card: Card) -> None:
         super().__init__(daemon=True)
@@ -35,17 +35,17 @@ class Witness(threading.Thread):
         self._stop_requested = threading.Event()
 
     def run(self) -> None:
-        source = random.Random(5)
+        rng = random.Random(5)
         try:
             while not self._stop_requested.is_set():
-                value = source.randbytes(source.randrange(100_000))
-                assert self.queue.store(b"witness", value).status == 0
-                assert self.queue.retrieve(b"witness", 100_000).data == value
+                value = rng.randbytes(rng.randrange(100_000))
+                assert self.queue.store(b"bystander", value).status == 0
+                assert self.queue.retrieve(b"bystander", 100_000).data == value
                 self.rounds += 1
         except Exception as error:  # noqa: BLE001 - handed to the test
             self.error = error
 
-    def __enter__(self) -> Witness:
+    def __enter__(self) -> BackgroundHost:
         self.start()
         return self
 
@@ -67,30 +67,30 @@ def header(kind: int, flags: int = 0, hlen: int = 24, pdo: int = 0, plen: int = 
     return struct.pack("<BBBBI", kind, flags, hlen, pdo, plen)
 
 
-def greeted(card: Card) -> Wire:
+def initialized_wire(card: Card) -> Wire:
     wire = Wire(card.address)
-    wire.greet()
+    wire.handshake()
     return wire
 
 
-def settle(card: Card, connections: int, descriptors: int) -> None:
+def wait_for_cleanup(card: Card, connections: int, descriptors: int) -> None:
     card.wait_connections(connections)
     wait_until(lambda: card.descriptors() == descriptors, f"{descriptors} descriptors")
 
 
-class TestGarbage:
-    def test_harms_nobody_and_leaks_nothing(self, card: Card) -> None:
-        with Witness(card) as witness:
-            wait_until(lambda: witness.rounds > 20, "the witness is warm")
+class TestMalformedPdus:
+    def test_other_hosts_are_unaffected_and_nothing_leaks(self, card: Card) -> None:
+        with BackgroundHost(card) as bystander:
+            wait_until(lambda: bystander.rounds > 20, "the background host has warmed up")
             descriptors = card.descriptors()
-            throw_garbage(card, 40, seed=1)
-            settle(card, 2, descriptors)
+            send_garbage(card, 40, seed=1)
+            wait_for_cleanup(card, 2, descriptors)
             resident = card.resident_bytes()
-            throw_garbage(card, 400, seed=2)
-            settle(card, 2, descriptors)
+            send_garbage(card, 400, seed=2)
+            wait_for_cleanup(card, 2, descriptors)
             assert card.resident_bytes() < resident + 4 * MIB
-            before = witness.rounds
-            wait_until(lambda: witness.rounds > before + 5, "the witness goes on")
+            before = bystander.rounds
+            wait_until(lambda: bystander.rounds > before + 5, "the background host makes progress")
 
     @pytest.mark.parametrize(
         ("bytes_", "fes", "fei"),
@@ -107,10 +107,10 @@ class TestGarbage:
     def test_before_the_handshake(self, card: Card, bytes_: bytes, fes: int, fei: int) -> None:
         with Wire(card.address) as wire:
             wire.socket.sendall(bytes_)
-            with pytest.raises(Terminated) as ended:
+            with pytest.raises(Terminated) as raised:
                 wire.receive()
-            assert (ended.value.fes, ended.value.fei) == (fes, fei)
-            assert ended.value.header == bytes_[: len(ended.value.header)]
+            assert (raised.value.fes, raised.value.fei) == (fes, fei)
+            assert raised.value.header == bytes_[: len(raised.value.header)]
             with pytest.raises(EOFError):
                 wire.receive()
 
@@ -127,17 +127,17 @@ class TestGarbage:
         ],
     )
     def test_after_the_handshake(self, card: Card, bytes_: bytes, fes: int, fei: int) -> None:
-        with greeted(card) as wire:
+        with initialized_wire(card) as wire:
             wire.socket.sendall(bytes_)
-            with pytest.raises(Terminated) as ended:
+            with pytest.raises(Terminated) as raised:
                 wire.receive()
-            assert (ended.value.fes, ended.value.fei if fei else 0) == (fes, fei)
+            assert (raised.value.fes, raised.value.fei if fei else 0) == (fes, fei)
 
     @pytest.mark.parametrize(
         ("pdu", "length", "flags", "fes"),
         [
-            ((0, 99, 0, 4096), 4096, 0, 1),  # another tag
-            ((1, 0, 0, 4096), 4096, 0, 1),  # another command
+            ((0, 99, 0, 4096), 4096, 0, 1),  # wrong TTAG
+            ((1, 0, 0, 4096), 4096, 0, 1),  # wrong CCCID
             ((0, 0, 4096, 4096), 4096, 0, 4),  # not the next offset
             ((0, 0, 0, 4096), 4092, 0, 1),  # DATAL is not the length
             ((0, 0, 0, 65536), 65536, 0, 1),  # the last one without LAST
@@ -150,44 +150,42 @@ class TestGarbage:
     ) -> None:
         with card.host() as host:
             queue = host.queue()
-            cid = queue.submit(nvme.kv(0x01, b"key", 65536), in_capsule=False)
-            asked = queue.wire.receive()
-            assert asked.kind == R2T
-            tag = struct.unpack_from("<H", asked.header, 10)[0]
+            cid = queue.submit(nvme.kv(nvme.STORE, b"key", 65536), in_capsule=False)
+            r2t = queue.wire.receive()
+            assert r2t.kind == R2T
+            tag = struct.unpack_from("<H", r2t.header, 10)[0]
             specific = struct.pack("<HHII4x", cid + pdu[0], tag + pdu[1], pdu[2], pdu[3])
             queue.wire.send(H2C_DATA, specific, bytes(length), flags)
-            with pytest.raises(Terminated) as ended:
+            with pytest.raises(Terminated) as raised:
                 queue.wire.receive()
-            assert ended.value.fes == fes
-            assert host.admin.identify(0x01).status == 0, "the admin queue lives"
-        wait_until(lambda: card.stats()["receive_bytes"] == 0, "its memory came back")
+            assert raised.value.fes == fes
+            assert host.admin.identify(0x01).status == 0, "the admin queue is unaffected"
+        wait_until(lambda: card.stats()["receive_bytes"] == 0, "the receive budget is released")
 
-    def test_more_commands_than_the_queue_holds(self, card: Card) -> None:
+    def test_queue_overrun_is_fatal(self, card: Card) -> None:
         with card.host() as host:
             queue = host.queue(sqsize=3)
             for _ in range(5):
-                queue.submit(nvme.kv(0x01, b"key", 65536), in_capsule=False)
+                queue.submit(nvme.kv(nvme.STORE, b"key", 65536), in_capsule=False)
             for _ in range(4):
                 assert queue.wire.receive().kind == R2T
-            with pytest.raises(Terminated) as ended:
+            with pytest.raises(Terminated) as raised:
                 queue.wire.receive()
-            assert ended.value.fes == 2
-        wait_until(lambda: card.stats()["receive_bytes"] == 0, "their memory came back")
+            assert raised.value.fes == 2
+        wait_until(lambda: card.stats()["receive_bytes"] == 0, "the receive budget is released")
 
 
 class TestDigests:
-    def test_a_wrong_header_digest_is_fatal(self, card: Card) -> None:
+    def test_header_digest_error_is_fatal(self, card: Card) -> None:
         options = Options(header_digest=True)
         with card.host(options) as host:
             options.corrupt = lambda kind, pdu: pdu[:20] + bytes([pdu[20] ^ 1]) + pdu[21:]
-            with pytest.raises(Terminated) as ended:
+            with pytest.raises(Terminated) as raised:
                 host.admin.identify(0x01)
-            assert ended.value.fes == 3
+            assert raised.value.fes == 3
 
     @pytest.mark.parametrize(("size", "in_capsule"), [(1000, True), (50_000, True), (50_000, False)])
-    def test_a_wrong_data_digest_fails_its_command_alone(
-        self, card: Card, size: int, in_capsule: bool
-    ) -> None:
+    def test_data_digest_error_fails_only_its_command(self, card: Card, size: int, in_capsule: bool) -> None:
         options = Options(header_digest=True, data_digest=True)
         with card.host(options) as host:
             queue = host.queue()
@@ -195,7 +193,7 @@ class TestDigests:
             assert queue.store(b"key", good, in_capsule=in_capsule).status == 0
             options.corrupt = flip_last_data_byte
             assert queue.store(b"key", b"x" * size, in_capsule=in_capsule).code == 0x22
-            unwanted = nvme.kv(0x01, b"key", size + 1, in_capsule=True)
+            unwanted = nvme.kv(nvme.STORE, b"key", size + 1, in_capsule=True)
             assert queue.command(unwanted, b"x" * size).code == 0x22
             options.corrupt = lambda kind, pdu: pdu
             assert queue.retrieve(b"key", size).data == good
@@ -206,54 +204,54 @@ def flip_last_data_byte(kind: int, pdu: bytes) -> bytes:
     return pdu[:-5] + bytes([pdu[-5] ^ 0x80]) + pdu[-4:] if has_data else pdu
 
 
-class TestHangingHosts:
-    def test_half_open_connections_end(self, card: Card) -> None:
+class TestStalledHosts:
+    def test_incomplete_handshakes_time_out(self, card: Card) -> None:
         descriptors = card.descriptors()
         idle = [socket.create_connection(card.address) for _ in range(10)]
         half = [socket.create_connection(card.address) for _ in range(10)]
         for connection in half:
             connection.sendall(header(ICREQ, hlen=128, plen=128) + bytes(50))
-        no_connect = [greeted(card) for _ in range(10)]
+        no_connect = [initialized_wire(card) for _ in range(10)]
         wait_until(lambda: card.stats()["accepted"] == 30, "all are accepted")
         for connection in (*idle, *half, *(wire.socket for wire in no_connect)):
             connection.settimeout(5)
             assert connection.recv(1) == b""
             connection.close()
-        settle(card, 0, descriptors)
+        wait_for_cleanup(card, 0, descriptors)
 
-    def test_half_a_pdu_ends_its_connection_only(self, card: Card) -> None:
+    def test_partial_pdu_times_out(self, card: Card) -> None:
         with card.host() as host:
-            stuck, slow, well = host.queue(), host.queue(), host.queue()
+            stuck, slow, healthy = host.queue(), host.queue(), host.queue()
             stuck.wire.socket.sendall(header(CMD, hlen=72, plen=72) + bytes(30))
-            store = nvme.kv(0x01, b"key", 200_000, in_capsule=True)
+            store = nvme.kv(nvme.STORE, b"key", 200_000, in_capsule=True)
             slow.wire.socket.sendall(slow.wire.frame(CMD, store, bytes(200_000))[:-1])
             assert stuck.wire.socket.recv(1) == b""
             assert slow.wire.socket.recv(1) == b""
-            assert well.exist(b"key") == nvme.KEY_ABSENT
+            assert healthy.exist(b"key") == nvme.KEY_ABSENT
         assert card.stats()["receive_bytes"] == 0
 
     @pytest.mark.parametrize("sent", [0, 1000])
-    def test_data_that_never_comes(self, card: Card, sent: int) -> None:
+    def test_missing_h2c_data_times_out(self, card: Card, sent: int) -> None:
         with card.host() as host:
             queue = host.queue()
-            queue.submit(nvme.kv(0x01, b"key", 65536), in_capsule=False)
-            asked = queue.wire.receive()
-            cid, tag = struct.unpack_from("<HH", asked.header, 8)
+            queue.submit(nvme.kv(nvme.STORE, b"key", 65536), in_capsule=False)
+            r2t = queue.wire.receive()
+            cid, tag = struct.unpack_from("<HH", r2t.header, 8)
             if sent:
                 pdu = queue.wire.frame(H2C_DATA, struct.pack("<HHII4x", cid, tag, 0, 4096), bytes(4096))
                 queue.wire.socket.sendall(pdu[:sent])
             with pytest.raises((EOFError, ConnectionError)):
                 queue.wire.receive()
             assert host.queue().exist(b"key") == nvme.KEY_ABSENT
-        wait_until(lambda: card.stats()["receive_bytes"] == 0, "its memory came back")
+        wait_until(lambda: card.stats()["receive_bytes"] == 0, "the receive budget is released")
 
-    def test_capsules_that_a_fault_holds_back_are_bounded(self, card: Card) -> None:
-        """16 MiB of them for each connection, as of answers; then it is not read from."""
+    def test_delayed_capsules_are_bounded(self, card: Card) -> None:
+        """Delayed commands count toward the connection's 16 MiB backpressure limit."""
         size = MIB // 4
         card.fault("store", "delay", "ms=60000")
         with card.host() as host:
-            queue, well = host.queue(), host.queue()
-            store = nvme.kv(0x01, b"key", size, in_capsule=True)
+            queue, healthy = host.queue(), host.queue()
+            store = nvme.kv(nvme.STORE, b"key", size, in_capsule=True)
             stores = [store[:2] + struct.pack("<H", cid) + store[4:] for cid in range(100)]
             left = memoryview(b"".join(queue.wire.frame(CMD, entry, bytes(size)) for entry in stores))
             queue.wire.socket.setblocking(False)
@@ -265,31 +263,31 @@ class TestHangingHosts:
                 return card.hits() == 65
 
             wait_until(send_more, "16 MiB and one capsule are held")
-            assert well.exist(b"key") == nvme.KEY_ABSENT
+            assert healthy.exist(b"key") == nvme.KEY_ABSENT
             assert send_more(), "the rest waits in the sockets"
 
-    def test_answers_that_nobody_takes(self, card: Card) -> None:
+    def test_host_that_never_reads_is_disconnected(self, card: Card) -> None:
         with card.host() as host:
-            queue, well = host.queue(), host.queue()
-            well.store(b"big", bytes(MIB))
+            queue, healthy = host.queue(), host.queue()
+            healthy.store(b"big", bytes(MIB))
             for _ in range(40):
-                queue.submit(nvme.kv(0x02, b"big", MIB))
-            card.wait_connections(2, seconds=30)  # admin queue and the one that behaves
-            assert well.retrieve(b"big", MIB).result == MIB
+                queue.submit(nvme.kv(nvme.RETRIEVE, b"big", MIB))
+            card.wait_connections(2, seconds=30)  # the admin queue and the healthy queue
+            assert healthy.retrieve(b"big", MIB).result == MIB
 
-    def test_a_slow_reader_is_served_in_full(self, card: Card) -> None:
-        """Output is bounded by pausing, and goes on when there is room; nothing is lost."""
+    def test_slow_reader_gets_all_responses(self, card: Card) -> None:
+        """Backpressure pauses the connection without losing responses."""
         with card.host() as host:
             queue = host.queue()
             queue.store(b"big", random.Random(3).randbytes(2 * MIB))
             expected = queue.retrieve(b"big", 2 * MIB).data
-            sent = [queue.submit(nvme.kv(0x02, b"big", 2 * MIB)) for _ in range(30)]
-            answers = dict(queue.complete() for _ in sent)
-            assert answers.keys() == set(sent)
-            assert all(answer.data == expected for answer in answers.values())
+            sent = [queue.submit(nvme.kv(nvme.RETRIEVE, b"big", 2 * MIB)) for _ in range(30)]
+            completions = dict(queue.complete() for _ in sent)
+            assert completions.keys() == set(sent)
+            assert all(completion.data == expected for completion in completions.values())
 
-    def test_more_connections_than_the_bound(self, card: Card) -> None:
-        with Witness(card):
+    def test_connection_limit(self, card: Card) -> None:
+        with BackgroundHost(card):
             extra = [socket.create_connection(card.address) for _ in range(60)]
             wait_until(lambda: card.stats()["refused"] >= 22, "the surplus is refused")
             assert card.stats()["connections"] <= 40
@@ -299,48 +297,46 @@ class TestHangingHosts:
             assert host.queue().exist(b"key") == nvme.KEY_ABSENT
 
 
-def throw_garbage(card: Card, count: int, seed: int) -> None:
-    """Connections that send nonsense of many kinds; each is closed from here or by the card."""
-    source = random.Random(seed)
+def send_garbage(card: Card, count: int, seed: int) -> None:
+    """Open `count` connections and send random or malformed PDUs on each."""
+    rng = random.Random(seed)
     kinds: list[Callable[[], bytes]] = [
-        lambda: source.randbytes(source.randrange(1, 3000)),
-        lambda: header(
-            source.randrange(12), source.randrange(16), 72, source.randrange(256), source.getrandbits(32)
-        ),
-        lambda: icreq() + source.randbytes(source.randrange(1, 3000)),
-        lambda: icreq() + header(CMD, 0, 72, 72, 72 + 1024) + source.randbytes(source.randrange(1, 1200)),
-        lambda: icreq() + header(CMD, 0, 72, 0, 72) + source.randbytes(64) + source.randbytes(90),
-        lambda: icreq()[: source.randrange(1, 128)],
+        lambda: rng.randbytes(rng.randrange(1, 3000)),
+        lambda: header(rng.randrange(12), rng.randrange(16), 72, rng.randrange(256), rng.getrandbits(32)),
+        lambda: icreq() + rng.randbytes(rng.randrange(1, 3000)),
+        lambda: icreq() + header(CMD, 0, 72, 72, 72 + 1024) + rng.randbytes(rng.randrange(1, 1200)),
+        lambda: icreq() + header(CMD, 0, 72, 0, 72) + rng.randbytes(64) + rng.randbytes(90),
+        lambda: icreq()[: rng.randrange(1, 128)],
     ]
     for number in range(count):
         with socket.create_connection(card.address, timeout=5) as connection:
             try:
-                connection.sendall(source.choice(kinds)())
+                connection.sendall(rng.choice(kinds)())
                 if number % 3 == 0:
                     connection.shutdown(socket.SHUT_WR)
                     connection.recv(4096)
             except ConnectionError:
-                continue  # the card was quicker
+                continue  # the card closed first
 
 
 def icreq() -> bytes:
     return header(ICREQ, hlen=128, plen=128) + bytes(120)
 
 
-def test_a_host_killed_in_the_middle_leaves_nothing(card: Card) -> None:
-    """Sockets reset with stores and retrieves under way, many times over."""
-    with card.host() as keeper:
-        assert keeper.queue().store(b"big", bytes(MIB)).status == 0
+def test_killed_host_leaks_nothing(card: Card) -> None:
+    """Reset connections repeatedly with stores and retrieves in flight."""
+    with card.host() as survivor:
+        assert survivor.queue().store(b"big", bytes(MIB)).status == 0
         descriptors = card.descriptors()
         for number in range(30):
             host = card.host()
             queue = host.queue()
-            queue.submit(nvme.kv(0x02, b"big", MIB))
-            queue.submit(nvme.kv(0x01, b"new", MIB), in_capsule=False)
+            queue.submit(nvme.kv(nvme.RETRIEVE, b"big", MIB))
+            queue.submit(nvme.kv(nvme.STORE, b"new", MIB), in_capsule=False)
             if number % 2:
                 queue.wire.receive()
             reset(host)
-        settle(card, 2, descriptors)
+        wait_for_cleanup(card, 2, descriptors)
         assert card.stats()["receive_bytes"] == 0
         assert card.stats()["controllers"] == 1
 

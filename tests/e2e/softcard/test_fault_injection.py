@@ -1,4 +1,4 @@
-"""The card's fault switches: what each of them does to its command, and to nothing else."""
+"""The effect of each `akv-softcard ctl fault` kind, and its command-line validation."""
 
 from __future__ import annotations
 
@@ -35,27 +35,27 @@ def host(card: Card) -> Iterator[Host]:
         yield host
 
 
-class TestSwitches:
-    def test_delay_holds_back_its_own_commands_alone(self, card: Card, host: Host) -> None:
-        slow, well = host.queue(), host.queue()
+class TestFaultKinds:
+    def test_delay_affects_only_matching_commands(self, card: Card, host: Host) -> None:
+        slow, healthy = host.queue(), host.queue()
         card.fault("retrieve", "delay", "ms=86400000", "count=1")
-        late = slow.submit(nvme.kv(0x02, b"key", len(VALUE)))
-        wait_until(lambda: card.hits() == 1, "the fault struck")
+        late = slow.submit(nvme.kv(nvme.RETRIEVE, b"key", len(VALUE)))
+        wait_until(lambda: card.hits() == 1, "the fault triggered")
         assert slow.retrieve(b"key", len(VALUE)).data == VALUE, "the next on the same queue overtakes it"
-        assert well.exist(b"key") == 0
-        assert late not in slow.answered
+        assert healthy.exist(b"key") == 0
+        assert late not in slow.completed
         card.fault("clear")
         card.fault("exist", "delay", "ms=1")
-        assert well.exist(b"key") == 0, "late is not never"
+        assert healthy.exist(b"key") == 0, "a delayed command completes"
 
-    def test_hang_swallows_the_command(self, card: Card, host: Host) -> None:
+    def test_hang_never_completes(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("exist", "hang", "count=1")
-        lost = queue.submit(nvme.kv(0x14, b"key"))
+        lost = queue.submit(nvme.kv(nvme.EXIST, b"key"))
         assert queue.exist(b"key") == 0
-        assert lost not in queue.answered
+        assert lost not in queue.completed
 
-    def test_error_answers_with_the_status_asked_for(self, card: Card, host: Host) -> None:
+    def test_error_returns_given_status(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("store", "error", "status=0x281", "count=1")
         assert queue.store(b"new", VALUE).code == 0x281
@@ -65,22 +65,22 @@ class TestSwitches:
     def test_corrupt_changes_one_byte(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("retrieve", "corrupt", "count=1")
-        answer = queue.retrieve(b"key", len(VALUE))
-        assert (answer.status, answer.result) == (0, len(VALUE))
-        assert sum(a != b for a, b in zip(answer.data, VALUE, strict=True)) == 1
+        completion = queue.retrieve(b"key", len(VALUE))
+        assert (completion.status, completion.result) == (0, len(VALUE))
+        assert sum(a != b for a, b in zip(completion.data, VALUE, strict=True)) == 1
         assert queue.retrieve(b"key", len(VALUE)).data == VALUE
 
-    def test_short_sends_half_and_tells_the_whole(self, card: Card, host: Host) -> None:
+    def test_short_sends_half_and_reports_full_size(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("retrieve", "short", "count=1")
-        answer = queue.retrieve(b"key", len(VALUE))
-        assert (answer.result, answer.data) == (len(VALUE), VALUE[: len(VALUE) // 2])
+        completion = queue.retrieve(b"key", len(VALUE))
+        assert (completion.result, completion.data) == (len(VALUE), VALUE[: len(VALUE) // 2])
 
-    def test_wrong_id_answers_nobodys_command(self, card: Card, host: Host) -> None:
+    def test_wrong_id_flips_cid(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("exist", "wrong-id", "count=1")
-        asked = queue.submit(nvme.kv(0x14, b"key"))
-        assert queue.complete()[0] == asked ^ 0x8000
+        cid = queue.submit(nvme.kv(nvme.EXIST, b"key"))
+        assert queue.complete()[0] == cid ^ 0x8000
 
     def test_bad_digest(self, card: Card, host: Host) -> None:
         with card.host(Options(header_digest=True, data_digest=True)) as checking:
@@ -90,40 +90,40 @@ class TestSwitches:
                 queue.retrieve(b"key", len(VALUE))
 
     def test_drop_resets_the_connection(self, card: Card, host: Host) -> None:
-        doomed, well = host.queue(), host.queue()
+        dropped, healthy = host.queue(), host.queue()
         card.fault("retrieve", "drop", "count=1")
         with pytest.raises(ConnectionResetError):
-            doomed.retrieve(b"key", len(VALUE))
-        assert well.retrieve(b"key", len(VALUE)).data == VALUE
+            dropped.retrieve(b"key", len(VALUE))
+        assert healthy.retrieve(b"key", len(VALUE)).data == VALUE
 
-    def test_half_close_ends_one_direction(self, card: Card, host: Host) -> None:
+    def test_half_close_keeps_receiving(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("retrieve", "half-close", "count=1")
-        queue.submit(nvme.kv(0x02, b"key", len(VALUE)))
+        queue.submit(nvme.kv(nvme.RETRIEVE, b"key", len(VALUE)))
         with pytest.raises(EOFError):
             queue.wire.receive()
-        queue.submit(nvme.kv(0x14, b"key"))  # the other direction still takes bytes
+        queue.submit(nvme.kv(nvme.EXIST, b"key"))  # sending still works
 
-    def test_after_lets_the_first_pass(self, card: Card, host: Host) -> None:
+    def test_after_skips_initial_commands(self, card: Card, host: Host) -> None:
         queue = host.queue()
         card.fault("io", "error", "after=2", "count=2")
         codes = [queue.exist(b"key") for _ in range(6)]
         assert codes == [0, 0, 6, 6, 0, 0]
         assert card.hits() == 2
 
-    def test_admin_commands_can_fail_too(self, card: Card, host: Host) -> None:
+    def test_admin_command_faults(self, card: Card, host: Host) -> None:
         card.fault("identify", "error", "status=6", "count=1")
         assert host.admin.identify(0x01).code == 6
         card.fault("connect", "error", "status=0x181", "count=1")
         with Queue(card.address) as queue:
             assert queue.connect(card.nqn).code == 0x181
 
-    def test_a_connection_that_ends_takes_its_delayed_commands_with_it(self, card: Card) -> None:
+    def test_disconnect_drops_delayed_commands(self, card: Card) -> None:
         before = card.stats()["connections"]
         card.fault("exist", "delay", "ms=86400000")
         with card.host() as host:
-            host.queue().submit(nvme.kv(0x14, b"key"))
-            wait_until(lambda: card.hits() == 1, "the fault struck")
+            host.queue().submit(nvme.kv(nvme.EXIST, b"key"))
+            wait_until(lambda: card.hits() == 1, "the fault triggered")
         card.wait_connections(before)
 
 
@@ -144,12 +144,12 @@ class TestCommandLine:
     @pytest.mark.parametrize(
         ("words", "message"),
         [
-            ((), "say what and how"),
-            (("retrieve",), "say what and how"),
+            ((), "expected OPERATION KIND"),
+            (("retrieve",), "expected OPERATION KIND"),
             (("read", "hang"), "operation 'read' must be one of store, retrieve"),
             (("retrieve", "explode"), "kind 'explode' must be one of delay, hang"),
-            (("store", "corrupt"), "corrupt can't strike store"),
-            (("retrieve", "torn"), "torn can't strike retrieve"),
+            (("store", "corrupt"), "corrupt does not apply to store"),
+            (("retrieve", "torn"), "torn does not apply to retrieve"),
             (("retrieve", "delay"), "a delay needs ms=N"),
             (("retrieve", "hang", "ms=5"), "'ms=5' must be"),
             (("retrieve", "hang", "count=x"), "count 'x' must be a number"),
@@ -157,15 +157,15 @@ class TestCommandLine:
             (("file-read", "error", "error=EPERM"), "error 'EPERM' must be EIO, ENOSPC or ENOMEM"),
         ],
     )
-    def test_bad_words_name_value_and_remedy(self, card: Card, words: tuple[str, ...], message: str) -> None:
-        done = card_cli("ctl", "--state-dir", str(card.state_dir), "--id", card.card_id, "fault", *words)
-        assert done.returncode == 2
-        assert message in done.stderr
+    def test_invalid_fault_is_a_usage_error(self, card: Card, words: tuple[str, ...], message: str) -> None:
+        result = card_cli("ctl", "--state-dir", str(card.state_dir), "--id", card.card_id, "fault", *words)
+        assert result.returncode == 2
+        assert message in result.stderr
 
-    def test_a_bound_of_faults(self, card: Card) -> None:
+    def test_active_fault_limit(self, card: Card) -> None:
         for _ in range(64):
             card.fault("retrieve", "hang")
-        done = card_cli(
+        result = card_cli(
             "ctl", "--state-dir", str(card.state_dir), "--id", card.card_id, "fault", "retrieve", "hang"
         )
-        assert (done.returncode, "64 are on already" in done.stderr) == (1, True)
+        assert (result.returncode, "64 faults are already active" in result.stderr) == (1, True)

@@ -1,4 +1,4 @@
-"""The software card's identity, queues and administration, for an initiator that shares no code with it."""
+"""Identify, admin and Fabrics commands of the software card, driven by the independent Python initiator."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def queue(host: Host) -> Queue:
 class TestIdentity:
     def test_capabilities_and_version(self, host: Host) -> None:
         cap = host.admin.property_get(0x00).result
-        assert cap >> 43 & 1, "CAP.CSS tells of I/O command sets"
+        assert cap >> 43 & 1, "CAP.CSS reports I/O command sets"
         assert cap & 0xFFFF == 1023
         assert host.admin.property_get(0x08).result == 0x00020000
         assert host.admin.property_get(0x14).result == 0x460061
@@ -106,11 +106,11 @@ class TestAdmin:
         assert admin.command(sqe(0x09, cdw=(0x02, 0))).status == 0x02 | DNR
 
     def test_log_pages(self, host: Host) -> None:
-        answer = host.admin.command(
+        completion = host.admin.command(
             sqe(0x02, nsid=0xFFFFFFFF, data=sgl(nvme.TRANSPORT, 512), cdw=(0x02 | 127 << 16,))
         )
-        assert len(answer.data) == 512
-        assert answer.data[3] == 100
+        assert len(completion.data) == 512
+        assert completion.data[3] == 100
         assert (
             host.admin.command(sqe(0x02, data=sgl(nvme.TRANSPORT, 512), cdw=(0x70 | 127 << 16,))).code
             == 0x109
@@ -120,12 +120,12 @@ class TestAdmin:
         admin = host.admin
         held = [admin.submit(sqe(0x0C)) for _ in range(4)]
         assert admin.command(sqe(0x0C)).code == 0x105
-        assert admin.command(sqe(0x0A, cdw=(0x0B,))).status == 0, "the queue serves on"
+        assert admin.command(sqe(0x0A, cdw=(0x0B,))).status == 0, "the queue stays usable"
         abort = admin.submit(sqe(0x08, cdw=(held[2] << 16,)))
         cid, aborted = admin.complete()
         assert (cid, aborted.code) == (held[2], nvme.ABORTED)
-        cid, answer = admin.complete()
-        assert (cid, answer.result) == (abort, 0)
+        cid, completion = admin.complete()
+        assert (cid, completion.result) == (abort, 0)
         assert admin.command(sqe(0x08, cdw=(0x7777 << 16,))).result == 1, "not aborted"
 
     def test_keep_alive(self, host: Host) -> None:
@@ -136,7 +136,7 @@ class TestAdmin:
     def test_unknown_opcodes(self, host: Host, queue: Queue) -> None:
         assert host.admin.command(sqe(0xC0)).status == 0x01 | DNR
         assert queue.command(nvme.kv(0x55, b"k")).status == 0x01 | DNR
-        assert queue.command(sqe(0x14, nsid=1, flags=0)).status == 0x02 | DNR, "PRPs have no place in Fabrics"
+        assert queue.command(sqe(0x14, nsid=1, flags=0)).status == 0x02 | DNR, "Fabrics requires SGLs"
 
     def test_shutdown_and_reset(self, host: Host, queue: Queue) -> None:
         host.admin.property_set(0x14, 0x460061 | 1 << 14)
@@ -173,14 +173,14 @@ class TestConnect:
         self, card: Card, fields: dict[str, int | str | bytes], status: int, result: int
     ) -> None:
         with Queue(card.address) as admin:
-            answer = admin.connect(card.nqn, **fields)
-            assert (answer.status, answer.result) == (status | DNR, result)
+            completion = admin.connect(card.nqn, **fields)
+            assert (completion.status, completion.result) == (status | DNR, result)
             assert admin.connect(card.nqn).status == 0, "the connection may try again"
 
     def test_unknown_subsystem(self, card: Card) -> None:
         with Queue(card.address) as admin:
-            answer = admin.connect("nqn.2024-01.io.akv.test:other")
-            assert (answer.status, answer.result) == (0x182 | DNR, 0x10100)
+            completion = admin.connect("nqn.2024-01.io.akv.test:other")
+            assert (completion.status, completion.result) == (0x182 | DNR, 0x10100)
 
     def test_io_queue_refusals(self, card: Card, host: Host) -> None:
         host.queue()
@@ -192,8 +192,8 @@ class TestConnect:
         ]
         for fields, status, result in cases:
             with Queue(card.address) as other:
-                answer = other.connect(card.nqn, cntlid=host.cntlid, **fields)
-                assert (answer.status, answer.result) == (status | DNR, result)
+                completion = other.connect(card.nqn, cntlid=host.cntlid, **fields)
+                assert (completion.status, completion.result) == (status | DNR, result)
 
     def test_sq_flow_control(self, card: Card) -> None:
         with Queue(card.address) as admin:
@@ -224,10 +224,10 @@ class TestConnect:
 
     def test_keep_alive_timeout_ends_the_controller(self, card: Card) -> None:
         with card.host(kato=300) as host, card.host(kato=60_000) as other:
-            queue, witness = host.queue(), other.queue()
+            queue, bystander = host.queue(), other.queue()
             for _ in range(4):
                 assert host.admin.command(sqe(0x18)).status == 0
-            wait_until(lambda: card.stats()["controllers"] == 1, "the silent controller ends")
+            wait_until(lambda: card.stats()["controllers"] == 1, "KATO expires")
             with pytest.raises((EOFError, ConnectionError)):
                 queue.exist(b"k")
-            assert witness.exist(b"k") == nvme.KEY_ABSENT
+            assert bystander.exist(b"k") == nvme.KEY_ABSENT
