@@ -4,7 +4,7 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
+.PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -32,6 +32,10 @@ demo: setup-run ## Replay a trace through a local cluster while injecting faults
 	@$(BIN)/akv demo $(if $(REPORT),--report "$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
 	  $(if $(REQUESTS),--requests "$(REQUESTS)")
 
+demo-vllm: setup-run ## Restore a long prompt in real vLLM after a restart (downloads vLLM and a small model)
+	@tools/setup-engines
+	@$(BIN)/python -m bench.vllm.demo
+
 lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs
 	@tools/lint
 
@@ -53,6 +57,10 @@ test: lint native-tests ## Lint, native, unit and integration tests
 test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and UBSan
 	@nice -n 19 tools/native-tests asan all >/dev/null 2>&1 & trap wait EXIT; $(PYTEST) tests/e2e
 	@tools/native-tests asan
+
+test-engines: setup ## The connectors against real vLLM on CPU
+	@tools/setup-engines
+	@$(BIN)/python -m pytest --timeout 1800 --durations 12 tests/engines
 
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/native-tests asan

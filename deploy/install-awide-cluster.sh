@@ -210,7 +210,7 @@ source_digest() {
   fi
 }
 
-# Both distributions are installed by path. akv-client is optional: of the programs, only `akv demo` needs it.
+# Both distributions are installed by path. akv-client is optional: only the `akv` command needs it.
 find_distributions() {
   local client
   from=$(realpath "$from")

@@ -31,29 +31,28 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# Their hosts, gateways and replays take half a core all the while: more than two at once would slow each
-# other down. "Harder" takes as long as the other files together.
-_SCENES = "tests/fault/test_table_"
-_HARDER = f"{_SCENES}harder.py"
-_LONGEST = (_SCENES, *(f"tests/integration/test_{name}" for name in ("packaging", "install_page", "demo")))
+# Each fault module runs a whole cluster under traffic, so more than two at once starve each other of CPU.
+# The partition tests take as long as the other modules together.
+_FAULTS = "tests/e2e/faults/"
+_PARTITIONS = f"{_FAULTS}test_partitions"
+_LONGEST = (_FAULTS, "tests/e2e/deploy/", "tests/e2e/apps/")
 
 
-class _TwoScenesAtATime(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
-    """A worker takes the tests of a file, and two of them take all files with scenes."""
+class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
+    """Distributes tests by file, but confines the fault modules to two workers."""
 
     def _split_scope(self, nodeid: str) -> str:
-        other = nodeid.startswith(_SCENES) and not nodeid.startswith(_HARDER)
-        return _SCENES if other else super()._split_scope(nodeid)
+        grouped = nodeid.startswith(_FAULTS) and not nodeid.startswith(_PARTITIONS)
+        return _FAULTS if grouped else super()._split_scope(nodeid)
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _TwoScenesAtATime:
-    """How `-n` shares the tests out."""
-    return _TwoScenesAtATime(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _FaultAwareScheduling:
+    return _FaultAwareScheduling(config, log)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What takes longest begins first: nothing is left to do beside it at the end."""
+    """Start the longest tests first, so that no worker is left running alone at the end."""
     items.sort(key=lambda item: not item.nodeid.startswith(_LONGEST))
 
 

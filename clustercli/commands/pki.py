@@ -25,7 +25,9 @@ from controlplane.base.security.pki import (
     new_key,
 )
 
-app = typer.Typer(help="Certificates of the cluster's CA (AWC_SECURITY=mtls).", no_args_is_help=True)
+app = typer.Typer(
+    help="Certificates of the cluster's CA (AWC_SECURITY=mtls).", no_args_is_help=True, rich_markup_mode=None
+)
 ISSUED_ROLES = (Role.ADMIN, Role.GATEWAY, Role.AGENT)
 
 

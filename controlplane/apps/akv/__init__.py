@@ -1,1 +1,13 @@
 """The `akv` command: a local cluster (`up`), the fault demo (`demo`) and trace replay (`replay`)."""
+
+import importlib.util
+import sys
+
+
+def main() -> None:
+    """Run `akv`, after checking for akv-client, which is installed separately."""
+    if importlib.util.find_spec("akv_client") is None:
+        sys.exit("akv: akv-client is not installed; run `pip install ./integration` in the source tree")
+    from controlplane.apps.akv import cli  # noqa: PLC0415
+
+    cli.main()

@@ -47,10 +47,10 @@ def violations(importer: str, imported: str) -> list[str]:
         ("controlplane.exporters.card", "controlplane.store.client"),
         ("controlplane.cluster.leader", "controlplane.apps.awide_cluster"),
         ("dataplane.servicer", "controlplane.model.slots"),
-        ("integration.client.session", "dataplane._native"),
-        ("integration.client.session", "akv.v1.plan_pb2"),
+        ("akv_client.client", "dataplane._native"),
+        ("akv_client.client", "akv.v1.plan_pb2"),
         ("clustercli.main", "controlplane.store.client"),
-        ("bench.replay", "controlplane.apps.akv"),
+        ("controlplane.apps.akv", "bench.suites"),
     ],
 )
 def test_forbidden_import_is_reported(importer: str, imported: str) -> None:

@@ -1,0 +1,53 @@
+"""The generated reference pages, and the source paths in CONTRIBUTING.md."""
+
+import re
+
+import pytest
+from mkdocs.exceptions import PluginError
+from pydantic import BaseModel, Field
+
+from clustercli.main import main as clustercli_main
+from controlplane.apps.akv.cli import main as akv_main
+from tests.support.paths import REPO_ROOT
+from tools.docs_reference import describe_command, describe_settings
+
+
+def test_settings_show_alias_default_range_and_nested_fields() -> None:
+    class Device(BaseModel):
+        port: int = Field(default=80, ge=1, description="TCP port.")
+
+    class Settings(BaseModel):
+        devices: list[Device] = Field(alias="DEVICES", description="Cards.")
+
+    assert list(describe_settings(Settings)) == [
+        "`DEVICES`\n:   Cards. **Required.**\n",
+        "`DEVICES.*.port`\n:   TCP port. Default: `80`. Range: ≥ 1.\n",
+    ]
+
+
+def test_undocumented_setting_fails_the_build() -> None:
+    class Settings(BaseModel):
+        port: int
+
+    with pytest.raises(PluginError, match=r"Settings\.port"):
+        list(describe_settings(Settings))
+
+
+def test_subcommands_are_documented() -> None:
+    assert "# clustercli pki issue\n" in "".join(describe_command(clustercli_main, ["clustercli", "pki"]))
+    assert "# akv up\n" in "".join(describe_command(akv_main, ["akv"]))
+
+
+def test_code_map_paths_exist() -> None:
+    code_map = (REPO_ROOT / "CONTRIBUTING.md").read_text().partition("## Map of the code")[2]
+    missing = []
+    for row in code_map.splitlines():
+        # The first path of a row is relative to the repository, and the others to the first.
+        if paths := re.findall(r"`([\w.]+/[\w./]*)`", row):
+            missing += [
+                path
+                for path in [paths[0], *(paths[0] + child for child in paths[1:])]
+                if not (REPO_ROOT / path).exists()
+            ]
+    assert code_map
+    assert missing == []
