@@ -13,7 +13,7 @@ from rich.markdown import Markdown
 
 from bench.options import Options
 from bench.results import BenchmarkError, Result
-from bench.suites import faults, idle, initiator, lookup, read_cache, trace, transfer
+from bench.suites import faults, idle, initiator, lookup, read_cache, trace, transfer, vllm_ttft
 from controlplane.local import LocalClusterError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
@@ -26,6 +26,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "faults": faults.run,
     "idle": idle.run,
     "initiator": initiator.run,
+    "vllm-ttft": vllm_ttft.run,
 }
 
 

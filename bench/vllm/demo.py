@@ -1,0 +1,88 @@
+"""`make demo-vllm`: a long prompt survives an engine restart, and its request survives the loss of a card."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sys
+from pathlib import Path
+
+from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
+from controlplane.local import LocalCluster, LocalClusterError
+
+_LOG_DIR = Path("build/engines/demo")
+_ROW = "{:<34}{:>9}{:>18}   {}"
+
+
+def _long_prompt() -> str:
+    rng = random.Random(0)
+    goods = ["apples", "bricks", "candles", "lamps", "maps", "ropes", "shoes", "wheels"]
+    cities = ["Berlin", "Cairo", "Lima", "Oslo", "Paris", "Tokyo"]
+    orders = [
+        f"Order {number}: {rng.randint(10, 99)} boxes of {rng.choice(goods)} went to {rng.choice(cities)}."
+        for number in range(100, 328)
+    ]
+    return "\n".join([*orders, "", "To repeat the first entry. Order 100:"])
+
+
+class _Demo:
+    def __init__(self, engine: VllmServer) -> None:
+        self._engine = engine
+        self._first: Completion | None = None
+        self.failed_steps: list[str] = []
+
+    def step(self, label: str, *, expect_hit: bool) -> None:
+        """Send the prompt, print a row of the table, and empty the engine's own prefix cache."""
+        completion = self._engine.complete(_long_prompt(), max_tokens=12)
+        self._engine.drop_local_cache()
+        matches = self._first is None or completion.text == self._first.text
+        verdict = "-" if self._first is None else "yes" if matches else "NO"
+        self._first = self._first or completion
+        cached = f"{completion.cached_tokens:,} of {completion.prompt_tokens:,}"
+        print(_ROW.format(label, f"{completion.ttft:.2f} s", cached, verdict), flush=True)
+        # vLLM counts the tokens of a failed load as cached.
+        hit = completion.cached_tokens > 0 and not self._engine.metric("akv_load_failed_blocks_total")
+        if not matches or hit != expect_hit:
+            self.failed_steps.append(label)
+
+
+def _run(cluster: LocalCluster) -> list[str]:
+    config = connector_config(socket=cluster.gateway.socket)
+    with VllmServer("demo", SMOLLM2, _LOG_DIR, kv_transfer_config=config) as engine:
+        demo = _Demo(engine)
+        engine.wait_ready().complete("Warm up.")
+        print("\n" + _ROW.format("", "TTFT", "cached tokens", "same text"), flush=True)
+        demo.step("first request", expect_hit=False)
+
+        engine.stop()
+        engine.start()
+        engine.wait_ready().complete("Warm up.")
+        demo.step("after restarting vLLM", expect_hit=True)
+
+        max(cluster.cards, key=lambda card: card.stats()["bytes"]).kill()
+        cluster.wait_active()
+        demo.step("after killing the prompt's card", expect_hit=False)
+        demo.step("again, from another card", expect_hit=True)
+    return demo.failed_steps
+
+
+def main() -> None:
+    shutil.rmtree(_LOG_DIR, ignore_errors=True)
+    print(f"Starting four software cards, a gateway and vLLM on CPU with {SMOLLM2}.")
+    print(f"Each of the two vLLM starts takes up to a minute. Its log is in {_LOG_DIR}.", flush=True)
+    try:
+        # Without the gateway's read cache, every hit comes from a card.
+        with LocalCluster(
+            cards=4, capacity=512 << 20, persistent=True, settings={"read_cache_size": 0}
+        ) as cluster:
+            failed_steps = _run(cluster)
+    except LocalClusterError as error:
+        sys.exit(f"demo-vllm: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
+    if failed_steps:
+        sys.exit(f"demo-vllm: unexpected result in: {'; '.join(failed_steps)}")
+
+
+if __name__ == "__main__":
+    main()

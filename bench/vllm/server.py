@@ -1,0 +1,209 @@
+"""Starts `vllm serve` from the environment built by `tools/setup-engines`, and calls its HTTP API."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Self
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from controlplane.local.process import LocalClusterError, Process, free_port, wait_until
+
+_REPO_ROOT = Path(__file__).resolve().parents[2]
+ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"
+SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+_HOST = "127.0.0.1"
+_START_TIMEOUT = 900.0
+_REQUEST_TIMEOUT = 300.0
+_ENVIRONMENT = {
+    "GLOO_SOCKET_IFNAME": "lo",
+    "PYTHONDONTWRITEBYTECODE": "",
+    "PYTHONPATH": str(_REPO_ROOT),  # For bench.vllm.cpu_offload.
+    "TORCHDYNAMO_DISABLE": "1",  # Otherwise the first request compiles sampling kernels for many seconds.
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # A single worker shares the scheduler's process, as on a GPU.
+    "VLLM_HOST_IP": _HOST,
+    "VLLM_NO_USAGE_STATS": "1",
+    "VLLM_SERVER_DEV_MODE": "1",  # For /reset_prefix_cache.
+}
+_FLAGS = {
+    "host": _HOST,
+    "dtype": "float32",  # bfloat16 is emulated on most CPUs.
+    "enforce_eager": True,
+    "max_model_len": 8192,
+    "kv_cache_memory_bytes": 512 << 20,
+    "enable_prompt_tokens_details": True,
+    "disable_uvicorn_access_log": True,
+}
+
+
+def connector_config(**options: object) -> dict[str, Any]:
+    """Return the `--kv-transfer-config` for `AkvConnector`."""
+    return {
+        "kv_connector": "AkvConnector",
+        "kv_connector_module_path": "akv_client.vllm",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options,
+    }
+
+
+def offloading_config(pool_bytes: int, **tier: object) -> dict[str, Any]:
+    """Return the `--kv-transfer-config` for `OffloadingConnector` on CPU with one secondary tier."""
+    return {
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {
+            "spec_name": "CpuTieringSpec",
+            "spec_module_path": "bench.vllm.cpu_offload",
+            "cpu_bytes_to_use": pool_bytes,
+            "secondary_tiers": [tier],
+        },
+    }
+
+
+def tier_config(pool_bytes: int, **options: object) -> dict[str, Any]:
+    """Return the `--kv-transfer-config` for `OffloadingConnector` with `AkvTier`."""
+    return offloading_config(pool_bytes, type="AkvTier", module_path="akv_client.vllm.tier", **options)
+
+
+@dataclass
+class Completion:
+    """A greedy completion. `ttft` and `duration` are seconds from the request to its first and last token."""
+
+    text: str = ""
+    token_ids: list[int] = field(default_factory=list)
+    logprobs: list[float] = field(default_factory=list)
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    ttft: float = 0.0
+    duration: float = 0.0
+
+
+class VllmServer(Process):
+    """A vLLM server on a loopback port. Starting does not wait, so several servers can start together.
+
+    Args:
+        name: Names the log file.
+        model: A Hub name or a directory.
+        log_dir: Location of the log file.
+        environment: Extra environment variables.
+        **flags: Options of `vllm serve`, with underscores for dashes. None omits an option.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        model: str | Path,
+        log_dir: Path,
+        environment: Mapping[str, object] | None = None,
+        **flags: Any,
+    ) -> None:
+        if not ENGINE_PYTHON.exists():
+            raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
+        self._port = free_port(_HOST)
+        variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
+        command = ["/usr/bin/env", *variables, ENGINE_PYTHON.with_name("vllm"), "serve", model]
+        for flag, value in {**_FLAGS, "port": self._port, **flags}.items():
+            if value is None:
+                continue
+            command.append(f"--{flag.replace('_', '-')}")
+            if value is not True:
+                command.append(json.dumps(value, default=str) if isinstance(value, dict) else str(value))
+        super().__init__(name, command, log_dir / f"vllm-{name}.log")
+
+    def wait_ready(self) -> Self:
+        def responds() -> bool:
+            try:
+                self._call("GET", "/health")
+            except OSError:
+                return False
+            return True
+
+        wait_until(responds, f"vLLM to start (see {self.log_file})", _START_TIMEOUT, [self])
+        return self
+
+    def send(
+        self, prompt: str | Sequence[int], max_tokens: int = 8, **fields: Any
+    ) -> http.client.HTTPConnection:
+        """Start a streaming completion. Closing the returned connection aborts it."""
+        body = {
+            "prompt": prompt,
+            "max_tokens": max_tokens,
+            "temperature": 0,
+            "ignore_eos": True,
+            "logprobs": 0,
+            "return_token_ids": True,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+        }
+        return self._request("POST", "/v1/completions", json.dumps(body | fields))
+
+    def complete(self, prompt: str | Sequence[int], max_tokens: int = 8, **fields: Any) -> Completion:
+        """Run a completion. `fields` are added to the request body."""
+        completion, started = Completion(), time.perf_counter()
+        with closing(self.send(prompt, max_tokens, **fields)) as connection:
+            for line in self._response(connection):
+                if not line.startswith(b"data: {"):
+                    continue
+                event = json.loads(line.removeprefix(b"data: "))
+                if "error" in event:
+                    raise LocalClusterError(f"request failed: {event['error']}; see {self.log_file}")
+                for choice in event["choices"]:
+                    completion.duration = time.perf_counter() - started
+                    completion.ttft = completion.ttft or completion.duration
+                    completion.text += choice["text"]
+                    completion.token_ids += choice["token_ids"]
+                    completion.logprobs += choice["logprobs"]["token_logprobs"]
+                if usage := event.get("usage"):
+                    completion.prompt_tokens = usage["prompt_tokens"]
+                    completion.cached_tokens = (usage.get("prompt_tokens_details") or {}).get(
+                        "cached_tokens", 0
+                    )
+        return completion
+
+    def metric(self, name: str) -> float:
+        """Return the sum of all series of `vllm:<name>`."""
+        lines = [
+            line for line in self._call("GET", "/metrics").splitlines() if line.startswith(f"vllm:{name}{{")
+        ]
+        families = text_string_to_metric_families("\n".join(lines))
+        return sum(sample.value for family in families for sample in family.samples)
+
+    def wait_idle(self) -> None:
+        """Wait until no request or transfer holds a block."""
+        gauges = ("kv_cache_usage_perc", "kv_offload_tiering_active_cascade_jobs")
+        wait_until(lambda: not any(map(self.metric, gauges)), "vLLM to release all blocks", processes=[self])
+
+    def drop_local_cache(self, *, reset_connector: bool = False) -> None:
+        """Wait until all blocks are free, then empty vLLM's prefix cache.
+
+        Args:
+            reset_connector: Also reset the connector, which empties the host pool of `OffloadingConnector`.
+        """
+        self.wait_idle()
+        path = f"/reset_prefix_cache?reset_external={reset_connector}"
+        wait_until(lambda: json.loads(self._call("POST", path))["success"], "vLLM to reset its prefix cache")
+
+    def _call(self, method: str, path: str) -> str:
+        with closing(self._request(method, path)) as connection:
+            return self._response(connection).read().decode()
+
+    def _request(self, method: str, path: str, body: str | None = None) -> http.client.HTTPConnection:
+        connection = http.client.HTTPConnection(_HOST, self._port, timeout=_REQUEST_TIMEOUT)
+        connection.request(method, path, body, {"Content-Type": "application/json"})
+        return connection
+
+    def _response(self, connection: http.client.HTTPConnection) -> http.client.HTTPResponse:
+        response = connection.getresponse()
+        if response.status != http.client.OK:
+            raise LocalClusterError(
+                f"vLLM returned {response.status} {response.read()!r}; see {self.log_file}"
+            )
+        return response

@@ -1,0 +1,1 @@
+"""Engine-neutral parts of a connector: keys, options, failure handling and statistics."""

@@ -1,0 +1,104 @@
+"""Cache keys that cover everything that determines a block's bytes.
+
+A chain of block hashes starts from a fingerprint of the model and its KV layout. Each block's hash covers
+the previous one, so it identifies the whole prompt up to that block. Nothing here depends on the process,
+the Python version or `PYTHONHASHSEED`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import struct
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+_WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf", ".tensors"}
+_READ_BYTES = 4 << 20
+
+
+def _encode(value: object) -> object:
+    if isinstance(value, (set, frozenset)):
+        return sorted(map(repr, value))
+    return repr(value)
+
+
+def fingerprint(description: object) -> bytes:
+    """Hash JSON-like data regardless of dictionary order. Other objects contribute their `repr`."""
+    return hashlib.sha256(json.dumps(description, sort_keys=True, default=_encode).encode()).digest()
+
+
+def block_hash(parent: bytes, tokens: Sequence[int], extra: object = None) -> bytes:
+    """Hash one block of a prompt.
+
+    Args:
+        parent: The previous block's hash, or the model's fingerprint for the first block.
+        tokens: The block's token ids.
+        extra: Other inputs of the block, such as a cache salt or the hashes of images.
+    """
+    encoded = struct.pack(f"<I{len(tokens)}q", len(tokens), *tokens)
+    return hashlib.sha256(parent + encoded + (b"" if extra is None else fingerprint(extra))).digest()
+
+
+@dataclass(frozen=True)
+class Shard:
+    """One worker's slice of every block. Tensor-parallel ranks with identical KV (MLA) share a shard."""
+
+    pipeline_rank: int
+    tensor_index: int
+
+    def keys(self, hashes: Iterable[bytes]) -> list[bytes]:
+        """Return the cache keys of this shard's slice of the given blocks."""
+        suffix = struct.pack("<HH", self.pipeline_rank, self.tensor_index)
+        return [digest + suffix for digest in hashes]
+
+
+def weight_files(path: Path) -> list[Path]:
+    """List the files that define a local checkpoint or adapter. The list is empty for any other path."""
+    if path.is_file():
+        return [path]
+    return sorted(
+        file
+        for file in path.glob("*")
+        if file.suffix in _WEIGHT_SUFFIXES or file.name == "adapter_config.json"
+    )
+
+
+def _hash_file(path: Path) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while data := file.read(_READ_BYTES):
+            digest.update(data)
+    return digest.hexdigest()
+
+
+def hash_files(files: Sequence[Path]) -> bytes:
+    """Hash the files' whole content, in parallel. Sampling would miss a fine-tune of a few rows."""
+    with ThreadPoolExecutor() as pool:
+        return fingerprint(list(pool.map(_hash_file, files)))
+
+
+class AdapterFingerprints:
+    """Content hashes of local LoRA adapters, computed once per adapter."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[int, str], tuple[list[tuple[int, int]], bytes]] = {}
+
+    def get(self, adapter_id: int, path: str) -> bytes | None:
+        """Return an adapter's fingerprint.
+
+        Returns:
+            None if the adapter's requests must bypass the cache: it has no readable local files, or they
+            changed after the first call, so the engine may be using either version.
+        """
+        try:
+            files = weight_files(Path(path).expanduser())
+            versions = [(stat.st_size, stat.st_mtime_ns) for stat in map(Path.stat, files)]
+            if (adapter_id, path) not in self._known:
+                self._known[adapter_id, path] = versions, hash_files(files)
+        except OSError:
+            return None
+        hashed_versions, digest = self._known[adapter_id, path]
+        return digest if files and versions == hashed_versions else None

@@ -1,0 +1,108 @@
+"""Cards and gateways fail under requests. The `engine` fixture checks recovery and leaks after each test."""
+
+from contextlib import closing
+
+import pytest
+
+from bench.vllm.server import VllmServer
+from tests.support.vllm_testbed import BLOCK, VllmTestbed
+
+pytestmark = pytest.mark.parametrize("engine", ["connector", "tier"], indirect=True)
+
+
+def load_failures(engine: VllmServer) -> float:
+    names = ("akv_load_failed_blocks_total", "kv_offload_tiering_promotion_job_failures_total")
+    return sum(map(engine.metric, names))
+
+
+def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
+    with testbed.during_load(engine, prompt) as card:
+        card.kill()
+    assert load_failures(engine) > failures
+
+    # The recomputed blocks have been stored on another card.
+    testbed.evict(engine)
+    failures = load_failures(engine)
+    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
+    assert load_failures(engine) == failures
+
+
+def test_gateway_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
+    with testbed.during_load(engine, prompt):
+        testbed.cluster.gateway.dataplane.kill()
+    assert load_failures(engine) > failures
+    testbed.evict(engine)
+    assert testbed.verify(engine, prompt).cached_tokens == 0
+
+    testbed.wait_until_caching(engine)
+    testbed.evict(engine)
+    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
+
+
+def test_gateway_frozen_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
+    other = testbed.tokens(30 * BLOCK + 5)
+    with testbed.during_load(engine, prompt):
+        testbed.cluster.gateway.dataplane.suspend()
+    assert load_failures(engine) > failures
+    testbed.verify(engine, other)
+
+    # The gateway now finishes the abandoned reads, which must not overwrite memory that has been reused.
+    testbed.cluster.gateway.dataplane.resume()
+    testbed.verify(engine, other)
+    testbed.wait_until_caching(engine)
+    testbed.verify(engine, other)
+    testbed.verify(engine, prompt)
+
+
+def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt = testbed.tokens(10 * BLOCK + 5)
+    with testbed.card_fault("store hang"):
+        testbed.verify(engine, prompt)
+        testbed.wait_for_fault()
+        testbed.cluster.gateway.dataplane.kill()
+    engine.wait_idle()
+    testbed.wait_until_caching(engine)
+    testbed.verify(engine, prompt)
+
+
+def test_abort_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt, other = testbed.stored_prompt(engine, blocks=12), testbed.tokens(30 * BLOCK + 5)
+    generated = engine.metric("generation_tokens_total")
+    with testbed.card_fault("retrieve delay ms=3000"), closing(engine.send(prompt)):
+        testbed.wait_for_fault()
+    # This request needs blocks that the aborted load is still going to write.
+    testbed.verify(engine, other)
+    engine.wait_idle()
+    assert engine.metric("generation_tokens_total") - generated == 8
+    testbed.verify(engine, other)
+    assert testbed.verify(engine, prompt).cached_tokens == 12 * BLOCK
+
+
+@pytest.mark.parametrize(
+    "fault", ["retrieve error", "retrieve error after=4", "retrieve corrupt after=2 count=1"]
+)
+def test_failed_load_is_recomputed_and_not_retried(
+    testbed: VllmTestbed, engine: VllmServer, fault: str
+) -> None:
+    prompt, failures = testbed.stored_prompt(engine, blocks=6), load_failures(engine)
+    reads = testbed.counter("gets")
+    with testbed.card_fault(fault):
+        testbed.verify(engine, prompt)
+    assert load_failures(engine) > failures
+    assert testbed.counter("gets") - reads <= 6
+
+
+def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt = testbed.tokens(6 * BLOCK + 5)
+    with testbed.card_fault("store error"):
+        testbed.verify(engine, prompt)
+        testbed.wait_for_fault()
+        engine.wait_idle()
+
+    prompt += testbed.tokens(2 * BLOCK)
+    assert testbed.verify(engine, prompt).cached_tokens == 6 * BLOCK
+    testbed.evict(engine)
+    assert testbed.verify(engine, prompt).cached_tokens == 8 * BLOCK

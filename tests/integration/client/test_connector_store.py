@@ -1,0 +1,76 @@
+"""The connectors' failure handling against a real gateway, without an engine."""
+
+import math
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.staging import StagingPool
+from akv_client.connector.store import BlockStore
+
+from controlplane.local import LocalCluster
+
+SIZE = 4096
+NO_DEADLINE = math.inf
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(settings={"lookup_timeout_ms": 5000}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def store(cluster: LocalCluster) -> Iterator[BlockStore]:
+    store = BlockStore(ConnectorOptions(socket=str(cluster.gateway.socket), io_timeout=60))
+    with store.client:
+        cluster.wait_until(lambda: store.available, "the connection")
+        yield store
+
+
+def buffers(*sizes: int) -> list[memoryview]:
+    return [memoryview(bytearray(size)) for size in sizes]
+
+
+def test_absent_gateway_is_a_counted_miss(tmp_path: Path) -> None:
+    store = BlockStore(ConnectorOptions(socket=str(tmp_path / "absent")))
+    with store.client:
+        with StagingPool(store.client, SIZE, SIZE, slabs=1).lease() as slab:
+            assert slab is not None
+            assert store.store([b"key"], [slab], [], NO_DEADLINE) == 0
+            assert store.load([b"key"], [slab], NO_DEADLINE) == 0
+        assert store.match_prefix([[b"key"]], NO_DEADLINE) == 0
+    assert store.stats.drain() == {"lookup_failures": [1]}
+
+
+def test_prefix_must_be_stored_for_every_shard(store: BlockStore) -> None:
+    assert store.store([b"a0", b"a1", b"b0"], buffers(SIZE, SIZE, SIZE), [], NO_DEADLINE) == 3
+    assert store.match_prefix([[b"a0", b"a1"], [b"b0", b"b1"]], NO_DEADLINE) == 1
+
+
+def test_load_stops_at_a_value_of_another_size(store: BlockStore) -> None:
+    keys = [b"whole", b"short", b"later"]
+    assert store.store(keys, buffers(SIZE, SIZE - 1, SIZE), [], NO_DEADLINE) == 3
+    assert store.load(keys, buffers(SIZE, SIZE, SIZE), NO_DEADLINE) == 1
+
+
+def test_slab_is_not_reused_while_a_frozen_gateway_holds_it(cluster: LocalCluster, store: BlockStore) -> None:
+    pool = StagingPool(store.client, SIZE, SIZE, slabs=1)
+
+    def can_lease() -> bool:
+        with pool.lease() as slab:
+            return slab is not None
+
+    assert store.store([b"key"], [pool.memory], [], NO_DEADLINE) == 1
+    cluster.gateway.dataplane.suspend()
+    try:
+        with pool.lease() as slab:
+            assert slab is not None
+            assert store.load([b"key"], [slab], time.monotonic() + 1) == 0
+        assert not can_lease()
+        cluster.wait_until(lambda: not store.available, "calls to stop waiting for the gateway")
+    finally:
+        cluster.gateway.dataplane.resume()
+    cluster.wait_until(lambda: can_lease() and store.available, "the gateway to release the slab")

@@ -1,0 +1,51 @@
+"""Writes tiny random checkpoints into the directory given as argument. Runs in the engine's environment."""
+
+import json
+import sys
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from transformers import AutoConfig, AutoModelForCausalLM
+
+HIDDEN = 128
+COMMON = {
+    "vocab_size": 512,
+    "hidden_size": HIDDEN,
+    "intermediate_size": 128,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "max_position_embeddings": 2048,
+    # Large weights make the output depend strongly on every KV block.
+    "initializer_range": 0.15,
+}
+
+
+def write_model(directory: Path, model_type: str, seed: int, **config: object) -> None:
+    torch.manual_seed(seed)
+    AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **COMMON, **config)).save_pretrained(
+        directory
+    )
+
+
+def write_adapter(directory: Path, rank: int = 8) -> None:
+    directory.mkdir()
+    layer = "base_model.model.model.layers.0.self_attn.q_proj"
+    weights = {
+        f"{layer}.lora_A.weight": torch.randn(rank, HIDDEN) / 5,
+        f"{layer}.lora_B.weight": torch.randn(HIDDEN, rank) / 5,
+    }
+    save_file(weights, directory / "adapter_model.safetensors")
+    config = {"r": rank, "lora_alpha": rank, "target_modules": ["q_proj"]}
+    (directory / "adapter_config.json").write_text(json.dumps(config))
+
+
+if __name__ == "__main__":
+    root = Path(sys.argv[1])
+    write_model(root / "llama", "llama", seed=1, num_key_value_heads=2)
+    write_model(root / "retrained/llama", "llama", seed=2, num_key_value_heads=2)
+    write_model(root / "sliding", "mistral", seed=3, num_key_value_heads=2, sliding_window=128)
+    write_model(
+        root / "mla", "deepseek_v2", seed=4, q_lora_rank=None, first_k_dense_replace=2, num_experts_per_tok=2
+    )
+    write_adapter(root / "adapter")

@@ -1,0 +1,127 @@
+"""Real vLLM servers with tiny models on a local cluster, checked against a server without any cache."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench.vllm.server import Completion, VllmServer, connector_config
+from controlplane.local import LocalCard, LocalCluster
+
+BLOCK = 32
+# K and V x 2 layers x 2 heads x 32 dimensions x float32.
+BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
+# Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
+TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "transfer_timeout": 60}
+
+
+def assert_same_output(actual: Completion, expected: Completion, tolerance: float = 1e-3) -> None:
+    assert actual.token_ids == expected.token_ids
+    assert actual.logprobs == pytest.approx(expected.logprobs, abs=tolerance)
+
+
+class VllmTestbed:
+    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
+        self.cluster = cluster
+        self.directory = directory
+        self.random = random.Random()
+        self._fault_counts: dict[LocalCard, int] = {}
+        self.reference = self.server("reference", no_enable_prefix_caching=True)
+
+    def server(self, name: str, model: str = "llama", gateway: int = 0, **flags: Any) -> VllmServer:
+        """Return a server that has not been started. Its KV cache holds 1,280 tokens."""
+        environment = {
+            "AKV_GATEWAY_SOCKET": self.cluster.gateways[gateway].socket,
+            "OMP_NUM_THREADS": 1,
+            "PYTHONHASHSEED": gateway,  # Keys must not depend on it.
+        }
+        defaults = {
+            "skip_tokenizer_init": True,
+            "return_tokens_as_token_ids": True,
+            "max_model_len": 1024,
+            "block_size": BLOCK,
+            "num_gpu_blocks_override": 41,
+        }
+        return VllmServer(name, self.directory / model, self.directory, environment, **defaults | flags)
+
+    def connector_server(self, name: str, **flags: Any) -> VllmServer:
+        """Return a server with `AkvConnector`. A batch of its transfers holds only three blocks."""
+        config = connector_config(staging_bytes=24 * BLOCK_BYTES, **TIMEOUTS)
+        return self.server(name, kv_transfer_config=config, **flags)
+
+    def tokens(self, count: int) -> list[int]:
+        return self.random.choices(range(512), k=count)
+
+    def verify(self, server: VllmServer, prompt: list[int], max_tokens: int = 8, **fields: Any) -> Completion:
+        """Run a completion and assert that its output equals that of the server without a cache."""
+        completion = server.complete(prompt, max_tokens, **fields)
+        assert len(completion.token_ids) == max_tokens
+        assert_same_output(completion, self.reference.complete(prompt, max_tokens))
+        return completion
+
+    def stored_prompt(self, server: VllmServer, blocks: int = 10) -> list[int]:
+        """Return a new prompt whose `blocks` full blocks are on the cards but not in the server's memory."""
+        prompt = self.tokens(blocks * BLOCK + 5)
+        assert self.verify(server, prompt).cached_tokens == 0
+        self.evict(server)
+        return prompt
+
+    def evict(self, server: VllmServer) -> None:
+        """Wait for the server's stores, then empty its prefix cache and its host pool, if it has one."""
+        server.drop_local_cache(reset_connector="OffloadingConnector" in str(server.command))
+
+    def counter(self, name: str) -> int:
+        return self.cluster.gateway.status().counters[name]
+
+    @contextmanager
+    def card_fault(self, fault: str) -> Iterator[None]:
+        """Inject a fault, such as "retrieve hang", into all cards."""
+        for card in self.cluster.cards:
+            card.control(f"fault {fault}")
+        self._fault_counts = {card: card.stats()["faults"] for card in self.cluster.cards}
+        try:
+            yield
+        finally:
+            for card in self.cluster.cards:
+                if card.running:
+                    card.control("fault clear")
+
+    def wait_for_fault(self) -> LocalCard:
+        """Wait until the injected fault affects a command, and return that command's card."""
+
+        def affected() -> list[LocalCard]:
+            return [card for card, count in self._fault_counts.items() if card.stats()["faults"] > count]
+
+        self.cluster.wait_until(affected, "a command to reach a card")
+        return affected()[0]
+
+    @contextmanager
+    def during_load(self, server: VllmServer, prompt: list[int]) -> Iterator[LocalCard]:
+        """Run the body while a card delays the prompt's load, then require the request to succeed."""
+        with self.card_fault("retrieve delay ms=3000"), ThreadPoolExecutor() as pool:
+            request = pool.submit(self.verify, server, prompt)
+            yield self.wait_for_fault()
+            request.result()
+
+    def wait_until_caching(self, server: VllmServer) -> None:
+        """Restart failed cards and gateways, and wait until the server stores and loads blocks again."""
+        for card in self.cluster.cards:
+            if not card.running:
+                card.start()
+        if not self.cluster.gateway.dataplane.running:
+            self.cluster.gateway.start()
+        self.cluster.gateway.dataplane.resume()
+        self.cluster.wait_active()
+
+        def loads_blocks() -> bool:
+            prompt, hits = self.stored_prompt(server, blocks=2), self.counter("hits")
+            self.verify(server, prompt)
+            return self.counter("hits") >= hits + 2
+
+        self.cluster.wait_until(loads_blocks, "the engine to use the cache")
