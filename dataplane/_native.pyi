@@ -1,12 +1,12 @@
 """The native engine (dataplane/core/python/module.cpp)."""
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 class ListenError(OSError):
-    """A socket can't be had; the text names address and remedy."""
+    """Binding a socket failed. The message names the address and the fix."""
 
 class CardView:
-    """What the engine knows of one card of the plan, at one moment."""
+    """Snapshot of one card of the plan."""
 
     @property
     def serial(self) -> str: ...
@@ -16,8 +16,8 @@ class CardView:
     def state(self) -> str:
         """One of CardStatus.state in protos/akv/v1/dataplane.proto."""
     @property
-    def trouble(self) -> str:
-        """CardStatus.trouble in protos/akv/v1/dataplane.proto; empty: nothing is wrong."""
+    def fault(self) -> str:
+        """CardStatus.fault in protos/akv/v1/dataplane.proto."""
     @property
     def active(self) -> bool:
         """Routable in the plan, and live."""
@@ -38,11 +38,17 @@ class CardView:
     @property
     def inflight(self) -> int: ...
 
-_Path: TypeAlias = tuple[str, str, str]
-_Slot: TypeAlias = tuple[int, bool, str, str, str, list[_Path]]
+class CardPath:
+    def __init__(self, transport: str, traddr: str, trsvcid: str) -> None: ...
+
+class CardSpec:
+    def __init__(self, serial: str, nqn: str, uuid: str, paths: list[CardPath]) -> None: ...
+
+class SlotAssignment:
+    def __init__(self, slot: int, routable: bool, card: CardSpec) -> None: ...
 
 class Engine:
-    """Listeners, workers and cards. One thread calls it; `start` and `stop` once each."""
+    """Listeners, workers and cards. Call `start` and `stop` once each."""
 
     def __init__(
         self,
@@ -51,9 +57,11 @@ class Engine:
         bind_address: str,
         port: int,
         client_socket: str,
+        client_socket_mode: int,
+        client_socket_group: int | None,
         shared_memory_size: int,
         read_cache_size: int,
-        lend_cached_blocks: bool,
+        max_value_size: int,
         client_regions: int,
         client_regions_size: int,
         cores: list[int],
@@ -65,45 +73,40 @@ class Engine:
         host_nqn: str,
         host_uuid: str,
         busy_poll: bool,
-        short_wakeups: bool,
+        lookup_timeout_ms: int,
     ) -> None:
         """Bind the sockets.
 
         Raises:
-            ListenError: an address or a socket path is taken.
-            ValueError: the configuration can't work.
+            ListenError: The port or the socket path is unusable.
+            ValueError: The configuration is invalid.
         """
 
     def start(self) -> None:
         """Start the worker threads and accept clients. Raises RuntimeError or OSError."""
 
     def apply_plan(
-        self, *, cluster_uuid: str, sequence: int, num_dbs: int, fingerprint: str, slots: list[_Slot]
+        self, *, cluster_uuid: str, sequence: int, num_dbs: int, fingerprint: str, slots: list[SlotAssignment]
     ) -> bool:
-        """Serve by this plan from the return on; False when it is served already.
+        """Switch all workers to a validated plan.
 
-        A slot is (slot, routable, serial, nqn, uuid, [(transport, traddr, trsvcid)]).
+        Returns:
+            False if the plan was already in use.
 
         Raises:
-            ValueError: the plan can't be used; nothing changed.
-            RuntimeError: the workers did not answer in time.
+            ValueError: The fingerprint does not match. Nothing changed.
+            RuntimeError: A worker did not respond in time.
         """
 
     def status(self) -> list[CardView]: ...
     def counters(self) -> dict[str, int]: ...
-    def stop(self, patience_ms: int) -> bool:
-        """Answer what is outstanding, then end; False when cards still held buffers at the end."""
+    def stop(self, timeout_ms: int) -> bool:
+        """Drain outstanding requests and stop. Returns False if cards still held buffers."""
 
 def capture_events() -> int:
-    """Keep log events for `take_events` from now on; the descriptor is readable while some wait."""
+    """Queue native log events for `take_events`. Returns a descriptor that is readable while any wait."""
 
 def take_events() -> list[
     tuple[Literal["debug", "info", "warning", "error"], str, dict[str, bool | int | float | str]]
 ]:
     """All waiting events as (level, event name, fields), oldest first."""
-
-def read_cache_hits(accesses: list[int], capacity: int) -> int:
-    """How many of these accesses to blocks, by number, a read cache of `capacity` equal blocks would answer.
-
-    The policy of the workers' caches alone, for measuring it (tools/bench_read_cache.py).
-    """

@@ -1,4 +1,4 @@
-"""Plans of the control process: which are sound, and which may follow which. Pure functions."""
+"""Validation and ordering of the slot plans that arrive through ApplyPlan."""
 
 from __future__ import annotations
 
@@ -10,31 +10,30 @@ from typing import Final
 
 from akv.v1 import plan_pb2
 
-from controlplane.base.card_names import is_nqn, is_serial, is_service_id, is_uuid
+from controlplane.base.nvme import is_nqn, is_serial, is_service_id, is_uuid
+from dataplane import _native
 
 LAYOUT_VERSION: Final = 1
 SLOTS: Final = 8
 MAX_PATHS: Final = 16
-# One plan that counts too far must not make every later one too old: nobody counts so far, or so far at once.
+# Without these bounds, one plan with a huge sequence number would make every later plan stale.
 MAX_SEQUENCE: Final = 2**63
 MAX_SEQUENCE_STEP: Final = 2**32
 _is_cluster = re.compile(r"[!-~]{1,64}").fullmatch
 _is_fingerprint = re.compile(r"[0-9a-f]{16}").fullmatch
 
-Slot = tuple[int, bool, str, str, str, list[tuple[str, str, str]]]
-
 
 class InvalidPlanError(ValueError):
-    """A plan with a field that can't be right; the text names field and value."""
+    """A field is invalid. The message names the field and its value."""
 
 
 class StalePlanError(ValueError):
-    """A sound plan that may not replace the one that is served."""
+    """A valid plan that must not replace the current one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a plan does to the cards in use, by serial number, each list in order."""
+    """Difference between two plans, as sorted lists of card serials."""
 
     added: list[str]
     removed: list[str]
@@ -46,17 +45,17 @@ def check_plan(plan: plan_pb2.Plan) -> None:
     """Check every field. Raises InvalidPlanError."""
     _expect("cluster_uuid", plan.cluster_uuid, _is_cluster, "1 to 64 printable characters")
     if plan.sequence < 1:
-        raise InvalidPlanError("sequence: 0 is no sequence number; begin with 1")
+        raise InvalidPlanError("sequence: must be at least 1")
     if plan.sequence > MAX_SEQUENCE:
         raise InvalidPlanError(
-            f"sequence: {plan.sequence} is more than {MAX_SEQUENCE}; count on from GetPlan's"
+            f"sequence: {plan.sequence} is more than {MAX_SEQUENCE}; continue from the sequence in GetPlan"
         )
     if plan.layout_version != LAYOUT_VERSION:
         raise InvalidPlanError(
-            f"layout_version: {plan.layout_version} is not known; this dataplane knows {LAYOUT_VERSION}"
+            f"layout_version: {plan.layout_version} is unsupported; expected {LAYOUT_VERSION}"
         )
     if plan.num_dbs < 1:
-        raise InvalidPlanError("num_dbs: 0 partitions; it is at least 1")
+        raise InvalidPlanError("num_dbs: must be at least 1")
     _expect("fingerprint", plan.fingerprint, _is_fingerprint, "16 hexadecimal digits")
     last = -1
     for index, assignment in enumerate(plan.slots):
@@ -65,19 +64,24 @@ def check_plan(plan: plan_pb2.Plan) -> None:
     serials = [assignment.card.serial for assignment in plan.slots]
     for serial in serials:
         if serials.count(serial) > 1:
-            raise InvalidPlanError(f"slots: serial {serial!r} is in two slots; a card has one")
+            raise InvalidPlanError(f"slots: serial {serial!r} is in two slots")
 
 
 def check_order(plan: plan_pb2.Plan, served: plan_pb2.Plan | None, *, allow_cluster_change: bool) -> bool:
-    """True when `plan` is to be applied, False when it is served already.
+    """Check that `plan` may replace `served`.
 
-    Raises StalePlanError, or InvalidPlanError where the sequence number jumps.
+    Returns:
+        False if the two are identical.
+
+    Raises:
+        StalePlanError: The plan is older, reuses a sequence number, or belongs to another cluster.
+        InvalidPlanError: The sequence number jumps too far.
     """
     before = served.sequence if served is not None else 0
     if plan.sequence - before > MAX_SEQUENCE_STEP:
         raise InvalidPlanError(
-            f"sequence: {plan.sequence} is more than {MAX_SEQUENCE_STEP} past {before}; count on from "
-            "GetPlan's"
+            f"sequence: {plan.sequence} is more than {MAX_SEQUENCE_STEP} past {before}; continue from "
+            "the sequence in GetPlan"
         )
     if served is None:
         return True
@@ -93,7 +97,7 @@ def check_order(plan: plan_pb2.Plan, served: plan_pb2.Plan | None, *, allow_clus
     if plan.sequence > served.sequence:
         return True
     if plan != served:
-        raise StalePlanError(f"sequence: {plan.sequence} is served with another content; count on")
+        raise StalePlanError(f"sequence: {plan.sequence} was already used for a different plan")
     return False
 
 
@@ -108,51 +112,47 @@ def change_between(served: plan_pb2.Plan | None, plan: plan_pb2.Plan) -> Change:
     )
 
 
-def native_slots(plan: plan_pb2.Plan) -> list[Slot]:
-    """The slots as the engine takes them."""
-    return [
-        (
-            assignment.slot,
-            assignment.routable,
-            assignment.card.serial,
-            assignment.card.nqn,
-            assignment.card.uuid,
-            [(path.transport, path.traddr, path.trsvcid) for path in assignment.card.paths],
-        )
-        for assignment in plan.slots
-    ]
+def native_slots(plan: plan_pb2.Plan) -> list[_native.SlotAssignment]:
+    """Convert the plan's slots for `Engine.apply_plan`."""
+    slots = []
+    for assignment in plan.slots:
+        card = assignment.card
+        paths = [_native.CardPath(path.transport, path.traddr, path.trsvcid) for path in card.paths]
+        spec = _native.CardSpec(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
+        slots.append(_native.SlotAssignment(slot=assignment.slot, routable=assignment.routable, card=spec))
+    return slots
 
 
 def _routable_by_serial(plan: plan_pb2.Plan | None) -> dict[str, bool]:
     return {} if plan is None else {entry.card.serial: entry.routable for entry in plan.slots}
 
 
-def _expect(field: str, value: str, holds: Callable[[str], object], wanted: str) -> None:
-    if not holds(value):
-        raise InvalidPlanError(f"{field}: {value[:80]!r} is not {wanted}")
+def _expect(field: str, value: str, is_valid: Callable[[str], object], expected: str) -> None:
+    if not is_valid(value):
+        raise InvalidPlanError(f"{field}: {value[:80]!r} is not {expected}")
 
 
-def _check_slot(where: str, assignment: plan_pb2.SlotAssignment, last: int) -> None:
+def _check_slot(field: str, assignment: plan_pb2.SlotAssignment, last: int) -> None:
     if not 0 <= assignment.slot < SLOTS:
-        raise InvalidPlanError(f"{where}.slot: {assignment.slot} is not one of 0 to {SLOTS - 1}")
+        raise InvalidPlanError(f"{field}.slot: {assignment.slot} is not one of 0 to {SLOTS - 1}")
     if assignment.slot <= last:
-        raise InvalidPlanError(f"{where}.slot: {assignment.slot} comes after {last}; slots ascend")
+        raise InvalidPlanError(f"{field}.slot: {assignment.slot} comes after {last}; slots must ascend")
     card = assignment.card
-    _expect(f"{where}.card.serial", card.serial, is_serial, "1 to 20 printable characters")
-    _expect(f"{where}.card.nqn", card.nqn, is_nqn, "an NVMe qualified name of at most 223 characters")
+    _expect(f"{field}.card.serial", card.serial, is_serial, "1 to 20 printable characters")
+    _expect(f"{field}.card.nqn", card.nqn, is_nqn, "an NVMe qualified name of at most 223 characters")
     if card.uuid:
-        _expect(f"{where}.card.uuid", card.uuid, is_uuid, "a UUID")
+        _expect(f"{field}.card.uuid", card.uuid, is_uuid, "a UUID")
     if len(card.paths) > MAX_PATHS:
-        raise InvalidPlanError(f"{where}.card.paths: {len(card.paths)} paths; at most {MAX_PATHS}")
+        raise InvalidPlanError(f"{field}.card.paths: {len(card.paths)} paths; at most {MAX_PATHS}")
     for index, path in enumerate(card.paths):
-        _check_path(f"{where}.card.paths[{index}]", path)
+        _check_path(f"{field}.card.paths[{index}]", path)
 
 
-def _check_path(where: str, path: plan_pb2.CardPath) -> None:
+def _check_path(field: str, path: plan_pb2.CardPath) -> None:
     if path.transport not in ("tcp", "rdma"):
-        raise InvalidPlanError(f'{where}.transport: {path.transport[:80]!r} is not "tcp" or "rdma"')
+        raise InvalidPlanError(f'{field}.transport: {path.transport[:80]!r} is not "tcp" or "rdma"')
     try:
         ipaddress.ip_address(path.traddr)
     except ValueError:
-        raise InvalidPlanError(f"{where}.traddr: {path.traddr[:80]!r} is not an IP address") from None
-    _expect(f"{where}.trsvcid", path.trsvcid, is_service_id, "a port number")
+        raise InvalidPlanError(f"{field}.traddr: {path.traddr[:80]!r} is not an IP address") from None
+    _expect(f"{field}.trsvcid", path.trsvcid, is_service_id, "a port number")

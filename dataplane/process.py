@@ -1,27 +1,26 @@
-"""The dataplane process: engine, gRPC server and their end."""
+"""Startup and shutdown of the native engine and its gRPC server."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import grpc
 from akv.v1 import dataplane_pb2_grpc
 
-from controlplane.base.gateway_config import GatewayConfig
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.logging import get_logger
-from controlplane.base.namespace_secrets import load_namespace_secrets
 from controlplane.base.version import DISTRIBUTION
-from dataplane._native import Engine
-from dataplane.events import native_log
-from dataplane.places import (
-    WANTED_DESCRIPTORS,
-    PlaceError,
+from dataplane._native import Engine, capture_events, take_events
+from dataplane.host import (
+    REQUIRED_DESCRIPTORS,
+    HostSetupError,
     claim_socket,
     host_uuid,
     private_files,
@@ -37,7 +36,13 @@ log = get_logger("dataplane")
 
 
 def make_engine(config: GatewayConfig) -> Engine:
-    """Bind the clients' sockets. Raises PlaceError, ConfigError (secrets) or what Engine raises."""
+    """Create the engine and bind the client sockets.
+
+    Raises:
+        HostSetupError: A socket path or `state_dir` is unusable.
+        ConfigError: The secrets file is invalid.
+        ListenError: The port or the socket cannot be bound.
+    """
     claim_socket("dataplane_socket", Path(config.dataplane_socket))
     claim_socket("client_socket", Path(config.client_socket))
     host = host_uuid(Path(config.state_dir))
@@ -47,9 +52,12 @@ def make_engine(config: GatewayConfig) -> Engine:
         bind_address=config.bind_address,
         port=config.port,
         client_socket=config.client_socket,
+        client_socket_mode=config.client_socket_mode,
+        client_socket_group=config.client_socket_gid(),
+        max_value_size=config.max_value_size,
+        lookup_timeout_ms=config.lookup_timeout_ms,
         shared_memory_size=config.shared_memory_size,
         read_cache_size=config.cache_bytes(),
-        lend_cached_blocks=config.lend_cached_blocks,
         client_regions=config.client_regions,
         client_regions_size=config.client_regions_size,
         cores=list(config.cores()[:-1]),
@@ -61,20 +69,19 @@ def make_engine(config: GatewayConfig) -> Engine:
         host_nqn=_HOST_NQN + host,
         host_uuid=host,
         busy_poll=config.busy_poll,
-        short_wakeups=config.short_wakeups,
     )
 
 
 async def serve(config: GatewayConfig, engine: Engine) -> None:
     """Run until SIGTERM or SIGINT."""
     loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
+    stop_requested = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ended.set)
+        loop.add_signal_handler(number, stop_requested.set)
     limit = raise_descriptor_limit()
-    if 0 <= limit < WANTED_DESCRIPTORS:
-        log.warning("Descriptor limit is low", limit=limit, wanted=WANTED_DESCRIPTORS)
-    with native_log(loop):
+    if 0 <= limit < REQUIRED_DESCRIPTORS:
+        log.warning("Descriptor limit is low", limit=limit, required=REQUIRED_DESCRIPTORS)
+    with _forward_native_log(loop):
         # Python's threads stay off the workers' cores; each worker pins itself.
         if cores := config.cores():
             os.sched_setaffinity(0, {cores[-1]})
@@ -89,16 +96,33 @@ async def serve(config: GatewayConfig, engine: Engine) -> None:
                     backend=config.storage_backend,
                     workers=config.thread_pool_size,
                 )
-                await ended.wait()
-                log.info("Dataplane stops")
+                await stop_requested.wait()
+                log.info("Dataplane stopping")
         finally:
             clean = await asyncio.to_thread(engine.stop, DRAIN_MS)
     log.info("Stopped", clean=clean)
 
 
+@contextmanager
+def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    engine_log = get_logger("engine")
+
+    def flush() -> None:
+        for level, event, fields in take_events():
+            getattr(engine_log, level)(event, **fields)
+
+    descriptor = capture_events()
+    loop.add_reader(descriptor, flush)
+    try:
+        yield
+    finally:
+        loop.remove_reader(descriptor)
+        flush()
+
+
 @asynccontextmanager
 async def _control_socket(config: GatewayConfig, engine: Engine) -> AsyncIterator[None]:
-    """DataplaneService on its Unix socket, for the owner alone."""
+    """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     servicer = DataplaneServicer(engine, config.storage_backend, _version())
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
@@ -107,7 +131,7 @@ async def _control_socket(config: GatewayConfig, engine: Engine) -> AsyncIterato
         with private_files():
             server.add_insecure_port(f"unix:{path}")
     except RuntimeError as error:
-        raise PlaceError(f"dataplane_socket: {path!r} can't be listened on: {error}") from error
+        raise HostSetupError(f"dataplane_socket: cannot listen on {path!r}: {error}") from error
     await server.start()
     try:
         yield

@@ -22,17 +22,17 @@ if TYPE_CHECKING:
 
 log = get_logger("dataplane")
 
-# What operators know the storage backends by.
+# Backend names in the startup log line.
 BACKEND_NAMES = {"kv-nvme": "NVMeTcpBackend", "kv-memory": "MemoryBackend"}
 
 _Context = grpc.aio.ServicerContext[object, object]
 
 
 class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
-    """Serves one engine. Plans are applied one at a time, outside the event loop.
+    """Applies plans to one engine, one at a time and off the event loop.
 
-    A caller who stops waiting doesn't end what the engine does: a plan that is late is served all the same.
-    So `_plan` is the one that the engine was given last, and `_settled` whether it is known to serve it.
+    Cancelling an RPC does not cancel its plan. `_plan` is the last plan passed to the engine, and `_settled`
+    is true once every worker has confirmed it.
     """
 
     def __init__(self, engine: Engine, backend: str, version: str) -> None:
@@ -44,14 +44,14 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._applying: asyncio.Task[bool] | None = None
 
     async def close(self) -> None:
-        """Wait for the plan that is being applied; no call may come after."""
+        """Wait for a plan that is being applied. Call this after the server has stopped."""
         if self._applying is not None:
             await asyncio.wait({self._applying})
 
     async def ApplyPlan(
         self, request: dataplane_pb2.ApplyPlanRequest, context: _Context
     ) -> dataplane_pb2.ApplyPlanResponse:
-        """Serve by the plan; INVALID_ARGUMENT, FAILED_PRECONDITION or UNAVAILABLE when that can't be."""
+        """Apply a plan, or fail with INVALID_ARGUMENT, FAILED_PRECONDITION or UNAVAILABLE."""
         if not request.HasField("plan"):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "plan: is missing")
         while self._applying is not None:
@@ -73,13 +73,11 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     async def GetPlan(
         self, request: dataplane_pb2.GetPlanRequest, context: _Context
     ) -> dataplane_pb2.GetPlanResponse:
-        """The plan that is served, if any, and whether that is sure."""
         return dataplane_pb2.GetPlanResponse(plan=self._plan, unsettled=not self._settled)
 
     async def GetStatus(
         self, request: dataplane_pb2.GetStatusRequest, context: _Context
     ) -> dataplane_pb2.GetStatusResponse:
-        """Every card of the plan as the engine sees it, all counters, and which plan is served."""
         cards = await asyncio.to_thread(self._engine.status)
         return dataplane_pb2.GetStatusResponse(
             cards=[
@@ -96,7 +94,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                     puts=card.puts,
                     inflight=card.inflight,
                     path=card.path,
-                    trouble=card.trouble,
+                    fault=card.fault,
                 )
                 for card in cards
             ],
@@ -108,12 +106,11 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
 
     def _applied(self, task: asyncio.Task[bool]) -> None:
         self._applying = None
-        # Whoever asked may have gone; a failure is in the log.
+        # Retrieve the exception, which is already logged, in case the RPC was cancelled.
         if not task.cancelled():
             task.exception()
 
     async def _apply(self, plan: plan_pb2.Plan, *, allow_cluster_change: bool) -> bool:
-        """Raises InvalidPlanError or StalePlanError (ValueErrors), or what the engine raises."""
         before, settled = self._plan, self._settled
         try:
             check_plan(plan)
@@ -137,7 +134,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             log.warning("Plan refused", error=str(error), sequence=plan.sequence)
             raise
         except Exception as error:
-            # Whatever it is: the engine may serve the plan in part, and who asked may have gone.
+            # Log every failure here: the plan may be partly applied and the RPC already cancelled.
             log.warning("Plan not served by all workers", error=str(error), sequence=plan.sequence)
             raise
         self._settled = True

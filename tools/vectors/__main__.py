@@ -2,7 +2,7 @@
 
 Usage: python -m tools.vectors [DIRECTORY]
 
-The routing vectors are computed by the Python model. Envelopes and frames are written from docs/protocol.md
+The routing vectors are computed by the Python model. Envelopes and frames are written from docs/reference/protocol.md
 alone, with the standard library: they share no code with the gateway or its client.
 """
 

@@ -1,4 +1,4 @@
-"""Vectors of card keys and of the envelopes around values (docs/protocol.md)."""
+"""Vectors of card keys and of the envelopes around values (docs/reference/protocol.md)."""
 
 from __future__ import annotations
 
@@ -26,38 +26,38 @@ def field(data: bytes) -> bytes:
     return u32(len(data)) + data
 
 
-def card_key(label: bytes, namespace: str, secret: bytes, num_dbs: int, key: bytes, *more: int) -> bytes:
+def card_key(label: bytes, namespace: str, secret: bytes, num_dbs: int, key: bytes, *extra: int) -> bytes:
     """The card key of a value (`akv-key-1`) or of a further segment (`akv-segment-1`)."""
     db = int.from_bytes(key[:4], "little") % num_dbs
-    parts = [label, u32(1), namespace.encode(), u32(num_dbs), u32(db), key, *map(u32, more)]
+    parts = [label, u32(1), namespace.encode(), u32(num_dbs), u32(db), key, *map(u32, extra)]
     return blake2b(b"".join(map(field, parts)), digest_size=16, key=secret).digest()
 
 
 def namespace_id(namespace: str) -> bytes:
-    """The namespace's name in envelopes."""
+    """Return the namespace id that envelopes carry."""
     return blake2b(b"akv-ns-1\0" + namespace.encode(), digest_size=16).digest()[:4]
 
 
 def envelope(namespace: str, key: bytes, value: bytes, start: int, end: int, index: int, count: int) -> bytes:
     """The envelope of value[start:end], segment `index` of `count`."""
     fixed = struct.pack("<IBBHHH", 0x45564B41, 1, 0, index, count, 0)
-    lengths = struct.pack("<III", end - start, len(value), crc32c(value[:end]))
+    lengths = struct.pack("<III", end - start, len(value), crc32c(value))
     body = fixed + namespace_id(namespace) + key + lengths
     return body + u32(crc32c(body))
 
 
-def cut(total: int, room: int) -> list[tuple[int, int]]:
-    """(start, end) of each segment of a value of `total` bytes where a segment has at most `room`."""
-    if total <= room:
+def split(total: int, max_payload: int) -> list[tuple[int, int]]:
+    """Return the (start, end) offsets of each segment of a value of `total` bytes."""
+    if total <= max_payload:
         return [(0, total)]
-    count = -(-total // (room // 4096 * 4096))
+    count = -(-total // (max_payload // 4096 * 4096))
     pages = math.ceil(total / count / 4096)
     each = pages * 4096
     return [(start, min(start + each, total)) for start in range(0, total, each)]
 
 
 def envelope_vectors() -> dict[str, Any]:
-    """Values, whole and in segments, and how lengths are cut."""
+    """Return the contents of tests/vectors/envelope.json."""
     rng = random.Random(20260711)
     secret = bytes(range(100, 132))
     values = [
@@ -67,26 +67,30 @@ def envelope_vectors() -> dict[str, Any]:
         _value("modèle-7b", secret, rng.randbytes(32), rng.randbytes(9000), 4096),
         _value("default", bytes(32), rng.randbytes(32), rng.randbytes(12_288), 5000),
     ]
-    cuts = [
-        _cut(1, 4096),
-        _cut(4096, 4096),
-        _cut(4097, 4096),
-        _cut(3 << 20, 1 << 20),
-        _cut((3 << 20) + 1, 1 << 20),
-        _cut(10 << 20, 4 << 20),
+    splits = [
+        _split_case(1, 4096),
+        _split_case(4096, 4096),
+        _split_case(4097, 4096),
+        _split_case(3 << 20, 1 << 20),
+        _split_case((3 << 20) + 1, 1 << 20),
+        _split_case(10 << 20, 4 << 20),
     ]
-    return {"values": values, "cuts": cuts}
+    return {"values": values, "splits": splits}
 
 
-def _value(namespace: str, secret: bytes, key: bytes, value: bytes, room: int) -> dict[str, Any]:
-    """A value under `key`, on a card that takes `room` bytes of payload in one value."""
-    parts = cut(len(value), room)
+def _value(namespace: str, secret: bytes, key: bytes, value: bytes, max_payload: int) -> dict[str, Any]:
+    """A value under `key`, on a card that takes `max_payload` bytes of payload in one value."""
+    parts = split(len(value), max_payload)
     segments = []
     for index, (start, end) in enumerate(parts):
-        label, more = (b"akv-segment-1", (index, len(parts), len(value))) if index else (b"akv-key-1", ())
+        label, extra = (
+            (b"akv-segment-1", (index, len(parts), len(value), crc32c(value)))
+            if index
+            else (b"akv-key-1", ())
+        )
         segments.append(
             {
-                "card_key": card_key(label, namespace, secret, 128, key, *more).hex(),
+                "card_key": card_key(label, namespace, secret, 128, key, *extra).hex(),
                 "envelope": envelope(namespace, key, value, start, end, index, len(parts)).hex(),
                 "start": start,
                 "end": end,
@@ -97,12 +101,12 @@ def _value(namespace: str, secret: bytes, key: bytes, value: bytes, room: int) -
         "secret": secret.hex(),
         "num_dbs": 128,
         "engine_key": key.hex(),
-        "max_value_bytes": room + 64,
+        "max_value_bytes": max_payload + 64,
         "value": value.hex(),
         "segments": segments,
     }
 
 
-def _cut(total: int, room: int) -> dict[str, Any]:
-    segments = [list(part) for part in cut(total, room)]
-    return {"total": total, "max_value_bytes": room + 64, "segments": segments}
+def _split_case(total: int, max_payload: int) -> dict[str, Any]:
+    segments = [list(part) for part in split(total, max_payload)]
+    return {"total": total, "max_value_bytes": max_payload + 64, "segments": segments}

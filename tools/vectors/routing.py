@@ -1,4 +1,4 @@
-"""Test vectors for slot plans and card keys, computed by the Python model. Hashes and bytes are hexadecimal."""
+"""Test vectors for slot plans and card keys from the Python model. Hashes and bytes are hexadecimal."""
 
 from __future__ import annotations
 

@@ -32,9 +32,7 @@ class Reservation {
   [[nodiscard]] explicit operator bool() const noexcept { return bytes_ != 0; }
 
  private:
-  friend inline constexpr std::uint32_t kPageBytes = 4096;
-
-  class Budget;
+  friend class Budget;
   Reservation(std::shared_ptr<Budget> budget, std::uint64_t bytes) noexcept
       : budget_(std::move(budget)), bytes_(bytes) {}
 
