@@ -18,7 +18,7 @@ using std::chrono::milliseconds;
 // Matches a card that is out of service with `fault` and has `part` in last_error.
 auto failed_with(CardFault fault, std::string part) {
   return [fault, part = std::move(part)](const CardSnapshot& card) {
-    return card.state == state_after(fault) && card.fault == fault &&
+    return card.state == state_for(fault) && card.fault == fault &&
            card.last_error.find(part) != std::string::npos;
   };
 }
@@ -70,8 +70,8 @@ TEST(CardLifecycle, ReportsMissingKvNamespace) {
   auto second = old.spec("CARD1");
   cards.set->apply({none.spec(), second});
   EXPECT_TRUE(wait_for_card(*cards.set, "CARD0", failed_with(CardFault::no_kv_namespace, "no KV namespace")));
-  EXPECT_TRUE(
-      wait_for_card(*cards.set, "CARD1", failed_with(CardFault::no_kv_namespace, "I/O command sets")));
+  EXPECT_TRUE(wait_for_card(*cards.set, "CARD1",
+                            failed_with(CardFault::no_kv_namespace, "only the NVM command set")));
 }
 
 TEST(CardLifecycle, SelectsNamespaceByUuid) {

@@ -39,7 +39,7 @@ TEST(Connect, RefusalIncludesAddress) {
   Client client({.address = *unused_address});
   EXPECT_FALSE(client.connect());
   EXPECT_TRUE(contains(*client.closed, unused_address->text()));
-  EXPECT_EQ(client.cause, DisconnectReason::unreachable);
+  EXPECT_EQ(client.disconnect_reason, DisconnectReason::unreachable);
 }
 
 TEST(Connect, TimesOutWithoutIcResp) {
@@ -53,7 +53,7 @@ TEST(Connect, TimesOutWithoutIcResp) {
   EXPECT_FALSE(client.connect());
   EXPECT_GE(monotonic_now() - before, milliseconds(80));
   EXPECT_TRUE(contains(*client.closed, "did not respond within 80 ms"));
-  EXPECT_EQ(client.cause, DisconnectReason::handshake_timeout);
+  EXPECT_EQ(client.disconnect_reason, DisconnectReason::handshake_timeout);
 }
 
 struct IcRespCase {

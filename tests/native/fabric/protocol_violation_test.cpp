@@ -19,7 +19,7 @@ struct Violation {
   bool write;  // direction of the outstanding kBytes command
   std::function<void(Peer&, std::uint16_t cid)> run;
   const char* reason;
-  DisconnectReason cause{DisconnectReason::protocol};
+  DisconnectReason disconnect_reason{DisconnectReason::protocol};
 };
 
 nvme::DataPdu c2h(std::uint16_t cid, std::uint32_t offset, std::uint32_t length) {
@@ -186,7 +186,7 @@ TEST_P(ProtocolViolation, DisconnectsWithoutBufferOverrun) {
   client.queue_pair->flush();
   ASSERT_TRUE(client.wait_closed());
   EXPECT_TRUE(contains(*client.closed, violation.reason));
-  EXPECT_EQ(client.cause, violation.cause);
+  EXPECT_EQ(client.disconnect_reason, violation.disconnect_reason);
   EXPECT_TRUE(buffer.guards_intact());
 }
 
@@ -207,7 +207,7 @@ TEST(HeaderDigest, HeaderDigestErrorSendsTermReq) {
   ASSERT_TRUE(client.connect());
   EXPECT_FALSE(client.call(command(0x18)));
   EXPECT_TRUE(contains(*client.closed, "header digest"));
-  EXPECT_EQ(client.cause, DisconnectReason::wrong_digest);
+  EXPECT_EQ(client.disconnect_reason, DisconnectReason::wrong_digest);
   target.stop();
   EXPECT_EQ(received_fes, static_cast<std::uint16_t>(nvme::FatalStatus::header_digest));
 }

@@ -137,7 +137,7 @@ TEST_P(TooManyR2ts, AreAProtocolError) {
   EXPECT_FALSE(client.call(command(kWrite, Direction::host_to_controller, buffer.vectors())));
   ASSERT_TRUE(client.closed);
   EXPECT_TRUE(contains(*client.closed, "exceed MAXR2T"));
-  EXPECT_EQ(client.cause, DisconnectReason::protocol);
+  EXPECT_EQ(client.disconnect_reason, DisconnectReason::protocol);
   target.stop();
   EXPECT_EQ(received_fes, static_cast<std::uint16_t>(nvme::FatalStatus::data_limit_exceeded));
 }

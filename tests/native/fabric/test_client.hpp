@@ -51,7 +51,7 @@ class Client final : public QueuePairListener {
   std::map<std::uint32_t, Response> responses;
   std::map<std::uint32_t, std::vector<std::uint32_t>> arrivals;  // on_data_received() counts by tag
   std::optional<std::string> closed;
-  std::optional<DisconnectReason> cause;
+  std::optional<DisconnectReason> disconnect_reason;
 
  private:
   void on_open() noexcept override { open = true; }
@@ -66,7 +66,7 @@ class Client final : public QueuePairListener {
   void on_closed(DisconnectReason cause, const std::string& reason) noexcept override {
     EXPECT_FALSE(closed) << "closed twice";
     closed = reason;
-    cause = cause;
+    disconnect_reason = cause;
   }
 };
 

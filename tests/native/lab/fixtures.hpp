@@ -76,16 +76,16 @@ class Guest {
     const std::string line = command + "\n";
     EXPECT_EQ(::send(socket_.get(), line.data(), line.size(), MSG_NOSIGNAL),
               static_cast<ssize_t>(line.size()));
-    std::string completion;
+    std::string reply;
     std::array<char, 512> piece;
-    while (!completion.ends_with(">\n") || completion.rfind("<rc ") == std::string::npos) {
+    while (!reply.ends_with(">\n") || reply.rfind("<rc ") == std::string::npos) {
       const ssize_t got = ::recv(socket_.get(), piece.data(), piece.size(), 0);
-      EXPECT_GT(got, 0) << "the guest does not answer: " << completion;
-      if (got <= 0) return completion;
-      completion.append(piece.data(), static_cast<std::size_t>(got));
+      EXPECT_GT(got, 0) << "no reply from the guest: " << reply;
+      if (got <= 0) return reply;
+      reply.append(piece.data(), static_cast<std::size_t>(got));
     }
-    EXPECT_TRUE(completion.ends_with("<rc 0>\n")) << command << ": " << completion;
-    return completion;
+    EXPECT_TRUE(reply.ends_with("<rc 0>\n")) << command << ": " << reply;
+    return reply;
   }
   void take_port_down() { run("rm $port/subsystems/*"); }
   void bring_port_up() { run("ln -s $subsystem $port/subsystems/"); }
@@ -252,19 +252,19 @@ class Host {
   bool identify() {
     const iovec vector{&id, sizeof id};
     const auto cns = static_cast<std::uint8_t>(nvme::Cns::controller);
-    const auto completion = admin->call({.sqe = nvme::make_identify(cns, 0),
-                                         .direction = Direction::controller_to_host,
-                                         .data = std::span(&vector, 1)});
-    if (!ok(completion)) return fail("Identify: " + describe(completion));
+    const auto reply = admin->call({.sqe = nvme::make_identify(cns, 0),
+                                    .direction = Direction::controller_to_host,
+                                    .data = std::span(&vector, 1)});
+    if (!ok(reply)) return fail("Identify: " + describe(reply));
     in_capsule_bytes = options_.in_capsule_bytes != 0 ? options_.in_capsule_bytes
                        : id.icdoff == 0               ? nvme::in_capsule_bytes(id)
                                                       : 0;
     return true;
   }
   bool set_queues(std::uint16_t queues) {
-    const auto completion = admin->call({.sqe = nvme::make_set_queues(queues)});
-    if (!ok(completion)) return fail("Set Features (Number of Queues): " + describe(completion));
-    granted = nvme::granted_queues(completion->cqe.dw0);
+    const auto reply = admin->call({.sqe = nvme::make_set_queues(queues)});
+    if (!ok(reply)) return fail("Set Features (Number of Queues): " + describe(reply));
+    granted = nvme::granted_queues(reply->cqe.dw0);
     return true;
   }
 

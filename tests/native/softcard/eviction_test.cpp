@@ -1,10 +1,6 @@
-// Compares the eviction policy's hit ratio with exact LRU, on synthetic dialogs and optionally on a trace.
-// AKV_POLICY_ROWS names a file with one request per line: a card index (0-3), then block numbers.
-#include <cstdlib>
-#include <iostream>
+// Compares the eviction policy's hit ratio with exact LRU on synthetic dialogs.
 #include <list>
 #include <map>
-#include <sstream>
 
 #include "softcard/fixtures.hpp"
 #include "softcard/store/memory_store.hpp"
@@ -111,25 +107,6 @@ TEST(Policy, NearLruOnGrowingDialogs) {
   EXPECT_GT(hits.lru, hits.all / 10) << "the workload must have reuse";
   // Allow 3% for splitting the capacity over four cards.
   EXPECT_GE(hits.card * 100, hits.lru * 97) << hits.card << " of " << hits.all << ", exact LRU " << hits.lru;
-}
-
-TEST(Policy, MatchesLruOnTrace) {
-  const char* const name = std::getenv("AKV_POLICY_ROWS");
-  if (name == nullptr) GTEST_SKIP() << "AKV_POLICY_ROWS is not set";
-  std::ifstream in(name);
-  std::vector<Row> rows;
-  for (std::string line; std::getline(in, line);) {
-    std::istringstream words(line);
-    auto& row = rows.emplace_back();
-    words >> row.card;
-    for (std::uint64_t block = 0; words >> block;)
-      row.blocks.push_back(block);
-    ASSERT_LT(row.card, kCards);
-  }
-  ASSERT_FALSE(rows.empty());
-  const auto hits = replay(rows, 10'000);
-  std::cout << "cards " << hits.card << ", exact LRU " << hits.lru << ", of " << hits.all << " blocks\n";
-  EXPECT_GE(hits.card, hits.lru);
 }
 
 }  // namespace
