@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
-from functools import partial
 from pathlib import Path
 
 from akv.v1 import agent_pb2
@@ -115,15 +114,15 @@ class Agent:
         self._launcher.resend_failures()
 
     def next_heartbeat(self) -> agent_pb2.AgentMessage:
-        now = self._inventory.facts
-        if must_register(self._reported, now):
+        current = self._inventory.facts
+        if must_register(self._reported, current):
             log.info("Node inventory changed; registering again")
             return agent_pb2.AgentMessage(register=self.register())
         load = read_load()
         load.shards.extend(self._meter.read(self._supervisor.running))
-        heartbeat = build_heartbeat(self._reported, now, load, ports_changed=self._ports_changed)
-        self._ports_changed = self._reported.ib_ports != now.ib_ports
-        self._reported = reported_after(self._reported, now, heartbeat)
+        heartbeat = build_heartbeat(self._reported, current, load, ports_changed=self._ports_changed)
+        self._ports_changed = self._reported.ib_ports != current.ib_ports
+        self._reported = reported_after(self._reported, current, heartbeat)
         return agent_pb2.AgentMessage(heartbeat=heartbeat)
 
     def handle(self, message: agent_pb2.LeaderMessage) -> None:
@@ -148,7 +147,7 @@ class Agent:
         exited = shard.status.phase.exited
         if exited:
             self._cgroups.release(shard.spec)
-        on_sent = partial(shard.mark_exit_reported) if exited else None
+        on_sent = shard.mark_exit_reported if exited else None
         self._connection.send(shard_event(shard.spec, shard.status), on_sent)
 
     def _send(self, message: agent_pb2.AgentMessage) -> bool:

@@ -98,7 +98,7 @@ async def run_step(
     env = step_environment() | dict(environment or {})
     try:
         async with bounded_process(
-            argv, seconds, merged=True, environment=env, inherit=inherit, shown=label
+            argv, seconds, merged=True, environment=env, inherit=inherit, display_name=label
         ) as process:
             lines = await last_lines(process, KEPT_LINES, progress)
             code = await process.wait()

@@ -164,7 +164,7 @@ class SimAgent:
     gpus: int = 0
     call: Any = None
     _reader: asyncio.Task[None] | None = None
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    closed: asyncio.Event = field(default_factory=asyncio.Event)
     _updated: asyncio.Event = field(default_factory=asyncio.Event)
     _write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -201,7 +201,7 @@ class SimAgent:
     def open(self, *, read: bool = True) -> None:
         """Open the stream without registering."""
         self.call = agent_pb2_grpc.AgentServiceStub(self.channel).Connect()
-        self.ended = asyncio.Event()
+        self.closed = asyncio.Event()
         if read:
             self.listen()
 
@@ -219,7 +219,7 @@ class SimAgent:
         """Wait for the `count`th message of a kind."""
         try:
             async with asyncio.timeout(SECONDS):
-                while len(self.of_kind(kind)) < count and not self.ended.is_set():
+                while len(self.of_kind(kind)) < count and not self.closed.is_set():
                     self._updated.clear()
                     await self._updated.wait()
         except TimeoutError:
@@ -265,7 +265,7 @@ class SimAgent:
         except grpc.aio.AioRpcError:
             return
         finally:
-            self.ended.set()
+            self.closed.set()
             self._updated.set()
 
 

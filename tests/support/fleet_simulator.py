@@ -112,7 +112,7 @@ class FleetSimulator:
                 return
             self.now += 5.0
             self.finish_starts()
-        raise AssertionError(f"no end: {plan(self.snapshot())}, {self.shards.statuses}")
+        raise AssertionError(f"did not converge: {plan(self.snapshot())}, {self.shards.statuses}")
 
     def check(self) -> None:
         """Assert that no GPU is assigned or used twice."""

@@ -21,7 +21,7 @@ QUICK_RETRY = 0.3
 
 async def wait_closed(agent: SimAgent) -> tuple[grpc.StatusCode, str]:
     """Wait for the stream to close and return its status."""
-    await eventually(agent.ended.is_set, "the stream ended", SECONDS)
+    await eventually(agent.closed.is_set, "the stream ended", SECONDS)
     return await agent.status()
 
 

@@ -164,7 +164,7 @@ class Shim:
             at=time.time(),
         )
         self._log.close()
-        self._set_state("ended", self._state.engine, exit_info)
+        self._set_state("exited", self._state.engine, exit_info)
 
     def _set_state(
         self, phase: ShimPhase, engine: ProcessId | None = None, exit_info: Exit | None = None

@@ -33,7 +33,7 @@ TOKEN_VARIABLE = "AKV_SHARD_TOKEN"  # noqa: S105 - a process marker, not a secre
 
 DIRECTORY_VARIABLE = "AKV_SHARD_DIRECTORY"
 
-ShimPhase = Literal["starting", "running", "stopping", "ended"]
+ShimPhase = Literal["starting", "running", "stopping", "exited"]
 DesiredState = Literal["run", "drain", "stop"]
 
 

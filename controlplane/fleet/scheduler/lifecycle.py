@@ -104,6 +104,7 @@ def failed(status: ShardStatus, reason: str, now: float, delay: RetryDelay = ret
 
 
 def stopped(status: ShardStatus, now: float, delay: RetryDelay = retry_delay) -> ShardStatus:
+    """Record a requested stop. The shard restarts after the shortest delay if it is still desired."""
     return replace(
         status, phase=Phase.STOPPED, since=now, reason="stopped", retry_at=now + delay(1), progress=None
     )
@@ -128,6 +129,7 @@ def aborting(status: ShardStatus, reason: str, now: float) -> ShardStatus:
 def on_event(
     status: ShardStatus, event: pb.ShardEvent, now: float, delay: RetryDelay = retry_delay
 ) -> ShardStatus:
+    """Apply a state change reported by the shard's agent."""
     phase = _PHASES.get(event.state)
     if phase is None or event.generation != status.generation:
         return status

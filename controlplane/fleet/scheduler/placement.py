@@ -30,7 +30,6 @@ class NodeView:
     ready: bool = True
     lost: bool = False
     draining: bool = False
-    address: str = ""
     gpus: tuple[GpuView, ...] = ()
     memory_bytes: int = 0
     engines: Mapping[str, str] = field(default_factory=dict)

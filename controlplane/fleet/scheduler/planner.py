@@ -44,10 +44,9 @@ class PlannerInput:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start these shards of a replica."""
+    """Start all shards of a replica."""
 
     assignment: Assignment
-    placements: tuple[Placement, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +109,8 @@ def plan(snapshot: PlannerInput) -> Plan:
             assignment.eviction_reason
             or _model_eviction_reason(snapshot, assignment)
             or _node_eviction_reason(snapshot, assignment)
+            or moves.get(replica)
         )
-        reason = reason or moves.get(replica)
         if reason and not assignment.eviction_reason:
             result.evict.append(replace(assignment, eviction_reason=reason))
         if reason and _plan_eviction(snapshot, assignment, result):
@@ -249,14 +248,8 @@ def _plan_stop(snapshot: PlannerInput, assignment: Assignment, placement: Placem
 
 def _plan_restarts(snapshot: PlannerInput, assignment: Assignment, result: Plan) -> None:
     """Abort overdue starts and restart exited shards. All shards of a replica start together."""
-    statuses = {
-        placement.shard_id: snapshot.statuses[placement.shard_id] for placement in assignment.placements
-    }
-    inactive = [
-        placement
-        for placement in assignment.placements
-        if statuses[placement.shard_id].phase in INACTIVE_PHASES
-    ]
+    statuses = {p.shard_id: snapshot.statuses[p.shard_id] for p in assignment.placements}
+    inactive = [status for status in statuses.values() if status.phase in INACTIVE_PHASES]
     for placement in assignment.placements:
         status = statuses[placement.shard_id]
         limit = assignment.profile.start_seconds
@@ -275,7 +268,7 @@ def _plan_restarts(snapshot: PlannerInput, assignment: Assignment, result: Plan)
     if due and all(
         _can_start(snapshot.nodes[placement.node_id], placement) for placement in assignment.placements
     ):
-        result.start.append(Start(assignment, assignment.placements))
+        result.start.append(Start(assignment))
 
 
 def _can_start(node: NodeView, placement: Placement) -> bool:
@@ -330,9 +323,8 @@ def _plan_placements(snapshot: PlannerInput, kept: Mapping[str, Assignment], res
             if replica in snapshot.assignments:
                 continue
             candidate = capacity.find_assignment(model, replica, result.node_exclusions.get(replica, ()))
-            if (
-                isinstance(candidate, str) and replica in result.node_exclusions
-            ):  # fall back to excluded nodes
+            if isinstance(candidate, str) and replica in result.node_exclusions:
+                # Excluded nodes are the last resort.
                 candidate = capacity.find_assignment(model, replica)
             if isinstance(candidate, str):
                 result.unplaced[replica] = candidate

@@ -393,7 +393,6 @@ def _build_view(node: Node, inputs: _ViewInputs) -> NodeView:
         ready=node.state is NodeState.READY,
         lost=lost,
         draining=node.draining,
-        address=facts.register.address or facts.register.hostname,
         gpus=tuple(
             GpuView(gpu.uuid, gpu.model, gpu.memory_total_bytes, is_usable(gpu, sick, assigned_gpus))
             for gpu in facts.gpus

@@ -180,7 +180,7 @@ async def test_exit_event_is_resent_until_delivered(
             stream = await leader.stream()
             start = start_request()
             go = agent_folder / "go"
-            script = f"echo last words; until [ -e {go} ]; do sleep 0.1; done; exit 7"
+            script = f"echo final output; until [ -e {go} ]; do sleep 0.1; done; exit 7"
             start.arguments[:] = ["/bin/sh", "-c", script]
             start.health_path = ""
             await start_shard(stream, start)
@@ -189,7 +189,7 @@ async def test_exit_event_is_resent_until_delivered(
         async with run_leader(loopback_net.host(1), port=port) as leader:
             stream = await leader.stream()
             event = await stream.event(pb.SHARD_STATE_FAILED)
-            assert (event.exit_code, list(event.last_output)) == (7, ["last words"])
+            assert (event.exit_code, list(event.last_output)) == (7, ["final output"])
             assert not stream.register.running_shards
             leader.close_streams()
             event = await (await leader.stream(1)).event(pb.SHARD_STATE_FAILED)

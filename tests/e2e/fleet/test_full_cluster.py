@@ -28,9 +28,9 @@ from tests.support.agents import write_config
 from tests.support.cli import Outcome, run_cli
 from tests.support.cluster_hosts import (
     ClusterHost,
-    ask_members,
     cli_json,
     cluster_hosts,
+    get_members,
     join_all,
 )
 from tests.support.procs import Program, python_module, wait_until
@@ -65,13 +65,13 @@ class FleetFixture:
 
     def run(self, *arguments: str) -> Outcome:
         """Run clustercli with text output and assert that it succeeds."""
-        outcome = run_cli("--host", self.live_host().asked_at, *arguments)
+        outcome = run_cli("--host", self.live_host().cli_target, *arguments)
         assert outcome.returncode == 0, outcome.stderr
         return outcome
 
     def call(self, method: str, request: Message) -> dict[str, Any] | None:
         """Call FleetService directly, for polling. Return None on failure."""
-        target = Target(self.live_host().asked_at)
+        target = Target(self.live_host().cli_target)
         try:
             response = call_cluster(
                 target, 10.0, method, lambda stub: getattr(stub, method), request, FleetServiceStub
@@ -173,7 +173,7 @@ def check_text_output(fleet: FleetFixture) -> None:
     assert fleet.cli("models", "get", "chat")["models"][0]["replicas"] == 1
     desired = fleet.cli("provision", "none-such=1.0")
     assert [node["not_installable"] for node in desired["nodes"]] == [["none-such"]] * 2
-    waited = run_cli("--host", fleet.live_host().asked_at, "provision", "--wait")
+    waited = run_cli("--host", fleet.live_host().cli_target, "provision", "--wait")
     assert waited.returncode == 1
     assert waited.stderr == "clustercli: provision: no connected node can install none-such\n"
     assert fleet.cli("provision", "--nothing")["engines"] == []
@@ -185,13 +185,20 @@ def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
     logs = fleet.cli("logs", shard["node_id"], shard["shard_id"])
     assert any("GET /environment" in line for line in logs["lines"])
     assert {"agent", shard["shard_id"]} <= set(logs["sources"])
-    command = ("--host", fleet.live_host().asked_at, "logs", shard["node_id"], shard["shard_id"], "--follow")
+    command = (
+        "--host",
+        fleet.live_host().cli_target,
+        "logs",
+        shard["node_id"],
+        shard["shard_id"],
+        "--follow",
+    )
     with Program(python_module("clustercli.main", *command)) as follower:
         follower.wait_line("GET /environment", SECONDS)
         with contextlib.suppress(urllib.error.HTTPError):
             get(shard["address"], "/written-later")
         follower.wait_line("GET /written-later", SECONDS)
-    refused = run_cli("--host", fleet.live_host().asked_at, "logs", shard["node_id"], "nothing")
+    refused = run_cli("--host", fleet.live_host().cli_target, "logs", shard["node_id"], "nothing")
     assert refused.returncode == 1
     assert "agent" in refused.stderr
 
@@ -233,7 +240,7 @@ def check_agent_killed(fleet: FleetFixture, shard: dict[str, Any]) -> None:
 def check_leader_killed(fleet: FleetFixture) -> None:
     before = fleet.wait_running("chat-0-0", "chat-1-0")
     pids = {name: get(shard["address"])["pid"] for name, shard in before.items()}
-    leader = next(host for host in fleet.hosts if host.name == ask_members(fleet.live_host())["leader"])
+    leader = next(host for host in fleet.hosts if host.name == get_members(fleet.live_host())["leader"])
     leader.kill_etcd()
     os.kill(leader.running.pid, signal.SIGKILL)
     leader.running.wait_exit(20)

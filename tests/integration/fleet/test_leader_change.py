@@ -67,7 +67,7 @@ async def test_new_leader_adopts_running_shards(host: FleetHost, etcd: EtcdClust
         other = await new_leader(host, etcd)
         try:
             await eventually(
-                lambda: "waiting for a, b" in other.term.reconciler.waiting,
+                lambda: "waiting for a, b" in str(other.term.reconciler.waiting),
                 "the leader waits for both nodes",
                 SECONDS,
             )

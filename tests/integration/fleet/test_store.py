@@ -105,7 +105,7 @@ async def test_many_large_records_are_written_and_read_back(client: EtcdClient) 
     assert reloaded.records.assignments == assignments
     await store.delete_assignments(list(assignments))
     await leadership.lease.close()
-    with pytest.raises(CatalogueError, match="its texts are 132000 bytes"):
+    with pytest.raises(CatalogueError, match="132000 bytes"):
         check_model(replace(model, profiles=(replace(model.profiles[0], arguments=("x" * 4000,) * 33),)))
 
 

@@ -120,7 +120,7 @@ def test_certificates_are_validated_on_load(tmp_path: Path) -> None:
         "belongs to host gpu-1; use an agent certificate": keys(Role.HOST, "gpu-1"),
         "is not the certificate's name, 'gpu-9'": keys(Role.AGENT, "gpu-9"),
         "No such file": {**keys(Role.AGENT, "gpu-1"), "cluster_key": "/nowhere/key.pem"},
-        "is not that of a CA": {
+        "is not a CA certificate": {
             **keys(Role.AGENT, "gpu-1"),
             "cluster_ca": str(authority.issue(Role.AGENT, "gpu-1").certificate),
         },

@@ -38,6 +38,8 @@ async def test_shard_survives_agent_restart(shard_root: Path, loopback_net: Loop
         assert shard is not None
         assert shard.status.phase is Phase.RUNNING
         assert shard.engine == pid
+        assert shard.directory.shim_alive()
+        assert shard.directory.lock() is None
         await eventually(lambda: "GET /environment" in log_text(shard), "the request is in the log", 30)
         await post(spec, "/crash")
         await wait_phase(supervisor, "m-0-0", Phase.FAILED)
@@ -80,14 +82,14 @@ async def test_liveness_probe_stops_hung_engines_but_not_slow_ones(
         assert shard.status.phase is Phase.RUNNING
         assert await post(sick, "/fail-health") == 200
         other = await wait_phase(supervisor, "m-1-0", Phase.FAILED)
-        assert other.status.error.startswith("unresponsive: 3 health probes failed in a row")
-        assert other.status.error.endswith("last error: HTTP status 500")
+        assert str(other.status.error).startswith("unresponsive: 3 health probes failed in a row")
+        assert str(other.status.error).endswith("last error: HTTP status 500")
         assert other.status.exit_code == 128 + signal.SIGTERM
         assert "serving on" in other.status.last_output
         os.kill(shard.engine.pid, signal.SIGSTOP)
     async with run_supervisor(shard_root, ProbeConfig(interval=0.1, deadline=0.3, misses=3)) as supervisor:
         shard = await wait_phase(supervisor, "m-0-0", Phase.FAILED)  # probing continues after adoption
-        assert shard.status.error.endswith("last error: no response within 0.3 s")
+        assert str(shard.status.error).endswith("last error: no response within 0.3 s")
         assert shard.status.exit_code == 128 + signal.SIGKILL
     async with run_supervisor(shard_root) as supervisor:
         again = await wait_phase(supervisor, "m-0-0", Phase.FAILED)
@@ -202,15 +204,6 @@ async def test_shim_survives_deletion_of_its_source_files(
         await wait_phase(supervisor, "m-0-0", Phase.FAILED)
         assert again.status.exit_code == 41
         assert "simulated crash" in again.status.last_output
-
-
-async def test_shim_holds_the_directory_lock(shard_root: Path, loopback_net: LoopbackNet) -> None:
-    spec = engine_spec(loopback_net)
-    async with run_supervisor(shard_root) as supervisor:
-        await supervisor.start(spec)
-        shard = await wait_phase(supervisor, "m-0-0", Phase.RUNNING)
-        assert shard.directory.shim_alive()
-        assert shard.directory.lock() is None
 
 
 async def test_pending_liveness_stop_resumes_with_probes_disabled(

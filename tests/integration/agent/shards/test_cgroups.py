@@ -53,4 +53,4 @@ async def test_start_fails_if_cgroup_is_missing(shard_root: Path, loopback_net: 
     async with run_supervisor(shard_root) as supervisor:
         await supervisor.start(engine_spec(loopback_net, cgroup="/sys/fs/cgroup/not-there"))
         shard = await wait_phase(supervisor, "m-0-0", Phase.FAILED)
-        assert "can't be started" in shard.status.error
+        assert "can't be started" in str(shard.status.error)

@@ -67,7 +67,7 @@ async def test_missing_program_fails_the_shard(shard_root: Path, loopback_net: L
     async with run_supervisor(shard_root) as supervisor:
         await supervisor.start(engine_spec(loopback_net, argv=("/nowhere/engine",)))
         shard = await wait_phase(supervisor, "m-0-0", Phase.FAILED)
-        assert "/nowhere/engine can't be started" in shard.status.error
+        assert "/nowhere/engine can't be started" in str(shard.status.error)
 
 
 async def test_engine_ignoring_sigterm_is_killed_with_children(
@@ -106,7 +106,7 @@ async def test_engine_dies_with_its_shim(shard_root: Path, loopback_net: Loopbac
         assert shard.engine is not None
         os.kill(shard.state.shim.pid, signal.SIGKILL)
         await wait_phase(supervisor, "m-0-0", Phase.FAILED)
-        assert "shim was killed" in shard.status.error
+        assert "shim was killed" in str(shard.status.error)
         engine = shard.engine
         await eventually(lambda: not is_running(engine), "the engine is gone", 30)
 

@@ -168,15 +168,15 @@ async def test_response_from_wrong_node_is_dropped(host: FleetHost) -> None:
     async with await connected(host) as target, await connected(host, "gpu-2") as impostor:
         task = asyncio.create_task(host.term.requests.logs("gpu-1", "agent", 1, ""))
         request = await target.receive("logs_request")
-        await impostor.send(logs_response=pb.LogsResponse(request_id=request.request_id, lines=["lies"]))
+        await impostor.send(logs_response=pb.LogsResponse(request_id=request.request_id, lines=["forged"]))
         await impostor.send(heartbeat=pb.Heartbeat(load=pb.NodeLoad(load1=1)))
         node = host.term.inventory.nodes["gpu-2"]
         await eventually(
             lambda: node.facts is not None and node.facts.load is not None, "the forged response is processed"
         )
         assert not task.done()
-        await target.send(logs_response=pb.LogsResponse(request_id=request.request_id, lines=["truth"]))
-        assert list((await task).lines) == ["truth"]
+        await target.send(logs_response=pb.LogsResponse(request_id=request.request_id, lines=["genuine"]))
+        assert list((await task).lines) == ["genuine"]
 
 
 async def test_unsupported_request_names_required_version(

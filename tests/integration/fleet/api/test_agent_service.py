@@ -157,7 +157,7 @@ async def test_older_incarnation_is_rejected(host: FleetHost) -> None:
         assert code is grpc.StatusCode.ALREADY_EXISTS
         assert "incarnation 5" in details
         assert "second agent" in details
-        assert not newer.ended.is_set()
+        assert not newer.closed.is_set()
 
 
 async def test_newer_incarnation_fences_the_older(host: FleetHost) -> None:
@@ -220,7 +220,7 @@ async def test_oversized_message_closes_only_its_stream(host: FleetHost) -> None
         assert "larger than max" in details
         await eventually(lambda: host.term.connections.nodes() == ["gpu-2"], "only one is gone")
         await other.receive("ack")
-        assert not other.ended.is_set()
+        assert not other.closed.is_set()
 
 
 async def test_stream_cannot_change_node(host: FleetHost) -> None:
@@ -265,7 +265,7 @@ async def wait_write_timeout(host: FleetHost, clock: ManualClock, node_id: str) 
         host.term.wake.set()
         return not connections.is_open(node_id)
 
-    await eventually(disconnected, f"the stream of {node_id} is ended", SECONDS)
+    await eventually(disconnected, f"the stream of {node_id} is closed", SECONDS)
 
 
 async def test_slow_reader_is_disconnected_without_affecting_others(etcd: EtcdCluster) -> None:
@@ -285,7 +285,7 @@ async def test_slow_reader_is_disconnected_without_affecting_others(etcd: EtcdCl
         code, details = await wait_closed(slow)
         assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert details == "node slow has read no command for 30 s"
-        assert not quick.ended.is_set()
+        assert not quick.closed.is_set()
 
 
 async def test_connection_is_closed_if_final_status_is_not_read(

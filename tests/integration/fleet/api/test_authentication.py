@@ -107,7 +107,7 @@ async def test_plaintext_is_rejected_by_default(etcd: EtcdCluster) -> None:
     async with leading(etcd, plaintext=True) as host:
         code, details = await refused(host, host.channel(Role.AGENT, "gpu-1"))
         assert code is grpc.StatusCode.UNAUTHENTICATED
-        assert "over TLS with a certificate only" in details
+        assert "client certificate is required" in details
 
 
 async def test_plaintext_is_accepted_in_insecure_mode(etcd: EtcdCluster) -> None:

@@ -147,14 +147,14 @@ BEATS: list[tuple[dict[str, Any], set[str], list[Event]]] = [
 
 
 async def test_heartbeat_changes_only_its_fields(host: FleetHost, capsys: pytest.CaptureFixture[str]) -> None:
-    whole: dict[str, Any] = {
+    initial: dict[str, Any] = {
         "weights": pb.WeightsReport(weights=[pb.Weights(path="/w/a")]),
         "provision": installing("downloading", "1 %"),
         "ib_ports": managed_by("guid-a"),
         "fabrics": fabrics("ib0"),
         "imex": pb.Imex(state="running"),
     }
-    async with reporting_node(host, **whole) as node:
+    async with reporting_node(host, **initial) as node:
         capsys.readouterr()
         for heartbeat, parts, events in BEATS:
             assert await node.heartbeat(**heartbeat) == (parts, events), heartbeat

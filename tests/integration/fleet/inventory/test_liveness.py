@@ -97,7 +97,7 @@ async def test_lost_node_with_open_stream_must_register_again(
             clock.now += 60
             await send_heartbeat(host, b)
         await wait_shard(host, "m-0-0", pb.SHARD_STATE_RUNNING, node_id="b")
-        await eventually(a.ended.is_set, "the stream of a is ended", SECONDS)
+        await eventually(a.closed.is_set, "the stream of a is closed", SECONDS)
         code, details = await a.status()
         assert code is grpc.StatusCode.ABORTED
         assert details == "no message from this node for 120 s: register again"

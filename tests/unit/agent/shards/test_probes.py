@@ -65,10 +65,10 @@ def test_defaults_tolerate_minutes_of_delay() -> None:
     ("desired", "phase"), [("run", Phase.FAILED), ("drain", Phase.STOPPED), ("stop", Phase.STOPPED)]
 )
 def test_liveness_stop_is_a_failure_unless_stop_was_requested(desired: str, phase: Phase) -> None:
-    ended = Exit(None, "SIGKILL", None, "last words", stop_requested=True, at=0.0)
+    ended = Exit(None, "SIGKILL", None, "final output", stop_requested=True, at=0.0)
     intent = Intent(desired=desired, ready=True, unresponsive="unresponsive: 3")  # type: ignore[arg-type]
-    status = derive_status(ShimState("t", "ended", SHIM, exit=ended), False, intent)
-    assert (status.phase, status.exit_code, status.last_output) == (phase, 137, "last words")
+    status = derive_status(ShimState("t", "exited", SHIM, exit=ended), False, intent)
+    assert (status.phase, status.exit_code, status.last_output) == (phase, 137, "final output")
     assert status.error == ("unresponsive: 3" if desired == "run" else None)
 
 

@@ -21,7 +21,7 @@ def exit_info(
 
 
 @pytest.mark.parametrize(
-    ("record", "lives", "intent", "phase", "code"),
+    ("record", "shim_alive", "intent", "phase", "code"),
     [
         (None, True, Intent(), Phase.STARTING, None),
         (None, False, Intent(), Phase.FAILED, None),
@@ -31,20 +31,20 @@ def exit_info(
         (state("running"), True, Intent("drain", ready=True), Phase.DRAINING, None),
         (state("stopping"), True, Intent("stop", ready=True), Phase.DRAINING, None),
         (state("running"), False, Intent(ready=True), Phase.FAILED, None),
-        (state("ended", exit_info(3)), False, Intent(), Phase.FAILED, 3),
-        (state("ended", exit_info(0)), False, Intent(), Phase.FAILED, 0),
-        (state("ended", exit_info(None, "SIGSEGV")), False, Intent(), Phase.FAILED, 139),
-        (state("ended", exit_info(None, "signal 34")), False, Intent(), Phase.FAILED, 162),
-        (state("ended", exit_info(None, None, "no such program")), False, Intent(), Phase.FAILED, None),
+        (state("exited", exit_info(3)), False, Intent(), Phase.FAILED, 3),
+        (state("exited", exit_info(0)), False, Intent(), Phase.FAILED, 0),
+        (state("exited", exit_info(None, "SIGSEGV")), False, Intent(), Phase.FAILED, 139),
+        (state("exited", exit_info(None, "signal 34")), False, Intent(), Phase.FAILED, 162),
+        (state("exited", exit_info(None, None, "no such program")), False, Intent(), Phase.FAILED, None),
         (
-            state("ended", exit_info(None, "SIGTERM", stop_requested=True)),
+            state("exited", exit_info(None, "SIGTERM", stop_requested=True)),
             False,
             Intent(),
             Phase.STOPPED,
             143,
         ),
-        (state("ended", exit_info(0)), False, Intent("drain"), Phase.STOPPED, 0),
-        (state("ended", exit_info(1)), False, Intent("stop"), Phase.STOPPED, 1),
+        (state("exited", exit_info(0)), False, Intent("drain"), Phase.STOPPED, 0),
+        (state("exited", exit_info(1)), False, Intent("stop"), Phase.STOPPED, 1),
     ],
 )
 def test_status_is_derived_from_state_files(

@@ -125,9 +125,9 @@ def test_adopted_drain_restarts_its_deadline() -> None:
 def test_late_exit_details_do_not_count_a_second_failure() -> None:
     missed = lifecycle.missing(status(Phase.RUNNING), 110.0)
     assert missed.reason == "shard was missing when its node registered"
-    crash = event(pb.SHARD_STATE_FAILED, error="exit code 7", exit_code=7, last_output=["last words"])
+    crash = event(pb.SHARD_STATE_FAILED, error="exit code 7", exit_code=7, last_output=["final output"])
     updated = lifecycle.on_event(missed, crash, 111.0)
-    assert (updated.reason, updated.exit_code, updated.last_output) == ("exit code 7", 7, ("last words",))
+    assert (updated.reason, updated.exit_code, updated.last_output) == ("exit code 7", 7, ("final output",))
     assert (updated.failures, updated.retry_at, updated.since) == (1, missed.retry_at, 110.0)
     assert lifecycle.on_event(updated, event(pb.SHARD_STATE_FAILED, error="again"), 112.0) == updated
     assert lifecycle.on_event(missed, event(pb.SHARD_STATE_RUNNING), 111.0) == missed

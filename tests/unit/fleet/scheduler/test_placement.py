@@ -97,7 +97,7 @@ def test_a_replica_of_several_nodes_stays_on_one_fabric() -> None:
         ({"name": "A"}, "name is 'A'"),
         ({"replicas": 5000}, "replicas"),
         ({"profiles": ()}, "number of profiles"),
-        ({"profiles": (profile(), profile())}, "one name twice"),
+        ({"profiles": (profile(), profile())}, "duplicate profile name"),
         ({"profiles": (profile(gpus=1000),)}, "gpus"),
         ({"profiles": (profile(nodes=2),)}, "port is 0"),
         ({"profiles": (profile(port=70000),)}, "port"),
