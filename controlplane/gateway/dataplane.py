@@ -44,7 +44,9 @@ def _slot_to_message(card: PlannedCard) -> plan_pb2.SlotAssignment:
         for path in card.paths
     ]
     target = plan_pb2.CardTarget(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
-    return plan_pb2.SlotAssignment(slot=card.slot, card=target, routable=card.routable, reason=card.reason)
+    return plan_pb2.SlotAssignment(
+        slot=card.slot, card=target, routable=card.routable, reason=card.reason or ""
+    )
 
 
 def plan_from_message(message: plan_pb2.Plan) -> GatewayPlan:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Mapping
 from typing import Any, Generic, TypeVar
 
@@ -12,7 +11,6 @@ from pydantic import TypeAdapter, ValidationError
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,
-    Health,
     HealthRecord,
     HostRecord,
     RegistryEntry,
@@ -37,108 +35,6 @@ def encode(fields: Mapping[str, Any]) -> bytes:
         return text.encode()
     except UnicodeEncodeError as error:
         raise RecordError(f"invalid Unicode in record: {ascii(text[: error.start + 1])[-60:]}") from None
-
-
-class Fields:
-    """The fields of one JSON object, read by name and type. Every reader raises RecordError."""
-
-    def __init__(self, value: bytes | Mapping[str, Any]) -> None:
-        self._values: Mapping[str, Any] = _parse_object(value) if isinstance(value, bytes) else value
-
-    def text(self, name: str, *, empty: bool = False) -> str:
-        """A string, not empty unless `empty`."""
-        value = self._typed(name, str, "a text")
-        if not value and not empty:
-            raise RecordError(f"{name} is empty")
-        return _sendable(name, value)
-
-    def optional_text(self, name: str) -> str:
-        """A string that older writers did not write; empty when it is missing."""
-        return self.text(name, empty=True) if name in self._values else ""
-
-    def integer(self, name: str, low: int, high: int) -> int:
-        """A whole number from `low` to `high`."""
-        value = self._typed(name, int, "a whole number")
-        if not low <= value <= high:
-            raise RecordError(f"{name} is {value!r:.60}, which is not in {low}..{high}")
-        return value
-
-    def optional_integer(self, name: str, low: int, high: int) -> int:
-        """A whole number that older writers did not write; 0 when it is missing."""
-        return self.integer(name, low, high) if name in self._values else 0
-
-    def number(self, name: str) -> float:
-        """A finite number."""
-        value = self._get(name)
-        if isinstance(value, bool) or not isinstance(value, (int, float)):
-            raise RecordError(f"{name} is {value!r:.60}, not a number")
-        try:
-            number = float(value)
-        except OverflowError:
-            raise RecordError(f"{name} is {value!r:.60}…, too large a number") from None
-        if not math.isfinite(number):
-            raise RecordError(f"{name} is {value!r}, not a number")
-        return number
-
-    def flag(self, name: str) -> bool:
-        """`true` or `false`."""
-        return self._typed(name, bool, "true or false")
-
-    def texts(self, name: str) -> dict[str, str]:
-        """An object of strings."""
-        value = self._typed(name, dict, "an object")
-        if not all(isinstance(item, str) for item in value.values()):
-            raise RecordError(f"{name} has a value that is not a text")
-        return {_sendable(name, key): _sendable(name, item) for key, item in value.items()}
-
-    def integers(self, name: str) -> tuple[int, ...]:
-        """A list of whole numbers."""
-        value = self._typed(name, list, "a list")
-        if not all(type(item) is int for item in value):
-            raise RecordError(f"{name} has an item that is not a whole number")
-        return tuple(value)
-
-    def strings(self, name: str) -> tuple[str, ...]:
-        """A list of strings."""
-        value = self._typed(name, list, "a list")
-        if not all(isinstance(item, str) for item in value):
-            raise RecordError(f"{name} has an item that is not a text")
-        return tuple(_sendable(name, item) for item in value)
-
-    def object(self, name: str) -> Fields:
-        """An object."""
-        return Fields(self._typed(name, dict, "an object"))
-
-    def objects(self, name: str) -> list[Fields]:
-        """A list of objects."""
-        value = self._typed(name, list, "a list")
-        if not all(isinstance(item, dict) for item in value):
-            raise RecordError(f"{name} has an item that is not an object")
-        return [Fields(item) for item in value]
-
-    def health(self, name: str) -> Health:
-        """0, 1 or 2."""
-        return Health(self.integer(name, 0, 2))
-
-    def _get(self, name: str) -> Any:
-        if name not in self._values:
-            raise RecordError(f"{name} is missing")
-        return self._values[name]
-
-    def _typed(self, name: str, kind: type[T], what: str) -> T:
-        value = self._get(name)
-        if type(value) is not kind:
-            raise RecordError(f"{name} is {value!r:.60}, not {what}")
-        return value
-
-
-def _sendable(name: str, text: str) -> str:
-    """The text itself; half a surrogate pair, which JSON can hold, is in no message and in no log."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise RecordError(f"{name} is {text!a:.60}, which is no Unicode text") from None
-    return text
 
 
 def _parse_object(value: bytes) -> Mapping[str, Any]:

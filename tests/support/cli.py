@@ -14,7 +14,8 @@ from unittest import mock
 import structlog
 
 from clustercli.main import main
-from tests.support.procs import ROOT, python_environment, python_module
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import python_environment, python_module
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,7 @@ def run_program(*arguments: str) -> Outcome:
         capture_output=True,
         text=True,
         env=python_environment(),
-        cwd=ROOT,
+        cwd=REPO_ROOT,
         timeout=60,
         check=False,
     )

@@ -18,7 +18,7 @@ from typing import Any
 
 from controlplane.cluster.etcd.binary import find_etcd
 from tests.support.addresses import LoopbackNet
-from tests.support.procs import PATIENCE, Program, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
@@ -62,7 +62,7 @@ class EtcdMember:
         self.program = Program(command, name=self.name)
 
     def call(
-        self, path: str, body: dict[str, Any] | None = None, seconds: float = PATIENCE
+        self, path: str, body: dict[str, Any] | None = None, seconds: float = DEFAULT_TIMEOUT
     ) -> dict[str, Any]:
         """POST to the JSON gateway, e.g. `maintenance/status`. Raises OSError when it does not answer."""
         request = urllib.request.Request(

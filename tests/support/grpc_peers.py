@@ -11,7 +11,7 @@ from typing import NoReturn
 import grpc
 from akv.v1 import cluster_pb2, cluster_pb2_grpc, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
-from tests.support.procs import PATIENCE, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 
 class ClusterHost(cluster_pb2_grpc.ClusterServiceServicer):
@@ -86,7 +86,7 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
             self._server = None
 
     def wait_plan(
-        self, predicate: Callable[[plan_pb2.Plan], bool], description: str, seconds: float = PATIENCE
+        self, predicate: Callable[[plan_pb2.Plan], bool], description: str, seconds: float = DEFAULT_TIMEOUT
     ) -> plan_pb2.Plan:
         """Wait for a plan that satisfies `predicate` and return it."""
         return wait_until(
@@ -118,7 +118,7 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
         self, request: dataplane_pb2.GetPlanRequest, context: grpc.ServicerContext
     ) -> dataplane_pb2.GetPlanResponse:
         self.plans_read += 1
-        if not self.get_plan_gate.wait(PATIENCE):
+        if not self.get_plan_gate.wait(DEFAULT_TIMEOUT):
             context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the test holds this answer")
         return dataplane_pb2.GetPlanResponse(plan=self.plan, unsettled=self.unsettled)
 

@@ -19,7 +19,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.paths import REPO_ROOT
+
 KEPT_LINES = 20_000
 # Generous, because only a failing test waits this long.
 DEFAULT_TIMEOUT = 30.0
@@ -68,7 +69,7 @@ def descriptors(pid: int) -> list[str]:
 
 def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """The environment of our programs run from the source tree."""
-    paths = [str(ROOT), str(ROOT / "build" / "gen"), os.environ.get("PYTHONPATH", "")]
+    paths = [str(REPO_ROOT), str(REPO_ROOT / "build" / "gen"), os.environ.get("PYTHONPATH", "")]
     # Skip loading the system CAs, which slows startup, and limit etcd to one core.
     tuning = {"SSL_CERT_FILE": os.devnull, "GOMAXPROCS": "1"}
     path = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}

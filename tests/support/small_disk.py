@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 class Disk:
-    """A file system of its own."""
+    """A mounted tmpfs."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -14,7 +14,8 @@ from typing import Any, Self
 
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
-from tests.support.procs import DEFAULT_TIMEOUT, ROOT, Program, descriptors, wait_until
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import DEFAULT_TIMEOUT, Program, descriptors, wait_until
 
 
 def softcard_program() -> str:
@@ -22,7 +23,7 @@ def softcard_program() -> str:
     named = os.environ.get("AKV_SOFTCARD")
     installed = shutil.which("akv-softcard", path=str(Path(sys.executable).parent))
     built = sorted(
-        ROOT.glob("build/*/dataplane/core/softcard/akv-softcard"),
+        REPO_ROOT.glob("build/*/dataplane/core/softcard/akv-softcard"),
         key=lambda path: path.stat().st_mtime,
         reverse=True,
     )

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from tests.support.procs import PATIENCE
+from tests.support.procs import DEFAULT_TIMEOUT
 
 
-async def eventually(probe: Callable[[], bool], what: str, seconds: float = PATIENCE) -> None:
+async def eventually(probe: Callable[[], bool], what: str, seconds: float = DEFAULT_TIMEOUT) -> None:
     """Return when `probe` is true; AssertionError after `seconds`."""
     try:
         async with asyncio.timeout(seconds):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Literal, cast
 
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.logging import get_logger
@@ -68,13 +67,9 @@ def to_record(host: str, card: ListedCard, serials: Mapping[str, str]) -> CardRe
         xdp_serial=serials.get(card.device, card.serial),
         nqn=card.nqn,
         uuid=card.uuid,
-        paths=tuple(_path(path.transport, path.traddr, path.trsvcid) for path in card.paths),
+        paths=card.paths,
         state=card.state,
     )
-
-
-def _path(transport: str, traddr: str, trsvcid: str) -> CardPath:
-    return CardPath(cast(Literal["tcp", "rdma"], transport), traddr, trsvcid)
 
 
 def plan_cards(

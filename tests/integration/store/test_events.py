@@ -80,8 +80,8 @@ async def test_log_buffers_during_outage_and_reports_drops(client: EtcdClient) -
     log = EventLog("h1", link, lambda: 9.0)
     link.available_client = None
     for number in range(QUEUE_LENGTH + 5):
-        log.note("card", "L0P0", f"event {number}")
-        log.note("card", "L0P0", f"event {number}")
+        log.record("card", "L0P0", f"event {number}")
+        log.record("card", "L0P0", f"event {number}")
     await log.cycle()
     link.available_client = client
     await log.cycle()

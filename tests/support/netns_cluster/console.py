@@ -10,7 +10,8 @@ from typing import Any
 
 from tests.hosts import NetHost
 from tests.support.netns_cluster.host import StorageHost
-from tests.support.procs import ROOT, python_environment, python_module
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import python_environment, python_module
 
 _REPLY_TIMEOUT = 150.0
 READ_SECONDS = 5.0
@@ -37,7 +38,7 @@ class Console:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env=python_environment(),
-            cwd=ROOT,
+            cwd=REPO_ROOT,
             text=True,
         )
 

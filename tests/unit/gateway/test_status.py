@@ -54,7 +54,10 @@ def test_status_reports_cards_in_use() -> None:
 
 
 def test_every_card_fault_is_documented() -> None:
-    names = re.findall(r'return "([a-z-]+)";', (REPO_ROOT / "dataplane/core/card/trouble.cpp").read_text())
+    sources = (path.read_text() for path in (REPO_ROOT / "dataplane/core/card").glob("*.cpp"))
+    functions = (function for source in sources for function in source.split("\n}\n"))
+    (fault_names,) = (function for function in functions if 'return "wrong-digest";' in function)
+    names = re.findall(r'return "([a-z-]+)";', fault_names)
     manual = (REPO_ROOT / "docs/troubleshoot/gateway.md").read_text().partition("## Card faults")[2]
     assert sorted(names) == sorted(re.findall(r"^\| `([a-z-]+)` \|", manual, re.MULTILINE))
 

@@ -49,8 +49,12 @@ def test_unresponsive_card_is_unchecked() -> None:
 def test_serial_conflict_needs_proof() -> None:
     other = replace(CARD, host="h2", device="xdp3")
     assert find_serial_conflict(CARD, RIGHT, other, RIGHT) is None
-    assert "h2 xdp3" in find_serial_conflict(CARD, RIGHT, other, replace(RIGHT, namespaces=("other",)))
-    assert "another card" in find_serial_conflict(CARD, RIGHT, other, replace(RIGHT, multi_controller=False))
+    assert "h2 xdp3" in (
+        find_serial_conflict(CARD, RIGHT, other, replace(RIGHT, namespaces=("other",))) or ""
+    )
+    assert "another card" in (
+        find_serial_conflict(CARD, RIGHT, other, replace(RIGHT, multi_controller=False)) or ""
+    )
     assert find_serial_conflict(CARD, RIGHT, other, None) is None, (
         "a card that moved leaves a record without a card"
     )

@@ -18,7 +18,7 @@ from controlplane.agent.procfs import identify, is_running
 from controlplane.agent.shards.probes import ProbeConfig
 from controlplane.agent.shards.state import SPEC, STATE, Phase
 from tests.support.addresses import LoopbackNet
-from tests.support.procs import ROOT
+from tests.support.paths import REPO_ROOT
 from tests.support.shards import engine_spec, get, log_text, post, run_supervisor, wait_phase
 from tests.support.waiting import eventually
 
@@ -180,7 +180,7 @@ async def test_shim_survives_deletion_of_its_source_files(
 ) -> None:
     spec = engine_spec(loopback_net, "m-0-0", "--spawn", log_bytes=4096, log_files=2)
     installed = tmp_path / "installed"
-    shutil.copytree(ROOT / "controlplane", installed / "controlplane")
+    shutil.copytree(REPO_ROOT / "controlplane", installed / "controlplane")
     python = tmp_path / "python"
     path = f"{installed}:{Path(psutil.__file__).parents[1]}"
     # -S hides the real installation
