@@ -76,6 +76,7 @@ class AsyncClient(BaseClient):
         loop, done = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
+            operation.publish()
             with contextlib.suppress(RuntimeError):  # The loop has been closed.
                 loop.call_soon_threadsafe(done.set)
 

@@ -131,7 +131,9 @@ class BaseClient:
 
         def post_completion() -> None:
             self._dispatcher.diagnostics.counters["completions_dropped"] += self._completions.full
-            self._completions.put(Completion(request, request.released))
+            with self._completions.lock:  # A caller that sees `done` also finds the completion in `poll`.
+                operation.publish()
+                self._completions.put(Completion(request, request.released))
 
         operation.listener = post_completion
         self._dispatcher.submit(operation)

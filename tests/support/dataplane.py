@@ -87,6 +87,7 @@ class Dataplane:
             "shared_memory_size": 256 << 20,
             # Long enough for a healthy card on a loaded machine.
             "io_timeout_ms": 5000,
+            "lookup_timeout_ms": 5000,
             **settings,
         }
         self.program: Program | None = None
@@ -158,6 +159,9 @@ class Dataplane:
         response = self.stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=RPC_SECONDS)
         assert isinstance(response, dataplane_pb2.GetStatusResponse)
         return response
+
+    def card(self, serial: str) -> dataplane_pb2.CardStatus:
+        return next(card for card in self.status().cards if card.serial == serial)
 
     def counter(self, name: str) -> int:
         return self.status().counters[name]

@@ -75,14 +75,11 @@ class Operation(ABC, Generic[_T]):
         self.request_ids: set[int] = set()  # Frames that await a reply.
         self.direct_frames = 0  # Frames through which the gateway may access the caller's memory.
         self.error: ClientError | None = None
-        self.done = False
-        self.listener: Callable[[], None] | None = None  # Called when done, and again if released later.
+        self.done = self.released = False
+        # Runs when the result is ready, and again if buffers are released later. It must call `publish`.
+        self.listener: Callable[[], None] | None = None
         self.latch = threading.Lock()  # Held until done. Several times cheaper than an Event.
         self.latch.acquire()
-
-    @property
-    def released(self) -> bool:
-        return self.done and not self.direct_frames
 
     def next_frame(self, context: SessionContext, max_keys: int) -> Frame | None:
         """Build a frame and advance `cursor`. Returns None if nothing can be sent now."""
@@ -100,20 +97,23 @@ class Operation(ABC, Generic[_T]):
         if not self.done:
             self.error = error or self.error
             self.keys = b""
-            self.done = True
             self._notify()
             self.latch.release()
 
     def release_direct_frame(self) -> None:
         self.direct_frames -= 1
-        if self.released:
+        if self.done and not self.direct_frames:
             self._notify()
 
+    def publish(self) -> None:
+        """Make the completion visible to other threads."""
+        self.released = not self.direct_frames
+        self.done = True
+
     def _notify(self) -> None:
-        if self.listener is not None:
-            self.listener()
-            if self.released:
-                self.listener = None
+        (self.listener or self.publish)()
+        if self.released:
+            self.listener = None
 
 
 def _decode_exists(frame: Frame, body: memoryview) -> tuple[int, int]:

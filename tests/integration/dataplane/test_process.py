@@ -1,4 +1,4 @@
-"""akv-dataplane as a program: its start, its refusals, its gRPC service and its end."""
+"""The akv-dataplane program: startup errors, plan validation over gRPC, and shutdown."""
 
 from __future__ import annotations
 
@@ -6,17 +6,16 @@ import os
 import resource
 import socket
 import stat
-import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import grpc
 import pytest
 from akv.v1 import dataplane_pb2, plan_pb2
+from akv_client import Status
 
 from controlplane.gateway.dataplane import plan_to_message
-from integration.client import Status
-from tests.support.dataplane import RPC_SECONDS, Dataplane, TestCard, make_plan
+from tests.support.dataplane import CLUSTER, RPC_SECONDS, Dataplane, TestCard, make_plan
 from tests.support.procs import Program, python_module
 
 CARDS = [TestCard("M0"), TestCard("M1")]
@@ -29,9 +28,8 @@ def dataplane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dataplane]:
         yield process
 
 
-def message(sequence: int, cluster: str = "", cards: list[TestCard] = CARDS) -> plan_pb2.Plan:
-    plan = make_plan(cards, cluster=cluster) if cluster else make_plan(cards)
-    return plan_to_message(plan, sequence)
+def plan_message(sequence: int, cluster: str = CLUSTER, cards: list[TestCard] = CARDS) -> plan_pb2.Plan:
+    return plan_to_message(make_plan(cards, cluster=cluster), sequence)
 
 
 def apply(dataplane: Dataplane, plan: plan_pb2.Plan, *, allow: bool = False) -> bool:
@@ -39,7 +37,7 @@ def apply(dataplane: Dataplane, plan: plan_pb2.Plan, *, allow: bool = False) -> 
     return bool(dataplane.stub.ApplyPlan(request, timeout=RPC_SECONDS).changed)
 
 
-def refusal(dataplane: Dataplane, plan: plan_pb2.Plan) -> tuple[grpc.StatusCode, str]:
+def apply_error(dataplane: Dataplane, plan: plan_pb2.Plan) -> tuple[grpc.StatusCode, str]:
     with pytest.raises(grpc.RpcError) as caught:
         apply(dataplane, plan)
     return caught.value.code(), caught.value.details() or ""
@@ -49,17 +47,17 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
     with Dataplane(tmp_path) as dataplane:
         served = dataplane.stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=RPC_SECONDS)
         assert not served.HasField("plan")
-        assert apply(dataplane, message(5))
-        assert not apply(dataplane, message(5))
-        code, text = refusal(dataplane, message(4))
+        assert apply(dataplane, plan_message(5))
+        assert not apply(dataplane, plan_message(5))
+        code, text = apply_error(dataplane, plan_message(4))
         assert (code, "older than 5" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
-        code, text = refusal(dataplane, message(5, cards=CARDS[:1]))
-        assert (code, "another content" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
-        code, text = refusal(dataplane, message(9, OTHER_CLUSTER))
+        code, text = apply_error(dataplane, plan_message(5, cards=CARDS[:1]))
+        assert (code, "content" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+        code, text = apply_error(dataplane, plan_message(9, OTHER_CLUSTER))
         assert (code, "allow_cluster_change" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
         served = dataplane.stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=RPC_SECONDS)
-        assert served.plan == message(5)
-        assert apply(dataplane, message(1, OTHER_CLUSTER), allow=True)
+        assert served.plan == plan_message(5)
+        assert apply(dataplane, plan_message(1, OTHER_CLUSTER), allow=True)
         dataplane.running.wait_event("Initializing MemoryBackend with 2 storage devices")
         added = dataplane.running.wait_event("Plan served")["added"]
         assert added == ["M0", "M1"]
@@ -87,68 +85,74 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
         (lambda plan: plan.slots[0].card.paths.extend([plan.slots[0].card.paths[0]] * 16), "17 paths"),
     ],
 )
-def test_a_wrong_field_is_named(dataplane: Dataplane, change: object, text: str) -> None:
-    plan = message(1)
-    change(plan)  # type: ignore[operator]
-    code, told = refusal(dataplane, plan)
+def test_invalid_plan_field_is_named(
+    dataplane: Dataplane, change: Callable[[plan_pb2.Plan], None], text: str
+) -> None:
+    plan = plan_message(1)
+    change(plan)
+    code, details = apply_error(dataplane, plan)
     assert code == grpc.StatusCode.INVALID_ARGUMENT
-    assert text in told
+    assert text in details
 
 
-def test_a_request_without_a_plan_is_refused(dataplane: Dataplane) -> None:
+def test_request_without_a_plan_is_rejected(dataplane: Dataplane) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         dataplane.stub.ApplyPlan(dataplane_pb2.ApplyPlanRequest(), timeout=RPC_SECONDS)
     assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
 
 
-def test_sockets_are_for_their_owner_alone(dataplane: Dataplane) -> None:
-    for key in ("dataplane_socket", "client_socket"):
-        assert stat.S_IMODE(os.stat(dataplane.settings[key]).st_mode) == 0o600
-    assert stat.S_IMODE((dataplane.directory / "host_uuid").stat().st_mode) == 0o600
+def test_default_file_permissions(dataplane: Dataplane) -> None:
+    for name, mode in (("dataplane.sock", 0o600), ("gateway.sock", 0o660), ("host_uuid", 0o600)):
+        assert stat.S_IMODE((dataplane.directory / name).stat().st_mode) == mode
 
 
-def refused(command: list[str]) -> str:
+def test_client_socket_mode_is_a_setting(tmp_path: Path) -> None:
+    with Dataplane(tmp_path, client_socket_mode="0600") as dataplane:
+        assert stat.S_IMODE(dataplane.client_socket.stat().st_mode) == 0o600
+
+
+def startup_error(command: list[str]) -> str:
     with Program(command, name="akv-dataplane") as program:
         assert program.wait_exit(20) == 2, program.tail()
         assert len(program.lines) == 1, program.tail()
         return program.lines[0]
 
 
-def test_a_port_in_use_is_one_clear_line(dataplane: Dataplane, tmp_path: Path) -> None:
+def test_port_in_use_is_reported(dataplane: Dataplane, tmp_path: Path) -> None:
     second = Dataplane(tmp_path, bind_address=dataplane.host, port=dataplane.port)
-    line = refused(second.command())
+    line = startup_error(second.command())
     assert line.startswith("gateway.yaml: port: ")
     assert f"{dataplane.port} on {dataplane.host} is in use; choose a free port" in line
 
 
 @pytest.mark.parametrize("key", ["dataplane_socket", "client_socket"])
-def test_a_socket_in_use_is_one_clear_line_and_stays(dataplane: Dataplane, tmp_path: Path, key: str) -> None:
+def test_socket_in_use_is_reported_and_left_intact(dataplane: Dataplane, tmp_path: Path, key: str) -> None:
     second = Dataplane(tmp_path, **{key: dataplane.settings[key]})
-    assert f"gateway.yaml: {key}: '{dataplane.settings[key]}' is in use" in refused(second.command())
+    assert f"gateway.yaml: {key}: '{dataplane.settings[key]}' is in use" in startup_error(second.command())
     assert dataplane.status().backend == "kv-memory"
 
 
-def test_cores_that_this_process_may_not_use_are_refused(tmp_path: Path) -> None:
-    line = refused(Dataplane(tmp_path, core_list="4094-4095").command())
+def test_unavailable_cores_are_rejected(tmp_path: Path) -> None:
+    line = startup_error(Dataplane(tmp_path, core_list="4094-4095").command())
     assert "core_list: '4094-4095' has cores that this process may not use" in line
 
 
-def test_kv_spdk_names_both_ways_out(tmp_path: Path) -> None:
-    line = refused(Dataplane(tmp_path, storage_backend="kv-spdk").command())
+def test_kv_spdk_error_names_both_fixes(tmp_path: Path) -> None:
+    line = startup_error(Dataplane(tmp_path, storage_backend="kv-spdk").command())
     assert "set storage_backend: kv-nvme" in line
     assert "spdk_nvme" in line
 
 
 def test_validate_config_starts_nothing(tmp_path: Path) -> None:
-    made = Dataplane(tmp_path)
-    made.command()
-    with Program(python_module("dataplane.main", "--validate-config", str(made.config))) as program:
+    dataplane = Dataplane(tmp_path)
+    dataplane.command()
+    with Program(python_module("dataplane.main", "--validate-config", str(dataplane.config))) as program:
         assert program.wait_exit(20) == 0
         assert list(program.lines) == ["gateway.yaml: the configuration is valid"]
-    assert not made.client_socket.exists()
+    assert not dataplane.client_socket.exists()
 
 
-def test_a_low_soft_limit_of_descriptors_is_raised(tmp_path: Path) -> None:
+def test_low_descriptor_limit_is_raised(tmp_path: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     dataplane = Dataplane(tmp_path)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
@@ -175,25 +179,21 @@ def test_workers_are_pinned_to_their_cores(tmp_path: Path) -> None:
     assert cores[1] not in affinity[next(name for name in affinity if not name.startswith("akv-worker"))]
 
 
-def test_sigterm_answers_what_is_outstanding_and_ends(tmp_path: Path) -> None:
+def test_sigterm_exits_cleanly_with_a_client_connected(tmp_path: Path) -> None:
     dataplane = Dataplane(tmp_path)
     dataplane.start()
     dataplane.apply(CARDS)
     with dataplane.client(strict=False) as client:
-        assert client.wait_connected(30)
-        assert client.put([bytes(32)], [b"x"], 1) == [Status.OK]
-        worker = threading.Thread(target=dataplane.stop)
-        worker.start()
-        worker.join(20)
-        assert not worker.is_alive()
-        assert client.put([bytes(32)], [b"x"], 1) == [Status.NOT_STORED]
+        assert client.put([bytes(32)], [b"x"]) == [Status.OK]
+        dataplane.stop()
+        assert client.put([bytes(32)], [b"x"]) == [Status.NOT_STORED]
     assert dataplane.running.returncode == 0
     assert dataplane.running.events("Stopped")[-1]["clean"] is True
     assert not dataplane.client_socket.exists()
     assert not Path(dataplane.settings["dataplane_socket"]).exists()
 
 
-def test_a_killed_dataplane_can_be_started_again(tmp_path: Path) -> None:
+def test_restart_after_sigkill_keeps_the_host_identity(tmp_path: Path) -> None:
     dataplane = Dataplane(tmp_path)
     dataplane.start()
     identity = (dataplane.directory / "host_uuid").read_text()
@@ -204,7 +204,6 @@ def test_a_killed_dataplane_can_be_started_again(tmp_path: Path) -> None:
     dataplane.start()
     dataplane.apply(CARDS)
     with dataplane.client() as client:
-        assert client.wait_connected(30)
-        assert client.put([bytes(32)], [b"x"], 1) == [Status.OK]
+        assert client.put([bytes(32)], [b"x"]) == [Status.OK]
     assert (dataplane.directory / "host_uuid").read_text() == identity
     dataplane.stop()

@@ -1,0 +1,109 @@
+"""One of two cards fails: the status names the fault, the other card keeps serving, and no read is wrong."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from akv_client import Client
+
+from tests.support.addresses import LoopbackNet
+from tests.support.blocks import KIB, count_hits, store_on_each_card
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import wait_until
+from tests.support.softcard import Card
+
+FAULTY, HEALTHY = "L0P0", "L0P1"
+BLOCKS_PER_CARD = 12
+
+
+@dataclass
+class TwoCards:
+    faulty: Card
+    dataplane: Dataplane
+    client: Client
+    blocks: dict[str, dict[bytes, bytes]]
+
+    def hits(self, serial: str) -> int:
+        return count_hits(self.client, self.blocks[serial])
+
+    def read_until_reported(self, fault: str, message: str = "") -> None:
+        def reported() -> bool:
+            self.hits(FAULTY)
+            status = self.dataplane.card(FAULTY)
+            assert self.hits(HEALTHY) == BLOCKS_PER_CARD
+            return status.fault == fault and message in status.last_error
+
+        wait_until(reported, f"fault {fault!r} with message {message!r}", 60)
+        # On a loaded machine any card can be slow.
+        assert self.dataplane.card(HEALTHY).fault in {"", "slow"}
+
+    def wait_recovered(self) -> None:
+        self.dataplane.wait_active({FAULTY, HEALTHY})
+        wait_until(lambda: self.hits(FAULTY) == BLOCKS_PER_CARD, "all blocks are readable", 60)
+
+
+@pytest.fixture
+def cards(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[TwoCards]:
+    with (
+        Card(tmp_path / FAULTY, loopback_net.host(11), serial=FAULTY) as faulty,
+        Card(tmp_path / HEALTHY, loopback_net.host(12), serial=HEALTHY) as healthy,
+        Dataplane(
+            tmp_path,
+            storage_backend="kv-nvme",
+            io_timeout_ms=1000,
+            io_timeout_strikes=3,
+            read_cache_size=0,
+            nvme_tcp_digests="prefer",
+        ) as dataplane,
+        dataplane.client() as client,
+    ):
+        dataplane.apply([TestCard.of(faulty), TestCard.of(healthy)])
+        yield TwoCards(
+            faulty, dataplane, client, store_on_each_card(dataplane, client, BLOCKS_PER_CARD, 64 * KIB)
+        )
+
+
+@pytest.mark.parametrize(
+    ("injected", "fault", "message"),
+    [
+        ("drop", "reset", "Connection reset by peer"),
+        ("half-close", "closed", "the target closed the connection"),
+        ("wrong-id", "wrong-id", "no outstanding command has id"),
+        ("hang", "hung", "consecutive commands timed out after 1000 ms"),
+    ],
+)
+def test_connection_fault_is_reported_and_recovers(
+    cards: TwoCards, injected: str, fault: str, message: str
+) -> None:
+    cards.faulty.fault("retrieve", injected)
+    cards.read_until_reported(fault, message)
+    cards.faulty.fault("clear")
+    cards.wait_recovered()
+
+
+@pytest.mark.parametrize(
+    ("injected", "fault"),
+    [
+        ("corrupt", "corrupt-values"),
+        ("short", "wrong-length"),
+        ("bad-digest", "wrong-digest"),
+        ("error status=6", "command-errors"),
+        ("delay ms=700 count=1", "slow"),
+    ],
+)
+def test_command_fault_is_reported_and_keeps_the_card_live(
+    cards: TwoCards, injected: str, fault: str
+) -> None:
+    cards.faulty.fault("retrieve", *injected.split())
+    cards.read_until_reported(fault)
+    assert {card.state for card in cards.dataplane.status().cards} == {"live"}
+
+
+def test_suspended_card_leaves_service_until_it_resumes(cards: TwoCards) -> None:
+    cards.faulty.suspend()
+    cards.read_until_reported("hung")
+    cards.dataplane.wait_active({HEALTHY})
+    assert cards.hits(FAULTY) == 0
+    cards.faulty.resume()
+    cards.wait_recovered()

@@ -1,0 +1,179 @@
+"""The dataplane on software cards over NVMe/TCP."""
+
+import os
+import random
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from akv_client import Client, Status
+
+from tests.support.addresses import LoopbackNet
+from tests.support.blocks import (
+    KIB,
+    MIB,
+    count_hits,
+    random_keys,
+    region_buffers,
+    store_blocks,
+    store_on_each_card,
+)
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import wait_until
+from tests.support.softcard import Card
+
+SERIALS = ("L0P0", "L0P1", "L1P0")
+
+
+def start_card(directory: Path, net: LoopbackNet, serial: str) -> Card:
+    return Card(
+        directory / serial, net.host(11), serial=serial, extra=("--file", str(directory / f"{serial}.data"))
+    )
+
+
+@pytest.fixture
+def cards(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[list[Card]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(start_card(tmp_path, loopback_net, serial)) for serial in SERIALS]
+
+
+@pytest.fixture
+def dataplane(tmp_path: Path, cards: list[Card]) -> Iterator[Dataplane]:
+    with Dataplane(tmp_path, storage_backend="kv-nvme") as process:
+        process.apply([TestCard.of(card) for card in cards])
+        yield process
+
+
+@pytest.fixture
+def client(dataplane: Dataplane) -> Iterator[Client]:
+    with dataplane.client() as connected:
+        yield connected
+
+
+def test_round_trip_of_every_size(dataplane: Dataplane, client: Client) -> None:
+    for size in (1, 4000, 4096, 300_000, MIB, 9 * MIB):
+        [(key, payload)] = store_blocks(client, 1, size).items()
+        unaligned = client.allocate(size + 1).view[1:]
+        assert client.get([key], [unaligned]) == [(Status.OK, size)]
+        assert bytes(unaligned) == payload
+        assert client.delete([key]) == [True]
+        assert client.exists([key]) == [False]
+    assert dataplane.counter("hits") == 6
+    assert (
+        dataplane.running.wait_event("Initializing NVMeTcpBackend with 3 storage devices")["level"] == "info"
+    )
+
+
+def test_full_batch(client: Client) -> None:
+    blocks = store_blocks(client, 4096, KIB)
+    keys, buffers = list(blocks), region_buffers(client, 4096, KIB)
+    assert client.match_prefix(keys) == 4096
+    assert client.match_prefix([*keys[:4000], "absent", *keys[4001:]]) == 4000
+    assert {result.status for result in client.get(keys, buffers)} == {Status.OK}
+    assert b"".join(buffers) == b"".join(blocks.values())
+
+
+def test_killed_card_loses_only_its_blocks_and_returns_on_a_new_port(
+    dataplane: Dataplane, cards: list[Card], client: Client, tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    blocks = store_on_each_card(dataplane, client, 8)
+    assert [count_hits(client, blocks[serial]) for serial in SERIALS] == [8, 8, 8]
+    cards[0].kill()
+    dataplane.wait_active(set(SERIALS[1:]))
+    assert [count_hits(client, blocks[serial]) for serial in SERIALS] == [0, 8, 8]
+    with start_card(tmp_path, loopback_net, SERIALS[0]) as restarted:
+        dataplane.apply([TestCard.of(card) for card in (restarted, *cards[1:])])
+        assert [count_hits(client, blocks[serial]) for serial in SERIALS] == [8, 8, 8]
+
+
+def test_different_card_at_the_planned_address_is_not_used(
+    dataplane: Dataplane, cards: list[Card], client: Client, tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    blocks = store_on_each_card(dataplane, client, 4)
+
+    def redirect_first_card(target: Card, state: str, fault: str) -> None:
+        dataplane.apply(
+            [TestCard(SERIALS[0], *target.address), *map(TestCard.of, cards[1:])], wait_active=False
+        )
+        wait_until(lambda: (card := dataplane.card(SERIALS[0])).state == state and card.fault == fault, fault)
+        dataplane.wait_active(set(SERIALS[1:]))
+        assert [count_hits(client, blocks[serial]) for serial in SERIALS] == [0, 4, 4]
+
+    redirect_first_card(cards[1], "backoff", "refused")
+    with Card(tmp_path / "other", loopback_net.host(21), serial="L9P9", nqn=cards[0].nqn) as same_nqn:
+        redirect_first_card(same_nqn, "wrong-serial", "wrong-serial")
+
+
+def test_status_and_connections_follow_the_plan(
+    dataplane: Dataplane, cards: list[Card], client: Client
+) -> None:
+    store_blocks(client, 30)
+    status = dataplane.status()
+    assert status.backend == "kv-nvme"
+    assert all(card.state == "live" and card.path.startswith("tcp") for card in status.cards)
+    assert sum(card.puts for card in status.cards) == 30
+
+    dataplane.apply([TestCard.of(card, routable=card.serial != "L0P1") for card in cards])
+    assert [card.serial for card in dataplane.status().cards if not card.active] == ["L0P1"]
+
+    assert cards[0].stats()["connections"] > 0
+    dataplane.apply([TestCard.of(card) for card in cards[1:]])
+    cards[0].wait_connections(0)
+    wait_until(lambda: {card.serial for card in dataplane.status().cards} == set(SERIALS[1:]), "two cards")
+
+
+@pytest.mark.parametrize("digests", ["none", "prefer", "require"])
+def test_card_that_requires_digests(tmp_path: Path, loopback_net: LoopbackNet, digests: str) -> None:
+    with (
+        Card(tmp_path, loopback_net.host(11), extra=("--digests", "require")) as card,
+        Dataplane(tmp_path, storage_backend="kv-nvme", nvme_tcp_digests=digests) as dataplane,
+        dataplane.client() as client,
+    ):
+        dataplane.apply([TestCard.of(card)], wait_active=digests != "none")
+        if digests == "none":
+            wait_until(lambda: dataplane.card(card.serial).last_error, "the card rejects the connection")
+            assert not dataplane.card(card.serial).active
+        else:
+            assert count_hits(client, store_blocks(client, 1, 192 * KIB)) == 1
+
+
+def test_read_cache_serves_a_block_until_it_is_overwritten(dataplane: Dataplane, client: Client) -> None:
+    block = store_blocks(client, 1, 64 * KIB)
+    [key] = block
+    assert count_hits(client, block) == 1
+    card_reads = sum(card.gets for card in dataplane.status().cards)
+    assert count_hits(client, block) == 1
+    assert client.exists([key]) == [True]
+    status = dataplane.status()
+    assert sum(card.gets for card in status.cards) == card_reads
+    assert [status.counters[name] for name in ("cache_hits", "exists_cached", "cache_bytes")] == [
+        1,
+        1,
+        64 * KIB,
+    ]
+
+    block[key] = os.urandom(64 * KIB)
+    client.put([key], [block[key]])
+    assert count_hits(client, block) == 1
+    client.delete([key])
+    assert count_hits(client, block) == 0
+    assert client.exists([key]) == [False]
+
+
+def test_prefix_ends_at_the_first_evicted_block(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    count = 4096
+    with (
+        Card(tmp_path, loopback_net.host(11), capacity="2M") as card,
+        Dataplane(tmp_path, storage_backend="kv-nvme") as dataplane,
+        dataplane.client() as client,
+    ):
+        dataplane.apply([TestCard.of(card)])
+        keys, buffers = random_keys(count), region_buffers(client, count, 512)
+        assert set(client.put(random.sample(keys, count), buffers)) == {Status.OK}
+        client.get(keys[::2], buffers[::2])  # Lookups must agree for cached and uncached blocks.
+        present = client.exists(keys)
+        assert present == [result.status is Status.OK for result in client.get(keys, buffers)]
+        assert 0 < dataplane.counter("exists_cached") < sum(present) < count
+        for start in [0, *random.sample(range(count), 50)]:
+            assert client.match_prefix(keys[start:]) == [*present[start:], False].index(False)

@@ -1,0 +1,90 @@
+"""A Unix-socket proxy that corrupts or drops the replies of a real gateway."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Self
+
+from akv_client._protocol import wire
+
+_HEADER_FIELDS = ("magic", "length", "opcode", "status", "count", "request_id", "timeout_ms", "prefix_count")
+
+
+def patch_frame(frame: bytes, body: bytes | None = None, **changes: int | bytes) -> bytes:
+    """Replace a frame's body or header fields."""
+    body = frame[wire.HEADER.size :] if body is None else body
+    fields = dict(zip(_HEADER_FIELDS, wire.HEADER.unpack_from(frame), strict=True))
+    return wire.HEADER.pack(*(fields | {"length": len(body)} | changes).values()) + body
+
+
+def read_frame(source: socket.socket) -> tuple[int, bytes, list[int]]:
+    """Return the next frame's opcode, bytes and descriptors. Raises ConnectionError at end of stream."""
+    frame, fds, size, opcode = b"", [], wire.HEADER.size, 0
+    while len(frame) < size:
+        data, received, _, _ = socket.recv_fds(source, size - len(frame), 4)
+        if not data:
+            raise ConnectionResetError
+        frame += data
+        fds += received
+        if len(frame) == wire.HEADER.size:
+            _, length, opcode, *_ = wire.HEADER.unpack(frame)
+            size += length
+    return opcode, frame, fds
+
+
+class GatewayProxy:
+    """Forwards frames and descriptors between clients of `path` and the gateway.
+
+    Attributes:
+        rewrites: By request opcode, a function that is applied to the next such reply only.
+    """
+
+    def __init__(self, path: Path, gateway: Path) -> None:
+        self.path = path
+        self.rewrites: dict[int, Callable[[bytes], bytes]] = {}
+        self._frames: list[tuple[int, bytes]] = []
+        self._gateway = gateway
+        self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+    def frames(self, opcode: int) -> list[bytes]:
+        return [frame for seen, frame in self._frames if seen == opcode]
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                threading.Thread(target=self._serve, args=(self._listener.accept()[0],), daemon=True).start()
+
+    def _serve(self, client: socket.socket) -> None:
+        with client, socket.socket(socket.AF_UNIX) as gateway, contextlib.suppress(OSError):
+            gateway.connect(str(self._gateway))
+            replies = threading.Thread(target=self._forward, args=(gateway, client), daemon=True)
+            replies.start()
+            self._forward(client, gateway)
+            replies.join()
+
+    def _forward(self, source: socket.socket, destination: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                opcode, frame, fds = read_frame(source)
+                self._frames.append((opcode, frame))
+                frame = self.rewrites.pop(opcode ^ wire.REPLY, bytes)(frame)
+                try:
+                    destination.sendall(frame[socket.send_fds(destination, [frame], fds) :])
+                finally:
+                    for fd in fds:
+                        os.close(fd)
+        with contextlib.suppress(OSError):
+            destination.shutdown(socket.SHUT_RDWR)
