@@ -22,7 +22,6 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "lookup": lookup.run,
     "trace": trace.run,
     "read-cache": read_cache.run,
-    "cache-policy": read_cache.run_policy,
     "faults": faults.run,
     "idle": idle.run,
     "initiator": initiator.run,

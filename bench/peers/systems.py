@@ -11,6 +11,8 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
+import akv_client
+
 from bench.peers.install import install
 from bench.results import REPO_ROOT, BenchmarkError, require
 from controlplane.local import LocalCluster
@@ -72,8 +74,9 @@ class Launcher:
             self._clusters[cached] = self.stack.enter_context(cluster)
         gateway, cards = self._clusters[cached].gateway, self._clusters[cached].cards
         target = f"{gateway.address}:{gateway.port}" if path == "tcp" else gateway.socket
-        python = [f"AKV_CLIENT_IMPLEMENTATION={'python' if variant == 'py' else 'native'}", sys.executable]
-        return self._worker(name, python, "akv", [path, target], [gateway.dataplane, *cards])
+        require(variant == "py" or akv_client.NATIVE, "the client's C extension is missing; run `make setup`")
+        adapter = "akv_pure" if variant == "py" else "akv"
+        return self._worker(name, [sys.executable], adapter, [path, target], [gateway.dataplane, *cards])
 
     def _raw_socket(self, name: str) -> System:
         port = free_port(HOST)

@@ -236,7 +236,7 @@ async def measure(options: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as name, run_etcd(Path(name) / "etcd") as etcd:
         directory = Path(name)
         issue_all(directory, options.agents)
-        leader = await start("--lead", name, etcd.endpoints[0])
+        leader = await start("--run-leader", name, etcd.endpoints[0])
         assert leader.stdout is not None
         target = f"127.0.0.1:{(await leader.stdout.readline()).decode().strip()}"
         share = -(-options.agents // options.processes)
@@ -283,7 +283,7 @@ async def report(
     assert leader.stdin is not None
     assert leader.stdout is not None
     leader.stdin.close()
-    handling = json.simulators(await leader.stdout.readline())
+    handling = json.loads(await leader.stdout.readline())
     print(f"load average               {os.getloadavg()[0]:.0f} on {os.cpu_count()} cores at the end")
     print(f"agents                     {options.agents}, {lost} of them not ready at the end")
     print(f"all registered after       {registered:.1f} s")
@@ -306,7 +306,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60.0, help="how long to measure the CPU")
     parser.add_argument("--commands", type=int, default=500)
     parser.add_argument("--processes", type=int, default=4, help="processes that share the agents")
-    parser.add_argument("--lead", nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--run-leader", nargs=2, help=argparse.SUPPRESS)
     parser.add_argument("--agents-of", nargs=4, help=argparse.SUPPRESS)
     options = parser.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from tests.hosts import why_no_namespaces
+from tests.hosts import namespace_skip_reason
 from tests.support.netns_cluster.checks import RECOVERED, STALE, LogCursor
 from tests.support.netns_cluster.fixture import PRODUCTION, ClusterFixture, three_host_cluster
 from tests.support.netns_cluster.host import CardSpec, StorageHost
@@ -142,7 +142,7 @@ def main() -> None:
     parser.add_argument("--poll-ms", type=int, default=PRODUCTION.poll_ms, help="cluster_poll_ms")
     parser.add_argument("--only", nargs="+", choices=_SCENARIOS, default=_SCENARIOS, help="scenarios to run")
     options = parser.parse_args()
-    if problem := why_no_namespaces():
+    if problem := namespace_skip_reason():
         sys.exit(problem)
     intervals = replace(PRODUCTION, cycle_seconds=options.cycle, poll_ms=options.poll_ms)
     with (

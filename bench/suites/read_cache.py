@@ -1,23 +1,19 @@
-"""Throughput and eviction policy of the gateway's read cache."""
+"""Throughput of the gateway's read cache."""
 
 from __future__ import annotations
 
 import os
 import time
-from itertools import count, cycle, islice, product
+from itertools import cycle, product
 
 from akv_client import Client
 
-from bench.measure import LruCache, format_size
+from bench.measure import format_size
 from bench.options import Options
 from bench.results import Result, require
 from controlplane.local import LocalCluster
-from controlplane.replay.replayer import unlimited_cache_hits
-from dataplane._native import read_cache_hits
 
 _SHAPES = ((64 << 10, 1), (64 << 10, 32), (2 << 20, 32))
-_POLICY_CAPACITIES = (256, 1024, 4096, 16384)
-_SCAN_INTERVAL, _SCAN_BLOCKS = 100, 2000
 
 
 def run(options: Options, result: Result) -> None:
@@ -51,23 +47,3 @@ def _blocks_per_second(
         blocks += len(client.get(next(pending), buffers))
     require(client.stats()["cache_hits"] - hits_before == blocks, "some GETs missed the read cache")
     return blocks / elapsed
-
-
-def run_policy(options: Options, result: Result) -> None:
-    """Simulated hit ratio of the read cache's S3-FIFO and of LRU, with and without periodic scans."""
-    name, prompts = options.load_trace()
-    result.conditions = {"trace": name, "scan_interval_requests": _SCAN_INTERVAL, "scan_blocks": _SCAN_BLOCKS}
-    prefixes = [keys[:hits] for keys, hits in zip(prompts, unlimited_cache_hits(prompts), strict=True)]
-    for suffix, scan_blocks in (("", 0), (", with scans", _SCAN_BLOCKS)):
-        reads, unused_ids = list[int](), count(1 << 62)
-        for number, keys in enumerate(prefixes, start=1):
-            reads += (int.from_bytes(key[:7]) for key in keys)
-            if number % _SCAN_INTERVAL == 0:
-                reads += islice(unused_ids, scan_blocks)
-        for capacity in _POLICY_CAPACITIES:
-            hits = {
-                "S3-FIFO": read_cache_hits(reads, capacity),
-                "LRU": sum(map(LruCache(capacity).access, reads)),
-            }
-            for policy, total in hits.items():
-                result.add(f"{capacity} blocks", policy + suffix, "% hits", 100 * total / len(reads))

@@ -55,6 +55,7 @@ class LocalHost:
         }
         config_dir = directory / "config"
         config_dir.mkdir(parents=True, exist_ok=True)
+        (directory / "monitoring").mkdir(exist_ok=True)
         lines = (f"{key}={value}\n" for key, value in settings.items())
         (config_dir / "awide-cluster.env").write_text("".join(lines), encoding="utf-8")
 

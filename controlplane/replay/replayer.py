@@ -123,4 +123,4 @@ class Replayer:
 
     def _client_errors(self) -> int:
         counters = self.client.counters
-        return sum(counters.get(name, 0) for name in _ERROR_COUNTERS)
+        return sum(counters[name] for name in _ERROR_COUNTERS)

@@ -1,5 +1,5 @@
 """Runs the `akv` command with `python -m`."""
 
-from controlplane.apps.akv.cli import main
+from controlplane.apps.akv import main
 
 main()

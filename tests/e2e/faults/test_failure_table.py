@@ -204,7 +204,7 @@ def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> 
     host, via = cluster.hosts["storage-2"], cluster.hosts["storage-1"]
     with cluster.traffic() as traffic:
         with traffic.expect_card_lost(VICTIM):
-            host.kill_all()
+            host.power_off()
             cluster.wait_in_use(OTHERS)
             cluster.wait_health({VICTIM: 2, "L0P0": 0, "L2P0": 0}, via)
         document = cluster.console.get_cluster(via)

@@ -102,7 +102,7 @@ def test_partitioned_leader_is_replaced(cluster: ClusterFixture, direction: str)
         cluster.wait_healthy()
 
 
-@pytest.logs.parametrize("days", [400, -400])
+@pytest.mark.parametrize("days", [400, -400])
 def test_clock_jump_beyond_certificate_validity_has_no_impact(cluster: ClusterFixture, days: int) -> None:
     leader, gateway = cluster.leader(), cluster.gateways[0]
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
@@ -129,7 +129,7 @@ def test_host_booting_with_a_wrong_clock_waits_for_it_to_be_set(cluster: Cluster
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         host.service.stop()
         host.clock.set(-400 * 86400.0)
-        host.spawn().wait_event("not open to other hosts", START_SECONDS)
+        host.spawn().wait_event("network listeners not started", START_SECONDS)
         assert running(host.service)
         host.clock.set(0)
         cluster.wait_healthy()

@@ -18,7 +18,7 @@ SEED = int(os.environ.get("AKV_FAULT_SEED", "4"))
 
 MONITORED = SECURE = os.environ.get("AKV_FAULT_FULL") == "1"
 
-pytestmark = [*REQUIRES_NETNS, pytest.logs.timeout(120 + 30 * FAULTS)]
+pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(120 + 30 * FAULTS)]
 
 
 def test_no_fault_takes_a_healthy_card_away(cluster: ClusterFixture) -> None:

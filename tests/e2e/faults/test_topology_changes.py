@@ -105,7 +105,7 @@ def test_removed_host_keeps_its_slots_and_data(cluster: ClusterFixture) -> None:
 
 
 def removal_reason(cluster: ClusterFixture, learner: str) -> str | None:
-    events = [event for host in cluster.members for event in host.logged("learner given up")]
+    events = [event for host in cluster.members for event in host.logged("learner timed out")]
     return next((str(event["reason"]) for event in events if event["host"] == learner), None)
 
 
@@ -127,7 +127,7 @@ def test_lagging_learner_is_removed_and_rejoins(cluster: ClusterFixture, extra_h
         reason = cluster.wait(
             lambda: removal_reason(cluster, extra_host.name), "the leader removes the learner"
         )
-        assert "did not catch up in the time allowed" in reason
+        assert "did not catch up within" in reason
         cluster.wait(lambda: not member_id(cluster, extra_host.name), "the learner is gone")
         document = cluster.wait(cluster.get_cluster, "get_cluster succeeds")
         assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}

@@ -221,7 +221,7 @@ def card_unlisted(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 def host_lost(cluster: ClusterFixture, rng: random.Random) -> Fault:
     host = _random_host(cluster, rng)
-    host.kill_all()
+    host.power_off()
     return Fault(f"{host.name} lost power", _lost_on_all_gateways(cluster, host), frozenset({host.name}))
 
 

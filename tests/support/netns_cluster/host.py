@@ -168,8 +168,8 @@ class StorageHost(ClusterHost):
         self.specs.clear()
         shutil.rmtree(self.card_state)
 
-    def kill_all(self) -> None:
-        """Simulate a power loss."""
+    def power_off(self) -> None:
+        """Kill all processes at the same instant."""
         programs = self.processes()
         for program in programs:
             os.kill(program.pid, signal.SIGKILL)

@@ -98,11 +98,8 @@ class RandomRun:
         self.history.append(f"{inject.__name__} …")
         fault = inject(self.cluster, rng)
         if rng.random() < PAIR_SHARE:
-            fault = fault.combine(
-                rng.choice([injector for injector in SECONDARY_INJECTORS if injector is not inject])(
-                    self.cluster, rng
-                )
-            )
+            second = rng.choice([injector for injector in SECONDARY_INJECTORS if injector is not inject])
+            fault = fault.combine(second(self.cluster, rng))
         self.history[-1] = f"{fault.name}, {hold:.1f} s"
         stopwatch.lap("inject")
         self._hold(fault, hold)
