@@ -1,4 +1,4 @@
-"""DataplaneService over an engine that is late, or fails."""
+"""DataplaneService with an engine that is slow or fails."""
 
 from __future__ import annotations
 
@@ -14,26 +14,25 @@ import pytest
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.backoff import Backoff
-from controlplane.gateway.dataplane import DataplaneClient
-from controlplane.gateway.messages import plan_to_message
+from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
 from dataplane._native import Engine
 from dataplane.servicer import DataplaneServicer
 from tests.support.gateway_plans import a_plan, running
-from tests.support.procs import PATIENCE
+from tests.support.procs import DEFAULT_TIMEOUT
 
 
-class SlowEngine:
-    """Serves each plan when the test lets it, or fails with what the test sets."""
+class ScriptedEngine:
+    """Blocks in apply_plan until `unblocked` is set, then raises `failure` if there is one."""
 
     def __init__(self) -> None:
         self.sequences: list[int] = []
-        self.may_go_on = threading.Event()
-        self.may_go_on.set()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
         self.failure: Exception | None = None
 
     def apply_plan(self, *, sequence: int, **_: object) -> bool:
-        assert self.may_go_on.wait(PATIENCE)
+        assert self.unblocked.wait(DEFAULT_TIMEOUT)
         if self.failure is not None:
             raise self.failure
         self.sequences.append(sequence)
@@ -47,11 +46,11 @@ class SlowEngine:
 
 
 class Service:
-    """The service on a socket, and calls to it."""
+    """The servicer on a Unix socket, with a client stub."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = str(socket)
-        self.engine = SlowEngine()
+        self.engine = ScriptedEngine()
         self.servicer = DataplaneServicer(cast(Engine, self.engine), "kv-memory", "test")
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)
@@ -69,64 +68,62 @@ class Service:
         try:
             yield
         finally:
-            self.engine.may_go_on.set()
+            self.engine.unblocked.set()
             await self._channel.close()
             await server.stop(None)
             await self.servicer.close()
 
-    async def apply(self, plan: plan_pb2.Plan, seconds: float = PATIENCE) -> bool:
+    async def apply(self, plan: plan_pb2.Plan, seconds: float = DEFAULT_TIMEOUT) -> bool:
         request = dataplane_pb2.ApplyPlanRequest(plan=plan)
         return (await self._stub.ApplyPlan(request, timeout=seconds)).changed
 
     async def plan(self) -> tuple[int, bool]:
-        """Sequence number of what GetPlan answers, and whether it is settled."""
-        answer = await self._stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=PATIENCE)
-        return answer.plan.sequence, not answer.unsettled
+        """Return the sequence from GetPlan, and True if all workers have confirmed it."""
+        response = await self._stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=DEFAULT_TIMEOUT)
+        return response.plan.sequence, not response.unsettled
 
     async def served_sequence(self) -> int:
-        """As the status tells it."""
-        answer = await self._stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=PATIENCE)
-        return answer.plan_sequence
+        response = await self._stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=DEFAULT_TIMEOUT)
+        return response.plan_sequence
 
 
 @pytest.fixture
 async def service(tmp_path: Path) -> AsyncIterator[Service]:
-    made = Service(tmp_path / "d.sock")
-    async with made.running():
-        yield made
+    instance = Service(tmp_path / "d.sock")
+    async with instance.running():
+        yield instance
 
 
 A, B = plan_to_message(a_plan("a"), 1), plan_to_message(a_plan("a", "b"), 2)
 
 
-async def test_a_plan_that_is_late_is_not_denied(service: Service) -> None:
-    """The engine serves it once it can, though the control process has stopped waiting."""
+async def test_plan_is_applied_after_its_rpc_times_out(service: Service) -> None:
     assert await service.apply(A)
-    service.engine.may_go_on.clear()
+    service.engine.unblocked.clear()
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await service.apply(B, seconds=0.1)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     assert await service.plan() == (2, False)
     assert await service.served_sequence() == 0
-    service.engine.may_go_on.set()
-    assert not await service.apply(B)  # waits for its turn; it is served by then
+    service.engine.unblocked.set()
+    assert not await service.apply(B)  # queues behind the first attempt
     assert await service.plan() == (2, True)
     assert await service.served_sequence() == 2
     assert service.engine.sequences == [1, 2]
 
 
-async def test_the_plan_before_a_late_one_is_pushed_again(service: Service) -> None:
-    """As when a card was sick for a moment, and the plan without it is late."""
+async def test_pusher_restores_the_previous_plan_after_a_timeout(service: Service) -> None:
+    """A card recovers while the plan that excludes it is still being applied."""
     assert await service.apply(A)
-    service.engine.may_go_on.clear()
+    service.engine.unblocked.clear()
     with pytest.raises(grpc.aio.AioRpcError):
         await service.apply(B, seconds=0.1)
     client = DataplaneClient(service.socket)
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
-    pusher.want(a_plan("a"))
+    pusher.set_plan(a_plan("a"))
     try:
-        async with running(pusher), asyncio.timeout(PATIENCE):
-            service.engine.may_go_on.set()
+        async with running(pusher), asyncio.timeout(DEFAULT_TIMEOUT):
+            service.engine.unblocked.set()
             while await service.plan() != (3, True):
                 pass
     finally:
@@ -134,14 +131,14 @@ async def test_the_plan_before_a_late_one_is_pushed_again(service: Service) -> N
     assert service.engine.sequences == [1, 2, 3]
 
 
-async def test_after_a_failure_the_same_plan_is_applied_again(service: Service) -> None:
+async def test_failed_plan_can_be_retried(service: Service) -> None:
     assert await service.apply(A)
-    service.engine.failure = RuntimeError("a worker did not answer in time")
+    service.engine.failure = RuntimeError("a worker did not response in time")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await service.apply(B)
     assert (caught.value.code(), caught.value.details()) == (
         grpc.StatusCode.UNAVAILABLE,
-        "a worker did not answer in time",
+        "a worker did not response in time",
     )
     assert await service.plan() == (2, False)
     service.engine.failure = None
@@ -151,9 +148,9 @@ async def test_after_a_failure_the_same_plan_is_applied_again(service: Service) 
     assert service.engine.sequences == [1, 2]
 
 
-async def test_a_plan_that_the_engine_refuses_changes_nothing(service: Service) -> None:
+async def test_rejected_plan_changes_nothing(service: Service) -> None:
     assert await service.apply(A)
-    service.engine.failure = ValueError("slots[0]: no")
+    service.engine.failure = ValueError("fingerprint does not match")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await service.apply(B)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
