@@ -164,7 +164,7 @@ def test_unresponsive_card_is_registered_after_the_grace_period(
         cli_json(host, "create_cluster", "--name", "kv-cache")
         wait_until(lambda: cards_of(get_cluster(host)), "the card is registered", TIMEOUT, every=0.2)
         place = wait_check(host, "L0P1", "unchecked")
-        assert "can't be asked" in place["check_text"]
+        assert "serial not verified" in place["check_text"]
         assert place["in_use"]
 
 

@@ -28,12 +28,12 @@ ALL_HEALTHY = {VICTIM: HEALTHY, OTHER: HEALTHY}
 class MonitoredCluster:
     """The cluster fixture with named hosts and log helpers."""
 
-    def __init__(self, scene: ClusterFixture) -> None:
-        self.scene = scene
+    def __init__(self, cluster: ClusterFixture) -> None:
+        self.cluster = cluster
         self.storage = self._add("storage-1", CardSpec("L0P0"))
         self.second = self._add("storage-2", CardSpec("L1P0"))
         self.witness = self._add("witness-1")
-        scene.start_hosts(self.hosts)
+        cluster.start_hosts(self.hosts)
         self._seen: dict[Program, int] = {}
 
     @property
@@ -42,28 +42,28 @@ class MonitoredCluster:
 
     def form(self) -> None:
         first, *others = self.hosts
-        self.scene.create_cluster(first)
+        self.cluster.create_cluster(first)
         for host in others:
-            self.scene.join(host)
-        self.scene.add_gateway("gpu-1")
+            self.cluster.join(host)
+        self.cluster.add_gateway("gpu-1")
         self.heal()
 
     def heal(self) -> None:
         """Undo what a test did, and wait until both cards are healthy."""
-        self.scene.network.heal()
+        self.cluster.network.heal()
         for host in self.hosts:
             host.resume()
             host.allow_pings()
             host.restore_card_cli()
-        self.scene.start_hosts(self.hosts)
+        self.cluster.start_hosts(self.hosts)
         for host in self.hosts:
             host.start_prometheus()
-        self.scene.wait_health(ALL_HEALTHY)
-        self.scene.wait_in_use({VICTIM, OTHER})
+        self.cluster.wait_health(ALL_HEALTHY)
+        self.cluster.wait_in_use({VICTIM, OTHER})
         self._seen = {host.running: len(host.running.events()) for host in self.hosts}
 
     def leader(self) -> MonitoredHost:
-        found = self.scene.leader()
+        found = self.cluster.leader()
         assert isinstance(found, MonitoredHost)
         return found
 
@@ -86,27 +86,27 @@ class MonitoredCluster:
 
     def wait_event(self, event: str, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Wait until any host logs a matching event."""
-        return self.scene.wait(lambda: next(filter(predicate, self.events(event)), None), f"event {event}")
+        return self.cluster.wait(lambda: next(filter(predicate, self.events(event)), None), f"event {event}")
 
     def wait_cycles(self, count: int) -> None:
         """Wait for the leader to run `count` more cycles."""
         leader = self.leader().running
         before = len(leader.events("cycle"))
-        self.scene.wait(lambda: len(leader.events("cycle")) >= before + count, f"{count} cycles")
+        self.cluster.wait(lambda: len(leader.events("cycle")) >= before + count, f"{count} cycles")
 
     def _add(self, name: str, *specs: CardSpec) -> MonitoredHost:
-        net = self.scene.network.add(name)
-        host = MonitoredHost.of(net, self.scene.directory / name, *specs, witness=not specs)
+        net = self.cluster.network.add(name)
+        host = MonitoredHost.of(net, self.cluster.directory / name, *specs, witness=not specs)
         assert isinstance(host, MonitoredHost)
-        self.scene.hosts[name] = host
+        self.cluster.hosts[name] = host
         host.configure(**FAST.settings())
         return host
 
 
 @pytest.fixture(scope="module")
 def shared_monitored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
-    with empty_cluster(tmp_path_factory.mktemp("health")) as scene:
-        monitored = MonitoredCluster(scene)
+    with empty_cluster(tmp_path_factory.mktemp("health")) as cluster:
+        monitored = MonitoredCluster(cluster)
         monitored.form()
         yield monitored
 
@@ -130,7 +130,7 @@ def watches(host: MonitoredHost, names: list[str]) -> bool:
 def test_every_host_watches_all_hosts_and_pings_the_others(monitored: MonitoredCluster) -> None:
     names = [host.name for host in monitored.hosts]
     for host in monitored.hosts:
-        monitored.scene.wait(partial(watches, host, names), f"{host.name} watches all hosts")
+        monitored.cluster.wait(partial(watches, host, names), f"{host.name} watches all hosts")
         pings = read_json(host.monitoring_dir / "ping-targets.json")
         assert pings["source"] == host.name
         assert {target["host"] for target in pings["targets"]} == {*names} - {host.name}
@@ -140,10 +140,10 @@ def test_every_host_watches_all_hosts_and_pings_the_others(monitored: MonitoredC
 
 def test_card_that_is_killed_is_sick_and_healthy_when_it_is_back(monitored: MonitoredCluster) -> None:
     monitored.storage.cards[VICTIM].kill()
-    document = monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
+    document = monitored.cluster.wait_health({VICTIM: SICK, OTHER: HEALTHY})
     assert "xdp_service_status 0" in cards_of(document)[VICTIM]["reason"]
     monitored.storage.start_all()
-    monitored.scene.wait_health(ALL_HEALTHY)
+    monitored.cluster.wait_health(ALL_HEALTHY)
     assert monitored.marked_sick() == {VICTIM}
 
 
@@ -154,14 +154,14 @@ def test_no_card_is_marked_sick_while_prometheus_is_suspended(
     assert leader.prometheus is not None
     leader.suspend(leader.prometheus.pid)
     monitored.storage.cards[VICTIM].kill()
-    document = monitored.scene.wait_health({VICTIM: UNKNOWN, OTHER: UNKNOWN})
-    assert OTHER in monitored.scene.gateways[0].active_cards()
+    document = monitored.cluster.wait_health({VICTIM: UNKNOWN, OTHER: UNKNOWN})
+    assert OTHER in monitored.cluster.gateways[0].active_cards()
     assert "timed out" in cards_of(document)[VICTIM]["reason"]
     monitored.wait_cycles(3)
     assert monitored.marked_sick() == set()
     assert len(monitored.events("metrics unavailable")) == 1
     leader.resume()
-    monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
+    monitored.cluster.wait_health({VICTIM: SICK, OTHER: HEALTHY})
 
 
 @pytest.mark.parametrize("how", ["killed", "suspended"])
@@ -172,21 +172,21 @@ def test_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredCluste
         exporter.kill()
     else:
         monitored.storage.suspend(exporter.pid)
-    document = monitored.scene.wait_health({VICTIM: UNKNOWN, OTHER: HEALTHY})
+    document = monitored.cluster.wait_health({VICTIM: UNKNOWN, OTHER: HEALTHY})
     assert "Prometheus cannot scrape" in cards_of(document)[VICTIM]["reason"]
     monitored.wait_cycles(3)
     assert monitored.marked_sick() == set()
-    assert monitored.scene.all_gateways_use({VICTIM, OTHER})
+    assert monitored.cluster.all_gateways_use({VICTIM, OTHER})
 
 
 def test_loss_that_two_hosts_see_makes_a_card_sick(monitored: MonitoredCluster) -> None:
     monitored.storage.drop_pings(monitored.second.net, monitored.witness.net)
-    document = monitored.scene.wait_health({VICTIM: SICK, OTHER: HEALTHY})
+    document = monitored.cluster.wait_health({VICTIM: SICK, OTHER: HEALTHY})
     assert "storage-2, witness-1 cannot reach" in cards_of(document)[VICTIM]["reason"]
-    monitored.scene.wait_in_use({OTHER})
+    monitored.cluster.wait_in_use({OTHER})
     monitored.storage.allow_pings()
-    monitored.scene.wait_health(ALL_HEALTHY)
-    monitored.scene.wait_in_use({VICTIM, OTHER})
+    monitored.cluster.wait_health(ALL_HEALTHY)
+    monitored.cluster.wait_in_use({VICTIM, OTHER})
 
 
 def test_loss_seen_by_one_host_is_only_logged(monitored: MonitoredCluster) -> None:
@@ -201,8 +201,8 @@ def test_isolated_host_makes_only_its_own_card_sick(monitored: MonitoredCluster)
     cut = monitored.follower()
     (serial,) = cut.specs
     (other,) = {VICTIM, OTHER} - {serial}
-    monitored.scene.network.isolate(cut.net)
-    document = monitored.scene.wait_health({serial: SICK, other: HEALTHY})
+    monitored.cluster.network.isolate(cut.net)
+    document = monitored.cluster.wait_health({serial: SICK, other: HEALTHY})
     monitored.wait_cycles(4)
     assert monitored.marked_sick() == {serial}
     assert cards_of(document)[serial]["reason"].startswith("packet loss")
@@ -228,9 +228,9 @@ def test_rolling_monitoring_restart_makes_no_card_sick(monitored: MonitoredClust
         monitored.wait_cycles(1)
         host.start_all()
         host.start_prometheus()
-    monitored.scene.wait_health(ALL_HEALTHY)
+    monitored.cluster.wait_health(ALL_HEALTHY)
     assert monitored.marked_sick() == set()
-    assert monitored.scene.all_gateways_use({VICTIM, OTHER})
+    assert monitored.cluster.all_gateways_use({VICTIM, OTHER})
 
 
 def test_new_leader_without_metrics_makes_no_card_sick(monitored: MonitoredCluster) -> None:
@@ -242,7 +242,7 @@ def test_new_leader_without_metrics_makes_no_card_sick(monitored: MonitoredClust
     victim.cards[serial].kill()
     assert leader.service is not None
     leader.service.stop()
-    monitored.scene.wait(lambda: monitored.leader() is not leader, "another leader")
+    monitored.cluster.wait(lambda: monitored.leader() is not leader, "another leader")
     monitored.wait_cycles(FAST.warmup_cycles + 4)
     assert monitored.marked_sick() == set()
-    monitored.scene.wait_health({serial: UNKNOWN})
+    monitored.cluster.wait_health({serial: UNKNOWN})

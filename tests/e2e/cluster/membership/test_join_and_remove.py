@@ -105,16 +105,16 @@ def test_duplicate_host_name_is_rejected(
     hosts: list[ClusterHost], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     members = get_members(hosts[0])
-    stranger = ClusterHost("host-2", hosts[0].address[:-1] + "9", tmp_path_factory.mktemp("stranger"))
-    stranger.set_cards()
-    stranger.configure()
-    stranger.start()
+    outsider = ClusterHost("host-2", hosts[0].address[:-1] + "9", tmp_path_factory.mktemp("outsider"))
+    outsider.set_cards()
+    outsider.configure()
+    outsider.start()
     try:
-        outcome = run_cli("--host", stranger.api, "add_node", "-n", hosts[0].api)
+        outcome = run_cli("--host", outsider.api, "add_node", "-n", hosts[0].api)
         assert outcome.returncode == 1
         assert "choose another AWC_HOST" in outcome.stderr
     finally:
-        stranger.stop()
+        outsider.stop()
     assert get_members(hosts[0])["members"] == members["members"]
 
 

@@ -40,11 +40,11 @@ def test_changed_peer_address_is_reported_with_the_fix(pair: list[ClusterHost]) 
 
 
 def test_duplicate_peer_address_is_rejected(pair: list[ClusterHost]) -> None:
-    first, stranger = pair
-    stranger.running.stop()
+    first, outsider = pair
+    outsider.running.stop()
     environment = {"AWC_ADDRESS": first.address, "AWC_API_PORT": "5001", "AWC_ETCD_CLIENT_PORT": "2399"}
-    stranger.configure(**environment)
-    stranger.start()
+    outsider.configure(**environment)
+    outsider.start()
     outcome = run_cli("--host", f"{first.address}:5001", "add_node", "-n", first.api)
     assert outcome.returncode == 1
     assert "is already used by host-1: correct AWC_ADDRESS or AWC_HOST" in outcome.stderr

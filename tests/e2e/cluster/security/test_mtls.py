@@ -344,7 +344,7 @@ def test_clustercli_explains_certificate_errors(
     """Covers no certificate, another cluster's certificate, and a host certificate passed as the CA."""
     bare = run_cli("--host", hosts[0].api, "get_cluster")
     assert bare.returncode == 3
-    assert "give --ca, --cert and --key" in bare.stderr
+    assert "--ca, --cert and --key" in bare.stderr
     other = Issued(TestAuthority(tmp_path / "other").issue(Role.ADMIN, "eve"))
     foreign = run_as(hosts[0], other, "get_cluster")
     assert foreign.returncode == 3
@@ -355,7 +355,7 @@ def test_clustercli_explains_certificate_errors(
         "--cert", str(peer.certificate), "--key", str(peer.key), "get_cluster",
     )  # fmt: skip
     assert wrong.returncode == 2
-    assert "is not that of a CA" in wrong.stderr
+    assert "is not a CA certificate" in wrong.stderr
     half = run_cli("--host", hosts[0].api, "--ca", str(peer.ca), "get_cluster")
     assert half.returncode == 2
     assert "--cert, --key is missing" in half.stderr

@@ -341,7 +341,7 @@ def test_even_number_of_voters_stays_while_another_host_waits() -> None:
 
 def test_unknown_member_is_left_alone() -> None:
     etcd = grown(3)
-    etcd.members.append(MemberView(999, "stranger", "http://192.0.2.1:2380", True, True))
+    etcd.members.append(MemberView(999, "outsider", "http://192.0.2.1:2380", True, True))
     assert isinstance(plan_step(etcd.view()), Hold)
 
 

@@ -76,8 +76,8 @@ def test_loss_source_must_match_the_scraped_host() -> None:
     good = series("ping_loss_percent", "75", job="akv-ping", host="s1", source="s1", **labels)
     copied = series("ping_loss_percent", "100", job="akv-ping", host="s2", source="s1", **labels)
     foreign = series("ping_loss_percent", "100", job="other", host="s1", source="s1", **labels)
-    stranger = series("ping_loss_percent", "100", job="akv-ping", host="s9", source="s9", **labels)
-    metrics = metrics_from_series(parse_query_response(response(good, copied, foreign, stranger)), HOSTS)
+    outsider = series("ping_loss_percent", "100", job="akv-ping", host="s9", source="s9", **labels)
+    metrics = metrics_from_series(parse_query_response(response(good, copied, foreign, outsider)), HOSTS)
     assert metrics.loss == (PathLoss("s1", "s2", "192.0.2.2", 75.0),)
 
 

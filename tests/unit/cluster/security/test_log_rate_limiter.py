@@ -29,10 +29,10 @@ def test_one_entry_per_interval_with_a_suppressed_count() -> None:
 def test_entries_and_memory_are_bounded_for_any_number_of_keys() -> None:
     clock = ManualClock()
     limit = LogRateLimiter(clock)
-    admitted = sum(limit.admit(("stranger", number)) is not None for number in range(10_000))
+    admitted = sum(limit.admit(("outsider", number)) is not None for number in range(10_000))
     assert admitted == MAX_LOG_KEYS + 1
     assert len(limit._windows) == MAX_LOG_KEYS + 1
     clock.now += LOG_INTERVAL_SECONDS
     assert limit.admit("someone new") == 0, "expired keys were evicted"
-    assert limit.admit(("stranger", 3)) == 0
+    assert limit.admit(("outsider", 3)) == 0
     assert len(limit._windows) <= MAX_LOG_KEYS + 1
