@@ -17,7 +17,7 @@ from akv_client import Client, connect
 from controlplane.base.nvme import CardPath
 from controlplane.gateway.dataplane import plan_to_message
 from controlplane.model.cards import RegistryEntry
-from controlplane.model.plan import GatewayPlan, PlannedCard
+from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 from controlplane.model.slots import plan_slots
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.procs import DEFAULT_TIMEOUT, Program, descriptors, python_module, wait_until
@@ -58,7 +58,7 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
             by_serial[serial].nqn,
             "",
             (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port)),),
-            None if by_serial[serial].routable else "sick",
+            None if by_serial[serial].routable else UnroutableReason.SICK,
         )
         for slot, serial in plan_slots(registry).slots.items()
     )

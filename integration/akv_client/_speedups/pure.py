@@ -24,7 +24,8 @@ def pin(buffers: list[Any], writable: bool, /) -> tuple[list[Any], list[int], li
         ValueError: A buffer is not contiguous, or is read-only although `writable` is set.
     """
     views, addresses, exported = [], [], _PyBuffer()
-    for view in map(memoryview, buffers):
+    for buffer in buffers:
+        view = memoryview(buffer)
         if not view.c_contiguous:
             raise ValueError("buffer is not contiguous")
         if writable and view.readonly:

@@ -80,7 +80,7 @@ def test_malformed_reply_costs_one_session(dataplane: Dataplane, proxy: GatewayP
         assert call_fails[opcode]()
         wait_until(lambda: client.counters["sessions"] == 2, "a new session")
         assert isinstance(client.last_error, ProtocolError)
-        assert (client.counters["protocol_errors"], buffer) == (1, bytes(4))
+        assert (client.counters["protocol_errors"], bytes(buffer)) == (1, bytes(4))
         assert_round_trip(client)
 
 
@@ -147,7 +147,7 @@ def test_suspended_gateway_costs_one_timeout_and_keeps_region_buffers(dataplane:
         assert not client.is_busy([target, source])
         source[:] = bytes(5000)
         count_hits(client, {new_key: b"s" * 5000})  # The PUT may have been cancelled, but not corrupted.
-        assert (get.result(), plain, bytes(unused)) == ([MISS] * 2, bytes(5000), bytes(5000))
+        assert (get.result(), bytes(plain), bytes(unused)) == ([MISS] * 2, bytes(5000), bytes(5000))
         assert client.counters["sessions"] == 1
 
 
@@ -162,7 +162,7 @@ def test_hit_that_arrives_after_cancel_is_discarded(dataplane: Dataplane, proxy:
         assert (request.result(), request.released) == ([MISS], True)
         cancelled.set()
         wait_until(lambda: client.counters["hits_discarded"] == 1, "the late reply")
-        assert (delivered_hits(client), buffer) == (hits, bytes(5000))
+        assert (delivered_hits(client), bytes(buffer)) == (hits, bytes(5000))
 
 
 def test_cancelling_a_partly_sent_put_keeps_the_stream_intact(dataplane: Dataplane) -> None:
@@ -195,7 +195,7 @@ def test_signal_handler_exception_cancels_the_call(dataplane: Dataplane, client:
         signal.signal(signal.SIGUSR1, previous)
     wait_until(lambda: not client.is_busy(shared), "the late reply")
     assert_round_trip(client)
-    assert (client.counters["sessions"], plain) == (1, bytes(5000))
+    assert (client.counters["sessions"], bytes(plain)) == (1, bytes(5000))
 
 
 async def test_task_cancellation_cancels_the_call(dataplane: Dataplane) -> None:
@@ -210,7 +210,7 @@ async def test_task_cancellation_cancels_the_call(dataplane: Dataplane) -> None:
                 await task
             assert client.is_busy(shared)
         await asyncio.to_thread(wait_until, lambda: not client.is_busy(shared), "the late reply")
-        assert (await client.exists(["key"]), plain) == ([True], bytes(4))
+        assert (await client.exists(["key"]), bytes(plain)) == ([True], bytes(4))
 
 
 def test_pending_requests_are_bounded_and_close_fails_them(dataplane: Dataplane, client: Client) -> None:

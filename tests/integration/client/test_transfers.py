@@ -195,7 +195,7 @@ def test_eventfd_signals_completions(client: Client) -> None:
     request = client.submit_get([key], [buffer])
     assert select.select([client], [], [], DEFAULT_TIMEOUT)[0]
     assert client.poll() == [Completion(request, released=True)]
-    assert (request.done, request.result(), buffer) == (True, [(Status.OK, len(payload))], payload)
+    assert (request.done, request.result(), bytes(buffer)) == (True, [(Status.OK, len(payload))], payload)
     assert not select.select([client], [], [], 0)[0]
     buffer.clear()  # Raises BufferError if the client still pins it.
 

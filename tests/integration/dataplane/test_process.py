@@ -52,7 +52,7 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
         code, text = apply_error(dataplane, plan_message(4))
         assert (code, "older than 5" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
         code, text = apply_error(dataplane, plan_message(5, cards=CARDS[:1]))
-        assert (code, "content" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+        assert (code, "different plan" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
         code, text = apply_error(dataplane, plan_message(9, OTHER_CLUSTER))
         assert (code, "allow_cluster_change" in text) == (grpc.StatusCode.FAILED_PRECONDITION, True)
         served = dataplane.stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=RPC_SECONDS)
