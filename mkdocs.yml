@@ -61,6 +61,7 @@ nav:
       - reference/python-api.md
       - reference/protocol.md
       - reference/softcard.md
+      - reference/nvme-conformance.md
   - Design:
       - design/architecture.md
       - design/placement.md

@@ -32,13 +32,13 @@ _PLACEHOLDERS = (
     (r"\b[0-9a-f]{16}\b", "ID"),
     (r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?Z", "TIME"),
     (r"\d+\.\d (GiB|ms)", r"N \1"),
-    (r"no etcd on PATH: .* first start|\S+ is etcd [\d.]+", "ETCD"),
+    (r"\S+ is etcd [\d.]+", "ETCD"),
     # On a slow disk this row wraps over several lines.
     (r"(?m)^.*disk-latency .*$(?:\n {20,}\S.*$)*", "disk-latency"),
     (r"(not )?ready; failed: \d, warnings: \d", "VERDICT"),
     (r" \(leader\)", ""),
     (r"leader host-\d", "leader HOST"),
-    (r"its host host-3 says that it is stopped|its storage service does not run.*", "WHY"),
+    (r"host host-3 reports it as stopped|storage service is down.*", "REASON"),
     (r"(?m)^ *\d+  TIME +host-\d ", "N TIME HOST "),
     (r"─+", "─"),
     (r"[ \t]+", " "),
@@ -117,4 +117,4 @@ def test_three_host_tutorial(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     parts = re.split(rf"^{MARK} \d+\n", transcript, flags=re.MULTILINE)[1:]
     for block, printed in zip(page, parts, strict=True):
         assert normalise(printed) == normalise(block.output), block.commands
-    assert "is healthy: its storage service runs" in transcript, "no event for the recovered card"
+    assert "is healthy: storage service is running" in transcript, "no event for the recovered card"
