@@ -18,7 +18,10 @@ _T = TypeVar("_T")
 
 
 class AsyncClient(BaseClient):
-    """`Client` with coroutines in place of the blocking calls. Cancelling a task cancels its request."""
+    """`Client` with coroutines in place of the blocking calls. Cancelling a task cancels its request.
+
+    Every `timeout` is in seconds and defaults to the client's.
+    """
 
     @classmethod
     async def connect(

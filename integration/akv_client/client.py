@@ -33,7 +33,10 @@ os.register_at_fork(after_in_child=_close_clients_after_fork)
 
 
 class BaseClient:
-    """The calls that never wait for the gateway. Construction starts connecting in the background."""
+    """The calls that never wait for the gateway. Construction starts connecting in the background.
+
+    Every `timeout` is in seconds and defaults to the client's.
+    """
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config

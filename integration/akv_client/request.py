@@ -36,7 +36,7 @@ class Request(Generic[_T]):
         return self._dispatcher.result(self._operation)
 
     def cancel(self) -> None:
-        """Finish promptly with the results it has. Its buffers are in use until `released`."""
+        """Cancel the request, keeping the results received so far. Buffers stay in use until `released`."""
         if not self.done:
             self._dispatcher.cancel(self._operation)
 

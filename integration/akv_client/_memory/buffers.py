@@ -16,7 +16,12 @@ _MAX_HEAP_BYTES = 16 << 20
 
 
 def pin_buffer(buffer: Buffer, writable: bool) -> tuple[Any, int, int]:
-    """Return an object that keeps the memory alive, the memory's address, and its length."""
+    """Return an object that keeps the memory alive, the memory's address, and its length.
+
+    Raises:
+        TypeError: `buffer` is neither a buffer nor a tensor.
+        ValueError: A tensor is not contiguous or not on the CPU.
+    """
     if hasattr(buffer, "data_ptr"):  # A torch tensor, which lacks the buffer protocol.
         if buffer.device.type != "cpu":
             raise ValueError(f"tensor is on {buffer.device}; copy it to the CPU first")

@@ -75,7 +75,12 @@ class Connection:
             self.outbox.popleft()
 
     def receive(self) -> Iterator[wire.Reply]:
-        """Read once and yield the complete frames. A body is valid only until the iterator advances."""
+        """Read once and yield the complete frames. A body is valid only until the iterator advances.
+
+        Raises:
+            OSError: The connection failed or was closed.
+            ProtocolError: A frame header is invalid.
+        """
         buffer = self._buffer
         try:
             received = self._read_into(buffer[self._filled :])

@@ -9,6 +9,7 @@ import random
 import select
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
@@ -53,6 +54,7 @@ class Dispatcher:
         self._config = config
         self._address = config.address
         self._commands: Mailbox[Callable[[], None]] = Mailbox()
+        self._backlog: deque[Callable[[], None]] = deque()  # Keeps the other commands if one raises.
         self._regions: dict[Region, SharedFile] = {}
         self._connection: Connection | None = None
         self._session: Session | None = None
@@ -168,10 +170,12 @@ class Dispatcher:
             os.close(self._lost_sessions.popitem()[0])
 
     def _advance(self) -> float:
-        """Run timers and send frames. Returns the time at which to run again."""
+        """Run commands and timers, and send frames. Returns the time at which to run again."""
+        while self._backlog:
+            self._backlog.popleft()()
         now, session = time.monotonic(), self._session
         if session is None:
-            return self._advance_connect(now)
+            return now if self.closed else self._advance_connect(now)
         if now >= session.next_deadline:
             session.expire(now)
         if session.send() or (self.closed and self._drained()):
@@ -215,8 +219,7 @@ class Dispatcher:
             poller.register(connection.socket, select.POLLIN | (select.POLLOUT if connection.outbox else 0))
         for fd, events in poller.poll(1000 * min(max(wake_at - time.monotonic(), 0), _MAX_SLEEP)):
             if fd == self._commands.fd:
-                for command in self._commands.drain():
-                    command()
+                self._backlog.extend(self._commands.drain())
             elif lost := self._lost_sessions.pop(fd, None):
                 os.close(fd)
                 for frame in lost.direct_frames():

@@ -59,7 +59,10 @@ class SessionContext:
 
 
 class Operation(ABC, Generic[_T]):
-    """One call. `result` starts as all failures and is filled in as replies arrive."""
+    """One call. `result` starts as all failures and is filled in as replies arrive.
+
+    `timeout` is in seconds.
+    """
 
     opcode: ClassVar[int]
     request_status: ClassVar[int] = 0

@@ -65,7 +65,7 @@ def test_deadline_returns_the_blocks_that_arrived(cluster: LocalCluster, path: s
         assert bytes(buffers[1]) == payload
         assert list(map(client.is_busy, buffers)) == [path == "direct", False]
         stats = client.stats()
-        assert [stats[name] for name in ("gets", "hits", "hits_discarded", "miss_deadline")] == [2, 1, 0, 1]
+        assert [stats[name] for name in ("gets", "hits", "hits_discarded", "miss_timeout")] == [2, 1, 0, 1]
         assert client.counters["deadlines"] == 1
 
 

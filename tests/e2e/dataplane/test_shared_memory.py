@@ -29,8 +29,8 @@ TRANSFERRING_CLIENT = """
 import sys, akv_client
 client = akv_client.connect(sys.argv[1], namespace="killed", arena_bytes=4 << 20, timeout=60)
 client.put(["stored"], [bytes(4096)])
-client.submit_get(["stored"], [client.allocate(8 << 20).view])
-client.put(["new"], [bytes(1 << 20)])
+client.submit_get(["stored"], [client.allocate(8 << 20).view[:4096]])
+client.put(["new"], [bytes(4096)])
 """
 
 
