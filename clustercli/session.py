@@ -61,7 +61,7 @@ WatchEvery = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The parsed global options."""
+    """The parsed global options. `timeout` is in seconds."""
 
     target: Target
     output: Output

@@ -39,7 +39,7 @@ def fabric_test(
 ) -> None:
     """Measure the bandwidth between two nodes, rail by rail, and grade each against its link's rate.
 
-    Exit code 1 unless every rail reaches 90 % of its link's rate.
+    A rail is a pair of ports, one per node. Exits with 1 unless every rail reaches 90 % of its link's rate.
     """
     session = session_of(context)
     if tcp and fabric:

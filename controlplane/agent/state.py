@@ -29,7 +29,11 @@ class _Incarnation:
 
 
 class AgentState:
-    """Context manager that holds an exclusive lock on the state directory."""
+    """Context manager that holds an exclusive lock on the state directory.
+
+    Raises:
+        StateError: The directory is unusable or locked by another agent.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

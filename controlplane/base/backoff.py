@@ -19,6 +19,9 @@ class Backoff:
         cap: Upper bound of any delay, in seconds.
         factor: Growth per retry.
         uniform: Source of random numbers in [0, 1).
+
+    Raises:
+        ValueError: `first` is not in (0, `cap`], or `factor` is below 1.
     """
 
     def __init__(

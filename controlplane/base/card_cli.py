@@ -22,7 +22,7 @@ _DEVICE = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class CardCliError(Exception):
-    """The card CLI failed or printed invalid output. Equal causes give equal messages."""
+    """The card CLI failed or printed invalid output. The message is stable across retries."""
 
 
 @dataclass(frozen=True, slots=True)

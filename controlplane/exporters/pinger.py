@@ -99,7 +99,7 @@ class IcmpProbe:
 
 @dataclass(frozen=True, slots=True)
 class PingOptions:
-    """Times in seconds, with `timeout` <= `interval`. Loss is reported from `minimum` probes on."""
+    """Times in seconds, with `timeout` <= `interval`. Reporting loss requires `minimum` probes."""
 
     interval: float = 1.0
     timeout: float = 1.0
@@ -190,14 +190,14 @@ class Pinger:
         self, file: TargetsFile, probe: Probe, options: PingOptions, clock: Clock = time.monotonic
     ) -> None:
         self.file = file
-        self.error: str | None = "no round yet"
+        self.error: str | None = "no ping sent yet"
         self.windows: dict[PingTarget, LossWindow] = {}
         self._probe = probe
         self._options = options
         self.clock = clock
 
     async def run(self, stop: asyncio.Event) -> None:
-        """One round every interval until `stop` is set."""
+        """Ping all targets every interval until `stop` is set."""
         while not stop.is_set():
             started = self.clock()
             await self.round()

@@ -28,6 +28,8 @@ class EtcdSession:
     """An etcd client with a watch that sets `wake` on every change.
 
     The watch only triggers early reads, so its failure delays a change by at most one poll interval.
+
+    `seconds` is the timeout of each etcd call.
     """
 
     def __init__(
@@ -99,6 +101,8 @@ class ClusterReader:
     """Feeds snapshots and read failures into a `GatewayView`. Supports one read at a time.
 
     If the view rejects a snapshot, the same read tries the other members and then the other hosts.
+
+    `seconds` is the timeout of each etcd call.
     """
 
     def __init__(self, source: MemberSource, view: GatewayView, seconds: float, wake: asyncio.Event) -> None:
@@ -140,7 +144,7 @@ class ClusterReader:
         return decision
 
     async def run_member_refresh(self, pause: float) -> None:
-        """Refresh the members every REFRESH_SECONDS, sooner (after `pause`) when a read failed."""
+        """Refresh the members every REFRESH_SECONDS, or `pause` seconds apart while reads fail."""
         while True:
             await asyncio.sleep(pause)
             with suppress(TimeoutError):

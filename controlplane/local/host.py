@@ -75,7 +75,11 @@ class LocalHost:
         self._channel.close()
 
     def join(self, seed: LocalHost) -> None:
-        """Join the cluster of `seed`, or create it if this host is the seed. Does nothing for a member."""
+        """Join the cluster of `seed`, or create it if this host is the seed. Does nothing for a member.
+
+        Raises:
+            LocalClusterError: The cluster service returned an error.
+        """
         wait_until(lambda: self._is_member() is not None, f"{self.name} to start", processes=[self.service])
         if self._is_member():
             return
@@ -106,6 +110,7 @@ class LocalHost:
         return {card.xdp_serial: card.health_xdp for host in self.get_cluster().hosts for card in host.cards}
 
     def etcd_pid(self) -> int:
+        """Return the PID of this host's etcd. Raises LocalClusterError if it is not running."""
         for child in psutil.Process(self.service.pid).children():
             try:
                 if child.name() == "etcd":

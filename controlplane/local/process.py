@@ -54,6 +54,7 @@ class Process:
 
     @property
     def pid(self) -> int:
+        """The child's PID. Raises LocalClusterError before `start` and after `stop` or `kill`."""
         if self._child is None:
             raise LocalClusterError(f"{self.name} is not running")
         return self._child.pid
@@ -158,7 +159,11 @@ def suspend(pid: int) -> None:
 
 
 def find_program(name: str) -> str:
-    """Return the path of a program installed next to the interpreter or on PATH."""
+    """Return the path of a program installed next to the interpreter or on PATH.
+
+    Raises:
+        LocalClusterError: The program was not found.
+    """
     scripts = str(Path(sys.executable).parent)
     path = shutil.which(name, path=os.pathsep.join([scripts, os.environ.get("PATH", os.defpath)]))
     if path is None:

@@ -13,7 +13,7 @@ MAX_PROFILES = 16
 MAX_REPLICAS = 1000
 MAX_GPUS = 64
 MAX_NODES = 64
-MAX_TEXTS = 256
+MAX_LIST_ITEMS = 256
 MAX_TEXT = 4096
 # Every assignment embeds its profile, and etcd limits a request to 1.5 MiB.
 MAX_MODEL_BYTES = 128 << 10
@@ -153,6 +153,7 @@ def check_model(spec: ModelSpec) -> ModelSpec:
 
 
 def check_profile(profile: Profile) -> None:
+    """Raise CatalogueError if the profile is invalid."""
     context = f"profile {profile.name[:80]!r}"
     _check_name(profile.name, "the name of a profile")
     _check_name(profile.engine, f"{context}: engine")
@@ -164,8 +165,8 @@ def check_profile(profile: Profile) -> None:
     _check_range(profile.start_seconds, 1, 86400, f"{context}: start_seconds")
     _check_range(profile.drain_seconds, 0, 86400, f"{context}: drain_seconds")
     _check_range(profile.stop_grace_seconds, 0, 3600, f"{context}: stop_grace_seconds")
-    _check_range(len(profile.arguments), 0, MAX_TEXTS, f"{context}: the number of arguments")
-    _check_range(len(profile.environment), 0, MAX_TEXTS, f"{context}: the number of variables")
+    _check_range(len(profile.arguments), 0, MAX_LIST_ITEMS, f"{context}: the number of arguments")
+    _check_range(len(profile.environment), 0, MAX_LIST_ITEMS, f"{context}: the number of variables")
     if profile.nodes > 1 and not profile.port:
         raise CatalogueError(f"{context}: port is 0; a multi-node profile needs a port")
     if profile.health_path and not profile.health_path.startswith("/"):
@@ -178,7 +179,7 @@ def check_profile(profile: Profile) -> None:
         if not _VARIABLE.fullmatch(variable):
             raise CatalogueError(f"{context}: {variable[:80]!r} is not the name of a variable")
     if any(len(text) > MAX_TEXT or "\0" in text for text in _strings(profile)):
-        raise CatalogueError(f"{context}: a text is longer than {MAX_TEXT} characters or has a NUL in it")
+        raise CatalogueError(f"{context}: a string is longer than {MAX_TEXT} characters or contains NUL")
 
 
 def _strings(profile: Profile) -> Iterator[str]:

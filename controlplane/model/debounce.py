@@ -66,7 +66,7 @@ class CardState:
 
 
 class PollGate:
-    """Limits counted polls to one per interval."""
+    """Lets at most one poll per `interval` seconds advance the debounce counters."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval

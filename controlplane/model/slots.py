@@ -44,7 +44,7 @@ class SlotPlan:
 
 
 def match_slots(serials: Iterable[str]) -> dict[int, str]:
-    """Stable matching of at most 8 distinct serials to slots; ties: the lower slot, then the lower serial."""
+    """Match up to 8 distinct serials to slots. Ties go to the lower slot, then the lower serial."""
     ranked = sorted((-slot_weight(serial, slot), slot, serial) for serial in serials for slot in range(SLOTS))
     assigned: dict[int, str] = {}
     placed: set[str] = set()

@@ -39,6 +39,7 @@ from controlplane.store.errors import (
 )
 
 CALL_SECONDS = 0.5
+# Fraction of a read's timeout that one endpoint may use.
 ATTEMPT_SHARE = 0.4
 _SHORTEST_ATTEMPT = 0.005
 # Reserved from each deadline, because gRPC and the event loop notice timeouts slightly late.
@@ -91,7 +92,7 @@ class EtcdClient:
 
     Args:
         endpoints: `host:port` addresses or client URLs.
-        call_seconds: Default deadline of a call.
+        call_seconds: Default timeout of a call. A method's `seconds` argument overrides it.
         credentials: Called for each new channel to get TLS credentials. None means plaintext.
         clock: Monotonic clock.
         uniform: Source of jitter in [0, 1).
@@ -168,7 +169,7 @@ class EtcdClient:
         revision: int = 0,
         seconds: float | None = None,
     ) -> pb.RangeResponse:
-        """Read a key or a range of keys linearizably.
+        """Read a key or a range of keys linearizably. Raises like `read`.
 
         Args:
             key: The first key.
@@ -181,7 +182,7 @@ class EtcdClient:
         return await self.read(lambda e: e.kv.Range, request, seconds)
 
     async def get(self, key: bytes, *, seconds: float | None = None) -> pb.KeyValue | None:
-        """Read one key linearizably. Returns None if it does not exist."""
+        """Read one key linearizably. Returns None if it does not exist. Raises like `read`."""
         response = await self.range(key, seconds=seconds)
         return response.kvs[0] if response.kvs else None
 

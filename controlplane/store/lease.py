@@ -20,6 +20,8 @@ class Lease:
     """A lease that is renewed in the background every third of its TTL.
 
     It is lost permanently once etcd reports it gone or `remaining()` reaches zero.
+
+    `ttl` is in seconds, counted from `sent`, the monotonic time of the grant request.
     """
 
     def __init__(self, client: EtcdClient, lease_id: int, ttl: float, sent: float) -> None:

@@ -109,7 +109,7 @@ async def _try_write(
     operation: pb.RequestOp,
     fence: Leadership | None,
 ) -> bool:
-    """Write unless the key changed since `current`; False when it did or the answer was lost."""
+    """Write unless the key changed since `current`. Returns False on a conflict or a lost response."""
     compare = [kv.unchanged(key, current.mod_revision if current is not None else 0)]
     try:
         if fence is not None:

@@ -20,7 +20,7 @@ from tests.support.procs import python_environment, python_module
 
 @dataclass(frozen=True)
 class Outcome:
-    """How one run ended."""
+    """Exit code and output of one run."""
 
     returncode: int
     stdout: str

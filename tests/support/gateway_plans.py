@@ -12,7 +12,7 @@ from controlplane.model.plan import GatewayPlan, PlannedCard
 UUID = "8a7c1c1e-5a38-4cbd-8a70-000000000001"
 
 
-def a_plan(*serials: str, cluster: str = UUID) -> GatewayPlan:
+def make_plan(*serials: str, cluster: str = UUID) -> GatewayPlan:
     """Build a plan with routable cards in consecutive slots."""
     cards = (PlannedCard(slot, serial, f"nqn.{serial}", "", ()) for slot, serial in enumerate(serials))
     return GatewayPlan(cluster, 128, tuple(cards))

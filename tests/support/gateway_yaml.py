@@ -9,7 +9,7 @@ import yaml
 
 from controlplane.base.config.gateway import GatewayConfig, load_gateway_config
 
-MANUAL = """\
+EXAMPLE_YAML = """\
 # gateway.yaml: cluster mode
 storage_backend: kv-nvme
 cluster_hostname: storage-1,storage-2,witness-1
@@ -39,5 +39,5 @@ def load(directory: Path, text: str) -> GatewayConfig:
 
 def changed(**changes: Any) -> str:
     """Return the example with overrides. None removes a key."""
-    values = {**yaml.safe_load(MANUAL), **changes}
+    values = {**yaml.safe_load(EXAMPLE_YAML), **changes}
     return yaml.safe_dump({key: value for key, value in values.items() if value is not None})

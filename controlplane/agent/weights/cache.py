@@ -15,6 +15,7 @@ from controlplane.agent.weights.roots import WeightRoot, resolve_roots
 
 MAX_PATHS = 1000
 
+# Called with (bytes downloaded, total bytes or 0 if unknown).
 Progress = Callable[[int, int], None]
 
 

@@ -71,7 +71,11 @@ class ClusterQueries:
         return response
 
     async def list_events(self, request: cluster_pb2.ListEventsRequest) -> cluster_pb2.ListEventsResponse:
-        """Return the newest events after `request.after`, long-polling for up to `request.wait_seconds`."""
+        """Return the newest events after `request.after`, long-polling for up to `request.wait_seconds`.
+
+        Raises:
+            RequestError: The wait is out of range, this host is not in a cluster, or etcd is unavailable.
+        """
         if not 0 <= request.wait_seconds <= WAIT_LIMIT_SECONDS:
             raise InvalidRequest(f"wait_seconds {request.wait_seconds:g} is not in 0..{WAIT_LIMIT_SECONDS:g}")
         membership = require_cluster(self._supervisor.membership)

@@ -19,7 +19,7 @@ START_SECONDS = 5.0
 
 
 class IdentifyError(Exception):
-    """The card could not be identified. Equal causes give equal messages."""
+    """The card could not be identified. The message is stable across retries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class CardIdentifier:
         arguments = ["identify", "--json", "--traddr", path.traddr, "--trsvcid", path.trsvcid]
         arguments += ["--nqn", nqn, "--timeout-ms", str(round(self.timeout * 1000))]
         try:
-            command = [program(self.command[0]), *self.command[1:], *arguments]
+            command = [find_program(self.command[0]), *self.command[1:], *arguments]
             result = await run_bounded(command, self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
         except CommandError as error:
             raise IdentifyError(str(error)) from error
@@ -63,7 +63,7 @@ class CardIdentifier:
         return parse_identity(result.output)
 
 
-def program(name: str) -> str:
+def find_program(name: str) -> str:
     """Locate a program on PATH or next to the Python interpreter, falling back to the bare name."""
     sibling = Path(sys.executable).parent / name
     return shutil.which(name) or (str(sibling) if sibling.is_file() else name)

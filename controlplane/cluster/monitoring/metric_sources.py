@@ -281,7 +281,10 @@ class PrometheusSource:
 
 
 def build_query(max_age: float) -> str:
-    """Build the PromQL query. It filters by age, because Prometheus returns stale values for five minutes."""
+    """Build the PromQL query. It filters by age, because Prometheus returns stale values for five minutes.
+
+    `max_age` is in seconds.
+    """
     selectors = (
         f'up{{job=~"{CARD_JOB}|{PING_JOB}"}}',
         f'{STATUS_METRIC}{{job="{CARD_JOB}"}}',

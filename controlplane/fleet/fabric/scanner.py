@@ -37,7 +37,7 @@ class ScanTarget:
 
 
 class FabricScanner:
-    """Keeps the latest scan of each fabric in `maps`. `wall` returns Unix time."""
+    """Keeps the latest scan of each fabric in `maps`. `wall` returns Unix time. Delays are in seconds."""
 
     def __init__(
         self,

@@ -88,7 +88,7 @@ def node_state(last_seen: float | None, term_start: float, now: float, timeouts:
 
 @dataclass(frozen=True, slots=True)
 class NodeEvent:
-    """A change with its wall-clock time, for display."""
+    """A change with its time in Unix seconds, for display."""
 
     at: float
     change: FactChange

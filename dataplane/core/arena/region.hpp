@@ -15,7 +15,7 @@ namespace akv::arena {
 
 struct RegionError {
   std::string text;
-  bool out_of_resources{false};  // otherwise the file or the range is unsuitable
+  bool out_of_resources{false};  // if false, the file or the range is unsuitable
 };
 
 // Creates a memfd that cannot be resized. Throws RegionError.

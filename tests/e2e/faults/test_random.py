@@ -21,7 +21,7 @@ MONITORED = SECURE = os.environ.get("AKV_FAULT_FULL") == "1"
 pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(120 + 30 * FAULTS)]
 
 
-def test_no_fault_takes_a_healthy_card_away(cluster: ClusterFixture) -> None:
+def test_no_fault_removes_a_healthy_card(cluster: ClusterFixture) -> None:
     with cluster.traffic() as traffic:
         print(f"seed {SEED}, {FAULTS} faults", flush=True)
         RandomRun(cluster, traffic, SEED).run(FAULTS)

@@ -177,6 +177,6 @@ async def test_all_members_suspended_and_back(etcd_cluster: EtcdCluster) -> None
             await load.until(20, "reads succeed again")
             at = (await client.txn([], [kv.put(b"/w/end", b"x")], seconds=5.0)).header.revision
             last = Change(b"/w/end", b"x", at)
-            await eventually(lambda: load.seen[-1:] == [last], "the watch goes on")
+            await eventually(lambda: load.seen[-1:] == [last], "the watch resumes")
         assert [change.key for change in load.seen] == [b"/w/start", b"/w/end"]
         assert load.longest < client.call_seconds + SLACK_SECONDS

@@ -111,7 +111,7 @@ async def test_endpoints_are_replaced_at_run_time(etcd: EtcdCluster, loopback_ne
             client.set_endpoints(etcd.endpoints)
             assert await client.get(b"/k") is None
             assert client.endpoints == tuple(etcd.endpoints)
-            assert await waiting is None, "the call under way goes on at the new endpoint"
+            assert await waiting is None, "the in-flight call fails over to the new endpoint"
 
 
 async def test_pending_call_skips_removed_endpoints(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:

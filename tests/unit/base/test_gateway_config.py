@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config, parse_cpu_list
-from tests.support.gateway_yaml import DEVICE, MANUAL, changed, load
+from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
 
 
 def problems_of(directory: Path, text: str) -> tuple[str, ...]:
@@ -23,7 +23,7 @@ def problems_of(directory: Path, text: str) -> tuple[str, ...]:
 
 
 def test_example_file_is_accepted(tmp_path: Path) -> None:
-    config = load(tmp_path, MANUAL)
+    config = load(tmp_path, EXAMPLE_YAML)
     assert config.cluster_hosts() == (
         HostPort("storage-1", 5000),
         HostPort("storage-2", 5000),
@@ -260,7 +260,7 @@ def test_arbitrary_values_raise_only_config_errors(
     directory = tmp_path_factory.getbasetemp()
     problems: tuple[str, ...] = ()
     try:
-        load(directory, yaml.safe_dump({**yaml.safe_load(MANUAL), key: value}))
+        load(directory, yaml.safe_dump({**yaml.safe_load(EXAMPLE_YAML), key: value}))
     except ConfigError as error:
         problems = error.problems
     assert all(problem.startswith("gateway.yaml: ") and "\n" not in problem for problem in problems)
@@ -282,7 +282,7 @@ def test_invalid_cpu_list_is_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("mode", ["0640", "'0640'", "0o640"])
 def test_socket_mode_is_octal(tmp_path: Path, mode: str) -> None:
-    assert load(tmp_path, f"{MANUAL}client_socket_mode: {mode}\n").client_socket_mode == 0o640
+    assert load(tmp_path, f"{EXAMPLE_YAML}client_socket_mode: {mode}\n").client_socket_mode == 0o640
 
 
 @pytest.mark.parametrize(("group", "gid"), [(None, None), ("root", 0), (4242, 4242), ("4242", 4242)])

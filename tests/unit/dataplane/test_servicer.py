@@ -18,7 +18,7 @@ from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
 from dataplane._native import Engine
 from dataplane.servicer import DataplaneServicer
-from tests.support.gateway_plans import a_plan, running
+from tests.support.gateway_plans import make_plan, running
 from tests.support.procs import DEFAULT_TIMEOUT
 
 
@@ -94,7 +94,7 @@ async def service(tmp_path: Path) -> AsyncIterator[Service]:
         yield instance
 
 
-A, B = plan_to_message(a_plan("a"), 1), plan_to_message(a_plan("a", "b"), 2)
+A, B = plan_to_message(make_plan("a"), 1), plan_to_message(make_plan("a", "b"), 2)
 
 
 async def test_plan_is_applied_after_its_rpc_times_out(service: Service) -> None:
@@ -120,7 +120,7 @@ async def test_pusher_restores_the_previous_plan_after_a_timeout(service: Servic
         await service.apply(B, seconds=0.1)
     client = DataplaneClient(service.socket)
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     try:
         async with running(pusher), asyncio.timeout(DEFAULT_TIMEOUT):
             service.engine.unblocked.set()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from controlplane.base.nvme import CardPath
 from controlplane.gateway.dataplane import PlanError, plan_from_message, plan_to_message
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
-from tests.support.gateway_plans import UUID, a_plan
+from tests.support.gateway_plans import UUID, make_plan
 
 paths = st.lists(
     st.builds(
@@ -41,7 +41,7 @@ def test_plan_round_trip(plan: GatewayPlan, sequence: int) -> None:
 
 
 def test_unknown_transport_is_rejected() -> None:
-    message = plan_to_message(a_plan("a"), 1)
+    message = plan_to_message(make_plan("a"), 1)
     message.slots[0].card.paths.add(transport="carrier pigeon")
     with pytest.raises(PlanError, match="carrier pigeon"):
         plan_from_message(message)

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
-from tests.support.gateway_plans import UUID, a_plan, running
+from tests.support.gateway_plans import UUID, make_plan, running
 from tests.support.grpc_peers import RecordingDataplane
 from tests.support.procs import wait_until
 
@@ -54,12 +54,12 @@ async def _pushed(pusher: PlanPusher) -> None:
 async def test_sequence_continues_from_the_dataplane(
     recorder: RecordingDataplane, client: DataplaneClient
 ) -> None:
-    recorder.plan = plan_to_message(a_plan("a"), 41)
+    recorder.plan = plan_to_message(make_plan("a"), 41)
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     await _pushed(pusher)
     assert recorder.applied == []
-    pusher.set_plan(a_plan("a", "b"))
+    pusher.set_plan(make_plan("a", "b"))
     await _pushed(pusher)
     assert [plan.sequence for plan in recorder.applied] == [42]
 
@@ -69,7 +69,7 @@ async def test_sequence_mismatch_triggers_recheck(
 ) -> None:
     changes: list[bool] = []
     pusher = PlanPusher(client, Backoff(0.01, 0.1), changed=lambda: changes.append(pusher.in_sync))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     async with running(pusher):
         await until(lambda: changes == [True], "the plan is served")
         pusher.on_status(await client.get_status())
@@ -88,7 +88,7 @@ async def test_successful_recheck_does_not_notify(
     """A notification triggers another status call, so it would cause an endless loop."""
     reported: list[bool] = []
     pusher = PlanPusher(client, Backoff(0.01, 0.1), changed=lambda: reported.append(pusher.in_sync))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     async with running(pusher):
         await until(lambda: reported == [True], "the plan is served")
         for answer in (dataplane_pb2.GetStatusResponse(), DataplaneError("GetStatus: internal: broken")):
@@ -110,7 +110,7 @@ async def test_recheck_requested_during_a_read_is_not_lost(
     status: dataplane_pb2.GetStatusResponse | DataplaneError,
 ) -> None:
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     async with running(pusher):
         await in_sync(pusher)
         recorder.get_plan_gate.clear()
@@ -128,7 +128,7 @@ async def test_status_timeout_is_not_logged_if_recheck_succeeds(
     recorder: RecordingDataplane, client: DataplaneClient
 ) -> None:
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     with capture_logs() as events:
         async with running(pusher):
             for number in range(3):
@@ -144,9 +144,9 @@ async def test_status_timeout_is_not_logged_if_recheck_succeeds(
 
 
 async def test_unsettled_plan_is_pushed_again(recorder: RecordingDataplane, client: DataplaneClient) -> None:
-    recorder.plan, recorder.unsettled = plan_to_message(a_plan("a"), 41), True
+    recorder.plan, recorder.unsettled = plan_to_message(make_plan("a"), 41), True
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
-    pusher.set_plan(a_plan("a"))
+    pusher.set_plan(make_plan("a"))
     await _pushed(pusher)
     assert [plan.sequence for plan in recorder.applied] == [42]
 
@@ -155,9 +155,9 @@ async def test_unsettled_plan_is_pushed_again(recorder: RecordingDataplane, clie
 async def test_only_the_accepted_cluster_replaces_another(
     recorder: RecordingDataplane, client: DataplaneClient, accepted: str | None
 ) -> None:
-    recorder.plan = plan_to_message(a_plan("a"), 7)
+    recorder.plan = plan_to_message(make_plan("a"), 7)
     pusher = PlanPusher(client, Backoff(0.01, 0.1), accepted)
-    pusher.set_plan(a_plan("x", cluster="other"))
+    pusher.set_plan(make_plan("x", cluster="other"))
     if accepted is None:
         async with running(pusher):
             await until(lambda: recorder.refused_changes >= 2, "two refusals")
@@ -170,10 +170,10 @@ async def test_only_the_accepted_cluster_replaces_another(
 async def test_cancellation_works_at_any_point(client: DataplaneClient) -> None:
     for iterations in range(60):
         pusher = PlanPusher(client, Backoff(0.01, 0.1))
-        pusher.set_plan(a_plan("a", f"b{iterations}"))
+        pusher.set_plan(make_plan("a", f"b{iterations}"))
         task = asyncio.create_task(pusher.run())
         await in_sync(pusher)
-        pusher.set_plan(a_plan("a", f"c{iterations}"))
+        pusher.set_plan(make_plan("a", f"c{iterations}"))
         for _ in range(iterations):
             await asyncio.sleep(0)
         task.cancel()

@@ -15,13 +15,13 @@ from controlplane.gateway.status import (
     PollInterval,
     render,
 )
-from tests.support.gateway_plans import a_plan
+from tests.support.gateway_plans import make_plan
 from tests.support.paths import REPO_ROOT
 
 
 def make_status(**changes: Any) -> GatewayStatus:
     values: dict[str, Any] = {
-        "plan": a_plan("L0P0", 'odd"\\\n'),
+        "plan": make_plan("L0P0", 'odd"\\\n'),
         "cluster_mode": True,
         "stale": False,
         "last_answer": 1_700_000_000.25,

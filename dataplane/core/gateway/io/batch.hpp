@@ -102,7 +102,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::uint64_t session_id{0};  // for fair scheduling
   bool use_cache{true};
   std::vector<BatchEntry> entries;
-  bool late{false};  // some entry is late
+  bool late{false};  // finished while a card may still access an entry's buffer
   std::size_t home_worker{0};
 
   // Used only on the home worker. The callbacks keep the entries' buffers alive.
@@ -131,7 +131,7 @@ struct EntryRef {
   [[nodiscard]] BatchEntry& entry() const noexcept { return batch->entries[index]; }
 };
 
-// Records outcomes and collects their consequences, which the channel handles after the current event.
+// Records outcomes and queues the follow-up work, which the channel handles after the current event.
 struct Completions {
   void resolve(const EntryRef& target, Outcome outcome) {
     Batch& batch = *target.batch;

@@ -32,7 +32,7 @@ struct HelloOutcome {
   std::string text;                                 // the reason for a refusal
   wire::Nonce server_nonce{};                       // with auth_required
   wire::Mac server_mac{};                           // with ok; zero without a secret
-  kv::Secret secret{};                              // with ok; zero without one
+  kv::Secret secret{};                              // with ok; zero if the namespace has no secret
 };
 
 // One per connection.

@@ -352,7 +352,7 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
   state_ = State::open;
 }
 
-// Grants as much as is left and records it in `welcome`. Returns the arena's memfd, if any.
+// Allocates an arena of up to `requested` bytes and records its size in `welcome`. Returns its memfd, if any.
 UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   arena::Budget& budget = *context_.shared.arena;
   auto reservation =
@@ -404,8 +404,7 @@ void Session::handle_transfer(const Frame& frame, Op op) {
   start(request, std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
 }
 
-// Gives an inline request its memory, holding the values if it is a PUT. Returns it, or nothing if none is
-// left.
+// Returns the buffer of an inline request, filled with the values for a PUT. Empty if out of memory.
 std::span<std::byte> Session::inline_values(Request& request, const TransferBody& body, const Frame& frame) {
   if (request.op == Op::put && frame.owner != nullptr) {
     request.inline_values = frame.owner;
@@ -533,7 +532,7 @@ void Session::request_finished(Request& request) {
   outstanding_entries_ -= request.entries.size();
   outstanding_inline_bytes_ -= request.inline_bytes();
   if (const arena::Region* const region = request.broken_region()) {
-    // The client's other buffers are in doubt too.
+    // Close the session, because truncation invalidates every buffer in the region.
     context_.counters.add(Counter::regions_broken);
     return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated",
                        request.header.request_id);

@@ -214,7 +214,7 @@ def test_administrative_calls_are_audited(hosts: list[ClusterHost], admin: Issue
         events = hosts[0].running.events("audit")
         return [event["result"] for event in events if event["call"] == "enroll"]
 
-    wait_until(lambda: enrolled() == ["OK", "OK"], "both enrolments are recorded")
+    wait_until(lambda: enrolled() == ["OK", "OK"], "both enrollments are recorded")
 
 
 def test_no_secret_is_in_a_log(hosts: list[ClusterHost]) -> None:

@@ -253,7 +253,7 @@ async def test_concurrent_commands_run_in_order(shard_root: Path, loopback_net: 
         first, second = await asyncio.gather(*starts, return_exceptions=True)
         assert first is None
         assert isinstance(second, StartRejectedError)
-        assert await stop, "the stop found what was being started"
+        assert await stop, "stop() finds the starting shard"
         await wait_phase(supervisor, "a", Phase.STOPPED)
         await supervisor.start(replace(specs[0], generation=2))
         events.clear()

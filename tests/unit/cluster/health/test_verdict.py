@@ -1,4 +1,4 @@
-"""Health verdicts: sick needs evidence about the card itself; what is unclear is unknown."""
+"""Health verdicts: sick needs evidence about the card itself; ambiguous metrics mean unknown."""
 
 from __future__ import annotations
 
