@@ -102,7 +102,7 @@ def test_gateway_certificate_cannot_impersonate_exporter(
     try:
         tls = HttpTls(exporter.credentials, server=False)
         sample = read(ExporterSource(5.0, tls), f"{impostor.address}:{EXPORTER_PORT}")
-        assert "is not a host of this cluster" in sample.error
+        assert "is not a host of this cluster" in str(sample.error)
     finally:
         impostor.stop()
 
