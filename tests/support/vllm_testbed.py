@@ -75,6 +75,7 @@ class VllmTestbed:
     def evict(self, server: VllmServer) -> None:
         """Wait for the server's stores, then empty its prefix cache and its host pool, if it has one."""
         server.drop_local_cache(reset_connector="OffloadingConnector" in str(server.command))
+        self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "copies between cards")
 
     def counter(self, name: str) -> int:
         return self.cluster.gateway.status().counters[name]

@@ -8,15 +8,15 @@ from typing import Any
 
 import torch
 from vllm.logger import init_logger
-from vllm.v1.kv_cache_interface import KVCacheConfig, UniformTypeKVCacheSpecs, group_kernel_blocks
+from vllm.v1.kv_cache_interface import KVCacheConfig, group_kernel_blocks
 from vllm.v1.kv_offload.cpu.host_register import host_register, host_unregister
 
-from akv_client.vllm.identity import UnsupportedLayoutError
+from akv_client.vllm.identity import UnsupportedLayoutError, layer_specs
 
 logger = init_logger("vllm.akv")
 
-# Pages are copied as opaque words: wide elements are faster, and every KV dtype works.
-_WORD = torch.int64
+# Pages are copied as opaque words, whatever their dtype. The widest type is the fastest.
+_WORD = torch.complex128
 
 
 def _view_pages(name: str, cache: torch.Tensor, page_bytes: int) -> torch.Tensor:
@@ -41,16 +41,13 @@ class PagedCache:
 
     def __init__(self, kv_config: KVCacheConfig, kv_caches: dict[str, torch.Tensor]) -> None:
         (group,) = kv_config.kv_cache_groups
-        if isinstance(group.kv_cache_spec, UniformTypeKVCacheSpecs):
-            specs = group.kv_cache_spec.kv_cache_specs
-        else:
-            specs = dict.fromkeys(group.layer_names, group.kv_cache_spec)
         self.layout: list[object] = [kv_config.kv_cache_layout]
         self._layers = []
-        for name, spec in sorted(specs.items()):
+        for name, spec in sorted(layer_specs(group).items()):
             cache = group_kernel_blocks(kv_caches[name], kv_config.num_blocks)
             self._layers.append(_view_pages(name, cache, spec.page_size_bytes))
-            self.layout.append([name, spec, cache.shape[1:], cache.stride()[1:]])
+            page_format = [spec.block_size, spec.page_size_bytes, spec.dtype, spec.kv_quant_mode]
+            self.layout.append([name, page_format, cache.shape[1:], cache.stride()[1:]])
         self._page_words = [layer.shape[1] for layer in self._layers]
         self.block_bytes: int = sum(self._page_words) * _WORD.itemsize
         self._device = self._layers[0].device

@@ -13,7 +13,7 @@ from vllm.config import ModelConfig, VllmConfig
 from vllm.logger import init_logger
 from vllm.platforms import current_platform
 from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
-from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, MLAAttentionSpec, iter_layer_specs
+from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.request import Request
 
@@ -21,6 +21,8 @@ from akv_client.connector.keys import AdapterFingerprints, block_hash, fingerpri
 
 logger = init_logger("vllm.akv")
 
+# By name, because vLLM 0.35 splits FullAttentionSpec into AttentionSpec and the group's manager.
+_SUPPORTED_KINDS = {"FullAttentionSpec", "MLAAttentionSpec", "AttentionSpec", "FullAttentionManager"}
 _PROVENANCE_FIELDS = {"_name_or_path", "_commit_hash", "transformers_version"}
 
 
@@ -31,15 +33,24 @@ class UnsupportedLayoutError(ValueError):
         super().__init__(f"AkvConnector does not support {feature}; {fix}")
 
 
+def layer_specs(group: Any) -> dict[str, KVCacheSpec]:
+    """Return the spec of each layer in a KV cache group."""
+    shared = getattr(group, "kv_cache_spec", group)  # In vLLM 0.35, the group itself has the layers' specs.
+    return getattr(shared, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, shared)
+
+
 def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     """Raise `UnsupportedLayoutError` unless the KV cache is one group of full-attention or MLA layers."""
     use_tier = "use OffloadingConnector with AkvTier instead"
     for group in kv_config.kv_cache_groups:
-        for spec in iter_layer_specs(group.kv_cache_spec):
-            if type(spec) not in (FullAttentionSpec, MLAAttentionSpec):
-                raise UnsupportedLayoutError(type(spec).__name__, use_tier)
-            if getattr(spec, "non_causal", False):
-                raise UnsupportedLayoutError("non-causal attention", "run this model without a connector")
+        specs = layer_specs(group).values()
+        kinds = {type(spec).__name__ for spec in specs}
+        if manager := getattr(group, "manager_cls", None):
+            kinds.add(manager.__name__)
+        if unsupported := kinds - _SUPPORTED_KINDS:
+            raise UnsupportedLayoutError(", ".join(sorted(unsupported)), use_tier)
+        if any(getattr(spec, "non_causal", False) for spec in specs):
+            raise UnsupportedLayoutError("non-causal attention", "run this model without a connector")
     if len(kv_config.kv_cache_groups) != 1:
         raise UnsupportedLayoutError(f"{len(kv_config.kv_cache_groups)} KV cache groups", use_tier)
     layout = kv_config.kv_cache_layout
@@ -102,7 +113,6 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, Any]:
                 "video_pruning_method",
             )
         ],
-        "lora_dtype": config.lora_config and config.lora_config.lora_dtype,
         "draft": draft and [speculative.method, draft.model, draft.revision],
         "parallel": [
             config.parallel_config.tensor_parallel_size,
@@ -120,6 +130,7 @@ class RequestHasher:
     def __init__(self, config: VllmConfig, block_size: int, engine_fingerprint: bytes) -> None:
         self._block_size = block_size
         self._root = engine_fingerprint
+        self._lora_dtype = config.lora_config and config.lora_config.lora_dtype
         self._adapters = AdapterFingerprints()
         # With both of its caches off, vLLM numbers multimodal inputs instead of hashing their content.
         multimodal = config.model_config.multimodal_config
@@ -159,4 +170,4 @@ class RequestHasher:
                 lora.lora_name,
             )
             return None
-        return fingerprint([self._root, adapter])
+        return fingerprint([self._root, adapter, self._lora_dtype])

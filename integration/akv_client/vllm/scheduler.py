@@ -18,7 +18,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.store import BlockStore
-from akv_client.vllm.identity import RequestHasher, describe_model
+from akv_client.vllm.identity import RequestHasher, describe_model, layer_specs
 from akv_client.vllm.messages import StepTransfers, Transfer, WorkerLayout
 
 _LOOKUP_THREADS = 4
@@ -74,7 +74,7 @@ class TransferScheduler:
         self._store = store
         self._loads_enabled = config.kv_transfer_config.is_kv_consumer
         self._stores_enabled = config.kv_transfer_config.is_kv_producer
-        self._block_size: int = kv_config.kv_cache_groups[0].kv_cache_spec.block_size
+        self._block_size: int = next(iter(layer_specs(kv_config.kv_cache_groups[0]).values())).block_size
         self._num_workers = len(workers)
         self._shards = {worker.shard for worker in workers}
         self.fingerprint = fingerprint([describe_model(config, store.options.model_id), workers])

@@ -16,7 +16,8 @@ def load_failures(engine: VllmServer) -> float:
 
 
 def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
+    # A single batch, so that no other card has a copy of the prompt's start.
+    prompt, failures = testbed.stored_prompt(engine, blocks=3), load_failures(engine)
     with testbed.during_load(engine, prompt) as card:
         card.kill()
     assert load_failures(engine) > failures
@@ -24,7 +25,7 @@ def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> 
     # The recomputed blocks have been stored on another card.
     testbed.evict(engine)
     failures = load_failures(engine)
-    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
+    assert testbed.verify(engine, prompt).cached_tokens == 3 * BLOCK
     assert load_failures(engine) == failures
 
 
@@ -82,7 +83,7 @@ def test_abort_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
 
 
 @pytest.mark.parametrize(
-    "fault", ["retrieve error", "retrieve error after=4", "retrieve corrupt after=2 count=1"]
+    "fault", ["retrieve error", "retrieve error after=2", "retrieve corrupt after=2 count=1"]
 )
 def test_failed_load_is_recomputed_and_not_retried(
     testbed: VllmTestbed, engine: VllmServer, fault: str

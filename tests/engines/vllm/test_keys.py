@@ -79,4 +79,4 @@ def test_mla_blocks_are_written_once_and_read_by_every_rank(testbed: VllmTestbed
 def test_unsupported_layout_is_refused_by_name(testbed: VllmTestbed) -> None:
     with testbed.connector_server("sliding", model="sliding") as server, pytest.raises(LocalClusterError):
         server.wait_ready()
-    assert "AkvConnector does not support SlidingWindowSpec" in server.read_log()
+    assert "AkvConnector does not support SlidingWindow" in server.read_log()
