@@ -299,7 +299,7 @@ class GatewayConfig(_Strict):
     )
     client_socket_mode: Annotated[int, BeforeValidator(_octal_mode)] = Field(
         default=0o660,
-        description="Permissions of `client_socket`, in octal with a leading zero. The default is `0660`.",
+        description="Permissions of `client_socket`, in octal with a leading zero.",
     )
     client_socket_group: Annotated[str | int, BeforeValidator(_group)] | None = Field(
         default=None,
