@@ -38,7 +38,7 @@ def _draw_panel(axes: Axes, title: str, samples: _SamplesBySize) -> None:
     """Draw medians with their range. A pure-Python variant is dashed, in its native twin's colour."""
     colours: dict[str, str] = {}
     for system in next(iter(samples.values())):
-        native = system.removesuffix("-py")
+        native = system.removesuffix("-py") if system.removesuffix("-py") in colours else system
         colour = colours.setdefault(native, f"C{len(colours)}")
         series = [systems[system] for systems in samples.values()]
         style = "o-" if system == native else "o--"

@@ -11,8 +11,8 @@ from pathlib import Path
 from bench.results import REPO_ROOT, Result
 
 _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-# These benchmarks get a plot of all cases, and one table: its unit and a pattern that selects its cases.
-_PLOTTED = {"transfer": ("GB/s", " 2 MiB x32"), "peers": ("akv speedup", "")}
+# These benchmarks get a plot of all cases and only some tables: by unit, a pattern that selects the rows.
+_PLOTTED = {"transfer": {"GB/s": " 2 MiB x32"}, "peers": {"akv speedup": "", "cold start, GB/s": ""}}
 
 
 def publish(source: Path, docs: Path) -> None:
@@ -40,11 +40,10 @@ def _section(name: str, docs: Path) -> str:
     result = _load(name, docs)
     if result is None:
         return f"No published result. Run `make bench WHAT={name}`."
-    body = (
-        f"{result.table(*_PLOTTED[name])}\n\n![Throughput by block size](plots/{name}.svg)"
-        if name in _PLOTTED
-        else result.markdown()
-    )
+    body = result.markdown()
+    if name in _PLOTTED:
+        tables = (result.table(unit, pattern) for unit, pattern in _PLOTTED[name].items())
+        body = "\n\n".join([*tables, f"![Throughput by block size](plots/{name}.svg)"])
     caption = "{started:.10}, {cores} cores of {cpu}, TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 

@@ -109,7 +109,10 @@ class Launcher:
         master = self._spawn("mooncake-master", libraries, peers.mooncake_master, *flags)
         wait_for_port(master, rpc)
         wait_for_port(master, http)
-        python, addresses = [libraries, peers.python], [f"http://{HOST}:{http}/metadata", f"{HOST}:{rpc}"]
+        python, addresses = (
+            [libraries, f"MC_TCP_BIND_ADDRESS={HOST}", peers.python],
+            [f"http://{HOST}:{http}/metadata", f"{HOST}:{rpc}"],
+        )
         arguments = [self.capacity, f"{HOST}:{storage_port}", *addresses]
         storage = self._spawn("mooncake-storage", *python, "-m", "bench.peers.clients.mooncake", *arguments)
         wait_until(lambda: "storage node ready" in storage.read_log(), storage.name, processes=[storage])

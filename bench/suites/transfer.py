@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import tempfile
 from collections.abc import Sequence
@@ -12,12 +13,14 @@ from pathlib import Path
 from bench.measure import format_size, shuffled
 from bench.options import Options
 from bench.peers.install import LMCACHE, WHEELS
-from bench.peers.systems import AKV_PATHS, BASELINE, PEERS, Launcher
+from bench.peers.systems import AKV_PATHS, BASELINE, PEERS, Launcher, System
 from bench.results import Result, require
 
 _SIZES = (256 << 10, 1 << 20, 2 << 20, 4 << 20)
 _BATCHES = (1, 32)
 _CAPACITY_IN_SAMPLES = 8
+# More than the default read cache, which takes page faults until it has filled once.
+_WARM_UP_BYTES = 4608 << 20
 
 
 def run(options: Options, result: Result) -> None:
@@ -55,8 +58,7 @@ def _measure(names: Sequence[str], options: Options, result: Result) -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="akv-bench-")))
         launcher = Launcher(stack, directory, options.peers_dir, memory, _CAPACITY_IN_SAMPLES * sample_bytes)
         systems = {name: launcher.start(name) for name in names}
-        for system in systems.values():  # Warm up.
-            system.run_case(max(sizes), max(batches), sample_bytes // memory)
+        _warm_up(systems, (max(sizes), max(batches), sample_bytes // memory), result)
         for repeat, size, batch in product(range(options.repeats), sizes, batches):
             calls = sample_bytes // (size * batch)
             gigabytes = calls * batch * size / 1e9
@@ -72,3 +74,17 @@ def _measure(names: Sequence[str], options: Options, result: Result) -> None:
                 case = f"{operation} {format_size(size)} x{batch}"
                 result.add(case, name, "GB/s", gigabytes / seconds)
                 result.add(case, name, "CPU s/GB, client and servers", cpu / gigabytes)
+
+
+def _warm_up(systems: dict[str, System], case: tuple[int, int, int], result: Result) -> None:
+    """Bring every client and server to a steady state, and record each server's cold-start throughput."""
+    sample_bytes, warm_servers = math.prod(case), set()
+    for name, system in systems.items():
+        first = system.run_case(*case)
+        if system.servers[0] in warm_servers:
+            continue
+        warm_servers.add(system.servers[0])
+        for operation in ("PUT", "GET"):
+            result.add(operation, name, "cold start, GB/s", sample_bytes / 1e9 / first[operation][0])
+        for _ in range(0 if result.quick else _WARM_UP_BYTES // sample_bytes):
+            system.run_case(*case)

@@ -115,7 +115,7 @@ def test_packet_loss_marks_a_card_sick_only_when_two_hosts_see_it(cluster: Clust
 
     def loss_reported() -> bool:
         lines = [line for host in cluster.members for line in tuple(host.running.lines)]
-        return any(f"packet loss seen by {first.name}" in line for line in lines)
+        return any(f"packet loss reported by {first.name} is unconfirmed" in line for line in lines)
 
     with cluster.traffic() as traffic:
         with expect_no_impact(cluster, traffic):
