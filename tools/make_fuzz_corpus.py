@@ -1,9 +1,8 @@
-"""Write the first inputs of the fuzz targets: tests/fuzz/corpus/<target>/.
+"""Write the seed corpora of the fuzz targets to tests/fuzz/corpus/<target>/.
 
 Usage: make_fuzz_corpus.py [DIRECTORY]
 
-Made from the byte-exact examples in tests/vectors and from the shortest scripts that reach each part of a
-target (tests/fuzz/*.cpp say how a target reads its input).
+Seeds come from tests/vectors and from short scripts. Each tests/fuzz/*_fuzz.cpp defines its input format.
 """
 
 from __future__ import annotations
@@ -17,7 +16,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 VECTORS = ROOT / "tests/vectors"
-LENDING, REGIONS, HELLO_SENT, HOLD, SMALL_VALUES, REMOTE, SECRETS = 128, 64, 32, 8, 4, 2, 1
+
+# Option and Action in gateway_fuzz.cpp.
+SECRETS, TCP, SEGMENTS, HOLD, SHALLOW_QUEUES, HELLO, REGIONS, FOUR_CARDS = (1 << bit for bit in range(8))
+RAW_BYTES, REQUEST, REGISTER_REGION, RESIZE_FILE, CHANGE_PLAN, COMPLETE, FAIL, TIME_OUT, RELEASE = range(9)
+# Wire opcodes.
+CANCEL, PUT, GET, EXISTS, DELETE, UNREGISTER = 2, 4, 5, 6, 7, 10
+# Request variants, which select the location of the buffers.
+ARENA, REGION, INLINE = 0, 1, 128
 
 
 def _u16(value: int) -> bytes:
@@ -25,7 +31,7 @@ def _u16(value: int) -> bytes:
 
 
 def envelope() -> Iterator[bytes]:
-    """The first 64 bytes of every committed value, as they are and with a seal of their own."""
+    """Every envelope in the vectors, with and without recomputing its CRC."""
     for value in json.loads((VECTORS / "envelope.json").read_text())["values"]:
         for segment in value["segments"]:
             raw = bytes.fromhex(segment["envelope"])
@@ -34,43 +40,51 @@ def envelope() -> Iterator[bytes]:
             yield b"\1" + raw + size + b"\0"
 
 
+def _request(opcode: int, request_id: int, variant: int = INLINE, first: int = 0, count: int = 1) -> bytes:
+    return bytes([REQUEST, opcode, request_id, first, count - 1, variant]) + _u16(4999)
+
+
+def _on_every_card(*actions: int) -> bytes:
+    return b"".join(bytes([action, card]) for action in actions for card in range(4))
+
+
 def gateway() -> Iterator[bytes]:
-    """The committed conversations, frame by frame, and scripts of well-formed frames."""
+    """The conversations in the vectors, and scripts for regions, cancellation and prefix copies."""
     for conversation in json.loads((VECTORS / "protocol.json").read_text())["conversations"]:
         frames = [bytes.fromhex(step["send"]) for step in conversation["steps"]]
-        script = b"".join(b"\0" + _u16(len(frame)) + frame for frame in frames)
-        for how in (0, SECRETS, REMOTE, SMALL_VALUES, HOLD):
-            yield bytes([how]) + script
-    rng = random.Random(20260713)
-    for how in (HELLO_SENT, HELLO_SENT | HOLD, HELLO_SENT | SMALL_VALUES, HELLO_SENT | SMALL_VALUES | HOLD):
-        for _ in range(4):
-            yield bytes([how]) + bytes([1, 1, 2, 1, 0, 200, 200, 200]) + rng.randbytes(200)
-    # A file of 12 KiB, registered; a PUT and a GET in it; the file shrinks; both again; UNREGISTER.
-    grow, register = bytes([248, 3]), bytes([250, 0]) + _u16(12288)
-    put, get = (bytes([1, opcode, 0, opcode, 0, 1]) + _u16(3000) for opcode in (3, 4))
-    script = grow + register + put + get + bytes([248, 0]) + put + get + bytes([1, 9, 0, 9, 0, 1])
-    for how in (0, HOLD, SMALL_VALUES, HOLD | SMALL_VALUES):
-        yield bytes([REGIONS | HELLO_SENT | how]) + script + bytes([3, 3, 5, 6])
+        script = b"".join(bytes([RAW_BYTES]) + _u16(len(frame)) + frame for frame in frames)
+        for options in (0, SECRETS, TCP, FOUR_CARDS, HOLD):
+            yield bytes([options]) + script
 
-    # ALLOC, PUT, GET twice, BORROW twice, RETURN, a PUT while one is lent, a flood of other keys.
-    alloc, put, get = (
-        bytes([1, 1, 0, 1, 0, 100]),
-        *(bytes([1, op, 0, op, 0, 0]) + _u16(2999) for op in (3, 4)),
-    )
-    borrow, back = bytes([1, 11, 1, 2, 0, 0, 0]), bytes([1, 12, 0, 3, 0, 0])
-    flood = b"".join(bytes([1, op, 0, op, 0, key]) + _u16(2999) for key in range(1, 8) for op in (3, 4))
-    for how in (0, HOLD, REGIONS, SMALL_VALUES):
-        script = alloc + put + get + get + borrow + borrow + back + put + flood + back
-        yield bytes([LENDING | HELLO_SENT | how]) + script + bytes([3, 3, 5, 6])
+    complete = _on_every_card(COMPLETE, COMPLETE, COMPLETE)
+    register = bytes([RESIZE_FILE, 3, REGISTER_REGION, 0]) + _u16(12288)
+    round_trip = [_request(PUT, 1, REGION), _request(GET, 2, REGION)]
+    truncation = [register, *round_trip, bytes([RESIZE_FILE, 0]), *round_trip]
+    cancellation = [
+        register,
+        _request(PUT, 1, ARENA),
+        _request(GET, 2, REGION) + _request(GET, 3, ARENA) + _request(CANCEL, 2),
+        _request(GET, 4, REGION) + _request(UNREGISTER, 5, REGION) + _on_every_card(TIME_OUT, RELEASE),
+    ]
+    # Stored in reverse, the blocks scatter over the cards. Extending the chain then copies them.
+    prefix_copy = [
+        *(_request(PUT, key, first=key) for key in (3, 2, 1, 0, 4)),
+        _request(EXISTS, 5, INLINE | 1, count=8) + _request(GET, 6, count=8),
+        _request(DELETE, 7) + bytes([CHANGE_PLAN, 1]) + _request(GET, 8, count=8) + _on_every_card(FAIL),
+    ]
+    for steps in (truncation, cancellation, prefix_copy):
+        for cards in (0, FOUR_CARDS):
+            for options in (0, HOLD, SEGMENTS, HOLD | SEGMENTS | SHALLOW_QUEUES):
+                yield bytes([HELLO | REGIONS | cards | options]) + complete.join(steps)
 
 
 def nvme() -> Iterator[bytes]:
-    """One PDU of each kind in each role, and KV commands."""
+    """One PDU of each type for each role, and KV commands."""
     sizes = {0: 128, 1: 128, 2: 24, 3: 24, 4: 72, 5: 24, 6: 24, 7: 24, 9: 24}
     for kind, size in sizes.items():
         common = struct.pack("<BBBBI", kind, 0, size, 0, size)
-        for how in range(8):
-            yield bytes([0, how]) + common + bytes(size - 8)
+        for options in range(8):
+            yield bytes([0, options]) + common + bytes(size - 8)
         data = struct.pack("<BBBBI", kind, 4, size, size, size + 16)
         yield bytes([0, kind & 1]) + data + struct.pack("<HHII", 1, 1, 0, 16) + bytes(size)
     for opcode in (0x01, 0x02, 0x06, 0x10, 0x14, 0x7F):
@@ -85,69 +99,68 @@ def nvme() -> Iterator[bytes]:
 
 
 def bring_up() -> Iterator[bytes]:
-    """A controller that answers everything with success, and ones that do so with other pages."""
-    good = struct.pack("<II", 1, 0)
+    """A controller that accepts every command, and controllers that return random Identify data."""
+    success = struct.pack("<II", 1, 0)
     rng = random.Random(20260714)
-    yield bytes([0]) + (b"\0" + good) * 12
-    for how in (4, 8, 16, 24):
-        yield bytes([1]) + b"".join(bytes([how]) + good + rng.randbytes(12) for _ in range(12))
+    yield bytes([0]) + (b"\0" + success) * 12
+    for options in (4, 8, 16, 24):
+        yield bytes([1]) + b"".join(bytes([options]) + success + rng.randbytes(12) for _ in range(12))
 
 
 def initiator() -> Iterator[bytes]:
-    """Commands in each direction, then data, R2T and responses for them."""
+    """Commands in each direction, followed by their data, R2T and response PDUs."""
     rng = random.Random(20260715)
     submit = [bytes([7 + 8 * direction]) for direction in (0, 1, 2)]
     data = b"\1" + b"\x04" + _u16(1) + _u16(63) + rng.randbytes(256)
     r2t = b"\3" + b"\1" + _u16(0) + _u16(8192)
     done = b"\4" + b"\0"
-    for how in (0, 4, 5, 6, 7, 8, 16, 32):
-        for sent in submit:
-            yield bytes([how]) + sent + data + done
-            yield bytes([how]) + sent + r2t + r2t + done
-        yield bytes([how]) + b"".join(submit) + rng.randbytes(300)
+    for options in (0, 4, 5, 6, 7, 8, 16, 32):
+        for command in submit:
+            yield bytes([options]) + command + data + done
+            yield bytes([options]) + command + r2t + r2t + done
+        yield bytes([options]) + b"".join(submit) + rng.randbytes(300)
 
 
 def softcard() -> Iterator[bytes]:
-    """Stores and retrieves on a connection that is set up, and every step of setting one up."""
+    """Store and Retrieve on an established connection, and each step of connection setup."""
     rng = random.Random(20260716)
     store, retrieve = bytes([24, 0]) + _u16(3000), bytes([24, 1]) + _u16(4096)
-    waits = bytes([24, 0x40]) + _u16(9000) + bytes([22]) + b"\4\0\0" + _u16(0) + _u16(9000)
-    for how in (0, 1, 0x10, 0x20, 0x30, 0x40):
-        yield bytes([how]) + store + retrieve + waits
-        yield bytes([how]) + rng.randbytes(300)
-    for how in (2, 3):
-        yield bytes([how]) + b"\1\0" + b"\2\0\0" + b"\3" + b"\x11\0" + b"\x12\1\1" + store
-        yield bytes([how]) + b"\0" + _u16(128) + rng.randbytes(128)
+    store_with_r2t = bytes([24, 0x40]) + _u16(9000) + bytes([22]) + b"\4\0\0" + _u16(0) + _u16(9000)
+    for options in (0, 1, 0x10, 0x20, 0x30, 0x40):
+        yield bytes([options]) + store + retrieve + store_with_r2t
+        yield bytes([options]) + rng.randbytes(300)
+    for options in (2, 3):
+        yield bytes([options]) + b"\1\0" + b"\2\0\0" + b"\3" + b"\x11\0" + b"\x12\1\1" + store
+        yield bytes([options]) + b"\0" + _u16(128) + rng.randbytes(128)
 
 
 def card_file() -> Iterator[bytes]:
-    """Stores, replacements and removals in one to four lives, with and without damage."""
+    """Stores, overwrites and deletes across restarts, with and without file corruption."""
     rng = random.Random(20260717)
-    for lives in range(4):
+    for restarts in range(4):
         steps = b"".join(
             bytes([rng.choice((0x08, 0x10, 0x18, 0x00, 0x28)) | i % 8]) + rng.randbytes(2) for i in range(60)
         )
-        wound = b"\1" + struct.pack("<I", rng.randrange(100_000)) + _u16(3) + b"rot"
-        for damage in (b"\0", wound):
-            yield bytes([lives]) + (b"\x3c" + steps + damage) * (lives + 1)
-    together = b"".join(
+        corruption = b"\1" + struct.pack("<I", rng.randrange(100_000)) + _u16(3) + b"rot"
+        for damage in (b"\0", corruption):
+            yield bytes([restarts]) + (b"\x3c" + steps + damage) * (restarts + 1)
+    batched = b"".join(
         b"\x40" + bytes([4]) + b"".join(bytes([rng.randrange(8)]) + rng.randbytes(2) for _ in range(5))
         for _ in range(12)
     )
-    yield bytes([2]) + (b"\x0c" + together + b"\0") * 3
-    # Headers of the first segments under right checksums: superblock, segment, trailer, record, table entry.
+    yield bytes([2]) + (b"\x0c" + batched + b"\0") * 3
+    # Invalid fields with valid checksums: superblock, segment header, trailer, record, table entry.
     for kind in range(5):
-        place = (1).to_bytes(2, "little") if kind == 3 else b"\1" if kind == 4 else b""
+        position = (1).to_bytes(2, "little") if kind == 3 else b"\1" if kind == 4 else b""
         field = {0: 12, 1: 8, 2: 4, 3: 16, 4: 20}[kind]
-        forgery = bytes([0, kind]) + place + bytes([field, 4]) + b"\xff\xff\xff\x7f"
-        yield bytes([4 | 1]) + (b"\x3c" + steps + b"\1" + forgery + b"\0") * 2
+        patch = bytes([0, kind]) + position + bytes([field, 4]) + b"\xff\xff\xff\x7f"
+        yield bytes([4 | 1]) + (b"\x3c" + steps + b"\1" + patch + b"\0") * 2
 
 
 TARGETS = (envelope, gateway, nvme, bring_up, initiator, softcard, card_file)
 
 
 def main() -> None:
-    """Write every target's inputs, named by their order."""
     target = Path(sys.argv[1]) if len(sys.argv) > 1 else ROOT / "tests/fuzz/corpus"
     for seeds in TARGETS:
         folder = target / seeds.__name__

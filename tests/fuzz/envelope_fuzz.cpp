@@ -1,4 +1,4 @@
-// A value's first 64 bytes as a card gives them: decoding, and what follows from an envelope that passes.
+// Fuzzes envelope decoding and the segment layout of envelopes that pass verification.
 #include "input.hpp"
 #include "kv/envelope.hpp"
 #include "kv/segments.hpp"
@@ -10,27 +10,27 @@ using kv::Mismatch;
 
 void check_split(const kv::Envelope& envelope) {
   const kv::Split split(envelope.total_length, envelope.segment_count);
-  check(split.sound(), "a first segment that passes is of a sound split");
+  check(split.valid(), "a verified envelope has a valid split");
   std::uint64_t sum = 0;
   for (std::uint16_t i = 0; i < split.count(); ++i) {
     check(split.length(i) > 0, "no segment is empty");
-    check(split.offset(i) == sum, "segments follow one another");
+    check(split.offset(i) == sum, "segments are contiguous");
     sum += split.length(i);
   }
-  check(sum == envelope.total_length, "the segments are the whole value");
+  check(sum == envelope.total_length, "the segments cover the value");
 }
 
 void decode(std::span<const std::byte, kv::kEnvelopeBytes> bytes, Input& input) {
   kv::Envelope envelope;
   if (kv::decode(bytes, envelope) != Mismatch::none) return;
-  const auto again = kv::encode(envelope);
-  check(std::ranges::equal(again, bytes), "encoding gives back what was decoded");
+  const auto encoded = kv::encode(envelope);
+  check(std::ranges::equal(encoded, bytes), "decoding and encoding round-trip");
   const kv::Expected expected{.key = envelope.key,
                               .namespace_id = envelope.namespace_id,
                               .value_size = input.number<std::uint32_t>()};
   if (kv::verify_first(envelope, expected) != Mismatch::none) return;
   check(envelope.payload_length + kv::kEnvelopeBytes == expected.value_size,
-        "the card's size is the value's");
+        "the payload length matches the stored size");
   check(envelope.payload_length <= envelope.total_length, "a segment is part of the value");
   check_split(envelope);
   const auto index = static_cast<std::uint16_t>(1 + input.number<std::uint8_t>());
@@ -43,18 +43,18 @@ void decode(std::span<const std::byte, kv::kEnvelopeBytes> bytes, Input& input) 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   akv::fuzz::Input input(data, size);
   akv::kv::EnvelopeBytes bytes{};
-  const bool sealed = (input.number<std::uint8_t>() & 1U) != 0;
+  const bool fix_crc = (input.number<std::uint8_t>() & 1U) != 0;
   std::ranges::copy(input.bytes(bytes.size()), bytes.begin());
-  if (sealed) {  // past the checksum, which no fuzzer guesses
-    akv::kv::Envelope guess;
-    std::memcpy(guess.key.data(), bytes.data() + 16, guess.key.size());
-    std::memcpy(&guess.namespace_id, bytes.data() + 12, 4);
-    std::memcpy(&guess.segment_index, bytes.data() + 6, 2);
-    std::memcpy(&guess.segment_count, bytes.data() + 8, 2);
-    std::memcpy(&guess.payload_length, bytes.data() + 48, 4);
-    std::memcpy(&guess.total_length, bytes.data() + 52, 4);
-    std::memcpy(&guess.payload_crc, bytes.data() + 56, 4);
-    bytes = akv::kv::encode(guess);
+  if (fix_crc) {  // the fuzzer cannot find a valid CRC by itself
+    akv::kv::Envelope envelope;
+    std::memcpy(envelope.key.data(), bytes.data() + 16, envelope.key.size());
+    std::memcpy(&envelope.namespace_id, bytes.data() + 12, 4);
+    std::memcpy(&envelope.segment_index, bytes.data() + 6, 2);
+    std::memcpy(&envelope.segment_count, bytes.data() + 8, 2);
+    std::memcpy(&envelope.payload_length, bytes.data() + 48, 4);
+    std::memcpy(&envelope.total_length, bytes.data() + 52, 4);
+    std::memcpy(&envelope.value_crc, bytes.data() + 56, 4);
+    bytes = akv::kv::encode(envelope);
   }
   akv::fuzz::decode(bytes, input);
   return 0;

@@ -1,233 +1,261 @@
-// The gateway's wire protocol: a client that sends anything, beside cards that answer in any way and order.
-// Every reply is well formed, and when the client is gone nothing of it is left.
+// Fuzzes a gateway session while its cards complete, fail and corrupt commands in any order. Replies must be
+// well formed, hits must have the right bytes, and nothing may leak once the client disconnects.
+//
+// Input: one byte of Option bits, then steps that each start with an Action byte.
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include <deque>
+#include <map>
+#include <set>
 
 #include "base/events.hpp"
-#include "gateway_support.hpp"
+#include "gateway/harness.hpp"
 #include "input.hpp"
 
 namespace akv::fuzz {
 namespace {
 
-using gateway::test::Bench;
-using gateway::test::Bytes;
+using namespace gateway::test;
 namespace wire = gateway::wire;
 
-// Cuts the replies and looks at each.
-class Replies {
- public:
-  void take(std::span<const std::byte> bytes) {
-    stream_.insert(stream_.end(), bytes.begin(), bytes.end());
-    while (stream_.size() >= wire::kHeaderBytes) {
-      const auto header = wire::decode_header(std::span(stream_).first<wire::kHeaderBytes>());
-      check(header.has_value(), "a reply begins with the magic");
-      if (stream_.size() < wire::kHeaderBytes + header->body_len) return;
-      look(*header);
-      stream_.erase(stream_.begin(),
-                    stream_.begin() + static_cast<long>(wire::kHeaderBytes + header->body_len));
-    }
-  }
-
- private:
-  static void look(const wire::Header& header) {
-    check((header.opcode & wire::kReply) != 0, "only replies are sent");
-    const bool notice = header.opcode == (static_cast<std::uint16_t>(wire::Opcode::released) | wire::kReply);
-    check(!notice || (header.body_len == 0 && header.count == 0), "a notice has neither body nor entries");
-    check(header.status <= 8, "the frame status is one of those that exist");
-    if (header.status != 0 || header.opcode == wire::kErrorOpcode)
-      check(header.count == 0, "a refusal has no entries");
-    const auto opcode = static_cast<wire::Opcode>(header.opcode & ~wire::kReply);
-    if (header.status == 0 && opcode == wire::Opcode::get) {
-      check(header.body_len >= header.count * wire::kGetReplyEntryBytes, "GET has all its entries");
-    }
-    if (header.status == 0 && opcode == wire::Opcode::borrow) {
-      check(header.body_len == header.count * wire::kBorrowReplyEntryBytes, "BORROW has all its entries");
-    }
-    if (header.status == 0 && (opcode == wire::Opcode::put || opcode == wire::Opcode::remove)) {
-      check(header.body_len == header.count * 4, "PUT and DELETE have all their entries");
-    }
-  }
-
-  Bytes stream_;
+// tools/make_fuzz_corpus.py mirrors these two enums.
+enum class Option : std::uint8_t {
+  secrets = 1,
+  tcp = 2,
+  segments = 4,
+  hold = 8,
+  shallow_queues = 16,
+  hello = 32,
+  regions = 64,
+  four_cards = 128
+};
+enum class Action : std::uint8_t {
+  raw_bytes,
+  request,
+  register_region,
+  resize_file,
+  change_plan,
+  complete,
+  fail,
+  time_out,
+  release,
+  corrupt,
+  toggle_ready,
+  toggle_hold,
+  count
 };
 
-class Run {
+constexpr unsigned kKeys = 16;
+// Generated inline requests use keys of their own, whose values are known.
+constexpr unsigned kFirstInlineKey = 100;
+
+class Scenario {
  public:
-  explicit Run(std::uint8_t how)
-      : bench_(limits(), secrets(how), 512U << 10U, 256U << 10U, (how & 128U) != 0) {
-    int pair[2];
-    check(::socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, pair) == 0, "socketpair");
-    socket_.reset(pair[0]);
-    bench_.worker.adopt(UniqueFd(pair[1]), (how & 2U) == 0);
-    bench_.queue().max_value = (how & 4U) != 0 ? 4096 + 64 : 64U << 20U;
-    bench_.queue().hold = (how & 8U) != 0;
-    bench_.queue().depth = (how & 16U) != 0 ? 2 : 1024;
-    if ((how & 32U) != 0)
-      send(gateway::test::frame(wire::Opcode::hello,
-                                gateway::test::hello_body(128U << 10U, "default", features(how)), 0, 1));
+  explicit Scenario(std::uint8_t options)
+      : options_(options),
+        harness_(limits(), secrets(), 512U << 10U, 256U << 10U),
+        client_(harness_, !has(Option::tcp)) {
+    for (ScriptedQueue& queue : harness_.cards.queues) {
+      queue.max_value = has(Option::segments) ? 4096 + 64 : 64U << 20U;
+      queue.hold = has(Option::hold);
+      queue.depth = has(Option::shallow_queues) ? 2 : 1024;
+    }
+    if (has(Option::four_cards)) harness_.route(kAllCards);
+    const std::uint32_t features = has(Option::regions) ? wire::kFeatureRegions : 0;
+    if (has(Option::hello)) send(frame(Opcode::hello, hello_body(128U << 10U, "default", features), 0, 1));
   }
 
   void step(Input& input) {
-    const auto what = input.number<std::uint8_t>();
-    if (what >= 248) return use_region(what, input);
-    auto& queue = bench_.queue();
-    const std::size_t index = queue.held.empty() ? 0 : what / 8U % queue.held.size();
-    switch (what % 8) {
-      case 0:  // any bytes
+    const auto action =
+        static_cast<Action>(input.number<std::uint8_t>() % static_cast<unsigned>(Action::count));
+    switch (action) {
+      case Action::raw_bytes:
+        values_known_ = false;
         return send(input.bytes(input.number<std::uint16_t>()));
-      case 1:
-      case 2:  // a frame whose lengths agree
-        return send_frame(input);
-      case 3:
-        if (!queue.held.empty()) queue.answer(index);
-        break;
-      case 4:
-        if (!queue.held.empty()) queue.fail(index, static_cast<card::IoStatus>(what / 8U % 8U));
-        break;
-      case 5:
-        if (!queue.held.empty()) queue.time_out(index);
-        break;
-      case 6:
-        if (!queue.late.empty()) queue.release_late();
-        break;
-      default:  // a card's value becomes another
-        damage(input);
+      case Action::request:
+        return send(make_request(input));
+      case Action::register_region:
+        return register_region(input);
+      case Action::resize_file:
+        return check(::ftruncate(file_.get(), input.number<std::uint8_t>() % 4 * 4096) == 0,
+                     "ftruncate succeeds");
+      case Action::change_plan:
+        return harness_.route({kAllCards.begin() + input.number<std::uint8_t>() % 5, kAllCards.end()});
+      default:
+        drive_card(action, input);
+        return poll();
     }
-    turn();
   }
 
   void finish() {
-    socket_.reset();
-    bench_.queue().hold = false;
-    bench_.queue().answer_all();
-    while (!bench_.queue().late.empty())
-      bench_.queue().release_late();
-    const auto idle = [this] { return bench_.worker.idle() && bench_.shared.sessions.load() == 0; };
-    check(bench_.turn_until(idle), "the session ends with its client");
-    check(bench_.leased() == 0, "no lease is left");
-    check(bench_.shared.arena->used() == 0, "the session's memory is given back");
-    check(bench_.shared.inline_memory->used() == 0, "private memory is given back");
-    check(bench_.shared.regions->used() == 0, "no region is left");
-    check(bench_.shared.cache.borrowed->load() == 0, "no block is lent any more");
+    client_.disconnect();
+    check(harness_.drain(), "the session, its requests and their memory are freed");
   }
 
  private:
+  [[nodiscard]] bool has(Option option) const { return (options_ & static_cast<unsigned>(option)) != 0; }
   static gateway::Limits limits() {
-    gateway::Limits limits;
-    limits.max_frame = 256U << 10U;
-    limits.max_value = 64U << 10U;
+    gateway::Limits limits = test_limits();
+    limits.max_value = 32U << 10U;
     limits.inline_bytes = 512U << 10U;
     limits.credits = 8;
+    limits.tick = 1ms;
+    // Without delay, the lookup timeout expires after a fixed number of reactor iterations.
+    limits.lookup_timeout = 0ms;
     return limits;
   }
-  static std::uint32_t features(std::uint8_t how) {
-    return ((how & 64U) != 0 ? wire::kFeatureRegions : 0) | ((how & 128U) != 0 ? wire::kFeatureBorrowing : 0);
-  }
-  static gateway::Secrets secrets(std::uint8_t how) {
-    if ((how & 1U) == 0) return {};
+  [[nodiscard]] gateway::Secrets secrets() const {
+    if (!has(Option::secrets)) return {};
     return {{"default", kv::Secret{}}};
+  }
+
+  // Reads u8 opcode, u8 request id, u8 first key, u8 count, u8 variant and u16 length. A PUT's prefix is all
+  // lower keys.
+  Bytes make_request(Input& input) {
+    const auto opcode = static_cast<Opcode>(input.number<std::uint8_t>() % 12U);
+    const auto id = input.number<std::uint8_t>();
+    const unsigned first = input.number<std::uint8_t>() % kKeys;
+    const unsigned count = 1U + input.number<std::uint8_t>() % 8U;
+    const unsigned variant = input.number<std::uint8_t>();
+    const std::uint32_t length = 1U + input.number<std::uint16_t>();
+    const bool is_inline = variant >= 128;
+    const unsigned base = is_inline ? kFirstInlineKey : 0;
+    const Keys keys = key_range(base + first, count);
+    const Keys prefix = key_range(base, opcode == Opcode::put ? first : 0);
+    Entries entries;
+    switch (opcode) {
+      case Opcode::put:
+      case Opcode::get:
+        if (is_inline && opcode == Opcode::put) return inline_put(keys, length, id, prefix);
+        if (is_inline) {
+          first_keys_[id].insert(keys.front());
+          return inline_get(keys, length, id);
+        }
+        for (const unsigned key : keys)
+          entries.add(key_of(key), (variant / 4 + entries.count) * 4096U, length,
+                      static_cast<std::uint16_t>(variant % 4));
+        for (const unsigned key : prefix)
+          append(entries.body, key_of(key));
+        return with_prefix_count(frame(opcode, entries.body, count, id), prefix.size());
+      case Opcode::exists:
+      case Opcode::remove:
+        return keys_frame(opcode, keys, id, static_cast<std::uint16_t>(variant % 2));
+      case Opcode::unregister_region:
+        append(entries.body, std::uint64_t{variant % 4});
+        return frame(opcode, entries.body, 1, id);
+      default:
+        return frame(opcode, Bytes(opcode == Opcode::report ? wire::kReportBytes : 0), 0, id);
+    }
+  }
+
+  // Reads u8 page offset and u16 length. High offsets attach the descriptor to the wrong opcode.
+  void register_region(Input& input) {
+    const auto page = input.number<std::uint8_t>();
+    Bytes body;
+    append(body, std::uint64_t{page % 4U * 4096U});
+    append(body, std::uint64_t{input.number<std::uint16_t>()});
+    const Bytes request = frame(page >= 240 ? Opcode::stats : Opcode::register_region, body, 1, page);
+    if (send_descriptors(client_.fd(), {file_.get()}, request)) send(std::span(request).subspan(1));
+  }
+
+  // Reads one byte that selects the card and its command or value.
+  void drive_card(Action action, Input& input) {
+    const auto selector = input.number<std::uint8_t>();
+    ScriptedQueue& queue = harness_.queue(selector % ScriptedCards::kCount);
+    const std::size_t index = selector / ScriptedCards::kCount;
+    if (action == Action::toggle_ready) queue.is_ready = !queue.is_ready;
+    if (action == Action::toggle_hold) queue.hold = !queue.hold;
+    if (action == Action::release && !queue.late.empty()) queue.release_late();
+    if (action == Action::corrupt && !queue.values.empty())
+      corrupt(std::next(queue.values.begin(), static_cast<long>(index % queue.values.size()))->second, input);
+    if (queue.held.empty()) return;
+    if (action == Action::complete) queue.complete(index % queue.held.size());
+    if (action == Action::fail) queue.fail(index % queue.held.size(), static_cast<card::IoStatus>(index % 8));
+    if (action == Action::time_out) queue.time_out(index % queue.held.size());
+  }
+
+  static void corrupt(Bytes& value, Input& input) {
+    const std::size_t position = input.number<std::uint16_t>();
+    if (position < value.size()) {
+      value[position] ^= std::byte{1};
+    } else {
+      value.resize(value.size() / 2);
+    }
   }
 
   void send(std::span<const std::byte> bytes) {
     while (!bytes.empty()) {
-      const ssize_t sent = ::send(socket_.get(), bytes.data(), bytes.size(), MSG_NOSIGNAL);
+      const ssize_t sent = ::send(client_.fd(), bytes.data(), bytes.size(), MSG_NOSIGNAL);
       if (sent > 0) bytes = bytes.subspan(static_cast<std::size_t>(sent));
       if (sent < 0 && errno != EAGAIN) return;
-      turn();
+      poll();
     }
-  }
-  // Registers the file, or a descriptor beside any frame, or makes the file another size.
-  void use_region(std::uint8_t what, Input& input) {
-    const std::uint64_t offset = input.number<std::uint8_t>() % 4U * 4096U;
-    if (what < 250) return check(::ftruncate(file_.get(), static_cast<off_t>(offset)) == 0, "ftruncate");
-    Bytes body;
-    gateway::test::append(body, offset);
-    gateway::test::append(body, std::uint64_t{input.number<std::uint16_t>()});
-    const auto opcode = what == 255 ? wire::Opcode::stats : wire::Opcode::register_region;
-    const Bytes request = gateway::test::frame(opcode, body, 1, what);
-    if (!gateway::test::send_descriptors(socket_.get(), {file_.get()}, request)) return;
-    send(std::span(request).subspan(1));
-  }
-  void send_frame(Input& input) {
-    const auto opcode = static_cast<wire::Opcode>(1 + input.number<std::uint8_t>() % 13U);
-    const auto count = 1U + input.number<std::uint8_t>() % 8U;
-    const auto id = input.number<std::uint8_t>();
-    const auto status = static_cast<std::uint16_t>(input.number<std::uint8_t>() % 2U);
-    Bytes body;
-    for (unsigned i = 0; i < count; ++i)
-      append_entry(body, opcode, input);
-    if (inline_bytes_ != 0 && opcode == wire::Opcode::put) body.resize(body.size() + inline_bytes_);
-    inline_bytes_ = 0;
-    send(gateway::test::frame(opcode, body, opcode == wire::Opcode::stats ? 0 : count, id, status));
-  }
-  void append_entry(Bytes& body, wire::Opcode opcode, Input& input) {
-    using gateway::test::append;
-    const auto which = input.number<std::uint8_t>();
-    switch (opcode) {
-      case wire::Opcode::alloc:
-        return append(body, std::uint32_t{which} * 97U);
-      case wire::Opcode::free:
-        return append(body, std::uint64_t{which} * 4096U);
-      case wire::Opcode::put:
-      case wire::Opcode::get: {
-        const bool is_inline = (which & 0x80U) != 0;
-        const std::uint32_t length = 1U + input.number<std::uint16_t>();
-        append(body, gateway::test::key_of(which % 8U));
-        append(body, std::uint64_t{which & 0x78U} * 512U);
-        append(body, length);
-        append(body, is_inline ? wire::kRegionInline : static_cast<std::uint16_t>(which % 3U));
-        append(body, std::uint16_t{0});
-        if (is_inline) inline_bytes_ += length;
-        return;
-      }
-      case wire::Opcode::unregister_region:
-        return append(body, std::uint64_t{which % 4U});
-      case wire::Opcode::give_back:
-        return append(body, std::uint64_t{which % 64U} * 4096U);
-      case wire::Opcode::exists:
-      case wire::Opcode::remove:
-      case wire::Opcode::borrow:
-        return append(body, gateway::test::key_of(which % 8U));
-      default:
-        return;
-    }
-  }
-  void damage(Input& input) {
-    auto& values = bench_.queue().values;
-    if (values.empty()) return;
-    auto at = values.begin();
-    std::advance(at, input.number<std::uint8_t>() % values.size());
-    const auto patch = input.bytes(input.number<std::uint8_t>() % 80U);
-    if (at->second.size() >= patch.size()) std::ranges::copy(patch, at->second.begin());
-    if (patch.size() % 4U == 1) at->second.resize(at->second.size() / 2);
-  }
-  void turn() {
-    bench_.turn(2);
-    std::array<std::byte, 65'536> part;
-    ssize_t got = 0;
-    while ((got = ::recv(socket_.get(), part.data(), part.size(), MSG_DONTWAIT)) > 0)
-      replies_.take(std::span<const std::byte>(part).first(static_cast<std::size_t>(got)));
   }
 
-  Bench bench_;
-  UniqueFd socket_;
+  void poll() {
+    harness_.run_loop(1);
+    for (client_.receive(); !client_.received.empty(); client_.receive()) {
+      const auto reply = client_.reply();
+      check(reply.has_value(), "the gateway sends whole frames");
+      check_reply(*reply);
+    }
+  }
+
+  void check_reply(const Reply& reply) {
+    const wire::Header& header = reply.header;
+    check((header.opcode & wire::kReply) != 0, "the reply bit is set");
+    check(reply.status() <= FrameStatus::shutting_down, "the frame status is defined");
+    if (reply.status() != FrameStatus::ok) return check(header.count == 0, "a refusal has no entries");
+    if (reply.is(Opcode::released)) {
+      check(header.body_len == 0 && header.count == 0, "RELEASED is empty");
+      return check(!late_requests_.extract(header.request_id).empty(), "RELEASED follows a LATE entry");
+    }
+    if (reply.is(Opcode::get)) {
+      check(header.body_len >= header.count * wire::kGetReplyEntryBytes, "GET has all its entries");
+      if (values_known_ && !reply.values().empty()) check_values(reply);
+    } else if (reply.is(Opcode::put) || reply.is(Opcode::remove)) {
+      check(header.body_len == header.count * 4, "PUT and DELETE have all their entries");
+    } else {
+      return;
+    }
+    bool late = false;
+    for (std::size_t i = 0; i < header.count; ++i)
+      late = late || reply.entry(i) == EntryStatus::late;
+    if (late) late_requests_.insert(header.request_id);
+  }
+
+  // Request ids repeat, so the reply may belong to any inline GET that used its id.
+  void check_values(const Reply& reply) {
+    const auto matches = [&reply](unsigned first_key) {
+      Bytes expected;
+      for (unsigned i = 0; i < reply.header.count; ++i) {
+        const auto length = reply.number<std::uint32_t>(i * wire::kGetReplyEntryBytes + 4);
+        if (reply.entry(i) == EntryStatus::ok) append(expected, payload_of(length, first_key + i));
+      }
+      return expected == reply.values();
+    };
+    check(std::ranges::any_of(first_keys_[reply.header.request_id], matches), "hits have the stored bytes");
+  }
+
+  std::uint8_t options_;
+  Harness harness_;
+  TestClient client_;
   UniqueFd file_{::memfd_create("fuzz", MFD_CLOEXEC)};
-  Replies replies_;
-  std::size_t inline_bytes_{0};
+  bool values_known_{true};                                 // raw frames can store anything under any key
+  std::map<std::uint64_t, std::set<unsigned>> first_keys_;  // of inline GETs, by request id
+  std::multiset<std::uint64_t> late_requests_;
 };
 
 }  // namespace
 }  // namespace akv::fuzz
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  [[maybe_unused]] static const auto said_before = akv::set_event_sink(std::make_shared<akv::EventQueue>(1));
+  [[maybe_unused]] static const auto previous_sink =
+      akv::set_event_sink(std::make_shared<akv::EventQueue>(1));
   akv::fuzz::Input input(data, size);
-  akv::fuzz::Run run(input.number<std::uint8_t>());
+  akv::fuzz::Scenario scenario(input.number<std::uint8_t>());
   while (!input.empty())
-    run.step(input);
-  run.finish();
+    scenario.step(input);
+  scenario.finish();
   return 0;
 }

@@ -9,50 +9,50 @@
 namespace akv::arena {
 namespace {
 
-// A cache of whole blocks over the policy, as an owner would keep it.
+// A minimal cache built on the policy.
 class Cache {
  public:
   explicit Cache(std::uint64_t capacity) : capacity_(capacity), policy_(capacity) {}
 
-  // True for a hit; else the block is in now.
+  // Returns true on a hit. Inserts the block on a miss.
   bool get(unsigned key, std::uint32_t weight = 1) {
-    const auto found = in_.find(key);
-    if (found != in_.end()) {
+    const auto found = slots_.find(key);
+    if (found != slots_.end()) {
       policy_.hit(found->second);
       return true;
     }
     while (policy_.used() + weight > capacity_)
       evict();
     std::uint32_t slot = 0;
-    while (owner_.contains(slot))
+    while (keys_.contains(slot))
       ++slot;
     policy_.insert(slot, key, weight);
-    in_[key] = slot;
-    owner_[slot] = key;
+    slots_[key] = slot;
+    keys_[slot] = key;
     return false;
   }
   void evict() {
     const auto slot = policy_.evict();
     ASSERT_TRUE(slot.has_value());
-    in_.erase(owner_.at(*slot));
-    owner_.erase(*slot);
+    slots_.erase(keys_.at(*slot));
+    keys_.erase(*slot);
   }
   void erase(unsigned key) {
-    policy_.erase(in_.at(key));
-    owner_.erase(in_.at(key));
-    in_.erase(key);
+    policy_.erase(slots_.at(key));
+    keys_.erase(slots_.at(key));
+    slots_.erase(key);
   }
-  [[nodiscard]] bool has(unsigned key) const { return in_.contains(key); }
+  [[nodiscard]] bool has(unsigned key) const { return slots_.contains(key); }
   [[nodiscard]] const S3Fifo& policy() const { return policy_; }
 
  private:
   std::uint64_t capacity_;
   S3Fifo policy_;
-  std::map<unsigned, std::uint32_t> in_;
-  std::map<std::uint32_t, unsigned> owner_;
+  std::map<unsigned, std::uint32_t> slots_;
+  std::map<std::uint32_t, unsigned> keys_;
 };
 
-TEST(ArenaS3Fifo, NothingToEvictFromNothing) {
+TEST(ArenaS3Fifo, EvictsNothingWhenEmpty) {
   S3Fifo policy(10);
   EXPECT_FALSE(policy.evict().has_value());
   policy.insert(3, 33, 4);
@@ -62,7 +62,7 @@ TEST(ArenaS3Fifo, NothingToEvictFromNothing) {
   EXPECT_EQ(policy.used(), 0U);
 }
 
-TEST(ArenaS3Fifo, OneScanOfAnyLengthLeavesTheHotBlocks) {
+TEST(ArenaS3Fifo, HotBlocksSurviveAScan) {
   Cache cache(100);
   for (int round = 0; round < 4; ++round) {
     for (unsigned key = 0; key < 40; ++key)
@@ -70,13 +70,13 @@ TEST(ArenaS3Fifo, OneScanOfAnyLengthLeavesTheHotBlocks) {
   }
   for (unsigned key = 1000; key < 21'000; ++key)
     cache.get(key);
-  unsigned left = 0;
+  unsigned survivors = 0;
   for (unsigned key = 0; key < 40; ++key)
-    left += cache.has(key) ? 1U : 0U;
-  EXPECT_EQ(left, 40U) << "an LRU of this size would have none";
+    survivors += cache.has(key) ? 1U : 0U;
+  EXPECT_EQ(survivors, 40U);
 }
 
-TEST(ArenaS3Fifo, ABlockThatComesBackSoonIsTakenForHot) {
+TEST(ArenaS3Fifo, GhostHitEntersTheMainQueue) {
   Cache cache(10);
   for (unsigned key = 0; key < 12; ++key)
     cache.get(key);
@@ -84,10 +84,10 @@ TEST(ArenaS3Fifo, ABlockThatComesBackSoonIsTakenForHot) {
   EXPECT_FALSE(cache.get(0));
   for (unsigned key = 100; key < 200; ++key)
     cache.get(key);
-  EXPECT_TRUE(cache.has(0)) << "it was remembered, so that no scan flushes it";
+  EXPECT_TRUE(cache.has(0));
 }
 
-TEST(ArenaS3Fifo, BlocksThatAreHotNoMoreLeaveForThoseThatAre) {
+TEST(ArenaS3Fifo, AdaptsToANewWorkingSet) {
   Cache cache(20);
   for (int round = 0; round < 5; ++round) {
     for (unsigned key = 0; key < 15; ++key)
@@ -101,7 +101,7 @@ TEST(ArenaS3Fifo, BlocksThatAreHotNoMoreLeaveForThoseThatAre) {
   EXPECT_GT(hits, 600U);
 }
 
-TEST(ArenaS3Fifo, AnErasedBlockIsForgotten) {
+TEST(ArenaS3Fifo, EraseRemovesTheBlock) {
   Cache cache(4);
   cache.get(1);
   cache.erase(1);
@@ -110,15 +110,15 @@ TEST(ArenaS3Fifo, AnErasedBlockIsForgotten) {
   EXPECT_FALSE(cache.get(1));
 }
 
-TEST(ArenaS3Fifo, KeepsAccountOfWeightsWhateverHappens) {
+TEST(ArenaS3Fifo, WeightsMatchModel) {
   std::mt19937 random(5);
   for (const std::uint64_t capacity : {16U, 100U, 1000U}) {
     Cache cache(capacity);
     std::map<unsigned, std::uint32_t> weights;
     for (int step = 0; step < 20'000; ++step) {
       const auto key = static_cast<unsigned>(random() % 200);
-      const auto fresh = static_cast<std::uint32_t>(1 + random() % 8);
-      const std::uint32_t weight = weights.try_emplace(key, fresh).first->second;
+      const auto new_weight = static_cast<std::uint32_t>(1 + random() % 8);
+      const std::uint32_t weight = weights.try_emplace(key, new_weight).first->second;
       if (random() % 10 == 0 && cache.has(key)) {
         cache.erase(key);
       } else {
@@ -127,9 +127,9 @@ TEST(ArenaS3Fifo, KeepsAccountOfWeightsWhateverHappens) {
       }
       std::uint64_t sum = 0;
       std::size_t count = 0;
-      for (const auto& [known, each] : weights) {
-        sum += cache.has(known) ? each : 0;
-        count += cache.has(known) ? 1U : 0U;
+      for (const auto& [other_key, other_weight] : weights) {
+        sum += cache.has(other_key) ? other_weight : 0;
+        count += cache.has(other_key) ? 1U : 0U;
       }
       ASSERT_EQ(cache.policy().used(), sum);
       ASSERT_EQ(cache.policy().size(), count);

@@ -1,343 +1,325 @@
-// The read cache and shared answers: never a stale block, never another's, and the card is asked once.
+// The read cache: hits, invalidation and memory limits.
 #include <gtest/gtest.h>
 
 #include <map>
+#include <random>
 #include <vector>
 
-#include "gateway_cache_support.hpp"
+#include "gateway/fixtures.hpp"
 
 namespace akv::gateway::test {
 namespace {
 
-TEST_F(GatewayCache, AHitAsksNoCard) {
+TEST_F(GatewayCache, HitSendsNoCommand) {
   ASSERT_EQ(store(1, 1), EntryStatus::ok);
-  EXPECT_TRUE(loads(1, 1));
-  EXPECT_EQ(bench.counter(Counter::cache_fills), 1U);
+  EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_EQ(harness.counter(Counter::cache_fills), 1U);
   for (int i = 0; i < 3; ++i)
-    EXPECT_TRUE(loads(1, 1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 1);
-  EXPECT_EQ(bench.counter(Counter::cache_hits), 3U);
-  EXPECT_EQ(bench.counter(Counter::hits), 4U);
-  EXPECT_EQ(bench.shared.cache.held->load(), 3 * 4096U);
+    EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 1);
+  EXPECT_EQ(harness.counter(Counter::cache_hits), 3U);
+  EXPECT_EQ(harness.counter(Counter::hits), 4U);
+  EXPECT_EQ(cache_bytes(), 3 * 4096U);
 }
 
-TEST_F(GatewayCache, AHitNeedsRoomForTheBlockAsAnyGet) {
+TEST_F(GatewayCache, HitReportsTooSmallBuffer) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  const auto reply = client.call(request(Opcode::get, 1, place, kLength - 1, 1));
-  EXPECT_EQ(reply->entry(0, 8), EntryStatus::too_small);
+  EXPECT_TRUE(reads_back(1, 1));
+  const auto reply = client.call(request(Opcode::get, 1, buffer, kLength - 1, 1));
+  EXPECT_EQ(reply->entry(0), EntryStatus::too_small);
   EXPECT_EQ(reply->number<std::uint32_t>(4), kLength);
 }
 
-TEST_F(GatewayCache, ExistsOfACachedBlockAsksNoCardAndIsTrueEvenWhenTheCardEvictedIt) {
+TEST_F(GatewayCache, ExistsFindsCachedBlockAfterCardEviction) {
   store(1, 1);
   store(2, 2);
-  EXPECT_TRUE(loads(1, 1));
+  EXPECT_TRUE(reads_back(1, 1));
   queue().values.clear();
   EXPECT_TRUE(exists(1));
-  EXPECT_EQ(asked(card::IoOp::exist), 0);
-  EXPECT_TRUE(loads(1, 1)) << "what EXISTS said must hold";
-  EXPECT_FALSE(exists(2)) << "what is not cached is the card's to know";
-  EXPECT_EQ(asked(card::IoOp::exist), 1);
+  EXPECT_EQ(commands(card::IoOp::exist), 0);
+  EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_FALSE(exists(2));
+  EXPECT_EQ(commands(card::IoOp::exist), 1);
 }
 
-TEST_F(GatewayCache, APutReplacesWhatIsCached) {
+TEST_F(GatewayCache, PutInvalidates) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
+  EXPECT_TRUE(reads_back(1, 1));
   store(1, 2);
-  EXPECT_TRUE(loads(1, 2));
-  EXPECT_TRUE(loads(1, 2));
-  EXPECT_EQ(bench.counter(Counter::cache_stale), 1U);
+  EXPECT_TRUE(reads_back(1, 2));
+  EXPECT_TRUE(reads_back(1, 2));
+  EXPECT_EQ(harness.counter(Counter::cache_stale), 1U);
 }
 
-TEST_F(GatewayCache, ADeleteTakesTheCopyToo) {
+TEST_F(GatewayCache, DeleteInvalidates) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
+  EXPECT_TRUE(reads_back(1, 1));
   EXPECT_EQ(remove(1), EntryStatus::ok);
   EXPECT_FALSE(exists(1));
-  EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
 }
 
-TEST_F(GatewayCache, AnAnswerThatAPutOvertookIsNotKept) {
+TEST_F(GatewayCache, ReadOvertakenByPutIsNotCached) {
   store(1, 1);
-  const auto other = alloc(kLength);
+  const auto other = allocate(kLength);
   const auto before = put_overtakes_get(other);
-  // The card read the old value before it took the new one; only its answer was slow.
+  // Complete the GET with the value from before the PUT.
   const auto after = std::exchange(queue().values, before);
-  queue().answer(0);
+  queue().complete(0);
   EXPECT_EQ(client.reply()->header.request_id, 10U);
-  EXPECT_EQ(content(place, kLength), payload_of(kLength, 1));
+  EXPECT_EQ(content(buffer, kLength), payload_of(kLength, 1));
   queue().values = after;
   queue().hold = false;
-  EXPECT_TRUE(loads(1, 2));
+  EXPECT_TRUE(reads_back(1, 2));
 }
 
-TEST_F(GatewayCache, WhoAsksAfterAPutIsNotGivenAnAnswerFromBefore) {
+TEST_F(GatewayCache, GetAfterPutDoesNotJoinEarlierRead) {
   store(1, 1);
-  const auto other = alloc(kLength);
+  const auto other = allocate(kLength);
   const auto before = put_overtakes_get(other);
   client.send(request(Opcode::get, 1, other, kLength, 12));
-  wait_held(2);  // it does not wait for the first one
+  wait_held(2);
   const auto after = std::exchange(queue().values, before);
-  queue().answer(0);
+  queue().complete(0);
   ASSERT_EQ(client.reply()->header.request_id, 10U);
   queue().values = after;
-  queue().answer(0);
+  queue().complete(0);
   ASSERT_EQ(client.reply()->header.request_id, 12U);
   EXPECT_EQ(content(other, kLength), payload_of(kLength, 2));
 }
 
-TEST_F(GatewayCache, ALatePutKeepsItsKeyOutOfTheCacheUntilTheCardLetsGo) {
+TEST_F(GatewayCache, LatePutPreventsCachingUntilReleased) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  const auto source = alloc(kLength);
+  EXPECT_TRUE(reads_back(1, 1));
+  const auto source = allocate(kLength);
   fill(source, payload_of(kLength, 2));
   queue().hold = true;
   client.send(request(Opcode::put, 1, source, kLength, 10));
   wait_held(1);
   queue().time_out(0);
-  EXPECT_EQ(client.reply()->entry(0, 4), EntryStatus::not_stored);
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::late);
   queue().hold = false;
-  EXPECT_TRUE(loads(1, 1));
-  EXPECT_TRUE(loads(1, 1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 3) << "the copy could be replaced at any time";
-  queue().release_late();  // the card stores it after all
-  EXPECT_TRUE(loads(1, 2));
-  EXPECT_TRUE(loads(1, 2));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 4);
+  EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 3);
+  queue().release_late();
+  expect_released(10);
+  EXPECT_TRUE(reads_back(1, 2));
+  EXPECT_TRUE(reads_back(1, 2));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 4);
 }
 
-TEST_F(GatewayCache, GetsOfOneBlockAskTheCardOnce) {
+TEST_F(GatewayCache, ConcurrentGetsShareOneRetrieve) {
   store(1, 1);
-  TestClient second(bench);
+  TestClient second(harness);
   ASSERT_TRUE(second.hello(64U << 10U));
   queue().hold = true;
   Entries entries;
-  std::vector<std::uint64_t> places;
+  std::vector<std::uint64_t> buffers;
   for (int i = 0; i < 3; ++i) {
-    places.push_back(alloc(kLength));
-    entries.add(key_of(1), places.back(), kLength);
+    buffers.push_back(allocate(kLength));
+    entries.add(key_of(1), buffers.back(), kLength);
   }
   client.send(frame(Opcode::get, entries.body, 3, 10));
   wait_held(1);
-  second.send(frame(Opcode::get, Entries().add(key_of(1), 0, kLength, wire::kRegionInline).body, 1, 11));
-  bench.turn(5);
+  second.send(inline_get({1}, kLength, 11));
+  harness.run_loop(5);
   ASSERT_EQ(queue().held.size(), 1U);
-  queue().answer(0);
+  queue().complete(0);
   const auto reply = client.reply();
   for (std::size_t i = 0; i < 3; ++i) {
-    EXPECT_EQ(reply->entry(i, 8), EntryStatus::ok);
-    EXPECT_EQ(content(places[i], kLength), payload_of(kLength, 1));
+    EXPECT_EQ(reply->entry(i), EntryStatus::ok);
+    EXPECT_EQ(content(buffers[i], kLength), payload_of(kLength, 1));
   }
   const auto other = second.reply();
-  ASSERT_EQ(other->entry(0, 8), EntryStatus::ok);
-  EXPECT_EQ(Bytes(other->body.begin() + 8, other->body.end()), payload_of(kLength, 1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 1);
-  EXPECT_EQ(bench.counter(Counter::gets_shared), 3U);
+  ASSERT_EQ(other->entry(0), EntryStatus::ok);
+  EXPECT_EQ(other->values(), payload_of(kLength, 1));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 1);
+  EXPECT_EQ(harness.counter(Counter::gets_shared), 3U);
 }
 
-TEST_F(GatewayCache, WhoWaitsForAnotherSharesItsMissButNotItsQuarantine) {
+TEST_F(GatewayCache, FollowerSharesTimeoutButIsNotLate) {
   queue().hold = true;
-  const auto other = alloc(kLength);
-  client.send(request(Opcode::get, 1, place, kLength, 10));
+  const auto other = allocate(kLength);
+  client.send(request(Opcode::get, 1, buffer, kLength, 10));
   wait_held(1);
   client.send(request(Opcode::get, 1, other, kLength, 11));
-  bench.turn(5);
+  harness.run_loop(5);
   queue().time_out(0);
   std::map<std::uint64_t, EntryStatus> status;
   for (int i = 0; i < 2; ++i) {
     const auto reply = client.reply();
-    status[reply->header.request_id] = reply->entry(0, 8);
+    status[reply->header.request_id] = reply->entry(0);
   }
   EXPECT_EQ(status[10], EntryStatus::late);
   EXPECT_EQ(status[11], EntryStatus::miss);
-  EXPECT_EQ(bench.counter(Counter::miss_timeout), 2U);
-  EXPECT_EQ(bench.counter(Counter::misses), 2U);
+  EXPECT_EQ(harness.counter(Counter::miss_timeout), 2U);
+  EXPECT_EQ(harness.counter(Counter::misses), 2U);
 }
 
-TEST_F(GatewayCache, WhoHasMoreRoomThanTheFirstAsksItself) {
+TEST_F(GatewayCache, FollowerWithLargerBufferRetries) {
   store(1, 1);
   queue().hold = true;
-  const auto other = alloc(kLength);
-  client.send(request(Opcode::get, 1, place, 100, 10));
+  const auto other = allocate(kLength);
+  client.send(request(Opcode::get, 1, buffer, 100, 10));
   wait_held(1);
   client.send(request(Opcode::get, 1, other, kLength, 11));
-  client.send(request(Opcode::get, 1, place + 200, 100, 12));
-  bench.turn(5);
+  client.send(request(Opcode::get, 1, buffer + 200, 100, 12));
+  harness.run_loop(5);
   ASSERT_EQ(queue().held.size(), 1U);
-  queue().answer(0);
+  queue().complete(0);
   wait_held(1);
-  queue().answer(0);
+  queue().complete(0);
   std::map<std::uint64_t, EntryStatus> status;
   for (int i = 0; i < 3; ++i) {
     const auto reply = client.reply();
-    status[reply->header.request_id] = reply->entry(0, 8);
+    status[reply->header.request_id] = reply->entry(0);
   }
   EXPECT_EQ(status[10], EntryStatus::too_small);
   EXPECT_EQ(status[12], EntryStatus::too_small);
   EXPECT_EQ(status[11], EntryStatus::ok);
   EXPECT_EQ(content(other, kLength), payload_of(kLength, 1));
-  EXPECT_EQ(bench.counter(Counter::gets_shared), 1U) << "the one whose room is too small as well";
+  EXPECT_EQ(harness.counter(Counter::gets_shared), 1U);
 }
 
-TEST_F(GatewayCache, WhoWaitsIsAnsweredWhenTheFirstIsGone) {
+TEST_F(GatewayCache, ClientCannotModifyCachedBlock) {
   store(1, 1);
-  TestClient first(bench);
-  ASSERT_TRUE(first.hello(64U << 10U));
-  queue().hold = true;
-  first.send(frame(Opcode::get, Entries().add(key_of(1), 0, kLength, wire::kRegionInline).body, 1, 10));
-  wait_held(1);
-  client.send(request(Opcode::get, 1, place, kLength, 11));
-  bench.turn(5);
-  first.hang_up();
-  bench.turn(5);
-  queue().answer(0);
-  EXPECT_EQ(client.reply()->entry(0, 8), EntryStatus::ok);
-  EXPECT_EQ(content(place, kLength), payload_of(kLength, 1));
+  EXPECT_TRUE(reads_back(1, 1));
+  fill(buffer, payload_of(kLength, 9));
+  EXPECT_TRUE(reads_back(1, 1));
+  fill(buffer, payload_of(kLength, 9));
+  EXPECT_TRUE(reads_back(1, 1));
 }
 
-TEST_F(GatewayCache, NoClientCanChangeACopy) {
-  store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  fill(place, payload_of(kLength, 9));  // the memory that the copy came from
-  EXPECT_TRUE(loads(1, 1));
-  fill(place, payload_of(kLength, 9));  // the memory that a copy went to
-  EXPECT_TRUE(loads(1, 1));
-}
-
-TEST_F(GatewayCache, ADamagedBlockIsNotKept) {
+TEST_F(GatewayCache, CorruptBlockIsNotCached) {
   store(1, 1);
   queue().values.begin()->second.back() ^= std::byte{1};
-  EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
-  EXPECT_EQ(bench.counter(Counter::miss_payload_crc), 1U);
-  EXPECT_EQ(bench.shared.cache.held->load(), 0U);
-  queue().values.begin()->second.back() ^= std::byte{1};
-  EXPECT_TRUE(loads(1, 1));
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
+  EXPECT_EQ(harness.counter(Counter::miss_payload_crc), 1U);
+  EXPECT_EQ(cache_bytes(), 0U);
+  store(1, 1);
+  EXPECT_TRUE(reads_back(1, 1));
 }
 
-TEST_F(GatewayCache, NamespacesDoNotShareCopies) {
+TEST_F(GatewayCache, NamespacesAreIsolated) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  TestClient other(bench);
+  EXPECT_TRUE(reads_back(1, 1));
+  TestClient other(harness);
   ASSERT_TRUE(other.hello(0, "other"));
-  const Bytes ask = Entries().add(key_of(1), 0, kLength, wire::kRegionInline).body;
-  EXPECT_EQ(other.call(frame(Opcode::get, ask, 1, 2))->entry(0, 8), EntryStatus::miss);
+  const Bytes entry = Entries().add(key_of(1), 0, kLength, wire::kRegionInline).body;
+  EXPECT_EQ(other.call(frame(Opcode::get, entry, 1, 2))->entry(0), EntryStatus::miss);
   EXPECT_EQ(other.call(frame(Opcode::exists, key_of(1), 1, 3))->number<std::uint32_t>(0), 0U);
 }
 
-TEST_F(GatewayCache, ACardThatWasAwayIsAskedAnew) {
+TEST_F(GatewayCache, RejoiningCardStartsUncached) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  bench.route({});
-  EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
+  EXPECT_TRUE(reads_back(1, 1));
+  harness.route({});
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
   EXPECT_FALSE(exists(1));
   queue().values.clear();
-  bench.route({"C0"});
+  harness.route({"C0"});
   EXPECT_FALSE(exists(1));
-  EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
 }
 
-// A lane that has something under way when its card leaves can't be forgotten yet; its copies are all the
-// same.
-TEST_F(GatewayCache, ACardThatLeftWithAnAnswerUnderWayIsAskedAnew) {
+TEST_F(GatewayCache, CardThatLeftWhileBusyStartsUncached) {
   store(1, 1);
-  for (const bool answered_before_it_is_back : {true, false}) {
+  for (const bool completes_before_rejoin : {true, false}) {
     store(1, 1);
-    EXPECT_TRUE(loads(1, 1));
+    EXPECT_TRUE(reads_back(1, 1));
     queue().hold = true;
-    client.send(request(Opcode::get, 2, place, kLength, 10));
+    client.send(request(Opcode::get, 2, buffer, kLength, 10));
     wait_held(1);
-    bench.route({});
-    if (answered_before_it_is_back) let_go();
-    bench.turn();
-    bench.route({"C0"});
-    let_go();
+    harness.route({});
+    if (completes_before_rejoin) queue().resume();
+    harness.run_loop();
+    harness.route({"C0"});
+    queue().resume();
     EXPECT_EQ(client.reply()->header.request_id, 10U);
     queue().values.clear();
     EXPECT_FALSE(exists(1));
-    EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
+    EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
   }
 }
 
-TEST_F(GatewayCache, AnAnswerOfACardThatLeftIsNoCopyOfTheOneThatCameBack) {
+TEST_F(GatewayCache, ReadFromBeforeRejoinIsNotCached) {
   store(1, 1);
   queue().hold = true;
-  client.send(request(Opcode::get, 1, place, kLength, 10));
+  client.send(request(Opcode::get, 1, buffer, kLength, 10));
   wait_held(1);
-  bench.route({});
-  bench.route({"C0"});
-  let_go();
-  EXPECT_EQ(client.reply()->entry(0, 8), EntryStatus::ok);
+  harness.route({});
+  harness.route({"C0"});
+  queue().resume();
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
   queue().values.clear();
   EXPECT_FALSE(exists(1));
 }
 
-TEST_F(GatewayCache, AnotherCardOfTheSameSerialIsAskedAnew) {
+TEST_F(GatewayCache, ChangedNqnInvalidates) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  bench.route({"C0"});
+  EXPECT_TRUE(reads_back(1, 1));
+  harness.route({"C0"});
   queue().values.clear();
-  EXPECT_TRUE(exists(1)) << "the plan said nothing new of it";
-  bench.route({"C0"}, 128, "nqn.2026-01.test:b");
+  EXPECT_TRUE(exists(1));
+  harness.route({"C0"}, 128, "nqn.2026-01.test:b");
   EXPECT_FALSE(exists(1));
-  EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
 }
 
-TEST_F(GatewayCache, AnotherNumDbsIsAnotherKeySpace) {
+TEST_F(GatewayCache, NumDbsSelectsTheKeyspace) {
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  bench.route({"C0"}, 64);
-  EXPECT_EQ(get(1, place, kLength), EntryStatus::miss);
-  bench.route({"C0"}, 128);
-  EXPECT_TRUE(loads(1, 1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 2);
+  EXPECT_TRUE(reads_back(1, 1));
+  harness.route({"C0"}, 64);
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
+  harness.route({"C0"}, 128);
+  EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 2);
 }
 
-TEST_F(GatewayCache, SegmentedValuesAreCachedWhole) {
+TEST_F(GatewayCache, SegmentedValueIsCachedWhole) {
   queue().max_value = 4096 + 64;
   store(1, 1);
-  EXPECT_TRUE(loads(1, 1));
-  const int before = asked(card::IoOp::retrieve);
-  EXPECT_TRUE(loads(1, 1));
+  EXPECT_TRUE(reads_back(1, 1));
+  const int before = commands(card::IoOp::retrieve);
+  EXPECT_TRUE(reads_back(1, 1));
   EXPECT_TRUE(exists(1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), before);
+  EXPECT_EQ(commands(card::IoOp::retrieve), before);
 }
 
-TEST_F(GatewayCache, SessionsTakeTheirMemoryFromTheCache) {
+TEST_F(GatewayCache, ShrinksForArenasAndGrowsBack) {
   for (unsigned key = 0; key < 60; ++key) {
     store(key, key);
-    ASSERT_TRUE(loads(key, key));
+    ASSERT_TRUE(reads_back(key, key));
   }
-  const auto held = [this] { return bench.shared.cache.held->load(); };
-  const std::uint64_t full = held();
+  const std::uint64_t full = cache_bytes();
   EXPECT_GT(full, 400U << 10U);
   EXPECT_LE(full, 512U << 10U);
-  EXPECT_GT(bench.counter(Counter::cache_evictions), 0U);
-  TestClient other(bench);
+  EXPECT_GT(harness.counter(Counter::cache_evictions), 0U);
+  TestClient other(harness);
   EXPECT_EQ(other.hello(400U << 10U)->number<std::uint64_t>(8), 400U << 10U);
-  const std::uint64_t left = (1U << 20U) - kArena - (400U << 10U);
-  EXPECT_LE(held(), left);
-  // It still works in what is left, and gets its share back when the session ends.
+  const std::uint64_t remaining = (1U << 20U) - kArenaBytes - (400U << 10U);
+  EXPECT_LE(cache_bytes(), remaining);
   store(99, 99);
-  EXPECT_TRUE(loads(99, 99));
-  EXPECT_TRUE(loads(99, 99));
-  EXPECT_LE(held(), left);
-  other.hang_up();
-  bench.turn(5);
+  EXPECT_TRUE(reads_back(99, 99));
+  EXPECT_TRUE(reads_back(99, 99));
+  EXPECT_LE(cache_bytes(), remaining);
+  other.disconnect();
+  harness.run_loop(5);
   for (unsigned key = 100; key < 160; ++key) {
     store(key, key);
-    ASSERT_TRUE(loads(key, key));
+    ASSERT_TRUE(reads_back(key, key));
   }
-  EXPECT_GT(held(), left);
+  EXPECT_GT(cache_bytes(), remaining);
 }
 
-TEST_F(GatewayCache, ABlockThatWouldPushOutMostOthersIsNotKept) {
+TEST_F(GatewayCache, OversizedBlockIsNotCached) {
   const std::uint32_t large = (512U << 10U) / 8 + 1;
-  const auto offset = alloc(large);
+  const auto offset = allocate(large);
   fill(offset, payload_of(large, 1));
   ASSERT_EQ(put(1, offset, large), EntryStatus::ok);
   EXPECT_EQ(get(1, offset, large), EntryStatus::ok);
-  EXPECT_EQ(bench.shared.cache.held->load(), 0U);
+  EXPECT_EQ(cache_bytes(), 0U);
 }
 
 class GatewayWithoutCache : public GatewayCache {
@@ -345,27 +327,26 @@ class GatewayWithoutCache : public GatewayCache {
   GatewayWithoutCache() : GatewayCache(0) {}
 };
 
-TEST_F(GatewayWithoutCache, GetsOfOneBlockStillAskTheCardOnce) {
+TEST_F(GatewayWithoutCache, ConcurrentGetsShareOneRetrieve) {
   store(1, 1);
   queue().hold = true;
-  const auto other = alloc(kLength);
-  client.send(request(Opcode::get, 1, place, kLength, 10));
+  const auto other = allocate(kLength);
+  client.send(request(Opcode::get, 1, buffer, kLength, 10));
   client.send(request(Opcode::get, 1, other, kLength, 11));
   wait_held(1);
-  bench.turn(5);
+  harness.run_loop(5);
   ASSERT_EQ(queue().held.size(), 1U);
-  let_go();
-  EXPECT_EQ(client.reply()->entry(0, 8), EntryStatus::ok);
-  EXPECT_EQ(client.reply()->entry(0, 8), EntryStatus::ok);
+  queue().resume();
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
   EXPECT_EQ(content(other, kLength), payload_of(kLength, 1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 1);
-  EXPECT_TRUE(loads(1, 1));
-  EXPECT_EQ(asked(card::IoOp::retrieve), 2);
+  EXPECT_EQ(commands(card::IoOp::retrieve), 1);
+  EXPECT_TRUE(reads_back(1, 1));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 2);
 }
 
-// A greedy session has all its credits out with large batches; a small one asks for a single block.
-TEST_F(GatewayCache, AGreedySessionDelaysAnotherByABoundedNumberOfCommands) {
-  TestClient greedy(bench);
+TEST_F(GatewayCache, GreedySessionDelaysOthersByOneQuantum) {
+  TestClient greedy(harness);
   ASSERT_TRUE(greedy.hello(0));
   queue().hold = true;
   for (unsigned batch = 0; batch < 4; ++batch) {
@@ -374,19 +355,125 @@ TEST_F(GatewayCache, AGreedySessionDelaysAnotherByABoundedNumberOfCommands) {
       append(keys, key_of(4096 * batch + i));
     greedy.send(frame(Opcode::exists, keys, 4096, 10 + batch));
   }
-  ASSERT_TRUE(bench.turn_until([&] { return queue().held.size() == Limits{}.card_commands; }));
-  client.send(request(Opcode::get, 99'999, place, kLength, 1));
-  bench.turn(5);
-  // Commands that are with the card already, and one quantum of the other session.
-  const unsigned most = Limits{}.card_commands + 2 * Turns::kQuantum / 4096;
-  unsigned answered = 0;
-  while (bench.counter(Counter::misses) == 0 && answered <= most) {
-    queue().answer(0);
-    ++answered;
-    bench.turn(1);
+  ASSERT_TRUE(harness.run_until([&] { return queue().held.size() == Limits{}.card_commands; }));
+  client.send(request(Opcode::get, 99'999, buffer, kLength, 1));
+  harness.run_loop(5);
+  const unsigned limit = Limits{}.card_commands + kExistsPerQuantum + 2;
+  unsigned completed = 0;
+  while (harness.counter(Counter::misses) == 0 && completed <= limit) {
+    queue().complete(0);
+    ++completed;
+    harness.run_loop(1);
   }
-  EXPECT_LE(answered, most);
-  EXPECT_EQ(bench.counter(Counter::misses), 1U);
+  EXPECT_LE(completed, limit);
+  EXPECT_EQ(harness.counter(Counter::misses), 1U);
+}
+
+TEST_F(GatewayCache, DeleteInvalidatesBlockThatTheCardEvicted) {
+  store(1, 1);
+  EXPECT_TRUE(reads_back(1, 1));
+  queue().values.clear();
+  EXPECT_EQ(remove(1), EntryStatus::ok);
+  EXPECT_FALSE(exists(1));
+  EXPECT_EQ(get(1, buffer, kLength), EntryStatus::miss);
+}
+
+// Two sessions send random requests, which the card completes in random order. Every hit must be a value that
+// the card held at some time between the request and its reply.
+class GatewayCacheModel : public GatewayCache {
+ protected:
+  struct PendingGet {
+    unsigned key;
+    std::size_t first_snapshot;
+  };
+  static constexpr unsigned kKeys = 3;
+  static constexpr std::uint32_t kSize = 600;
+
+  static Bytes put_version(unsigned key, unsigned seed, std::uint64_t id) {
+    Bytes body = Entries().add(key_of(key), 0, kSize, wire::kRegionInline).body;
+    append(body, payload_of(kSize, seed));
+    return frame(Opcode::put, body, 1, id);
+  }
+  std::map<unsigned, Bytes> snapshot() {
+    std::map<unsigned, Bytes> values;
+    for (const auto& [card_key, value] : queue().values) {
+      kv::Envelope envelope;
+      EXPECT_EQ(kv::decode(std::span<const std::byte>(value).first<kv::kEnvelopeBytes>(), envelope),
+                kv::Mismatch::none);
+      for (unsigned key = 0; key < kKeys; ++key) {
+        if (std::ranges::equal(key_of(key), envelope.key)) values[key] = {value.begin() + 64, value.end()};
+      }
+    }
+    return values;
+  }
+  void record_snapshot() { history_.push_back(snapshot()); }
+  bool card_held_value(const PendingGet& get, const Bytes& value) {
+    for (std::size_t step = get.first_snapshot; step < history_.size(); ++step) {
+      if (history_[step][get.key] == value) return true;
+    }
+    return false;
+  }
+  void check_replies(TestClient& session, std::map<std::uint64_t, PendingGet>& gets) {
+    while (session.receive() && !session.received.empty()) {
+      const auto reply = session.reply();
+      ASSERT_TRUE(reply);
+      const auto get = gets.find(reply->header.request_id);
+      if (get == gets.end()) continue;
+      const bool hit = reply->status() == FrameStatus::ok && reply->entry(0) == EntryStatus::ok;
+      const Bytes value = hit ? reply->values() : Bytes();
+      if (hit) {
+        ASSERT_TRUE(card_held_value(get->second, value)) << "stale or wrong block of key " << get->second.key;
+      }
+      gets.erase(get);
+    }
+  }
+  void advance_card(std::mt19937& random) {
+    if (!queue().late.empty() && random() % 4 == 0) return queue().release_late();
+    if (queue().held.empty()) return;
+    const std::size_t index = random() % queue().held.size();
+    if (random() % 16 == 0) return queue().time_out(index);
+    queue().complete(index);
+  }
+
+  std::vector<std::map<unsigned, Bytes>> history_;
+};
+
+TEST_F(GatewayCacheModel, NeverReturnsAStaleOrWrongBlock) {
+  std::mt19937 random(11);
+  TestClient second(harness);
+  ASSERT_TRUE(second.hello(0));
+  TestClient* const clients[] = {&client, &second};
+  std::map<std::uint64_t, PendingGet> gets[2];
+  queue().hold = true;
+  std::uint64_t id = 100;
+  unsigned seed = 1;
+  record_snapshot();
+  for (int step = 0; step < 6000; ++step) {
+    const auto session = static_cast<unsigned>(random() % 2);
+    const auto key = static_cast<unsigned>(random() % kKeys);
+    const auto action = static_cast<unsigned>(random() % 16);
+    ++id;
+    if (action < 5) {
+      gets[session][id] = {key, history_.size() - 1};
+      clients[session]->send(inline_get({key}, kSize, id));
+    } else if (action == 5) {
+      clients[session]->send(put_version(key, seed++, id));
+    } else if (action == 6) {
+      clients[session]->send(frame(Opcode::remove, key_of(key), 1, id));
+    } else if (action == 7) {
+      clients[session]->send(cancel_frame(id - random() % 8));
+    } else {
+      advance_card(random);
+      record_snapshot();
+    }
+    harness.run_loop(1);
+    for (unsigned i = 0; i < 2; ++i) {
+      ASSERT_NO_FATAL_FAILURE(check_replies(*clients[i], gets[i]));
+    }
+  }
+  EXPECT_GT(harness.counter(Counter::cache_hits), 100U);
+  EXPECT_GT(harness.counter(Counter::gets_shared), 100U);
+  EXPECT_GT(harness.counter(Counter::cache_stale), 20U);
 }
 
 }  // namespace

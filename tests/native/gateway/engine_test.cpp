@@ -1,4 +1,4 @@
-// The whole engine with its threads, and workers that have no queue of their own.
+// The multi-threaded engine: listeners, plans and forwarding between workers.
 #include "gateway/engine.hpp"
 
 #include <arpa/inet.h>
@@ -14,21 +14,17 @@
 #include <random>
 #include <thread>
 
-#include "gateway_support.hpp"
+#include "gateway/harness.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway::test {
 namespace {
 
-using wire::EntryStatus;
-using wire::FrameStatus;
-using wire::Opcode;
-
 class TempDir {
  public:
   TempDir() {
     std::string name = (std::filesystem::temp_directory_path() / "akv-test-XXXXXX").string();
-    if (::mkdtemp(name.data()) == nullptr) throw std::runtime_error("no temporary directory");
+    if (::mkdtemp(name.data()) == nullptr) throw std::runtime_error("mkdtemp failed");
     path_ = name;
   }
   ~TempDir() { std::filesystem::remove_all(path_); }
@@ -61,7 +57,6 @@ Plan plan_of(std::vector<std::string> serials, std::uint64_t sequence) {
   return plan;
 }
 
-// A blocking client over a real socket.
 class BlockingClient {
  public:
   explicit BlockingClient(const std::string& unix_path) : socket_(::socket(AF_UNIX, SOCK_STREAM, 0)) {
@@ -92,16 +87,16 @@ class BlockingClient {
 
  private:
   void connect(const sockaddr* address, socklen_t size) {
-    const timeval patience{.tv_sec = 20, .tv_usec = 0};
-    ::setsockopt(socket_.get(), SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
-    if (::connect(socket_.get(), address, size) != 0) throw std::runtime_error("can't connect");
+    const timeval timeout{.tv_sec = 20, .tv_usec = 0};
+    ::setsockopt(socket_.get(), SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
+    if (::connect(socket_.get(), address, size) != 0) throw std::runtime_error("connect failed");
   }
-  void read_all(Bytes& into) {
-    std::size_t at = 0;
-    while (at < into.size()) {
-      const ssize_t got = ::recv(socket_.get(), into.data() + at, into.size() - at, 0);
-      if (got <= 0) throw std::runtime_error("the gateway hung up");
-      at += static_cast<std::size_t>(got);
+  void read_all(Bytes& buffer) {
+    std::size_t position = 0;
+    while (position < buffer.size()) {
+      const ssize_t count = ::recv(socket_.get(), buffer.data() + position, buffer.size() - position, 0);
+      if (count <= 0) throw std::runtime_error("connection closed");
+      position += static_cast<std::size_t>(count);
     }
   }
   UniqueFd socket_;
@@ -110,14 +105,14 @@ class BlockingClient {
 class GatewayEngine : public testing::Test {
  protected:
   EngineConfig config() {
-    EngineConfig made;
-    made.backend = "kv-memory";
-    made.bind_address = address;
-    made.port = 5557;
-    made.client_socket = directory.file("gateway.sock");
-    made.shared_memory_size = 8U << 20U;
-    made.workers = 2;
-    return made;
+    EngineConfig settings;
+    settings.backend = "kv-memory";
+    settings.bind_address = address;
+    settings.port = 5557;
+    settings.client_socket = directory.file("gateway.sock");
+    settings.shared_memory_size = 8U << 20U;
+    settings.workers = 2;
+    return settings;
   }
   TempDir directory;
   const std::string address = loopback_address();
@@ -130,12 +125,12 @@ std::uint64_t counter(const Engine& engine, std::string_view name) {
   throw std::out_of_range(std::string(name));
 }
 
-TEST_F(GatewayEngine, ManyClientsOnTwoWorkersAgree) {
+TEST_F(GatewayEngine, ServesConcurrentClientsOnTwoWorkers) {
   Engine engine(config());
   engine.start();
   EXPECT_TRUE(engine.apply_plan(plan_of({"A", "B"}, 1)));
   std::vector<std::thread> threads;
-  std::atomic<int> good{0};
+  std::atomic<int> verified{0};
   for (unsigned id = 0; id < 6; ++id) {
     threads.emplace_back([&, id] {
       auto client =
@@ -145,18 +140,18 @@ TEST_F(GatewayEngine, ManyClientsOnTwoWorkersAgree) {
         const Bytes payload = payload_of(100 + round, id * 1000 + round);
         auto put = Entries().add(key_of(id * 1000 + round), 0, 100 + round, wire::kRegionInline);
         append(put.body, payload);
-        EXPECT_EQ(client.call(frame(Opcode::put, put.body, 1, 2)).entry(0, 4), EntryStatus::ok);
+        EXPECT_EQ(client.call(frame(Opcode::put, put.body, 1, 2)).entry(0), EntryStatus::ok);
         const auto get = Entries().add(key_of(id * 1000 + round), 0, 500, wire::kRegionInline);
         Reply reply = client.call(frame(Opcode::get, get.body, 1, 3));
-        EXPECT_EQ(reply.entry(0, 8), EntryStatus::ok);
+        EXPECT_EQ(reply.entry(0), EntryStatus::ok);
         reply.body.erase(reply.body.begin(), reply.body.begin() + 8);
-        if (reply.body == payload) ++good;
+        if (reply.body == payload) ++verified;
       }
     });
   }
   for (auto& thread : threads)
     thread.join();
-  EXPECT_EQ(good, 300);
+  EXPECT_EQ(verified, 300);
   EXPECT_EQ(counter(engine, "hits"), 300U);
   EXPECT_TRUE(engine.stop(500ms));
   EXPECT_EQ(counter(engine, "sessions"), 0U);
@@ -180,43 +175,43 @@ TEST_F(GatewayEngine, PlansChangeUnderTraffic) {
     EXPECT_TRUE(engine.apply_plan(plan_of(serials, sequence)));
     EXPECT_EQ(engine.status().size(), serials.size());
   }
-  EXPECT_FALSE(engine.apply_plan(plan_of({}, 60))) << "the same plan twice changes nothing";
+  EXPECT_FALSE(engine.apply_plan(plan_of({}, 60)));
   done = true;
   traffic.join();
   EXPECT_TRUE(engine.stop(500ms));
 }
 
-TEST_F(GatewayEngine, APlanThatNoWorkerAnsweredIsAppliedAgain) {
+TEST_F(GatewayEngine, UnconfirmedPlanIsAppliedAgain) {
   Engine engine(config());
-  EXPECT_THROW(engine.apply_plan(plan_of({"A"}, 1)), std::runtime_error) << "nothing runs yet";
+  EXPECT_THROW(engine.apply_plan(plan_of({"A"}, 1)), std::runtime_error);
   engine.start();
-  EXPECT_TRUE(engine.apply_plan(plan_of({"A"}, 1))) << "nobody knew whether it was served";
+  EXPECT_TRUE(engine.apply_plan(plan_of({"A"}, 1)));
   EXPECT_FALSE(engine.apply_plan(plan_of({"A"}, 1)));
   EXPECT_TRUE(engine.stop(500ms));
 }
 
-TEST_F(GatewayEngine, PlansThatContradictThemselvesAreRefused) {
+TEST_F(GatewayEngine, RejectsPlanWithWrongFingerprint) {
   Engine engine(config());
   engine.start();
-  const auto refused = [&](auto change) {
+  const auto expect_rejected = [&](auto change) {
     Plan plan = plan_of({"A", "B"}, 1);
     change(plan);
     EXPECT_THROW(engine.apply_plan(plan), std::invalid_argument);
   };
-  refused([](Plan& plan) { plan.fingerprint = "0000000000000000"; });
-  refused([](Plan& plan) { plan.num_dbs = 0; });
-  refused([](Plan& plan) { plan.slots[1].slot = 0; });
-  refused([](Plan& plan) { plan.slots[1].slot = 8; });
-  refused([](Plan& plan) { plan.slots[1].card.serial = "A"; });
-  refused([](Plan& plan) { plan.slots[0].card.serial.clear(); });
+  expect_rejected([](Plan& plan) { plan.fingerprint = "0000000000000000"; });
+  expect_rejected([](Plan& plan) { plan.num_dbs = 0; });
+  expect_rejected([](Plan& plan) { plan.slots[1].slot = 0; });
+  expect_rejected([](Plan& plan) { plan.slots[1].slot = 8; });
+  expect_rejected([](Plan& plan) { plan.slots[1].card.serial = "A"; });
+  expect_rejected([](Plan& plan) { plan.slots[0].card.serial.clear(); });
   EXPECT_FALSE(engine.plan().has_value());
   EXPECT_TRUE(engine.stop(0ms));
 }
 
-TEST_F(GatewayEngine, SessionsAboveTheLimitAreRefused) {
-  EngineConfig few = config();
-  few.limits.max_sessions = 1;
-  Engine engine(std::move(few));
+TEST_F(GatewayEngine, RefusesSessionsAboveTheLimit) {
+  EngineConfig settings = config();
+  settings.limits.max_sessions = 1;
+  Engine engine(std::move(settings));
   engine.start();
   BlockingClient first(address, 5557);
   EXPECT_EQ(first.call(frame(Opcode::hello, hello_body(0), 0, 1)).status(), FrameStatus::ok);
@@ -226,56 +221,55 @@ TEST_F(GatewayEngine, SessionsAboveTheLimitAreRefused) {
   EXPECT_EQ(counter(engine, "sessions_refused"), 1U);
 }
 
-TEST_F(GatewayEngine, TakenAddressesAreOneClearLine) {
+TEST_F(GatewayEngine, ListenErrorsNameTheCause) {
   const Engine engine(config());
-  const auto why = [](EngineConfig wanted) {
+  const auto listen_error = [](EngineConfig settings) {
     try {
-      const Engine second(std::move(wanted));
+      const Engine second(std::move(settings));
     } catch (const ListenError& error) {
       return std::string(error.what());
     }
     return std::string();
   };
-  EXPECT_NE(why(config()).find("port 5557 on " + address + " is in use"), std::string::npos);
+  EXPECT_NE(listen_error(config()).find("port 5557 on " + address + " is in use"), std::string::npos);
   EngineConfig other = config();
   other.bind_address = loopback_address();
-  EXPECT_NE(why(other).find("in use by another gateway"), std::string::npos);
+  EXPECT_NE(listen_error(other).find("in use by another gateway"), std::string::npos);
   other.client_socket = directory.file("a file");
-  std::ofstream(other.client_socket) << "x";
-  EXPECT_NE(why(other).find("is no socket"), std::string::npos);
+  std::ofstream(other.client_socket);
+  EXPECT_NE(listen_error(other).find("is not a socket"), std::string::npos);
   other.client_socket = "/" + std::string(120, 'x');
-  EXPECT_NE(why(other).find("too long"), std::string::npos);
+  EXPECT_NE(listen_error(other).find("too long"), std::string::npos);
   other.client_socket.clear();
-  EXPECT_EQ(why(other), "client_socket is empty; write the path of a Unix socket");
+  EXPECT_EQ(listen_error(other), "client_socket is empty; set it to the path of a Unix socket");
 }
 
-// Only a socket that takes the connection is another gateway's.
-TEST_F(GatewayEngine, ASocketThatCantBeTriedIsNotSaidToBeInUse) {
+TEST_F(GatewayEngine, FailedSocketProbeReportsItsError) {
   const std::string path = directory.file("gateway.sock");
   sockaddr_un name{};
   name.sun_family = AF_UNIX;
   path.copy(name.sun_path, sizeof name.sun_path - 1);
   const UniqueFd other(::socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0));
   ASSERT_EQ(::bind(other.get(), reinterpret_cast<const sockaddr*>(&name), sizeof name), 0);
-  const auto why = [&path] {
+  const auto listen_error = [&path] {
     try {
-      static_cast<void>(listen_unix(path));
+      static_cast<void>(listen_unix(path, 0600));
     } catch (const ListenError& error) {
       return std::string(error.what());
     }
     return std::string();
   };
-  EXPECT_NE(why().find("Protocol wrong type for socket"), std::string::npos) << why();
+  EXPECT_NE(listen_error().find("Protocol wrong type for socket"), std::string::npos) << listen_error();
   rlimit descriptors{};
   ASSERT_EQ(::getrlimit(RLIMIT_NOFILE, &descriptors), 0);
   const rlimit none{.rlim_cur = 0, .rlim_max = descriptors.rlim_max};
   ASSERT_EQ(::setrlimit(RLIMIT_NOFILE, &none), 0);
-  const std::string told = why();
+  const std::string message = listen_error();
   ASSERT_EQ(::setrlimit(RLIMIT_NOFILE, &descriptors), 0);
-  EXPECT_NE(told.find("Too many open files"), std::string::npos) << told;
+  EXPECT_NE(message.find("Too many open files"), std::string::npos) << message;
 }
 
-TEST_F(GatewayEngine, ASocketThatNobodyAnswersOnIsReplacedAndPrivate) {
+TEST_F(GatewayEngine, ReplacesStaleSocket) {
   const std::string path = directory.file("gateway.sock");
   {
     const UniqueFd old(::socket(AF_UNIX, SOCK_STREAM, 0));
@@ -287,10 +281,10 @@ TEST_F(GatewayEngine, ASocketThatNobodyAnswersOnIsReplacedAndPrivate) {
   Engine engine(config());
   struct stat info{};
   ASSERT_EQ(::stat(path.c_str(), &info), 0);
-  EXPECT_EQ(info.st_mode & 0777U, 0600U);
+  EXPECT_EQ(info.st_mode & 0777U, 0660U);
 }
 
-TEST(GatewayConfig, WhatCantWorkIsRefused) {
+TEST(GatewayConfig, RejectsInvalidSettings) {
   EngineConfig none;
   none.workers = 0;
   EXPECT_THROW(Engine{none}, std::invalid_argument);
@@ -302,58 +296,68 @@ TEST(GatewayConfig, WhatCantWorkIsRefused) {
   EXPECT_THROW(Engine{spdk}, std::invalid_argument);
 }
 
-// Two workers on threads of their own; only the second has a queue to the card.
-TEST(GatewayWorkers, AWorkerWithoutAQueueIsServedByOneThatHasIt) {
+TEST_F(GatewayEngine, AppliesSocketModeAndGroup) {
+  EngineConfig settings = config();
+  settings.client_socket_mode = 0620;
+  // Only root may choose a group that it is not a member of.
+  settings.client_socket_group = ::geteuid() == 0 ? gid_t{4242} : ::getegid();
+  const Engine engine(settings);
+  struct stat info{};
+  ASSERT_EQ(::stat(settings.client_socket.c_str(), &info), 0);
+  EXPECT_EQ(info.st_mode & 0777U, 0620U);
+  EXPECT_EQ(info.st_gid, settings.client_socket_group);
+}
+
+// Extends a shared prefix with 100 dialogs. Cancels a GET and a PUT of each and then reads it back.
+void run_dialogs_with_cancels(Worker& worker, unsigned first_key) {
+  constexpr std::uint32_t kBlockBytes = 1000;
+  const Keys prefix = key_range(0, 4);
+  TestClient client(worker);
+  ASSERT_TRUE(client.hello(4096));
+  ASSERT_TRUE(client.call(inline_put(prefix, kBlockBytes, 1)));
+  for (unsigned key = first_key; key < first_key + 100; ++key) {
+    ASSERT_EQ(client.call(inline_put({key}, kBlockBytes, 1, prefix))->entry(0), EntryStatus::ok);
+    for (const Opcode opcode : {Opcode::get, Opcode::put}) {
+      const unsigned target = opcode == Opcode::get ? key : key + 100;
+      client.send(frame(opcode, Entries().add(key_of(target), 0, kBlockBytes).body, 1, 2));
+      for (unsigned delay = 0; delay < key % 5; ++delay)
+        worker.reactor().run_once(1ms);
+      if (client.call(cancel_frame(2))->entry(0) == EntryStatus::late) {
+        ASSERT_TRUE(client.reply()->is(Opcode::released));
+      }
+    }
+    ASSERT_EQ(client.call(inline_get({0, key}, kBlockBytes, 3))->values(), values_of({0, key}, kBlockBytes));
+  }
+}
+
+// Each worker has queues to only two of the four cards, so batches and cancels cross threads both ways.
+TEST(GatewayWorkers, ForwardBatchesAndCancels) {
   kv::init_crypto();
-  SharedState shared({}, {}, 1U << 20U, 2);
+  SharedState shared(test_limits(), {}, 1U << 20U, 2, 512U << 10U);
   Worker first(0, shared);
   Worker second(1, shared);
-  ScriptedCards cards(second.reactor(), 1);
-  first.connect(cards, {&first, &second});
-  second.connect(cards, {&first, &second});
-  auto routing = std::make_shared<Routing>();
-  routing->routable[0] = RoutableCard{.serial = "C0", .nqn = {}, .uuid = {}};
-  routing->num_dbs = 128;
-  first.set_routing(routing);
-
-  int pair[2];
-  ASSERT_EQ(::socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, pair), 0);
-  first.adopt(UniqueFd(pair[1]), true);
-  std::thread home([&] { first.reactor().run(); });
-  std::thread executor([&] { second.reactor().run(); });
-
-  const UniqueFd client(pair[0]);
-  const auto call = [&](const Bytes& request) {
-    EXPECT_EQ(::send(client.get(), request.data(), request.size(), 0), static_cast<ssize_t>(request.size()));
-    Bytes reply(wire::kHeaderBytes);
-    EXPECT_EQ(::recv(client.get(), reply.data(), reply.size(), MSG_WAITALL),
-              static_cast<ssize_t>(reply.size()));
-    Bytes body(load_le<std::uint32_t>(reply.data() + 4));
-    if (!body.empty()) {
-      EXPECT_GT(::recv(client.get(), body.data(), body.size(), MSG_WAITALL), 0);
-    }
-    return body;
-  };
-  call(frame(Opcode::hello, hello_body(64 * 4096), 0, 1));
-  Bytes length;
-  append(length, std::uint32_t{1000});
-  call(frame(Opcode::alloc, length, 1, 2));
-  for (unsigned i = 0; i < 200; ++i) {
-    const Bytes entry = Entries().add(key_of(i), 0, 1000).body;
-    EXPECT_EQ(load_le<std::uint32_t>(call(frame(Opcode::put, entry, 1, 3)).data()), 0U);
-    EXPECT_EQ(load_le<std::uint32_t>(call(frame(Opcode::get, entry, 1, 4)).data()), 0U);
+  ScriptedCards cards({&first.reactor(), &second.reactor()});
+  for (ScriptedQueue& card : cards.queues)
+    card.latency = 1ms;
+  for (Worker* const worker : {&first, &second}) {
+    worker->connect(cards, {&first, &second});
+    worker->set_routing(make_routing(kAllCards));
   }
-  EXPECT_EQ(call(frame(Opcode::free, Bytes(8), 1, 5)).size(), 0U);
-  // The last pin comes home by the other worker's post, after the reply.
-  const auto deadline = Clock::now() + std::chrono::seconds(10);
-  while (shared.leased->load() != 0 && Clock::now() < deadline)
-    std::this_thread::yield();
-  EXPECT_EQ(shared.leased->load(), 0U) << "pins did not come home";
-  EXPECT_EQ(shared.counters[1].get(Counter::hits), 200U);
-  first.reactor().stop();
-  second.reactor().stop();
-  home.join();
-  executor.join();
+  std::atomic<int> running{2};
+  const auto run = [&](Worker& worker, unsigned first_key) {
+    run_dialogs_with_cancels(worker, first_key);
+    --running;
+    EXPECT_TRUE(run_until(worker.reactor(), [&] {
+      return running == 0 && shared.prefix_copies == 0 && shared.arena->used() == 0;
+    }));
+  };
+  std::thread thread([&] { run(second, 2000); });
+  run(first, 1000);
+  thread.join();
+  for (const Counters& counters : shared.counters) {
+    EXPECT_EQ(counters.get(Counter::gets), 300U);
+    EXPECT_EQ(counters.get(Counter::hits) + counters.get(Counter::misses), 300U);
+  }
 }
 
 }  // namespace

@@ -1,9 +1,10 @@
-// Cards of the gateway's tests: they answer when, and as, the test says.
+// In-memory cards whose completions, delays and failures the test controls.
 #pragma once
 
 #include <sys/uio.h>
 
 #include <algorithm>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -23,7 +24,7 @@ namespace akv::gateway::test {
 
 using Bytes = std::vector<std::byte>;
 
-// A card's queue whose answers come when, and as, the test says.
+// Every `index` parameter is a position in `held`.
 class ScriptedQueue final : public card::IoQueue {
  public:
   explicit ScriptedQueue(Reactor& reactor) : reactor_(reactor) {}
@@ -37,48 +38,63 @@ class ScriptedQueue final : public card::IoQueue {
   [[nodiscard]] bool submit(card::IoRequest& request) noexcept override {
     if (!is_ready || held.size() >= depth) return false;
     held.push_back(&request);
-    most_held = std::max(most_held, held.size());
+    peak_held = std::max(peak_held, held.size());
     ++submitted[request.op];
-    if (request.op == card::IoOp::store && !slow) {
-      unread_.insert(&request);
-      reactor_.defer([this, &request] { tell(request); });
+    if (request.op == card::IoOp::store && !defer_send) {
+      unsent_.insert(&request);
+      reactor_.defer([this, &request] { notify_sending(request); });
     }
-    if (!hold) reactor_.defer([this] { answer_all(); });
+    if (hold) return true;
+    if (latency.count() == 0) {
+      reactor_.defer([this] { complete_unheld(); });
+    } else {
+      static_cast<void>(reactor_.call_after(latency, [this] { complete_unheld(); }));
+    }
     return true;
   }
 
-  // Where `slow`: the value of the store `index` is going to be read.
-  void read(std::size_t index) { held.at(index)->sending(); }
-  void answer_all() {
+  void begin_send(std::size_t index) { held.at(index)->sending(); }
+  void complete_all() {
     while (!held.empty())
-      answer(0);
+      complete(0);
   }
-  // The card does what command `index` asks for.
-  void answer(std::size_t index) {
+  // Stops holding commands and completes the held ones.
+  void resume() {
+    hold = false;
+    hold_op.reset();
+    complete_all();
+  }
+  // Also releases the commands that timed out.
+  void drain() {
+    resume();
+    while (!late.empty())
+      release_late();
+  }
+  void complete(std::size_t index) {
     card::IoRequest* const request = take(index);
     const card::IoResult result = perform(*request);
     written_.erase(request);
     request->completed(result);
     request->released();
   }
-  // The card has sent the first `bytes` of the value that command `index` asks for.
-  void arrive(std::size_t index, std::size_t bytes) {
+  // Delivers the first `bytes` of a Retrieve's value without completing it.
+  void deliver_part(std::size_t index, std::size_t bytes) {
     deliver(*held.at(index), values.at(held.at(index)->key), bytes);
   }
   void fail(std::size_t index, card::IoStatus status) {
     card::IoRequest* const request = take(index);
     written_.erase(request);
-    unread_.erase(request);
+    unsent_.erase(request);
     request->completed({.status = status});
     request->released();
   }
-  // The reply's deadline passes; the card still has the buffers.
+  // Reports a timeout but keeps the command's buffers.
   void time_out(std::size_t index) {
     card::IoRequest* const request = take(index);
     request->completed({.status = card::IoStatus::timeout});
     late.push_back(request);
   }
-  // A late answer arrives in the buffers after all; then the card lets go.
+  // Executes the oldest timed-out command and releases its buffers.
   void release_late() {
     card::IoRequest* const request = late.front();
     late.pop_front();
@@ -94,34 +110,46 @@ class ScriptedQueue final : public card::IoQueue {
 
   std::map<card::CardKey, Bytes> values;
   std::deque<card::IoRequest*> held;
-  std::deque<card::IoRequest*> late;
+  std::deque<card::IoRequest*> late;  // timed out and not yet released
   std::map<card::IoOp, int> submitted;
   std::uint64_t corrupt_reports{0};
-  std::size_t most_held{0};
+  std::size_t peak_held{0};
   std::uint32_t max_value{4U << 20U};
   std::size_t depth{1024};
   bool is_ready{true};
-  bool hold{false};
-  bool slow{false};
+  bool hold{false};                      // commands stay in `held` until the test completes them
+  std::optional<card::IoOp> hold_op;     // likewise, for one opcode only
+  std::chrono::milliseconds latency{0};  // of commands that are not held
+  std::uint64_t capacity{0};             // bytes
+  bool defer_send{false};                // only begin_send() calls IoRequest::sending()
 
  private:
+  void complete_unheld() {
+    for (std::size_t index = 0; index < held.size();) {
+      if (held[index]->op == hold_op) {
+        ++index;
+      } else {
+        complete(index);
+      }
+    }
+  }
+
   card::IoRequest* take(std::size_t index) {
     card::IoRequest* const request = held.at(index);
     held.erase(held.begin() + static_cast<long>(index));
     return request;
   }
 
-  // A store's value is going to be read, if it was not yet.
-  void tell(card::IoRequest& request) {
-    if (unread_.erase(&request) != 0) request.sending();
+  void notify_sending(card::IoRequest& request) {
+    if (unsent_.erase(&request) != 0) request.sending();
   }
 
   card::IoResult perform(card::IoRequest& request) {
     const auto found = values.find(request.key);
-    const bool there = found != values.end();
+    const bool present = found != values.end();
     switch (request.op) {
       case card::IoOp::store: {
-        tell(request);
+        notify_sending(request);
         Bytes value;
         for (const iovec& part : request.data) {
           const auto* const from = static_cast<const std::byte*>(part.iov_base);
@@ -131,18 +159,18 @@ class ScriptedQueue final : public card::IoQueue {
         return {.status = card::IoStatus::ok};
       }
       case card::IoOp::retrieve:
-        return there ? retrieve(request, found->second) : card::IoResult{.status = card::IoStatus::not_found};
+        return present ? retrieve(request, found->second)
+                       : card::IoResult{.status = card::IoStatus::not_found};
       case card::IoOp::exist:
-        return {.status = there ? card::IoStatus::ok : card::IoStatus::not_found};
+        return {.status = present ? card::IoStatus::ok : card::IoStatus::not_found};
       case card::IoOp::remove:
         values.erase(request.key);
-        return {.status = there ? card::IoStatus::ok : card::IoStatus::not_found};
+        return {.status = present ? card::IoStatus::ok : card::IoStatus::not_found};
     }
     return {};
   }
 
-  // What of the value's first `bytes` was not written before, as far as there is room; gives how much is in
-  // place then.
+  // Continues copying the value up to offset `bytes`. Returns the total copied so far.
   std::size_t write(const card::IoRequest& request, std::span<const std::byte> value, std::size_t bytes) {
     std::size_t& written = written_[&request];
     std::size_t begin = 0;
@@ -159,11 +187,11 @@ class ScriptedQueue final : public card::IoQueue {
   }
   void deliver(card::IoRequest& request, std::span<const std::byte> value, std::size_t bytes) {
     const std::size_t before = written_[&request];
-    const std::size_t in_place = write(request, value, bytes);
-    if (in_place > before) request.arrived(static_cast<std::uint32_t>(in_place));
+    const std::size_t delivered = write(request, value, bytes);
+    if (delivered > before) request.arrived(static_cast<std::uint32_t>(delivered));
   }
 
-  // In three parts, the first of which does not even have all of the envelope.
+  // Delivers the value in three parts. The first ends inside the envelope.
   card::IoResult retrieve(card::IoRequest& request, const Bytes& value) {
     for (const std::size_t bytes : {std::size_t{40}, value.size() / 2, value.size()})
       deliver(request, value, bytes);
@@ -171,31 +199,43 @@ class ScriptedQueue final : public card::IoQueue {
   }
 
   Reactor& reactor_;
-  std::set<card::IoRequest*> unread_;
-  std::map<const card::IoRequest*, std::size_t> written_;  // bytes of a retrieve's destination
+  std::set<card::IoRequest*> unsent_;
+  std::map<const card::IoRequest*, std::size_t> written_;  // bytes delivered per Retrieve
 };
 
-// One card "C0" in slot 0, with a queue for one worker.
+// Cards "C0" to "C3". Card i has a single queue, on worker i modulo the number of workers.
 class ScriptedCards final : public card::CardSet {
  public:
-  ScriptedCards(Reactor& reactor, std::size_t owner) : queue_of_card(reactor), owner_(owner) {}
+  static constexpr std::size_t kCount = 4;
+
+  explicit ScriptedCards(const std::vector<Reactor*>& workers) : workers_(workers.size()) {
+    for (std::size_t i = 0; i < kCount; ++i)
+      queues.emplace_back(*workers[i % workers_]);
+  }
 
   void apply(const std::vector<card::CardSpec>& /*cards*/) override {}
   [[nodiscard]] card::IoQueue* queue(std::size_t worker, std::string_view serial) noexcept override {
-    return worker == owner_ && serial == "C0" && !gone ? &queue_of_card : nullptr;
+    return serving_worker(worker, serial) == worker ? &queues[index_of(serial)] : nullptr;
   }
   [[nodiscard]] std::optional<std::size_t> serving_worker(std::size_t /*worker*/,
                                                           std::string_view serial) noexcept override {
-    return serial == "C0" && !gone ? std::optional(owner_) : std::nullopt;
+    return index_of(serial) % workers_;
+  }
+  [[nodiscard]] std::uint64_t capacity_bytes(std::size_t /*worker*/,
+                                             std::string_view serial) noexcept override {
+    return queues[index_of(serial)].capacity;
   }
   [[nodiscard]] std::vector<card::CardSnapshot> status() const override { return {}; }
   [[nodiscard]] bool stop(std::chrono::milliseconds /*deadline*/) override { return true; }
 
-  ScriptedQueue queue_of_card;
-  bool gone{false};
+  std::deque<ScriptedQueue> queues;
 
  private:
-  std::size_t owner_;
+  static std::size_t index_of(std::string_view serial) {
+    return static_cast<std::size_t>(serial.back() - '0');
+  }
+
+  std::size_t workers_;
 };
 
 }  // namespace akv::gateway::test

@@ -1,13 +1,12 @@
-// Codecs, HELLO and the cutting of the stream, without sockets.
+// Request decoding, authentication and framing, without sockets.
 #include <gtest/gtest.h>
 
 #include <random>
 
-#include "gateway/counters.hpp"
-#include "gateway/frame_reader.hpp"
-#include "gateway/handshake.hpp"
-#include "gateway/requests.hpp"
-#include "gateway_support.hpp"
+#include "gateway/harness.hpp"
+#include "gateway/protocol/frame_reader.hpp"
+#include "gateway/protocol/handshake.hpp"
+#include "gateway/protocol/requests.hpp"
 #include "vectors.hpp"
 
 namespace akv::gateway::test {
@@ -15,23 +14,23 @@ namespace {
 
 using akv::test::array_from_hex;
 
-TEST(GatewayWire, HelloFieldsAreRead) {
+TEST(GatewayWire, DecodesHello) {
   const auto hello = wire::decode_hello(hello_body(12345, "modèle"));
   EXPECT_EQ(hello.version_min, 1);
-  EXPECT_EQ(hello.features, wire::kFeatureSharedMemory);
+  EXPECT_EQ(hello.features, wire::kFeatureArena);
   EXPECT_EQ(hello.arena_bytes, 12345U);
-  EXPECT_EQ(hello.name_space, "modèle");
+  EXPECT_EQ(hello.namespace_name, "modèle");
   EXPECT_TRUE(hello.mac_is_zero());
 }
 
-TEST(GatewayWire, EveryCutHelloIsRefused) {
+TEST(GatewayWire, RejectsTruncatedHello) {
   const Bytes body = hello_body(1, "default");
   for (std::size_t size = 0; size < body.size(); ++size) {
     EXPECT_THROW(static_cast<void>(wire::decode_hello(std::span(body).first(size))), wire::BadBody);
   }
 }
 
-TEST(GatewayWire, NamespacesThatAreNoTextAreRefused) {
+TEST(GatewayWire, RejectsInvalidNamespace) {
   using namespace std::string_view_literals;
   const std::string longest(128, 'n');
   EXPECT_NO_THROW(static_cast<void>(wire::decode_hello(hello_body(0, longest))));
@@ -43,7 +42,7 @@ TEST(GatewayWire, NamespacesThatAreNoTextAreRefused) {
   EXPECT_THROW(static_cast<void>(wire::decode_hello(hello_body(0, longest + "n"))), wire::BadBody);
 }
 
-TEST(GatewayHandshake, MacsFollowTheSharedVectors) {
+TEST(GatewayHandshake, MacsMatchVectors) {
   const auto vectors = akv::test::read_vectors("protocol.json");
   ASSERT_FALSE(vectors["macs"].empty());
   for (const auto& row : vectors["macs"]) {
@@ -58,12 +57,12 @@ TEST(GatewayHandshake, MacsFollowTheSharedVectors) {
 class GatewayHandshakeSecrets : public testing::Test {
  protected:
   wire::Hello hello(std::string name = "team") {
-    wire::Hello made{.version_min = 1, .version_max = 1, .name_space = std::move(name)};
-    made.client_nonce.fill(std::byte{3});
-    return made;
+    wire::Hello message{.version_min = 1, .version_max = 1, .namespace_name = std::move(name)};
+    message.client_nonce.fill(std::byte{3});
+    return message;
   }
-  void prove(wire::Hello& made, const kv::Secret& with) {
-    made.mac = session_mac(kClientLabel, with, made.client_nonce, nonce, made.name_space);
+  void sign(wire::Hello& message, const kv::Secret& key) {
+    message.mac = session_mac(kClientLabel, key, message.client_nonce, nonce, message.namespace_name);
   }
   wire::Nonce nonce{std::byte{9}};
   kv::Secret secret{std::byte{5}};
@@ -71,48 +70,47 @@ class GatewayHandshakeSecrets : public testing::Test {
   Handshake handshake{secrets, [this] { return nonce; }};
 };
 
-TEST_F(GatewayHandshakeSecrets, ProofOpensTheSession) {
+TEST_F(GatewayHandshakeSecrets, AcceptsValidMac) {
   auto request = hello();
   auto outcome = handshake.receive(request);
   EXPECT_EQ(outcome.status, wire::FrameStatus::auth_required);
   EXPECT_EQ(outcome.server_nonce, nonce);
-  prove(request, secret);
+  sign(request, secret);
   outcome = handshake.receive(request);
   EXPECT_EQ(outcome.status, wire::FrameStatus::ok);
   EXPECT_EQ(outcome.secret, secret);
   EXPECT_EQ(outcome.server_mac,
-            session_mac(kServerLabel, secret, request.client_nonce, nonce, request.name_space));
+            session_mac(kServerLabel, secret, request.client_nonce, nonce, request.namespace_name));
 }
 
-TEST_F(GatewayHandshakeSecrets, WhatProvesNothingIsRefused) {
+TEST_F(GatewayHandshakeSecrets, RejectsWrongSecretNonceOrNamespace) {
   auto request = hello();
   static_cast<void>(handshake.receive(request));
-  prove(request, kv::Secret{});
+  sign(request, kv::Secret{});
   EXPECT_EQ(handshake.receive(request).status, wire::FrameStatus::auth_failed);
-  prove(request, secret);
+  sign(request, secret);
   request.client_nonce[0] = {};
   EXPECT_EQ(handshake.receive(request).status, wire::FrameStatus::auth_failed);
   auto other = hello("other");
-  prove(other, secret);
+  sign(other, secret);
   EXPECT_EQ(handshake.receive(other).status, wire::FrameStatus::auth_failed);
   EXPECT_EQ(handshake.receive(hello("stranger")).status, wire::FrameStatus::auth_failed);
 }
 
-TEST_F(GatewayHandshakeSecrets, AMacBeforeTheNonceIsRefused) {
+TEST_F(GatewayHandshakeSecrets, RejectsMacBeforeChallenge) {
   auto request = hello();
-  prove(request, secret);
+  sign(request, secret);
   EXPECT_EQ(handshake.receive(request).status, wire::FrameStatus::auth_failed);
 }
 
-// The reader's frames of a stream that comes in pieces of random sizes.
-std::vector<Frame> read_in_pieces(FrameReader& reader, std::span<const std::byte> stream, std::size_t most,
-                                  std::vector<Bytes>& bodies) {
+std::vector<Frame> read_in_pieces(FrameReader& reader, std::span<const std::byte> stream,
+                                  std::size_t max_piece, std::vector<Bytes>& bodies) {
   std::mt19937 random(11);
   std::vector<Frame> frames;
   while (!stream.empty()) {
-    const auto into = reader.buffer();
-    const std::size_t count = std::min({1 + random() % most, stream.size(), into.size()});
-    std::copy_n(stream.begin(), count, into.begin());
+    const auto buffer = reader.buffer();
+    const std::size_t count = std::min({1 + random() % max_piece, stream.size(), buffer.size()});
+    std::copy_n(stream.begin(), count, buffer.begin());
     stream = stream.subspan(count);
     reader.received(count);
     while (auto next = reader.next()) {
@@ -123,31 +121,31 @@ std::vector<Frame> read_in_pieces(FrameReader& reader, std::span<const std::byte
   return frames;
 }
 
-TEST(GatewayReader, CutsTheStreamWhereverItComesApart) {
+TEST(GatewayReader, ReassemblesFragmentedFrames) {
   std::vector<Bytes> bodies;
   Bytes stream;
   for (unsigned i = 0; i < 40; ++i) {
     bodies.push_back(payload_of(i % 7 == 3 ? 100'000 + i : i * 37, i));
     append(stream, frame(wire::Opcode::put, bodies.back(), i, i));
   }
-  for (const std::size_t most : {1U, 31U, 4096U, 1U << 20U}) {
+  for (const std::size_t max_piece : {1U, 31U, 4096U, 1U << 20U}) {
     const auto budget = arena::Budget::make(1U << 20U);
     FrameReader reader(budget);
     reader.set_max_body(1U << 20U);
-    std::vector<Bytes> got;
+    std::vector<Bytes> received;
     {
-      const auto frames = read_in_pieces(reader, stream, most, got);
+      const auto frames = read_in_pieces(reader, stream, max_piece, received);
       ASSERT_EQ(frames.size(), bodies.size());
       for (unsigned i = 0; i < frames.size(); ++i)
         EXPECT_EQ(frames[i].header.request_id, i);
     }
-    EXPECT_EQ(got, bodies);
+    EXPECT_EQ(received, bodies);
     EXPECT_FALSE(reader.in_frame());
     EXPECT_EQ(budget->used(), 0U);
   }
 }
 
-TEST(GatewayReader, AFrameWithoutMemoryIsSkippedAndTheNextOneRead) {
+TEST(GatewayReader, SkipsFrameWhenOutOfMemory) {
   FrameReader reader(arena::Budget::make(1000));
   reader.set_max_body(1U << 20U);
   Bytes stream = frame(wire::Opcode::put, Bytes(500'000), 1, 1);
@@ -160,11 +158,11 @@ TEST(GatewayReader, AFrameWithoutMemoryIsSkippedAndTheNextOneRead) {
   EXPECT_EQ(bodies[1].size(), 10U);
 }
 
-TEST(GatewayReader, WhatIsNoRequestBreaksTheStream) {
-  const auto broken = [](std::size_t at, std::byte value) {
+TEST(GatewayReader, RejectsInvalidHeader) {
+  const auto error_after_patch = [](std::size_t position, std::byte value) {
     FrameReader reader(arena::Budget::make(1U << 20U));
     Bytes bytes = frame(wire::Opcode::stats, {}, 0, 77);
-    bytes[at] = value;
+    bytes[position] = value;
     std::copy(bytes.begin(), bytes.end(), reader.buffer().begin());
     reader.received(bytes.size());
     try {
@@ -174,13 +172,13 @@ TEST(GatewayReader, WhatIsNoRequestBreaksTheStream) {
     }
     return std::string();
   };
-  EXPECT_NE(broken(0, std::byte{0}).find("magic"), std::string::npos);
-  EXPECT_NE(broken(6, std::byte{1}).find("above the limit of 4096"), std::string::npos);
-  EXPECT_NE(broken(9, std::byte{0x80}).find("not a request"), std::string::npos);
-  EXPECT_EQ(broken(24, std::byte{1}), "");
+  EXPECT_NE(error_after_patch(0, std::byte{0}).find("magic"), std::string::npos);
+  EXPECT_NE(error_after_patch(6, std::byte{1}).find("above the limit of 4096"), std::string::npos);
+  EXPECT_NE(error_after_patch(9, std::byte{0x80}).find("not a request"), std::string::npos);
+  EXPECT_EQ(error_after_patch(24, std::byte{1}), "");
 }
 
-TEST(GatewayReader, AHugeClaimTakesNoMemory) {
+TEST(GatewayReader, OversizedFrameAllocatesNothing) {
   const auto budget = arena::Budget::make(64U << 20U);
   FrameReader reader(budget);
   reader.set_max_body(32U << 20U);
@@ -192,23 +190,23 @@ TEST(GatewayReader, AHugeClaimTakesNoMemory) {
   EXPECT_EQ(budget->used(), 0U);
 }
 
-// Random bodies of every request, with right headers: decoded or refused, nothing else (sanitizers look on).
-TEST(GatewayRequests, RandomBodiesAreDecodedOrRefused) {
+TEST(GatewayRequests, RandomBodiesAreDecodedOrRejected) {
   std::mt19937 random(3);
   const Limits limits;
   for (int round = 0; round < 20'000; ++round) {
     const auto opcode = static_cast<wire::Opcode>(1 + random() % 10);
     Bytes body = payload_of(random() % 300, static_cast<unsigned>(round));
-    for (std::size_t at = 44; at + 4 <= body.size() && random() % 2 == 0; at += 48)
-      store_le(body.data() + at, random() % 2 == 0 ? 0U : 0xFFFFU);
-    Frame made{.header = {.opcode = static_cast<std::uint16_t>(opcode),
-                          .status = static_cast<std::uint16_t>(random() % 3 == 0),
-                          .count = static_cast<std::uint32_t>(random() % 8)},
-               .body = body,
-               .owner = nullptr};
+    for (std::size_t position = 44; position + 4 <= body.size() && random() % 2 == 0; position += 48)
+      store_le(body.data() + position, random() % 2 == 0 ? 0U : 0xFFFFU);
+    Frame message{.header = {.opcode = static_cast<std::uint16_t>(opcode),
+                             .status = static_cast<std::uint16_t>(random() % 3 == 0),
+                             .count = static_cast<std::uint32_t>(random() % 8),
+                             .prefix_count = static_cast<std::uint32_t>(random() % 2)},
+                  .body = body,
+                  .owner = nullptr};
     const auto attempt = [&](auto decode) {
       try {
-        static_cast<void>(decode(made));
+        static_cast<void>(decode(message));
       } catch (const wire::BadBody& bad) {
         EXPECT_FALSE(bad.text.empty());
       }
@@ -217,19 +215,9 @@ TEST(GatewayRequests, RandomBodiesAreDecodedOrRefused) {
     attempt([&](const Frame& f) { return decode_transfers(f, limits, round % 2 == 0); });
     attempt([](const Frame& f) { return decode_register(f); });
     attempt([](const Frame& f) { return decode_unregister(f); });
-    attempt([&](const Frame& f) { return decode_lengths(f, limits); });
-    attempt([](const Frame& f) { return decode_offsets(f); });
+    attempt([](const Frame& f) { return decode_report(f); });
     attempt([](const Frame& f) { return decode_keys(f); });
   }
-}
-
-TEST(GatewayCounters, EachHasANameOfItsOwn) {
-  std::vector<std::string_view> names;
-  for (std::size_t i = 0; i < kCounters; ++i)
-    names.push_back(name_of(static_cast<Counter>(i)));
-  std::ranges::sort(names);
-  EXPECT_FALSE(names.front().empty());
-  EXPECT_EQ(std::ranges::adjacent_find(names), names.end());
 }
 
 }  // namespace

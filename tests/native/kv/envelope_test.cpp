@@ -22,7 +22,7 @@ Envelope sample() {
   envelope.namespace_id = 0x01020304;
   envelope.payload_length = 1000;
   envelope.total_length = 1000;
-  envelope.payload_crc = 0xCAFEBABE;
+  envelope.value_crc = 0xCAFEBABE;
   return envelope;
 }
 
@@ -32,7 +32,7 @@ Expected expected_of(const Envelope& envelope) {
           .value_size = static_cast<std::uint32_t>(envelope.payload_length + kEnvelopeBytes)};
 }
 
-TEST(KvEnvelope, FollowsTheSharedVectors) {
+TEST(KvEnvelope, MatchesVectors) {
   init_crypto();
   const auto vectors = test::read_vectors("envelope.json");
   ASSERT_FALSE(vectors["values"].empty());
@@ -46,30 +46,30 @@ TEST(KvEnvelope, FollowsTheSharedVectors) {
     ASSERT_TRUE(split && split->count() == row["segments"].size());
     for (std::uint16_t i = 0; i < split->count(); ++i) {
       const auto& segment = row["segments"][i];
-      const Envelope envelope{
-          .key = key,
-          .namespace_id = namespace_id(name),
-          .segment_index = i,
-          .segment_count = split->count(),
-          .payload_length = split->length(i),
-          .total_length = total,
-          .payload_crc = crc32c(std::span(value).first(split->offset(i) + split->length(i)))};
+      const Envelope envelope{.key = key,
+                              .namespace_id = namespace_id(name),
+                              .segment_index = i,
+                              .segment_count = split->count(),
+                              .payload_length = split->length(i),
+                              .total_length = total,
+                              .value_crc = crc32c(value)};
       EXPECT_EQ(encode(envelope), array_from_hex<EnvelopeBytes>(segment["envelope"]));
-      const CardKey card_key = i == 0 ? keys.value_key(key) : keys.segment_key(key, i, split->count(), total);
+      const CardKey card_key =
+          i == 0 ? keys.value_key(key) : keys.segment_key(key, i, split->count(), total, envelope.value_crc);
       EXPECT_EQ(card_key, array_from_hex<CardKey>(segment["card_key"]));
     }
   }
 }
 
-TEST(KvEnvelope, WhatIsEncodedIsDecoded) {
+TEST(KvEnvelope, RoundTrips) {
   const Envelope envelope = sample();
-  Envelope back;
-  ASSERT_EQ(decode(encode(envelope), back), Mismatch::none);
-  EXPECT_EQ(back, envelope);
-  EXPECT_EQ(verify_first(back, expected_of(envelope)), Mismatch::none);
+  Envelope decoded;
+  ASSERT_EQ(decode(encode(envelope), decoded), Mismatch::none);
+  EXPECT_EQ(decoded, envelope);
+  EXPECT_EQ(verify_first(decoded, expected_of(envelope)), Mismatch::none);
 }
 
-TEST(KvEnvelope, EveryDamagedBitIsFound) {
+TEST(KvEnvelope, DetectsEveryBitFlip) {
   const EnvelopeBytes good = encode(sample());
   for (std::size_t bit = 0; bit < 8 * good.size(); ++bit) {
     EnvelopeBytes bad = good;
@@ -80,29 +80,28 @@ TEST(KvEnvelope, EveryDamagedBitIsFound) {
   }
 }
 
-// An envelope that was written whole, by another version or for something else.
-EnvelopeBytes with_right_crc(EnvelopeBytes bytes) {
+EnvelopeBytes with_valid_crc(EnvelopeBytes bytes) {
   store_le(bytes.data() + 60, crc32c(std::span(bytes).first<60>()));
   return bytes;
 }
 
-TEST(KvEnvelope, UnknownVersionsFlagsAndReservedFieldsAreRefused) {
-  for (const std::size_t at : {4U, 5U, 10U, 11U}) {
+TEST(KvEnvelope, RejectsUnknownVersionFlagsAndReservedFields) {
+  for (const std::size_t offset : {4U, 5U, 10U, 11U}) {
     EnvelopeBytes bytes = encode(sample());
-    bytes[at] ^= std::byte{0x10};
+    bytes[offset] ^= std::byte{0x10};
     Envelope decoded;
-    EXPECT_EQ(decode(with_right_crc(bytes), decoded), Mismatch::version) << "byte " << at;
+    EXPECT_EQ(decode(with_valid_crc(bytes), decoded), Mismatch::version) << "byte " << offset;
   }
 }
 
-TEST(KvEnvelope, EachFieldThatContradictsTheRequestHasItsReason) {
+TEST(KvEnvelope, ReportsTheMismatchedField) {
   const Expected expected = expected_of(sample());
   const auto verify = [&](auto change) {
     Envelope envelope = sample();
     change(envelope);
     return verify_first(envelope, expected);
   };
-  EXPECT_EQ(verify([](Envelope& e) { e.namespace_id = 9; }), Mismatch::wrong_space);
+  EXPECT_EQ(verify([](Envelope& e) { e.namespace_id = 9; }), Mismatch::wrong_namespace);
   EXPECT_EQ(verify([](Envelope& e) { e.key[31] = {}; }), Mismatch::wrong_key);
   EXPECT_EQ(verify([](Envelope& e) { e.payload_length = 999; }), Mismatch::wrong_length);
   EXPECT_EQ(verify([](Envelope& e) { e.total_length = 999; }), Mismatch::wrong_length);
@@ -113,7 +112,7 @@ TEST(KvEnvelope, EachFieldThatContradictsTheRequestHasItsReason) {
   EXPECT_EQ(verify([](Envelope& e) { e.segment_count = 65535; }), Mismatch::wrong_segment);
 }
 
-TEST(KvEnvelope, AFurtherSegmentMustBelongToTheFirst) {
+TEST(KvEnvelope, LaterSegmentsMustMatchSegmentZero) {
   Envelope first = sample();
   first.segment_count = 3;
   first.total_length = 3 * 4096 - 5;
@@ -135,9 +134,10 @@ TEST(KvEnvelope, AFurtherSegmentMustBelongToTheFirst) {
             Mismatch::wrong_length);
 }
 
-TEST(KvSegments, CutsFollowTheSharedVectors) {
+TEST(KvSegments, SplitsMatchVectors) {
   const auto vectors = test::read_vectors("envelope.json");
-  for (const auto& row : vectors["cuts"]) {
+  ASSERT_FALSE(vectors["splits"].empty());
+  for (const auto& row : vectors["splits"]) {
     const auto split =
         split_for(row["total"].get<std::uint32_t>(), row["max_value_bytes"].get<std::uint32_t>());
     ASSERT_TRUE(split && split->count() == row["segments"].size());
@@ -148,31 +148,31 @@ TEST(KvSegments, CutsFollowTheSharedVectors) {
   }
 }
 
-TEST(KvSegments, CoverTheValueExactlyForRandomSizes) {
+TEST(KvSegments, RandomSplitsCoverTheValueExactly) {
   std::mt19937 random(7);
   for (int round = 0; round < 5000; ++round) {
     const auto total = std::uniform_int_distribution<std::uint32_t>(1, 64U << 20U)(random);
-    const auto room = std::uniform_int_distribution<std::uint32_t>(4096 + 64, 8U << 20U)(random);
-    const auto split = split_for(total, room);
+    const auto card_limit = std::uniform_int_distribution<std::uint32_t>(4096 + 64, 8U << 20U)(random);
+    const auto split = split_for(total, card_limit);
     if (!split) {
-      EXPECT_GT(total / ((room - 64) / 4096 * 4096) + 1, kMaxSegments);
+      EXPECT_GT(total / ((card_limit - 64) / 4096 * 4096) + 1, kMaxSegments);
       continue;
     }
     std::size_t end = 0;
     for (std::uint16_t i = 0; i < split->count(); ++i) {
       ASSERT_EQ(split->offset(i), end);
       ASSERT_GT(split->length(i), 0U);
-      ASSERT_LE(split->length(i) + kEnvelopeBytes, room);
+      ASSERT_LE(split->length(i) + kEnvelopeBytes, card_limit);
       end += split->length(i);
     }
     ASSERT_EQ(end, total);
-    ASSERT_TRUE(split->sound());
+    ASSERT_TRUE(split->valid());
   }
 }
 
-TEST(KvSegments, CardsThatTakeNothingGetNothing) {
-  for (const std::uint32_t room : {0U, 63U, 64U})
-    EXPECT_FALSE(split_for(1, room).has_value());
+TEST(KvSegments, NoSplitIfTheCardLimitIsTooSmall) {
+  for (const std::uint32_t card_limit : {0U, 63U, 64U})
+    EXPECT_FALSE(split_for(1, card_limit).has_value());
   EXPECT_FALSE(split_for(5000, 4000).has_value());
   EXPECT_FALSE(split_for(4096U * (kMaxSegments + 1U), 4096 + 64).has_value());
 }

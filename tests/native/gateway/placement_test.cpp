@@ -1,0 +1,390 @@
+// Requests across four cards: finding blocks, placing them and copying prefixes.
+#include <gtest/gtest.h>
+
+#include <bit>
+
+#include "gateway/fixtures.hpp"
+
+namespace akv::gateway::test {
+namespace {
+
+class GatewayPlacement : public GatewayTransfer {
+ protected:
+  static constexpr std::uint32_t kBlockBytes = 100;
+
+  explicit GatewayPlacement(Limits limits = test_limits()) : GatewayTransfer(limits) {
+    harness.route(kAllCards);
+  }
+
+  void store(const Keys& keys, const Keys& prefix = {}, std::uint32_t length = kBlockBytes) {
+    const auto reply = client.call(inline_put(keys, length, 1, prefix));
+    for (std::size_t i = 0; i < keys.size(); ++i)
+      ASSERT_EQ(reply->entry(i), EntryStatus::ok);
+  }
+  // Stores the keys while only one card is connected. Their hints point to that card afterwards.
+  void store_on(Slot slot, const Keys& keys, std::uint32_t length = kBlockBytes) {
+    for (ScriptedQueue& card : harness.cards.queues)
+      card.is_ready = &card == &queue(slot);
+    store(keys, {}, length);
+    for (ScriptedQueue& card : harness.cards.queues)
+      card.is_ready = true;
+  }
+  bool reads_back(const Keys& keys, std::uint32_t length = kBlockBytes) {
+    return client.call(inline_get(keys, length, 1))->values() == values_of(keys, length);
+  }
+  EntryStatus remove(unsigned key) { return client.call(keys_frame(Opcode::remove, {key}, 1))->entry(0); }
+  // Returns the cards that have all of the keys.
+  SlotMask holders(const Keys& keys) {
+    SlotMask mask = 0;
+    for (Slot slot = 0; slot < ScriptedCards::kCount; ++slot) {
+      const auto stored = [&](unsigned key) {
+        return queue(slot).values.contains(deriver_.value_key(engine_key(key)));
+      };
+      if (std::ranges::all_of(keys, stored)) mask |= mask_of(slot);
+    }
+    return mask;
+  }
+  // Makes the keys look as if another gateway had stored them.
+  void clear_hints(const Keys& keys) {
+    for (const unsigned key : keys)
+      harness.shared.hints.remember(placement_hash(deriver_.value_key({}), engine_key(key)), kSlots);
+  }
+  void wait_for_copies() {
+    ASSERT_TRUE(harness.run_until([this] { return harness.shared.prefix_copies.load() == 0; }));
+  }
+
+  const Keys dialog = key_range(0, 10);
+
+ private:
+  static kv::EngineKey engine_key(unsigned number) {
+    kv::EngineKey key;
+    std::ranges::copy(key_of(number), key.begin());
+    return key;
+  }
+
+  kv::KeyDeriver deriver_{"default", {}, kNumDbs};
+};
+
+TEST_F(GatewayPlacement, GrowingDialogsStayOnOneCard) {
+  SlotMask used = 0;
+  for (unsigned first = 0; first < 300; first += 10) {
+    for (unsigned length = 0; length < 10; length += 2) {
+      clear_hints(key_range(first, length));
+      store(key_range(first + length, 2), key_range(first, length));
+    }
+    EXPECT_EQ(std::popcount(holders(key_range(first, 10))), 1);
+    used |= holders({first});
+  }
+  EXPECT_EQ(used, 0b1111U);
+  EXPECT_EQ(commands(card::IoOp::store), 300);
+}
+
+TEST_F(GatewayPlacement, NewDialogsFollowCardCapacity) {
+  for (ScriptedQueue& card : harness.cards.queues)
+    card.capacity = 100;
+  queue(2).capacity = 700;
+  for (unsigned key = 0; key < 300; ++key)
+    store({key});
+  EXPECT_NEAR(queue(2).submitted[card::IoOp::store], 210, 30);
+}
+
+TEST_F(GatewayPlacement, FindsSplitDialogWithoutHints) {
+  store_on(3, key_range(0, 4));
+  store_on(1, key_range(4, 6));
+  clear_hints(dialog);
+  EXPECT_EQ(match_prefix(key_range(0, 20)), 10U);
+  clear_hints(dialog);
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(commands(card::IoOp::retrieve), 10);
+}
+
+TEST_F(GatewayPlacement, StaleHintsAreCorrected) {
+  store_on(0, dialog);
+  harness.route({"C3", "C2", "C1", "C0"});
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(harness.counter(Counter::gets), 10U);
+  EXPECT_EQ(harness.counter(Counter::misses), 0U);
+  harness.route(kAllCards);
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  const int before = commands(card::IoOp::exist);
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(commands(card::IoOp::exist), before);
+}
+
+TEST_F(GatewayPlacement, GetFallsBackAfterCardError) {
+  store_on(2, {1});
+  store_on(0, {1});
+  queue(0).hold = true;
+  client.send(inline_get({1}, kBlockBytes, 1));
+  wait_held(1);
+  queue(0).fail(0, card::IoStatus::error);
+  EXPECT_EQ(client.reply()->values(), values_of({1}, kBlockBytes));
+}
+
+TEST_F(GatewayPlacement, GetDeletesCorruptCopyAndFallsBack) {
+  store_on(2, {1});
+  store_on(0, {1});
+  queue(0).values.begin()->second.back() ^= std::byte{1};
+  EXPECT_TRUE(reads_back({1}));
+  EXPECT_EQ(holders({1}), mask_of(2));
+}
+
+TEST_F(GatewayPlacement, GetDoesNotRetryIntoALateBuffer) {
+  store_on(2, {1});
+  store_on(0, {1});
+  queue(0).hold = true;
+  client.send(request(Opcode::get, 1, 0, kBlockBytes));
+  wait_held(1);
+  queue(0).time_out(0);
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::late);
+  EXPECT_EQ(commands(card::IoOp::retrieve), 1);
+}
+
+TEST_F(GatewayPlacement, DeadlineKeepsHitsAndReleaseWaitsForEveryCard) {
+  Entries entries;
+  for (Slot slot = 0; slot < 3; ++slot) {
+    store_on(slot, {slot});
+    entries.add(key_of(slot), allocate(kBlockBytes), kBlockBytes);
+  }
+  queue(1).hold = queue(2).hold = true;
+  const auto reply = client.call(with_timeout(frame(Opcode::get, entries.body, 3, 7), 20ms));
+  EXPECT_EQ(reply->entry(0), EntryStatus::ok);
+  EXPECT_EQ(reply->entry(1), EntryStatus::late);
+  EXPECT_EQ(reply->entry(2), EntryStatus::late);
+  queue(1).resume();
+  expect_no_reply();
+  queue(2).resume();
+  expect_released(7);
+}
+
+TEST_F(GatewayPlacement, FullHitDoesNotWaitForHungCard) {
+  store_on(2, dialog);
+  clear_hints(dialog);
+  queue(0).hold = true;
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  EXPECT_EQ(harness.counter(Counter::lookup_timeouts), 0U);
+}
+
+TEST_F(GatewayPlacement, DeadlineBelowLookupTimeoutLeavesTimeForOtherCards) {
+  store_on(2, dialog);
+  store_on(0, dialog);
+  queue(0).hold = true;
+  const auto reply = client.call(with_timeout(keys_frame(Opcode::exists, dialog, 1, wire::kPrefixOnly), 3s));
+  EXPECT_EQ(reply->number<std::uint32_t>(0), 10U);
+}
+
+TEST_F(GatewayPlacement, AbandonedLookupsHoldNoCredits) {
+  store_on(2, dialog);
+  queue(0).hold = true;
+  for (unsigned id = 0; id < 2 * Limits{}.card_commands; ++id) {
+    client.send(keys_frame(Opcode::exists, {99}, id));
+    ASSERT_EQ(client.call(cancel_frame(id))->status(), FrameStatus::ok);
+  }
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  queue(0).resume();
+  harness.run_loop();
+  EXPECT_EQ(queue(0).submitted[card::IoOp::exist], static_cast<int>(Limits{}.card_commands));
+}
+
+TEST_F(GatewayPlacement, PipelinedPutsFollowTheirPredecessor) {
+  std::vector<Bytes> puts;
+  for (const unsigned key : dialog)
+    puts.push_back(inline_put({key}, kBlockBytes, key, key_range(0, key)));
+  client.send(pipeline(puts));
+  for (std::size_t i = 0; i < puts.size(); ++i)
+    EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
+  EXPECT_NE(holders(dialog), 0U);
+  EXPECT_EQ(commands(card::IoOp::exist), 4) << "only the first PUT probes the cards";
+}
+
+TEST_F(GatewayPlacement, PutFollowsPredecessorThatIsBeingWritten) {
+  for (ScriptedQueue& card : harness.cards.queues)
+    card.hold_op = card::IoOp::store;
+  for (const unsigned key : dialog)
+    client.send(inline_put({key}, kBlockBytes, key, key_range(0, key)));
+  for (ScriptedQueue& card : harness.cards.queues)
+    card.resume();
+  EXPECT_NE(holders(dialog), 0U);
+}
+
+TEST_F(GatewayPlacement, PipelinedPutsSurviveACancelledPredecessor) {
+  for (const unsigned cancelled : {0U, 1U}) {
+    const unsigned first = 100 * cancelled;
+    std::vector<Bytes> frames;
+    for (unsigned id = 0; id < 6; ++id)
+      frames.push_back(inline_put({first + id}, kBlockBytes, id, key_range(first, id)));
+    frames.push_back(cancel_frame(cancelled));
+    client.send(pipeline(frames));
+    for (int i = 0; i < 6; ++i) {
+      const auto reply = client.reply();
+      EXPECT_EQ(reply->entry(0),
+                reply->header.request_id == cancelled ? EntryStatus::not_stored : EntryStatus::ok);
+    }
+    EXPECT_EQ(holders({first + cancelled}), 0U);
+    EXPECT_NE(holders(key_range(first + 2, 4)), 0U);
+  }
+}
+
+TEST_F(GatewayPlacement, DisconnectCancelsPipelinedPuts) {
+  queue(0).hold = true;
+  for (const unsigned key : dialog)
+    client.send(inline_put({key}, kBlockBytes, key, key_range(0, key)));
+  client.disconnect();
+  EXPECT_TRUE(harness.run_until([this] { return harness.counter(Counter::lost_cancelled) == 10; }));
+  EXPECT_EQ(commands(card::IoOp::store), 0);
+}
+
+TEST_F(GatewayPlacement, DeleteFailsWhileACardIsUnavailable) {
+  store_on(0, {1});
+  store_on(2, {1});
+  queue(2).is_ready = false;
+  EXPECT_EQ(remove(1), EntryStatus::not_stored);
+  EXPECT_EQ(holders({1}), mask_of(2));
+  queue(2).is_ready = queue(2).hold = true;
+  EXPECT_EQ(client.call(with_timeout(keys_frame(Opcode::remove, {1}, 1), 20ms))->entry(0),
+            EntryStatus::not_stored);
+  queue(2).resume();
+  EXPECT_EQ(remove(1), EntryStatus::ok);
+  EXPECT_EQ(holders({1}), 0U);
+}
+
+TEST_F(GatewayPlacement, PopularPrefixSpreadsToEveryCard) {
+  store(dialog);
+  for (unsigned key = 100; key < 200; ++key) {
+    store({key}, dialog);
+    wait_for_copies();
+    EXPECT_NE(holders(dialog) & holders({key}), 0U);
+  }
+  EXPECT_EQ(holders(dialog), 0b1111U);
+  EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 30U);
+}
+
+TEST_F(GatewayPlacement, CopiesBlocksOfDifferentSizes) {
+  queue(1).max_value = 4096 + 64;
+  store_on(0, {0}, 10);
+  store_on(2, {1}, 20'000);
+  store_on(1, {2});
+  store({3}, {0, 1, 2});
+  wait_for_copies();
+  harness.route({"C1"});
+  EXPECT_TRUE(reads_back({0}, 10));
+  EXPECT_TRUE(reads_back({1}, 20'000));
+  EXPECT_TRUE(reads_back({2, 3}));
+}
+
+// Cards 0 and 2 have the dialog. Its hints point to card 0, which hangs.
+class GatewayHungCard : public GatewayPlacement {
+ protected:
+  GatewayHungCard() : GatewayPlacement(short_lookup_timeout()) {}
+  static Limits short_lookup_timeout() {
+    Limits limits = test_limits();
+    limits.lookup_timeout = 4ms;
+    return limits;
+  }
+  void SetUp() override {
+    GatewayPlacement::SetUp();
+    store_on(2, dialog);
+    store_on(0, dialog);
+    queue(0).hold = true;
+  }
+};
+
+TEST_F(GatewayHungCard, LookupWaitsOnceAndRedirectsTheGet) {
+  EXPECT_EQ(match_prefix(key_range(0, 20)), 10U);
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(harness.counter(Counter::lookup_timeouts), 1U);
+  EXPECT_EQ(harness.counter(Counter::exists_unanswered), 1U);
+}
+
+TEST_F(GatewayHungCard, GetWithoutHintsReadsFromHealthyCards) {
+  clear_hints(dialog);
+  EXPECT_EQ(client.call(inline_get(key_range(0, 11), kBlockBytes, 1))->values(),
+            values_of(dialog, kBlockBytes));
+  EXPECT_EQ(harness.counter(Counter::miss_timeout), 1U);
+}
+
+TEST_F(GatewayHungCard, PutsAvoidIt) {
+  for (unsigned key = 100; key < 120; ++key) {
+    store({key});
+    store({key + 100}, dialog);
+  }
+  EXPECT_EQ(queue(0).submitted[card::IoOp::store], 10);
+}
+
+// Keys 0 to 2 form a dialog. The copy of key 0 from card 0 to card 1 is waiting for its Retrieve.
+class GatewayPrefixCopy : public GatewayPlacement {
+ protected:
+  void SetUp() override {
+    GatewayPlacement::SetUp();
+    store_on(0, {0});
+    store_on(1, {1});
+    queue(0).hold_op = card::IoOp::retrieve;
+    store({2}, {0, 1});
+    wait_held(1);
+  }
+  void advance_to_store() {
+    queue(1).hold_op = card::IoOp::store;
+    queue(0).resume();
+    wait_held(1, 1);
+  }
+  void expect_failure_and_repair() {
+    wait_for_copies();
+    EXPECT_EQ(harness.counter(Counter::prefix_copies_failed), 1U);
+    queue(0).drain();
+    queue(1).drain();
+    EXPECT_EQ(holders({0, 1, 2}), 0U);
+    EXPECT_TRUE(reads_back({0, 1, 2}));
+    store({3}, {0, 1, 2});
+    wait_for_copies();
+    EXPECT_EQ(holders({0, 1, 2, 3}), mask_of(1));
+  }
+};
+
+TEST_F(GatewayPrefixCopy, NextPutRepairsTimedOutRead) {
+  queue(0).time_out(0);
+  expect_failure_and_repair();
+}
+
+TEST_F(GatewayPrefixCopy, NextPutRepairsFailedWrite) {
+  advance_to_store();
+  queue(1).fail(0, card::IoStatus::no_space);
+  expect_failure_and_repair();
+}
+
+TEST_F(GatewayPrefixCopy, DuplicateJobIsDropped) {
+  store({3}, {0, 1, 2});
+  EXPECT_EQ(harness.shared.prefix_copies.load(), 1U);
+}
+
+TEST_F(GatewayPrefixCopy, CorruptBlockIsNotCopied) {
+  queue(0).values.begin()->second.back() ^= std::byte{1};
+  queue(0).resume();
+  wait_for_copies();
+  EXPECT_FALSE(contains(holders({0}), 1));
+}
+
+TEST_F(GatewayPrefixCopy, BlockDeletedDuringTheReadIsNotCopied) {
+  const auto before = queue(0).values;
+  client.send(keys_frame(Opcode::remove, {0}, 1));
+  wait_held(2);
+  queue(0).complete(1);
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
+  // Complete the Retrieve with the value from before the DELETE.
+  const auto after = std::exchange(queue(0).values, before);
+  queue(0).resume();
+  queue(0).values = after;
+  wait_for_copies();
+  EXPECT_EQ(holders({0}), 0U);
+  EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 0U);
+}
+
+TEST_F(GatewayPrefixCopy, BlockDeletedDuringTheWriteIsRemoved) {
+  advance_to_store();
+  EXPECT_EQ(remove(0), EntryStatus::ok);
+  queue(1).resume();
+  wait_for_copies();
+  EXPECT_EQ(holders({0}), 0U);
+}
+
+}  // namespace
+}  // namespace akv::gateway::test
