@@ -22,8 +22,9 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .dispatcher = *this,
                          .limits = shared.limits,
                          .counters = counters_,
-                         .hints = shared.hints},
-      copier_(operation_context_, shared.generations, *shared.inline_memory, shared.prefix_copies),
+                         .hints = shared.hints,
+                         .generations = shared.generations},
+      copier_(operation_context_, *shared.inline_memory, shared.prefix_copies),
       router_(operation_context_, copier_),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
   reactor_.export_busy_time(counters_.cell(Counter::busy_ns));

@@ -37,6 +37,8 @@ class Generations {
 
   // SipHash with a random key, so that clients cannot craft collisions.
   [[nodiscard]] std::uint64_t hash(const kv::EngineKey& key) const noexcept;
+  // Selects a second counter for the key, which DELETE requests advance and PUTs do not.
+  [[nodiscard]] std::uint64_t deletion_hash(const kv::EngineKey& key) const noexcept { return ~hash(key); }
 
   // Returns nullopt while a write is in progress.
   [[nodiscard]] std::optional<std::uint64_t> current(std::uint64_t key_hash) const noexcept {

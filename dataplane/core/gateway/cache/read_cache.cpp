@@ -8,7 +8,7 @@ namespace {
 
 using arena::kPageBytes;
 
-constexpr std::uint64_t kMinBlocks = 8;  // a block may fill at capacity an eighth of the cache
+constexpr std::uint64_t kMinBlocks = 8;  // a block may fill at most an eighth of the cache
 constexpr int kMaxEvictions = 256;       // per insertion, to bound its latency
 constexpr std::size_t kMinBuckets = 64;
 

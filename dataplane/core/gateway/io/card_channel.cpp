@@ -93,8 +93,9 @@ Outcome complete(Command& command, const card::IoResult& result, CachedReads& re
   return outcome;
 }
 
+// Every command of a DELETE counts as a write, because the cache may hold a value that the card has evicted.
 bool is_write(const Command& command) noexcept {
-  return command.op == card::IoOp::store || command.op == card::IoOp::remove;
+  return command.op == card::IoOp::store || command.target.batch->op == Op::remove;
 }
 
 bool uses_buffer(const Command& command) noexcept {
@@ -149,6 +150,12 @@ void CardChannel::submit(std::shared_ptr<Batch> batch) {
 
 void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   batch->cancelled = true;
+  // A restarted client may reuse the memory before the card reads it. Those bytes must fail verification.
+  if (batch->op == Op::put) {
+    for (const auto& command : pool_) {
+      if (command->target.batch == batch) seal_put(*command);
+    }
+  }
   fail_unresolved(batch, reason);
   completions_.check_done(*batch);
   poll_.request();
@@ -198,7 +205,7 @@ std::size_t CardChannel::serve_next(card::IoQueue& queue) {
   if (work->segment == 0 && try_without_card(target)) {
     const Entry& entry = target.entry();
     const std::size_t copied = entry.outcome == Outcome::ok ? entry.value_length : 0;
-    // A follower pays in advance, because its copy happens outside the schedule.
+    // Charge a singleflight follower now, because its later copy bypasses the scheduler.
     const std::size_t bytes =
         entry.resolved() ? copied : std::min<std::size_t>(entry.buffer.size(), queue.max_value_bytes());
     scheduler_.charge(static_cast<std::int64_t>(kCachedCost + bytes));

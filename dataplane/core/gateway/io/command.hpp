@@ -67,7 +67,7 @@ class Command : public card::IoRequest {
 // return the entry's outcome, or Outcome::pending to continue. `max_value_bytes` is the card's limit.
 
 [[nodiscard]] Outcome prepare_put(Command& command, std::uint32_t max_value_bytes);
-// Writes the envelope of an unsegmented value just before its data is sent.
+// Writes the envelope just before the data is sent, unless the command already has one.
 void seal_put(Command& command);
 [[nodiscard]] Outcome complete_put(Command& command, Outcome result);
 

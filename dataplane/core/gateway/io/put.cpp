@@ -64,7 +64,7 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
 // Deferring the checksum to this point overlaps it with the round trip for the card's R2T.
 void seal_put(Command& command) {
   const BatchEntry& entry = command.entry();
-  if (entry.segments != nullptr) return;
+  if (command.envelope != kv::EnvelopeBytes{}) return;
   const kv::Envelope envelope =
       first_envelope(command, kv::Split(static_cast<std::uint32_t>(entry.buffer.size()), 1));
   if (!entry.memory_lost()) command.envelope = kv::encode(envelope);

@@ -54,7 +54,9 @@ std::vector<Lookup::Query> Lookup::next_round() {
 }
 
 std::vector<Lookup::Query> Lookup::queries(SlotMask cards, std::size_t window) {
-  const std::size_t end = std::min(keys_.size(), position_ + (goal_ == Goal::prefix ? window : kMaxWindow));
+  // Other goals need every key anyway, so only their first probe is narrow: it finds the card to scan.
+  if (goal_ != Goal::prefix && window > 1) window = kMaxWindow;
+  const std::size_t end = std::min(keys_.size(), position_ + window);
   std::vector<Query> round;
   round.reserve(end - position_);
   unlocated_ = 0;

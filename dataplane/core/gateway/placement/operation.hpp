@@ -46,6 +46,7 @@ struct OperationContext {
   const Limits& limits;
   Counters& counters;
   LocationHints& hints;
+  Generations& generations;
 };
 
 // Its outstanding batches keep an operation alive, so its steps may capture `this`. Not thread-safe.

@@ -41,11 +41,15 @@ class PrefixCopier::CopyOperation final : public Operation {
   struct Block {
     std::uint32_t index;
     std::optional<std::uint64_t> generation;  // before the read
+    std::optional<std::uint64_t> deletions;   // likewise, counting only DELETE requests
     std::span<std::byte> value;               // empty until it is read
   };
 
   [[nodiscard]] std::optional<std::uint64_t> generation_of(std::uint32_t index) const {
-    return copier_.generations_.current(copier_.generations_.hash(job_.keys[index]));
+    return context().generations.current(context().generations.hash(job_.keys[index]));
+  }
+  [[nodiscard]] std::optional<std::uint64_t> deletions_of(std::uint32_t index) const {
+    return context().generations.current(context().generations.deletion_hash(job_.keys[index]));
   }
 
   void read_chunk() {
@@ -63,7 +67,7 @@ class PrefixCopier::CopyOperation final : public Operation {
     for (std::uint32_t i = 0; i < count; ++i) {
       const std::uint32_t index = missing_.front();
       missing_.pop_front();
-      chunk_.push_back({index, generation_of(index), {}});
+      chunk_.push_back({index, generation_of(index), deletions_of(index), {}});
       batch_for(job_.sources[index], Op::get).add(job_.keys[index], i).buffer =
           buffer_->bytes().subspan(i * block_bytes_, block_bytes_);
     }
@@ -90,7 +94,16 @@ class PrefixCopier::CopyOperation final : public Operation {
       if (block.value.empty() || !unchanged) continue;
       batch_for(job_.target, Op::put).add(job_.keys[block.index], block.index).buffer = block.value;
     }
-    run_round([this](Slot, const Batch& batch) { record_writes(batch); }, [this] { read_chunk(); });
+    run_round([this](Slot, const Batch& batch) { record_writes(batch); }, [this] { remove_deleted(); });
+  }
+
+  // A concurrent DELETE may have checked the target before the copy arrived there.
+  void remove_deleted() {
+    for (const Block& block : chunk_) {
+      const bool deleted = !block.deletions || block.deletions != deletions_of(block.index);
+      if (deleted) batch_for(job_.target, Op::remove).add(job_.keys[block.index], block.index);
+    }
+    run_round([](Slot, const Batch&) {}, [this] { read_chunk(); });
   }
 
   void record_writes(const Batch& batch) {
@@ -114,9 +127,9 @@ class PrefixCopier::CopyOperation final : public Operation {
   bool failed_{false};
 };
 
-PrefixCopier::PrefixCopier(const OperationContext& context, const Generations& generations,
-                           arena::Budget& memory, std::atomic<std::uint64_t>& pending)
-    : context_(context), generations_(generations), memory_(memory), pending_(pending) {}
+PrefixCopier::PrefixCopier(const OperationContext& context, arena::Budget& memory,
+                           std::atomic<std::uint64_t>& pending)
+    : context_(context), memory_(memory), pending_(pending) {}
 
 void PrefixCopier::add(CopyJob job) {
   const auto same = [&job](const CopyJob& other) {

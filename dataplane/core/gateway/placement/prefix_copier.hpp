@@ -26,9 +26,8 @@ struct CopyJob {
 // still found, and its next PUT queues the copy again. One per worker.
 class PrefixCopier {
  public:
-  // `memory` pays for the bounce buffers. `pending` counts the queued and running jobs of all workers.
-  PrefixCopier(const OperationContext& context, const Generations& generations, arena::Budget& memory,
-               std::atomic<std::uint64_t>& pending);
+  // Bounce buffers are charged to `memory`. `pending` counts the queued and running jobs of all workers.
+  PrefixCopier(const OperationContext& context, arena::Budget& memory, std::atomic<std::uint64_t>& pending);
 
   // Drops the job if it is a duplicate or the queue is full.
   void add(CopyJob job);
@@ -40,7 +39,6 @@ class PrefixCopier {
   void job_finished();
 
   const OperationContext& context_;
-  const Generations& generations_;
   arena::Budget& memory_;
   std::atomic<std::uint64_t>& pending_;
   std::deque<CopyJob> jobs_;  // the first one is running

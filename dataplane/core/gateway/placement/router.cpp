@@ -205,6 +205,8 @@ class DeleteOperation final : public RequestOperation {
     const bool all_usable = (cards().routing->planned & ~cards().mask) == 0;
     for (std::uint32_t i = 0; i < entries().size(); ++i) {
       entries()[i].outcome = all_usable ? Outcome::ok : Outcome::no_card;
+      deletion_hashes_.push_back(context().generations.deletion_hash(entries()[i].key));
+      context().generations.begin_write(deletion_hashes_.back());
       for (Slot slot = 0; slot < kSlots; ++slot) {
         if (contains(cards().mask, slot)) send_to(slot, i);
       }
@@ -216,6 +218,14 @@ class DeleteOperation final : public RequestOperation {
     };
     run_round(record_failures, [this] { finish(); });
   }
+
+  void on_finished(std::optional<Outcome> abort_reason) override {
+    for (const std::uint64_t hash : deletion_hashes_)
+      context().generations.end_write(hash);
+    RequestOperation::on_finished(abort_reason);
+  }
+
+  std::vector<std::uint64_t> deletion_hashes_;  // marked as being written, for prefix copies to see
 };
 
 }  // namespace
