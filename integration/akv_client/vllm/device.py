@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -17,6 +18,16 @@ logger = init_logger("vllm.akv")
 
 # Pages are copied as opaque words, whatever their dtype. The widest type is the fastest.
 _WORD = torch.complex128
+
+
+def init_copy_thread() -> None:
+    """Keep the calling thread's CPU copies from starting OpenMP workers that would compete with the model's.
+
+    `torch.set_num_threads` would also change the setting for other threads.
+    """
+    torch.get_num_threads()  # PyTorch applies its own setting on a thread's first call.
+    if set_num_threads := getattr(ctypes.CDLL(None), "omp_set_num_threads", None):
+        set_num_threads(1)
 
 
 def _view_pages(name: str, cache: torch.Tensor, page_bytes: int) -> torch.Tensor:
@@ -37,6 +48,9 @@ class PagedCache:
     Attributes:
         block_bytes: Size of one block in host memory.
         layout: Description of the layers and of the order of bytes in their pages.
+
+    Raises:
+        UnsupportedLayoutError: A layer's pages overlap or are not aligned to 16 bytes.
     """
 
     def __init__(self, kv_config: KVCacheConfig, kv_caches: dict[str, torch.Tensor]) -> None:

@@ -42,6 +42,7 @@ def layer_specs(group: Any) -> dict[str, KVCacheSpec]:
 def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     """Raise `UnsupportedLayoutError` unless the KV cache is one group of full-attention or MLA layers."""
     use_tier = "use OffloadingConnector with AkvTier instead"
+    prefix_lm = "PrefixLM" in str(config.scheduler_config.scheduler_cls)
     for group in kv_config.kv_cache_groups:
         specs = layer_specs(group).values()
         kinds = {type(spec).__name__ for spec in specs}
@@ -49,7 +50,7 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
             kinds.add(manager.__name__)
         if unsupported := kinds - _SUPPORTED_KINDS:
             raise UnsupportedLayoutError(", ".join(sorted(unsupported)), use_tier)
-        if any(getattr(spec, "non_causal", False) for spec in specs):
+        if prefix_lm or any(getattr(spec, "non_causal", False) for spec in specs):
             raise UnsupportedLayoutError("non-causal attention", "run this model without a connector")
     if len(kv_config.kv_cache_groups) != 1:
         raise UnsupportedLayoutError(f"{len(kv_config.kv_cache_groups)} KV cache groups", use_tier)

@@ -17,7 +17,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from akv_client.connector.keys import Shard, fingerprint
 from akv_client.connector.staging import StagingPool
 from akv_client.connector.store import BlockStore
-from akv_client.vllm.device import PagedCache
+from akv_client.vllm.device import PagedCache, init_copy_thread
 from akv_client.vllm.identity import describe_platform
 from akv_client.vllm.messages import StepTransfers, Transfer, WorkerLayout
 
@@ -66,9 +66,9 @@ class TransferWorker:
             Shard(get_pp_group().rank_in_group, tensor_index),
             fingerprint([describe_platform(), backends, self._cache.layout]),
         )
-        self._load_threads = ThreadPoolExecutor(_LOAD_THREADS, "akv-load")
+        self._load_threads = ThreadPoolExecutor(_LOAD_THREADS, "akv-load", init_copy_thread)
         # Stores run in order, because the gateway places blocks on the card that holds their prefix.
-        self._store_thread = ThreadPoolExecutor(1, "akv-store")
+        self._store_thread = ThreadPoolExecutor(1, "akv-store", init_copy_thread)
         self._loads: dict[str, list[_Job]] = {}
         self._stores: dict[int, _Job] = {}
         self._invalid_blocks: set[int] = set()
