@@ -6,6 +6,7 @@ secondary tiers are vLLM's own.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from vllm.v1.kv_offload.base import CanonicalKVCaches, OffloadingWorker, TransferResult
@@ -52,6 +53,12 @@ class MemcpyWorker(OffloadingWorker):
 
 
 class CpuTieringSpec(TieringOffloadingSpec):
+    def get_manager(self) -> Any:
+        manager = super().get_manager()
+        # Every user has opened the pool by now. vLLM would leave its file behind if the engine is killed.
+        Path(self._scheduler_mmap.mmap_path).unlink(missing_ok=True)
+        return manager
+
     def get_worker(self, kv_caches: CanonicalKVCaches) -> MemcpyWorker:
         region = SharedOffloadRegion(
             engine_id=self.config.engine_id,
