@@ -10,10 +10,10 @@
 namespace akv::gateway {
 namespace {
 
-// A prefix earns a copy after 16 branches, or once 8 times its own length has been appended to it. The first
+// A prefix earns a copy after 8 branches, or once 8 times its own length has been appended to it. The first
 // term spreads a long system prompt early. The second spreads short prefixes, which are cheap to copy.
 constexpr std::size_t kCopyPrice = 128;
-constexpr std::size_t kBranchesPerCopy = 16;
+constexpr std::size_t kBranchesPerCopy = 8;
 constexpr std::size_t kAppendedPerCopiedBlock = 8;
 
 // A uniform number in (0, 1).
