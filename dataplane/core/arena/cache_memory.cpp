@@ -28,6 +28,8 @@ CacheMemory::CacheMemory(std::uint64_t bytes) : pages_(page_count(bytes)), free_
   if (memory == MAP_FAILED)
     throw std::system_error(errno, std::generic_category(), "cannot map the read cache");
   base_ = static_cast<std::byte*>(memory);
+  // Faulting in 4 KiB pages would dominate GETs until the cache has filled once. This is only a hint.
+  ::madvise(memory, bytes, MADV_HUGEPAGE);
 }
 
 CacheMemory::~CacheMemory() {
