@@ -115,8 +115,8 @@ class CardSet {
   // A card keeps its connection while its current path is listed, and is re-created if its NQN or UUID
   // changes. A card with no usable path stays in the set and reports that in last_error.
   //
-  // Throws std::invalid_argument, leaving the set unchanged, on an invalid serial or NQN or a duplicate
-  // serial.
+  // Serials must be distinct, and serials and NQNs well formed. The ApplyPlan handler checks that before a
+  // plan reaches native code.
   virtual void apply(const std::vector<CardSpec>& cards) = 0;
 
   // Returns the worker's queue for a card, or null for an unknown card. The pointer is valid only during the

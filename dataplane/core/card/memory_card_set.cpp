@@ -195,7 +195,6 @@ class MemoryCardSet final : public CardSet {
   ~MemoryCardSet() override { stop_at_destruction(*this); }
 
   void apply(const std::vector<CardSpec>& cards) override {
-    check_specs(cards);
     std::map<std::string, CardSpec> desired;
     for (const CardSpec& card : cards)
       desired.emplace(card.serial, card);

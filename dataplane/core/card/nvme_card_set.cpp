@@ -48,7 +48,6 @@ class NvmeCardSet final : public CardSet {
   ~NvmeCardSet() override { stop_at_destruction(*this); }
 
   void apply(const std::vector<CardSpec>& cards) override {
-    check_specs(cards);
     std::map<std::string, CardSpec> desired;
     for (const CardSpec& card : cards)
       desired.emplace(card.serial, card);

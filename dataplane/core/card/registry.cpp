@@ -1,12 +1,10 @@
 #include "card/registry.hpp"
 
 #include <chrono>
-#include <set>
 #include <stdexcept>
 #include <thread>
 
 #include "base/events.hpp"
-#include "nvme/connect.hpp"
 
 namespace akv::card {
 
@@ -29,30 +27,6 @@ void stop_at_destruction(CardSet& set) noexcept {
   }
   if (!clean)
     log_event(Level::error, "card_set_stop_incomplete", {{"remedy", "stop the set before its workers"}});
-}
-
-namespace {
-
-constexpr std::size_t kMaxSerial = 20;  // bytes of the SN field of Identify Controller
-
-void check_spec(const CardSpec& card) {
-  const auto reject = [&](const std::string& what) {
-    throw std::invalid_argument("card \"" + card.serial + "\": " + what);
-  };
-  if (card.serial.empty() || card.serial.size() > kMaxSerial) reject("the serial must have 1 to 20 bytes");
-  if (card.nqn.empty() || card.nqn.size() > nvme::kNqnMaxBytes) reject("the NQN must have 1 to 223 bytes");
-}
-
-}  // namespace
-
-void check_specs(const std::vector<CardSpec>& cards) {
-  std::set<std::string_view> serials;
-  for (const CardSpec& card : cards) {
-    check_spec(card);
-    if (!serials.insert(card.serial).second) {
-      throw std::invalid_argument("card \"" + card.serial + "\" is listed twice");
-    }
-  }
 }
 
 std::string_view to_string(CardState state) noexcept {

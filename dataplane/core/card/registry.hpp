@@ -49,8 +49,4 @@ class Registry {
   std::vector<Table> tables_;
 };
 
-// Throws std::invalid_argument unless serials are unique and 1 to 20 bytes long, and NQNs are 1 to 223 bytes
-// long. Paths are checked at connect time, so that one bad path cannot affect other cards.
-void check_specs(const std::vector<CardSpec>& cards);
-
 }  // namespace akv::card

@@ -89,11 +89,5 @@ TEST_F(MemoryCards, RemovalKeepsOtherCards) {
   EXPECT_EQ(set->status()[0].stores, 1U);
 }
 
-TEST_F(MemoryCards, BadSpecsChangeNothing) {
-  EXPECT_THROW(set->apply({spec("C"), spec("C")}), std::invalid_argument);
-  EXPECT_THROW(set->apply({spec("")}), std::invalid_argument);
-  EXPECT_EQ(set->status().size(), 2U);
-}
-
 }  // namespace
 }  // namespace akv::card::test
