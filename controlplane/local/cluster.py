@@ -259,6 +259,9 @@ def prepare_directory(directory: Path) -> None:
         raise LocalClusterError(
             f"{directory} is too long for Unix sockets; use a path of at most {_MAX_DIRECTORY_BYTES} bytes"
         )
+    # gRPC parses socket paths, and etcd its log path, as comma-separated URIs.
+    if any(character in str(directory) for character in "#?%,"):
+        raise LocalClusterError(f"cannot use {directory}; choose a path without '#', '?', '%' or ','")
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:

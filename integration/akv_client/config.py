@@ -39,6 +39,8 @@ class ClientConfig:
     unresponsive_timeout: float = 10.0
 
     def __post_init__(self) -> None:
+        if not isinstance(self.namespace, str):
+            raise TypeError(f"namespace must be a str, not {type(self.namespace).__name__}")
         if not 1 <= len(self.namespace.encode()) <= 128 or "\0" in self.namespace:
             raise ValueError(f"namespace must be 1 to 128 bytes without NUL, not {self.namespace!r}")
         if self.secret is not None and (not isinstance(self.secret, bytes) or len(self.secret) != 32):

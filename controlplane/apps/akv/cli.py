@@ -138,5 +138,7 @@ def _capacity(text: str) -> int:
     match = re.fullmatch(r"(\d+)(?:([KMGT])(?:I?B)?)?", text.upper())
     size = int(match[1]) << 10 * " KMGT".index(match[2] or " ") if match else 0
     if size < 16 << 20:
-        raise argparse.ArgumentTypeError(f"expected a size of at least 16M, such as 512M or 4G, got {text!r}")
+        raise argparse.ArgumentTypeError(
+            f"expected a whole-number size of at least 16M, such as 512M or 4G, got {text!r}"
+        )
     return size

@@ -37,6 +37,12 @@ def test_invalid_option_is_named(options: dict[str, Any]) -> None:
         ClientConfig(**{"namespace": "test", **options})
 
 
+@pytest.mark.parametrize("namespace", [None, b"name", 7])
+def test_namespace_must_be_a_string(namespace: Any) -> None:
+    with pytest.raises(TypeError, match="namespace"):
+        ClientConfig(namespace=namespace)
+
+
 def test_default_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AKV_GATEWAY_SOCKET", ABSENT)
     assert ClientConfig(namespace="test").address == ABSENT
