@@ -2,8 +2,8 @@
 
 Usage: python -m tools.vectors [DIRECTORY]
 
-The routing vectors are computed by the Python model. Envelopes and frames are written from docs/reference/protocol.md
-alone, with the standard library: they share no code with the gateway or its client.
+The routing vectors come from the Python model. Envelopes and frames follow docs/reference/protocol.md and
+share no code with the gateway or its client.
 """
 
 from __future__ import annotations
