@@ -53,9 +53,9 @@ native-tests: setup ## C++ tests
 test: lint native-tests ## Lint, native, unit and integration tests
 	@$(PYTEST) tests/unit tests/integration
 
-# The fault tests mostly wait, so the sanitizer build uses the idle CPU. The last step reports its errors.
+# One worker fewer, because each of these tests runs a whole cluster.
 test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and UBSan
-	@nice -n 19 tools/native-tests asan all >/dev/null 2>&1 & trap wait EXIT; $(PYTEST) tests/e2e
+	@$(PYTEST) -n $$(($(TEST_WORKERS) - 1)) tests/e2e
 	@tools/native-tests asan
 
 test-engines: setup ## The connectors against real vLLM on CPU

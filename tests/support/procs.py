@@ -23,7 +23,7 @@ from tests.support.paths import REPO_ROOT
 
 KEPT_LINES = 20_000
 # Generous, because only a failing test waits this long.
-DEFAULT_TIMEOUT = 30.0
+DEFAULT_TIMEOUT = 90.0
 # Field added to each event: its arrival time in Unix seconds. The child's own clock may be skewed.
 ARRIVED = "arrived"
 

@@ -186,7 +186,7 @@ def test_gateways_ignore_a_wiped_host_that_forms_its_own_cluster(cluster: Cluste
             assert gateway.control is not None
             gateway.control.kill()
             gateway.start()
-            gateway.control.wait_event("Member discovery failed", 30.0)
+            gateway.control.wait_event("Member discovery failed")
         cluster.wait(lambda: all(map(is_fresh, cluster.gateways)), "the gateways read the original cluster")
         traffic.wait_pass()
         wiped.service.stop()

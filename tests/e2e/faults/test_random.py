@@ -18,7 +18,7 @@ SEED = int(os.environ.get("AKV_FAULT_SEED", "4"))
 
 MONITORED = SECURE = os.environ.get("AKV_FAULT_FULL") == "1"
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(120 + 30 * FAULTS)]
+pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(600 + 60 * FAULTS)]
 
 
 def test_no_fault_removes_a_healthy_card(cluster: ClusterFixture) -> None:

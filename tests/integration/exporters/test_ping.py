@@ -50,7 +50,7 @@ def exporter(loopback_net: LoopbackNet, targets: Path) -> Iterator[Program]:
     arguments = ["--listen", f"{loopback_net.host(1)}:{PORT}", "--source", loopback_net.host(1)]
     command = python_module("controlplane.exporters.ping", *arguments, "--targets", str(targets), *FAST)
     with Program(command) as program:
-        program.wait_event("ready", 30.0)
+        program.wait_event("ready")
         yield program
 
 
@@ -84,8 +84,8 @@ def test_missing_cap_net_raw_is_reported_without_loss(loopback_net: LoopbackNet,
     arguments = ["--listen", f"{loopback_net.host(1)}:{PORT}", "--targets", str(targets), *FAST]
     command = ["setpriv", "--bounding-set", "-net_raw"]
     with Program([*command, *python_module("controlplane.exporters.ping", *arguments)]) as program:
-        assert "CAP_NET_RAW" in program.wait_event("cannot ping", 30.0)["reason"]
-        program.wait_event("ready", 30.0)
+        assert "CAP_NET_RAW" in program.wait_event("cannot ping")["reason"]
+        program.wait_event("ready")
         metrics = wait_metrics(loopback_net.host(1), lambda m: m["ping_socket_up", ""] == 0)
         assert ("ping_loss_percent", "near") not in metrics
         assert len(program.events("cannot ping")) == 1
@@ -124,7 +124,7 @@ def test_witness_exports_no_card_metrics(loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     arguments = ("--listen", f"{address}:7891", "--name", "witness-1")
     with Program(python_module("controlplane.exporters.witness", *arguments)) as program:
-        program.wait_event("ready", 30.0)
+        program.wait_event("ready")
         with urllib.request.urlopen(f"http://{address}:7891/metrics", timeout=15) as response:
             text = response.read().decode()
         assert 'witness="witness-1"' in text

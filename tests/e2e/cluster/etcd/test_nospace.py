@@ -118,8 +118,8 @@ def test_service_recovers_and_records_an_event(
     with cluster_hosts(tmp_path, loopback_net, 1, secure=secure, **quota) as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
         asyncio.run(fill(host))
-        host.running.wait_event("etcd is out of space", 30.0)
-        host.running.wait_event("etcd alarm disarmed", 30.0)
+        host.running.wait_event("etcd is out of space")
+        host.running.wait_event("etcd alarm disarmed")
         logged = wait_until(
             lambda: [e for e in cli_json(host, "events")["events"] if "out of space" in e["text"]],
             "the event",

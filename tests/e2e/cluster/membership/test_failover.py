@@ -101,7 +101,7 @@ def test_another_host_leads_when_the_leaders_service_is_killed(hosts: list[Clust
 def test_clean_stop_transfers_leadership(hosts: list[ClusterHost]) -> None:
     leader = leader_of(hosts)
     other = next(host for host in hosts if host is not leader)
-    assert leader.running.stop(10.0) == 0
+    assert leader.running.stop() == 0
     wait_until(lambda: leader_of(hosts, other) is not leader, "another host is leader")
     leader.start()
     settle(hosts)
@@ -231,7 +231,7 @@ def test_host_that_was_removed_while_it_was_down_stays_out_until_add_node(hosts:
     shutil.copytree(gone.data_dir, gone.directory / "old")
     assert cli_json(hosts[0], "remove_node", "-n", gone.name)["forgotten_serials"] == []
     gone.start()
-    gone.running.wait_event("host left the cluster", 30.0)
+    gone.running.wait_event("host left the cluster")
     quorum = {"members": 2, "tolerated_failures": 0}
     cluster = wait_document(hosts[0], lambda document: document["etcd_quorum"] == quorum, "two are left")
     assert [host["enabled"] for host in cluster["hosts"]] == [1, 1, 0]

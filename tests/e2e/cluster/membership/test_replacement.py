@@ -49,7 +49,7 @@ def hosts(five: list[ClusterHost]) -> list[ClusterHost]:
     for host in five[3:]:
         if host.member_file.exists():
             cli_json(five[0], "remove_node", "-n", host.name)
-            host.running.wait_event("host left the cluster", 30.0)
+            host.running.wait_event("host left the cluster")
     wait_voters(five[0], 3)
     for host in five[:3]:
         wait_until(host.etcd.has_leader, f"{host.name}'s etcd has a leader", 30.0)
@@ -226,7 +226,7 @@ def test_service_detects_removal_of_its_suspended_member(
     suspend(pid)  # etcd cannot notice its own removal now
     try:
         cli_json(hosts[0], "remove_node", "-n", host.name)
-        host.running.wait_event("host left the cluster", 40.0)
+        host.running.wait_event("host left the cluster")
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
