@@ -87,7 +87,9 @@ async def test_status_comes_from_the_addressed_member(etcd_cluster: EtcdCluster)
 
 
 async def test_recovery_from_nospace(tmp_path: Path) -> None:
-    with run_etcd(tmp_path, flags=("--quota-backend-bytes", str(1 << 20))) as cluster:
+    # The quota counts only committed data, and by default etcd commits once every 100 ms.
+    flags = ("--quota-backend-bytes", str(1 << 20), "--backend-batch-limit", "1")
+    with run_etcd(tmp_path, flags=flags) as cluster:
         async with EtcdClient(cluster.endpoints, call_seconds=5.0) as client:
             with pytest.raises(StoreUnavailable, match="space exceeded"):
                 await fill(client)
