@@ -37,7 +37,7 @@ async def full(tmp_path: Path, loopback_net: LoopbackNet) -> AsyncIterator[EtcdC
     with run_etcd(tmp_path / "etcd", 3, loopback_net, ("--quota-backend-bytes", str(QUOTA))) as cluster:
         async with EtcdClient(cluster.endpoints, call_seconds=10.0) as client:
             with pytest.raises(StoreUnavailable, match="space exceeded"):
-                await overwrite(client, b"/one")
+                await overwrite(client, b"/one", times=2000)
         yield cluster
 
 
