@@ -89,7 +89,7 @@ class BlockStore:
         if timeout > 0 and self.available:
             try:
                 result = call(timeout)
-            except Exception:
+            except Exception:  # Even a client bug must be a miss, not a failed engine request.
                 logger.exception("akv %s failed", operation)
             elapsed = time.monotonic() - started
             failed = result is None or elapsed >= timeout or not self.available
