@@ -16,6 +16,7 @@ import grpc
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli
 from controlplane.base.files import try_lock
+from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.http_tls import HttpTls
@@ -24,7 +25,6 @@ from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
-from controlplane.cluster.cards.identify import CardIdentifier
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import run_preflight

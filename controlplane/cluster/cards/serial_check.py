@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from controlplane.base.backoff import Backoff, Clock
+from controlplane.base.identify import IdentifyError, SubsystemIdentity
 from controlplane.base.nvme import CardPath
-from controlplane.cluster.cards.identify import IdentifyError, SubsystemIdentity
 from controlplane.model.card_check import IdentifyResult
 from controlplane.model.cards import CardRecord
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
-from controlplane.cluster.cards.identify import CardIdentifier, IdentifyError, SubsystemIdentity
+from controlplane.base.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_etcd, install_hint
 from controlplane.cluster.settings import DOCKER, ClusterSettings

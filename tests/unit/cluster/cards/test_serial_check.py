@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from controlplane.base.identify import IdentifyError, SubsystemIdentity
 from controlplane.base.nvme import CardPath
-from controlplane.cluster.cards.identify import IdentifyError, SubsystemIdentity
 from controlplane.cluster.cards.serial_check import MAX_BACKOFF, SerialChecker
 from controlplane.model.cards import CardRecord
 from tests.support.manual_clock import ManualClock

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from controlplane.base.identify import CardIdentifier, IdentifyError, parse_identity
 from controlplane.base.nvme import CardPath
-from controlplane.cluster.cards.identify import CardIdentifier, IdentifyError, parse_identity
 
 GOOD: dict[str, Any] = {
     "serial": "L0P0 ",
