@@ -19,7 +19,8 @@ from google.protobuf.message import Message
 from rich.console import Console, RenderableType
 
 from clustercli.call import CallError, call_cluster
-from clustercli.output import escape_controls, escape_document
+from clustercli.output import escape_controls, escape_document, to_document
+from clustercli.render.status import banner
 from clustercli.target import Target
 
 READ_SECONDS = 10.0
@@ -83,6 +84,34 @@ class Session:
             self.target, self.timeout or seconds, action, attrgetter(method), request, service
         )
 
+    def status(self) -> dict[str, Any]:
+        """Return the standing alarms and the age of the cluster's records. A failed call becomes an alarm."""
+        try:
+            return to_document(self.call("alarms", cluster_pb2.ListAlarmsRequest()))
+        except CallError as error:
+            alarm = cluster_pb2.Alarm(
+                name="alarms-unavailable",
+                severity="warning",
+                subject=str(self.target),
+                text=str(error),
+                remedy="try another host with --host",
+            )
+            return to_document(cluster_pb2.ListAlarmsResponse(alarms=[alarm]))
+
+    def print_banner(self, status: dict[str, Any]) -> None:
+        """Print the alarms on stderr, where a pipe cannot filter them out or mistake them for rows."""
+        for line in banner(status):
+            typer.echo(escape_controls(line), err=True)
+
+    def view(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
+        """Print cluster state like `show`, together with the result of `status`."""
+        self._show_view({**document, "status": self.status()}, table)
+
+    def _show_view(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
+        if self.output is Output.TABLE:
+            self.print_banner(document["status"])
+        self.show(document, table)
+
     def show(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
         """Print `document` as JSON, or rendered by `table`."""
         if self.output is Output.JSON:
@@ -98,12 +127,12 @@ class Session:
         table: Callable[[dict[str, Any]], RenderableType],
         watch: Watch,
     ) -> None:
-        """Fetch and print a document once, or repeatedly with --watch.
+        """Fetch and `view` a document once, or repeatedly with --watch.
 
         While watching, errors are printed and retried, and JSON output is one document per line.
         """
         if not watch.enabled:
-            return self.show(fetch(), table)
+            return self.view(fetch(), table)
         with contextlib.suppress(KeyboardInterrupt):
             while True:
                 try:
@@ -111,7 +140,7 @@ class Session:
                 except CallError as error:
                     typer.echo(escape_controls(f"clustercli: {error}"), err=True)
                 else:
-                    self._refresh(document, table)
+                    self._refresh({**document, "status": self.status()}, table)
                 time.sleep(watch.interval_seconds)
 
     def _refresh(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
@@ -121,7 +150,7 @@ class Session:
         if sys.stdout.isatty():
             Console().clear()
         typer.echo(datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%SZ"))
-        self.show(document, table)
+        self._show_view(document, table)
 
 
 def session_of(context: typer.Context) -> Session:

@@ -98,7 +98,7 @@ def get_members(context: typer.Context, watch: WatchFlag = False, every: WatchEv
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:
-        request = cluster_pb2.GetMembersRequest()
+        request = cluster_pb2.GetMembersRequest(probe=True)
         response = session.call("get_members", request)
         return render_cluster.members_document(response)
 

@@ -1,4 +1,4 @@
-"""Diagnostic commands: events, doctor."""
+"""Diagnostic commands: alarms, events, doctor."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from akv.v1 import cluster_pb2
 from clustercli.call import EXIT_FAILED, CallError
 from clustercli.output import escape_controls, to_document
 from clustercli.render import cluster as render_cluster
+from clustercli.render.status import alarms_table
 from clustercli.session import READ_SECONDS, Output, Session, session_of
 
 CHECK_SECONDS = 90.0
@@ -22,8 +23,18 @@ RETRY_SECONDS = 2.0
 
 
 def register(app: typer.Typer) -> None:
+    app.command("alarms")(alarms)
     app.command("events")(events)
     app.command("doctor")(doctor)
+
+
+def alarms(context: typer.Context) -> None:
+    """Show the standing alarms and their fixes, even without a quorum. Exits with 1 if there are any."""
+    session = session_of(context)
+    document = to_document(session.call("alarms", cluster_pb2.ListAlarmsRequest()))
+    session.show(document, alarms_table)
+    if document["alarms"]:
+        raise typer.Exit(EXIT_FAILED)
 
 
 def events(
@@ -36,8 +47,9 @@ def events(
     response = _fetch(session, after=0, limit=limit, wait=0.0)
     document = to_document(response)
     if not follow and session.output is Output.JSON:
-        session.show(document, str)
+        session.view(document, str)
         return
+    session.print_banner(session.status())
     if not follow:
         _print_events(session, document["events"])
         return

@@ -59,7 +59,7 @@ def get(
 ) -> None:
     """Show the catalogue."""
     session = session_of(context)
-    session.show(to_document(_fetch_models(session, "models get", name)), render_fleet.models_table)
+    session.view(to_document(_fetch_models(session, "models get", name)), render_fleet.models_table)
 
 
 def _fetch_models(session: Session, action: str, name: str) -> fleet_pb2.GetModelsResponse:

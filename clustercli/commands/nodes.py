@@ -160,7 +160,7 @@ def weights(
     """
     session = session_of(context)
     if not remove:
-        session.show(_list_weights(session, name), render_fleet.weights_table)
+        session.view(_list_weights(session, name), render_fleet.weights_table)
         return
     request = fleet_pb2.RemoveNodeWeightsRequest(node_id=name, paths=remove)
     response = session.call("weights", request, WRITE_SECONDS)

@@ -105,7 +105,7 @@ def show(context: typer.Context) -> None:
     session = session_of(context)
     request = pki_pb2.GetPkiRequest()
     response = session.call("pki show", request)
-    session.show(pki_document(response), pki_table)
+    session.view(pki_document(response), pki_table)
 
 
 def pki_document(response: pki_pb2.GetPkiResponse) -> dict[str, Any]:

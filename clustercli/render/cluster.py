@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 
 from clustercli.output import to_document
 from clustercli.render.common import new_table, time_text
+from clustercli.render.status import age_text
 
 HEALTH_NAMES = {0: "healthy", 1: "sick", 2: "unknown"}
 
@@ -34,10 +35,9 @@ def members_table(document: dict[str, Any]) -> RenderableType:
     )
     for member in document["members"]:
         role = "learner" if member["learner"] else "voter"
-        state = "started" if member["started"] else "not started"
         urls = ", ".join(member["client_urls"])
         leader_mark = " (leader)" if member["host"] == document["leader"] else ""
-        table.add_row(member["host"] + leader_mark, member["member_id"], role, state, urls)
+        table.add_row(member["host"] + leader_mark, member["member_id"], role, member["state"], urls)
     return table
 
 
@@ -50,7 +50,7 @@ def cluster_table(document: dict[str, Any]) -> RenderableType:
         name = host["host"] + (" (witness)" if host["witness"] else "")
         enabled = str(host["enabled"])
         for card in host["cards"] or [None]:
-            table.add_row(name, enabled, *(_card_cells(card) if card else ()))
+            table.add_row(name, enabled, *(_card_cells(card, document) if card else ()))
             name = enabled = ""
     quorum = document["etcd_quorum"]
     learners = f", {document['etcd_learners']} learning" if document["etcd_learners"] else ""
@@ -61,12 +61,16 @@ def cluster_table(document: dict[str, Any]) -> RenderableType:
     return Group(table, *document["card_problems"], summary)
 
 
-def _card_cells(card: dict[str, Any]) -> tuple[str, ...]:
-    health = card["health_xdp"]
+def _health_text(health: int, document: dict[str, Any]) -> str:
+    name, status = HEALTH_NAMES.get(health, "?"), document.get("status")
+    return f"stale (was {name}, {age_text(status)})" if status and status["stale"] else f"{health} {name}"
+
+
+def _card_cells(card: dict[str, Any], document: dict[str, Any]) -> tuple[str, ...]:
     return (
         card["device"] + (" (stopped)" if card["state"] == "stopped" else ""),
         card["xdp_serial"],
-        f"{health} {HEALTH_NAMES.get(health, '?')}",
+        _health_text(card["health_xdp"], document),
         time_text(card["since"]),
         str(card["slot"]) if card["slot"] >= 0 else "none",
         ", ".join(card["addresses"]),
@@ -84,21 +88,19 @@ def cards_table(document: dict[str, Any]) -> RenderableType:
     for card in document["cards"]:
         first = (card["xdp_serial"], str(card["join_seq"] or "no"), _slot(card["slot"]))
         for location in card["places"] or [None]:
-            table.add_row(*first, *(_location_cells(location) if location else ("no host lists it",)))
+            table.add_row(
+                *first, *(_location_cells(location, document) if location else ("no host lists it",))
+            )
             first = ("", "", "")
             if location and location["check_text"]:
                 remarks.append(f"{card['xdp_serial']}: {location['check']}: {location['check_text']}")
     return Group(table, *remarks, f"slot plan {document['fingerprint']}")
 
 
-def _location_cells(location: dict[str, Any]) -> tuple[str, ...]:
+def _location_cells(location: dict[str, Any], document: dict[str, Any]) -> tuple[str, ...]:
     device = location["device"] + ("" if location["in_use"] else " (not used)")
     state = "" if location["state"] in {"", "running"} else f" ({location['state']})"
-    health = (
-        f"{location['health_xdp']} {HEALTH_NAMES.get(location['health_xdp'], '?')}"
-        if location["in_use"]
-        else ""
-    )
+    health = _health_text(location["health_xdp"], document) if location["in_use"] else ""
     return location["host"], device + state, health, location["check"], ", ".join(location["addresses"])
 
 
@@ -119,7 +121,7 @@ def plan_table(document: dict[str, Any]) -> RenderableType:
         ("slot", "serial", "joined", "host", "health_xdp", "routable", "reason"),
     )
     for slot in document["slots"]:
-        health = f"{slot['health_xdp']} {HEALTH_NAMES.get(slot['health_xdp'], '?')}"
+        health = _health_text(slot["health_xdp"], document)
         table.add_row(
             str(slot["slot"]),
             slot["xdp_serial"],

@@ -15,6 +15,7 @@ from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.store.codec import RecordError
 from controlplane.store.election import ElectionState, Leadership, LeadershipLost, campaign, read_leader
@@ -68,6 +69,10 @@ class Leader:
         """Seconds from one cycle to the next."""
         cycle = self._settings.cycle_seconds
         return cycle if self._leadership is not None else min(cycle, FOLLOWER_POLL_SECONDS)
+
+    def alarms(self) -> list[Alarm]:
+        """Return the alarms of this term, or none on a follower."""
+        return [*self._health.alarms(), *self._reconciler.alarms()] if self._leadership is not None else []
 
     async def cycle(self) -> None:
         """Run one cycle and log its summary.

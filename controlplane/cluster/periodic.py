@@ -53,6 +53,10 @@ class ChangeDetector:
     def __init__(self) -> None:
         self._last: str | None = None
 
+    @property
+    def last(self) -> str | None:
+        return self._last
+
     def changed(self, text: str | None) -> bool:
         """Store `text` and return True if it differs from the previous message."""
         if text == self._last:

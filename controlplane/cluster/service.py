@@ -48,6 +48,9 @@ from controlplane.cluster.security.enrollment import EnrollServer
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer, Revocations
 from controlplane.cluster.settings import DOCKER, MTLS, ClusterSettings
+from controlplane.cluster.status.quorum import QuorumMonitor
+from controlplane.cluster.status.reporter import HostReporter
+from controlplane.model.alarms import Alarm
 from controlplane.store.election import ElectionState
 
 LOCK_FILE = "lock"
@@ -55,6 +58,7 @@ LOCK_FILE = "lock"
 BOOTSTRAP_SECONDS = 1.0
 METRICS_SECONDS = 2.0
 EVENTS_SECONDS = 5.0
+REPORT_SECONDS = 2.0
 # A sample older than this many scrape intervals is stale.
 STALE_AFTER_SCRAPES = 3
 
@@ -67,6 +71,9 @@ class ServicePlugin(Protocol):
     @property
     def registrations(self) -> Sequence[Registration]:
         """The services to add to the host's server."""
+
+    def alarms(self) -> list[Alarm]:
+        """Return the standing alarms of the plugin on this host."""
 
     async def run(self, election_state: Callable[[], ElectionState]) -> None:
         """Run until cancelled. `election_state` returns the host's current view of the election."""
@@ -140,7 +147,9 @@ class ClusterService:
             settings, self._supervisor, self._connection, self._issuer.secure_cluster
         )
         self._events = EventLog(settings.host, self._connection)
-        self._nospace = NospaceRecovery(settings, self._connection, self._events)
+        self._nospace = NospaceRecovery(
+            settings, self._connection, self._events, self._supervisor.restart_to_defragment
+        )
         limits = LossLimits(settings.ping_loss_percent, settings.ping_loss_percent / 2)
         health = HealthUpdater(self._metrics, limits, self._events)
         self._leader = Leader(
@@ -153,17 +162,19 @@ class ClusterService:
             settings, self._supervisor, self._connection, cli, self._checker, self._events
         )
         self._joiner = ClusterJoiner(settings, self._supervisor, self._credentials, self._issuer)
-        queries = ClusterQueries(self._supervisor, self._connection)
-        self._operations = HostOperations(
-            queries,
-            self._joiner,
-            HostsAdmin(self._supervisor, self._connection, self._events, secure=self._credentials.secure),
+        monitor = QuorumMonitor(self._connection)
+        queries = ClusterQueries(self._supervisor, self._connection, monitor)
+        hosts = HostsAdmin(self._supervisor, self._connection, self._events, secure=self._credentials.secure)
+        self._operations = HostOperations(queries, self._joiner, hosts)
+        alarms = [self._discovery.alarms, hosts.alarms, *(plugin.alarms for plugin in plugins)]
+        self._reporter = HostReporter(
+            self._supervisor, self._connection, monitor, _http_tls(settings), alarms, self._leader.alarms
         )
         operator = OperatorServicer(
             settings.host,
             CardsAdmin(self._supervisor, self._connection, self._events),
             queries,
-            HostDoctor(settings, self._supervisor, cli, self._credentials),
+            HostDoctor(settings, self._supervisor, cli, self._credentials, queries.list_alarms),
         )
         self._registrations = (
             *(register for plugin in plugins for register in plugin.registrations),
@@ -220,6 +231,7 @@ class ClusterService:
             "leader": (self._leader.cycle, lambda: self._leader.interval),
             "discovery": (self._discovery.cycle, lambda: cycle),
             "monitoring": (self._monitoring.cycle, lambda: cycle),
+            "report": (self._reporter.cycle, lambda: min(2 * cycle, REPORT_SECONDS)),
         }
         tasks = [
             asyncio.create_task(self._supervisor.run(), name="supervisor"),
@@ -262,11 +274,14 @@ class ClusterService:
                 raise error
 
 
+def _http_tls(settings: ClusterSettings) -> HttpTls | None:
+    files = CredentialFiles.in_directory(settings.pki_dir)
+    return HttpTls(files, server=False) if settings.security == MTLS else None
+
+
 def _metric_source(settings: ClusterSettings) -> MetricSource:
     if settings.metrics == "exporters":
-        files = CredentialFiles.in_directory(settings.pki_dir)
-        tls = HttpTls(files, server=False) if settings.security == MTLS else None
-        return ExporterSource(METRICS_SECONDS, tls)
+        return ExporterSource(METRICS_SECONDS, _http_tls(settings))
     max_age = settings.scrape_seconds * STALE_AFTER_SCRAPES
     return PrometheusSource(settings.prometheus_url, METRICS_SECONDS, max_age)
 

@@ -17,6 +17,7 @@ from controlplane.fleet.api.agent_service import AgentServicer, standby_redirect
 from controlplane.fleet.api.fleet_service import ChannelFactory, FleetServicer, Forwarder, insecure_channel
 from controlplane.fleet.inventory.nodes import FleetTimeouts
 from controlplane.fleet.term import LeaderTerm
+from controlplane.model.alarms import Alarm
 from controlplane.store.election import ElectionState, LeadershipLost
 from controlplane.store.errors import StoreError
 from controlplane.store.fleet import FleetStore
@@ -75,6 +76,9 @@ class Fleet:
     def term(self) -> LeaderTerm | None:
         """Return the current term, or None on a standby."""
         return self._term if self._election.leads else None
+
+    def alarms(self) -> list[Alarm]:
+        return self._agents.rejected.alarms(self._clock())
 
     @property
     def registrations(self) -> Sequence[Callable[[grpc.aio.Server], str]]:

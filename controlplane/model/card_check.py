@@ -80,7 +80,7 @@ def find_serial_conflict(
         return None
     return (
         f"serial {record.xdp_serial} is also that of {other.host} {other.device}, which is another card: "
-        "give one of them a serial of its own; the first that was in use stays in use"
+        "give one of them a serial of its own; gateways use the one that was listed first"
     )
 
 

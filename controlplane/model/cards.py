@@ -55,7 +55,8 @@ class RegistryEntry:
 class CardRecord:
     """A card as its host reports it, stored at `/targets/<host>/cards/<device>`.
 
-    The serial identifies the card. The device name (xdpN) may change.
+    The serial identifies the card. The device name (xdpN) may change. `create_revision` is etcd's
+    revision of the key's first write, and is set only in snapshots.
     """
 
     host: str
@@ -65,6 +66,7 @@ class CardRecord:
     uuid: str
     paths: tuple[CardPath, ...]
     state: NonEmptyStr = "running"
+    create_revision: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

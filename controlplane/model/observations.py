@@ -27,11 +27,6 @@ class ActiveRecord:
     paths: tuple[CardPath, ...] = ()
     uuid: str = ""
 
-    def matches(self, record: CardRecord) -> bool:
-        if self.location is None:
-            return not set(self.paths).isdisjoint(record.paths)
-        return self.location == (record.host, record.device)
-
 
 @dataclass(frozen=True, slots=True)
 class CardLookup:
@@ -57,24 +52,28 @@ class SnapshotIndex:
         self._unreadable_hosts = frozenset(r.host for r in unreadable if r.kind == "node")
 
     def find(self, entry: RegistryEntry, in_use: ActiveRecord) -> CardLookup:
-        """Look up a registered card. If several records match, prefer the one in use."""
+        """Look up a registered card.
+
+        The choice among several matching records depends only on the snapshot, so all gateways agree on it
+        whatever they have seen before.
+        """
         records = self._by_serial.get(entry.serial, [])
         matching = [record for record in records if record.nqn == entry.nqn]
         problems = [_nqn_mismatch_message(entry, record) for record in records if record.nqn != entry.nqn]
         running = [
             record for record in matching if record.state == "running" and self._host_enabled(record.host)
         ]
-        if len(running) > 1:
-            problems.append(_duplicate_message(entry, running))
         candidates = running or matching
         if not candidates:
             return CardLookup(self._missing(in_use), None, tuple(problems))
-        chosen = min(candidates, key=lambda record: self._rank(record, in_use))
+        chosen = min(candidates, key=self._rank)
+        if len(running) > 1:
+            problems.append(_duplicate_message(chosen, running))
         return CardLookup(self._observe(chosen), chosen, tuple(problems))
 
-    def _rank(self, record: CardRecord, in_use: ActiveRecord) -> tuple[bool, bool, str, str]:
-        """Sort key: enabled hosts, then the record in use, then by name so that gateways agree."""
-        return not self._host_enabled(record.host), not in_use.matches(record), record.host, record.device
+    def _rank(self, record: CardRecord) -> tuple[bool, int, str, str]:
+        """Sort key: enabled hosts, then the oldest record."""
+        return not self._host_enabled(record.host), record.create_revision, record.host, record.device
 
     def _host_enabled(self, host: str) -> bool:
         """A host without a node record is not disabled."""
@@ -102,6 +101,6 @@ def _nqn_mismatch_message(entry: RegistryEntry, record: CardRecord) -> str:
     )
 
 
-def _duplicate_message(entry: RegistryEntry, records: Iterable[CardRecord]) -> str:
+def _duplicate_message(chosen: CardRecord, records: Iterable[CardRecord]) -> str:
     locations = ", ".join(sorted(f"{record.host} {record.device}" for record in records))
-    return f"serial {entry.serial} is at {locations}: only the one already in use is connected"
+    return f"serial {chosen.xdp_serial} is at {locations}: only {chosen.host} {chosen.device} is connected"

@@ -253,7 +253,7 @@ class EtcdClient:
                 if remaining < _SHORTEST_ATTEMPT:
                     raise self._failed(last_error)
                 try:
-                    return await self._attempt(endpoint, rpc, request, min(remaining, attempt_seconds))
+                    response = await self._attempt(endpoint, rpc, request, min(remaining, attempt_seconds))
                 except _AttemptFailed as failed:
                     denied += failed.denied
                     if paused := failed.denied and denied < _MAX_DENIALS:
@@ -262,6 +262,9 @@ class EtcdClient:
                         continue
                     self._raise_if_final(failed, is_write)
                     last_error = StoreUnavailable(f"etcd gave no answer in {total} s; last: {failed}")
+                else:
+                    self.pool.mark_healthy(endpoint)
+                    return response
             if not paused:
                 await asyncio.sleep(min(backoff.next(), deadline.remaining()))
 
@@ -287,7 +290,6 @@ class EtcdClient:
             if not policy.live:
                 self.pool.quarantine(endpoint)
             raise _AttemptFailed(endpoint, policy, failed.text) from None
-        self.pool.mark_healthy(endpoint)
         self._track_cluster_id(endpoint, response.header)
         return response
 

@@ -54,7 +54,7 @@ class Codec(Generic[T]):
 
     Args:
         record_type: The record class.
-        key_fields: Fields that are part of the etcd key and are left out of the value.
+        key_fields: Fields that come from the etcd key or its metadata and are left out of the value.
     """
 
     def __init__(self, record_type: type[T], *key_fields: str) -> None:
@@ -93,5 +93,5 @@ class Codec(Generic[T]):
 CONFIG = Codec(ClusterConfig)
 REGISTRY = Codec(RegistryEntry)
 HOST = Codec(HostRecord, "host")
-CARD = Codec(CardRecord, "host", "device")
+CARD = Codec(CardRecord, "host", "device", "create_revision")
 HEALTH = Codec(HealthRecord, "host", "device")

@@ -59,6 +59,11 @@ class MemberStatus:
     db_size_in_use: int
     errors: tuple[str, ...]
 
+    @property
+    def alarms(self) -> frozenset[str]:
+        """The cluster's alarms, `NOSPACE` or `CORRUPT`. Unlike `list_alarms`, this costs no Raft entry."""
+        return frozenset(kind for kind in ("NOSPACE", "CORRUPT") for error in self.errors if kind in error)
+
 
 @dataclass(frozen=True, slots=True)
 class Alarm:

@@ -59,7 +59,8 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapsh
             problems.append(f"record {key} is unreadable: {decoded}")
             unreadable.append(UnreadableRecord(key.kind, key.host, key.name))
         elif isinstance(decoded, CardRecord):
-            records.append(_drop_unusable_fields(decoded, problems))
+            card = replace(decoded, create_revision=pair.create_revision)
+            records.append(_drop_unusable_fields(card, problems))
         elif decoded is not None:
             records.append(decoded)
     return ClusterSnapshot(

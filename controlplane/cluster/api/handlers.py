@@ -74,8 +74,8 @@ def _truncate(message: str) -> str:
 class Operations(Protocol):
     """Implementation of ClusterService. Every method raises RequestError on failure."""
 
-    async def get_members(self) -> cluster_pb2.GetMembersResponse:
-        """List the etcd members."""
+    async def get_members(self, probe: bool) -> cluster_pb2.GetMembersResponse:
+        """List the etcd members and, with `probe`, their live state."""
 
     async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
         """Return hosts, cards, health and quorum size."""
@@ -103,7 +103,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self._operations = operations
 
     async def GetMembers(self, request: Any, context: Any) -> cluster_pb2.GetMembersResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._operations.get_members())
+        return await self._run(context, READ_SECONDS, lambda _: self._operations.get_members(request.probe))
 
     async def GetCluster(self, request: Any, context: Any) -> cluster_pb2.GetClusterResponse:
         return await self._run(context, READ_SECONDS, lambda _: self._operations.get_cluster())
@@ -166,6 +166,9 @@ class OperatorServicer(cluster_pb2_grpc.OperatorServiceServicer):
         return await self._run(
             context, WAIT_LIMIT_SECONDS + READ_SECONDS, lambda _: self._queries.list_events(request)
         )
+
+    async def ListAlarms(self, request: Any, context: Any) -> cluster_pb2.ListAlarmsResponse:
+        return await self._run(context, CHECK_SECONDS, lambda _: self._queries.list_alarms())
 
     async def CheckHost(self, request: Any, context: Any) -> cluster_pb2.CheckHostResponse:
         return await self._run(

@@ -1,9 +1,10 @@
-"""Read-only RPCs: GetMembers, GetCluster and ListEvents."""
+"""Read-only RPCs: GetMembers, GetCluster, ListAlarms and ListEvents."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import asdict, replace
 
 from akv.v1 import cluster_pb2
 
@@ -13,8 +14,10 @@ from controlplane.base.request_errors import InvalidRequest, Unavailable
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
-from controlplane.cluster.membership.planner import tolerated_failures
 from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.status.alarms import card_alarms, quorum_alarms
+from controlplane.cluster.status.quorum import QuorumMonitor, QuorumState
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
@@ -36,14 +39,19 @@ POLL_SECONDS = 0.5
 class ClusterQueries:
     """Serves queries from etcd on any host, leader or not."""
 
-    def __init__(self, supervisor: MemberSupervisor, connection: EtcdConnection) -> None:
+    def __init__(
+        self, supervisor: MemberSupervisor, connection: EtcdConnection, monitor: QuorumMonitor
+    ) -> None:
+        self._monitor = monitor
         self._supervisor = supervisor
         self._connection = connection
         self._cached_members: cluster_pb2.GetMembersResponse | None = None
 
-    async def get_members(self) -> cluster_pb2.GetMembersResponse:
+    async def get_members(self, probe: bool) -> cluster_pb2.GetMembersResponse:
         """List the members. Without quorum, return the last known list; gateways only need addresses."""
         membership = require_cluster(self._supervisor.membership)
+        if probe:
+            return await self._probe_members(membership)
         try:
             response = await self._read_members(membership)
             response.current = True
@@ -59,16 +67,36 @@ class ClusterQueries:
     async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
         """Return the current cluster state. Raises Unavailable rather than serving cached data."""
         membership = require_cluster(self._supervisor.membership)
+        state = await self._monitor.observe(membership)
+        if state.snapshot is None:
+            raise self._no_quorum(state.error)
         try:
-            snapshot = await self._connection.snapshot(membership, READ_SECONDS)
-            members = await list_members(self._connection.client, seconds=READ_SECONDS)
-            leader = await read_leader(self._connection.client, seconds=READ_SECONDS)
             checks = await read_checks(self._connection.client, seconds=READ_SECONDS)
         except StoreError as error:
-            raise Unavailable(f"{ETCD_UNAVAILABLE}: {error}; check the members with get_members") from error
-        response = cluster_response(membership, snapshot, members, leader.name if leader is not None else "")
-        response.card_problems.extend(card_problems(snapshot, checks))
+            raise self._no_quorum(str(error)) from error
+        response = cluster_response(membership, state.snapshot, state)
+        response.card_problems.extend(card_problems(state.snapshot, checks))
         return response
+
+    async def list_alarms(self) -> cluster_pb2.ListAlarmsResponse:
+        """Return the standing alarms. Raises RequestError only if this host is not in a cluster."""
+        membership = require_cluster(self._supervisor.membership)
+        state = await self._monitor.observe(membership)
+        alarms: list[Alarm] = []
+        if state.snapshot is not None:
+            client = self._connection.client
+            try:
+                alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))
+            except StoreError as error:
+                state = replace(state, snapshot=None, leader="", error=str(error))
+        alarms += quorum_alarms(state)
+        if problem := self._supervisor.problem:
+            alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
+        return cluster_pb2.ListAlarmsResponse(
+            alarms=[cluster_pb2.Alarm(**asdict(alarm)) for alarm in sorted(set(alarms))],
+            stale=state.stale,
+            age_seconds=self._monitor.age_seconds if state.stale else 0.0,
+        )
 
     async def list_events(self, request: cluster_pb2.ListEventsRequest) -> cluster_pb2.ListEventsResponse:
         """Return the newest events after `request.after`, long-polling for up to `request.wait_seconds`.
@@ -94,6 +122,20 @@ class ClusterQueries:
             cluster_uuid=membership.cluster_uuid, events=map(_event, newest)
         )
 
+    async def _probe_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:
+        state = await self._monitor.observe(membership)
+        if not state.members:
+            raise self._no_quorum(state.error)
+        response = members_response(membership, state.members, state.hosts_by_peer_url, state.leader)
+        response.current = state.snapshot is not None
+        for member in response.members:
+            member.state = state.states[int(member.member_id, 16)].value
+        return response
+
+    def _no_quorum(self, error: str | None) -> Unavailable:
+        problem = self._supervisor.problem or "see clustercli alarms and get_members"
+        return Unavailable(f"{ETCD_UNAVAILABLE}: {error}; {problem}")
+
     async def _read_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:
         client = self._connection.client
         snapshot = await self._connection.snapshot(membership)
@@ -108,8 +150,7 @@ class ClusterQueries:
         try:
             members = await list_members(client, linearizable=False)
         except StoreError as error:
-            problem = self._supervisor.problem
-            raise Unavailable(f"{ETCD_UNAVAILABLE}: {error}" + (f"; {problem}" if problem else "")) from error
+            raise self._no_quorum(str(error)) from error
         return members_response(membership, members, {}, "")
 
 
@@ -137,21 +178,20 @@ def members_response(
 
 
 def cluster_response(
-    membership: Membership, snapshot: ClusterSnapshot, members: list[Member], leader: str
+    membership: Membership, snapshot: ClusterSnapshot, state: QuorumState
 ) -> cluster_pb2.GetClusterResponse:
     plan = plan_slots(snapshot.registry)
-    voters = sum(not member.learner for member in members)
     return cluster_pb2.GetClusterResponse(
         cluster_uuid=membership.cluster_uuid,
         name=membership.cluster_name,
-        leader=leader,
+        leader=state.leader,
         hosts=[
             _host(record, snapshot, plan) for record in sorted(snapshot.hosts, key=lambda record: record.host)
         ],
         etcd_quorum=cluster_pb2.EtcdQuorum(
-            members=voters,
-            tolerated_failures=tolerated_failures(voters),
-            learners=len(members) - voters,
+            members=state.voters,
+            tolerated_failures=state.tolerated_failures,
+            learners=len(state.members) - state.voters,
         ),
         fingerprint=fingerprint(LAYOUT_VERSION, DEFAULT_NUM_DBS, plan.slots),
     )

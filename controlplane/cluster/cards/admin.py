@@ -17,6 +17,7 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, RegistryEntry
+from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, moved_slots, plan_slots
 from controlplane.store.cluster_records import forget_card_if_unchanged, read_checks
 from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
@@ -235,11 +236,10 @@ def _slot(slot: int, entry: RegistryEntry, snapshot: ClusterSnapshot) -> pb.Plan
         health_xdp=int(Health.UNKNOWN),
     )
     enabled = _enabled_hosts(snapshot)
-    records = [card for card in snapshot.cards if (card.xdp_serial, card.nqn) == (entry.serial, entry.nqn)]
-    if not records:
+    card = SnapshotIndex(snapshot).find(entry, ActiveRecord()).record
+    if card is None:
         plan_slot.reason = "no host lists it"
         return plan_slot
-    card = min(records, key=lambda c: (c.host not in enabled, c.state != "running", c.host, c.device))
     stored = _health_by_device(snapshot).get((card.host, card.device))
     health = stored if stored is not None and stored.xdp_serial == card.xdp_serial else None
     plan_slot.host = card.host

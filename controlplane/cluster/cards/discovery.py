@@ -20,6 +20,7 @@ from controlplane.cluster.events import EventLog
 from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.alarms import Alarm
 from controlplane.model.card_check import (
     CardCheck,
     IdentifyResult,
@@ -213,6 +214,12 @@ class CardDiscovery:
         self._etcd_state = ChangeDetector()
         self._card_errors = ChangeDetector()
         self._checks: tuple[CardCheck, ...] | None = None
+
+    def alarms(self) -> list[Alarm]:
+        if self._cli_state.last is None or self._settings.witness:
+            return []
+        text = f"its card records are not updated: {self._cli_state.last}"
+        return [Alarm("warning", "card-cli-failed", self._settings.host, text, "correct AWC_CARD_CLI")]
 
     async def cycle(self) -> None:
         """Run the card CLI and update etcd. Errors are logged and retried in the next cycle."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2 as pb
@@ -10,7 +11,7 @@ from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest
-from controlplane.cluster.doctor.findings import Finding, skipped
+from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.local_checks import (
     check_cards,
     check_disk,
@@ -35,7 +36,9 @@ class HostDoctor:
         supervisor: MemberSupervisor,
         cli: CardCli,
         host_credentials: HostCredentials,
+        list_alarms: Callable[[], Awaitable[pb.ListAlarmsResponse]],
     ) -> None:
+        self._list_alarms = list_alarms
         self._settings = settings
         self._supervisor = supervisor
         self._cli = cli
@@ -65,7 +68,18 @@ class HostDoctor:
         if membership is not None and not via:
             via = next((peer.api for peer in membership.peers), "")
         findings += await self._check_cluster(via, join_token, cards, is_member=membership is not None)
+        if membership is not None:
+            findings += await self._alarms()
         return pb.CheckHostResponse(host=settings.host, checks=map(_to_proto, findings))
+
+    async def _alarms(self) -> list[Finding]:
+        """Report each standing alarm. A critical one is a failure."""
+        return [
+            (failed if alarm.severity == "critical" else warning)(
+                f"alarm-{alarm.name}", f"{alarm.subject}: {alarm.text}", alarm.remedy
+            )
+            for alarm in (await self._list_alarms()).alarms
+        ] or [ok("alarms", "the cluster has no alarms")]
 
     async def _check_cluster(
         self, via: str, token: JoinToken | None, cards: list[ListedCard], *, is_member: bool
@@ -91,20 +105,28 @@ class HostDoctor:
     async def _monitoring(self) -> list[Finding]:
         """Check that the exporter and, if configured, Prometheus are listening."""
         settings = self._settings
-        services = [
-            (
-                "exporter",
-                settings.exporter_endpoint,
-                "card or witness exporter",
-                "start akv-card-exporter (akv-witness-exporter on a witness); card health is unknown "
-                "without it",
+        findings = [await self._exporter()]
+        if settings.metrics == "prometheus" and self._supervisor.membership is None:
+            findings.append(
+                skipped("prometheus", "its configuration is written once the host is in a cluster")
             )
-        ]
-        if settings.metrics == "prometheus":
+        elif settings.metrics == "prometheus":
             remedy = "start Prometheus with AWC_MONITORING_DIR/prometheus.yml: without it health is unknown"
             endpoint = urlsplit(settings.prometheus_url).netloc
-            services.append(("prometheus", endpoint, "Prometheus", remedy))
-        return list(await asyncio.gather(*(check_listening(*service) for service in services)))
+            findings.append(await check_listening("prometheus", endpoint, "Prometheus", remedy))
+        return findings
+
+    async def _exporter(self) -> Finding:
+        if self._settings.exporter_tls and not self._credentials.ready:
+            return skipped(
+                "exporter", "it listens only once create_cluster or add_node has issued a certificate"
+            )
+        remedy = (
+            "start akv-card-exporter (akv-witness-exporter on a witness); card health is unknown without it"
+        )
+        return await check_listening(
+            "exporter", self._settings.exporter_endpoint, "card or witness exporter", remedy
+        )
 
     def _ports(self, is_member: bool) -> list[Finding]:
         settings = self._settings

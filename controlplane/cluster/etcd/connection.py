@@ -19,6 +19,9 @@ PROBE_SECONDS = 0.5
 NO_CLUSTER = (
     "this host is not in a cluster: run clustercli create_cluster on the first host, add_node on the others"
 )
+NO_QUORUM_REMEDY = (
+    "start the missing hosts or repair the network; if a majority is lost for good, run clustercli recover"
+)
 
 
 class EtcdConnection:
@@ -74,15 +77,12 @@ class EtcdConnection:
             )
         return snapshot
 
-    async def is_raft_leader(self) -> bool:
-        """Return True if the local member is the Raft leader.
+    async def local_status(self) -> MemberStatus | None:
+        """Return the local member's status, or None if it is unresponsive or has no leader.
 
         A host outside a cluster skips the probe, because under mTLS it has no certificate.
         """
-        if self._client is None:
-            return False
-        status = await self._local_status()
-        return status is not None and status.leader_id == status.member_id
+        return await self._local_status() if self._client is not None else None
 
     async def probe_local_member(self) -> MemberIds | None:
         """Return the local member's IDs, or None if it is unresponsive or has no leader."""

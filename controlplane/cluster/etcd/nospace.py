@@ -2,6 +2,10 @@
 
 The alarm blocks lease grants, so no cluster leader can be elected. Recovery therefore runs on the host whose
 member is the Raft leader. If live data fills the quota, the alarm stays on and is reported.
+
+A learner rejects the Defragment call, yet raises the alarm again for as long as its own file is too large. A
+new learner fills its file too, by replaying the Raft log. Its host therefore restarts it with etcd's option
+to defragment at startup, which costs nothing because a learner has no vote.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from controlplane.store.errors import Refusal, RequestRefused, StoreError
 from controlplane.store.membership import (
     Alarm,
     Member,
+    MemberStatus,
     compact,
     defragment,
     disarm,
@@ -42,19 +47,21 @@ log = get_logger("etcd-space")
 
 
 class NospaceRecovery:
-    """Watches etcd's alarms and clears NOSPACE."""
+    """Clears the NOSPACE alarm. `restart_learner` restarts and defragments the local member."""
 
     def __init__(
         self,
         settings: ClusterSettings,
         connection: EtcdConnection,
         events: EventSink,
+        restart_learner: Callable[[], None],
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         clock: Clock = time.monotonic,
     ) -> None:
         self._settings = settings
         self._connection = connection
         self._events = events
+        self._restart_learner = restart_learner
         self._sleep = sleep
         self._clock = clock
         self._backoff = Backoff(MIN_BACKOFF, MAX_BACKOFF)
@@ -63,7 +70,7 @@ class NospaceRecovery:
         self._log_dedup = ChangeDetector()
 
     async def cycle(self) -> None:
-        """Check for alarms if the local member is the Raft leader. Failures are logged once and retried."""
+        """Do the local member's part of the recovery. Failures are logged once and retried."""
         try:
             self._problem = await self._cycle()
         except (StoreError, RequestError, TimeoutError) as error:
@@ -74,7 +81,10 @@ class NospaceRecovery:
 
     async def _cycle(self) -> str | None:
         """Return the reason an alarm is still active, or None if there is no alarm."""
-        if not await self._connection.is_raft_leader():
+        status = await self._connection.local_status()
+        if status is not None and status.learner:
+            await self._shrink_learner(status)
+        if status is None or status.leader_id != status.member_id:
             return None
         client = self._connection.client
         alarms = await list_alarms(client)
@@ -92,14 +102,27 @@ class NospaceRecovery:
 
     async def _recover_when_due(self, client: EtcdClient, alarms: list[Alarm]) -> str | None:
         """Attempt recovery unless a previous attempt is still backing off."""
-        now = self._clock()
-        if self._retry_at is not None and now < self._retry_at:
+        if not self._begin_attempt():
             return self._problem
-        self._retry_at = now + self._backoff.next()
         problem = await self._recover(client, alarms)
         if not problem:
             self._reset_backoff()
         return problem
+
+    async def _shrink_learner(self, status: MemberStatus) -> None:
+        if status.db_size <= self._settings.etcd_quota_bytes * MAX_USAGE_RATIO:
+            self._reset_backoff()
+        elif self._begin_attempt():
+            await _compact_history(self._connection.client)
+            self._restart_learner()
+
+    def _begin_attempt(self) -> bool:
+        """Return True, and schedule the next attempt, unless the previous one is still backing off."""
+        now = self._clock()
+        if self._retry_at is not None and now < self._retry_at:
+            return False
+        self._retry_at = now + self._backoff.next()
+        return True
 
     def _reset_backoff(self) -> None:
         self._retry_at = None
@@ -107,13 +130,7 @@ class NospaceRecovery:
 
     async def _recover(self, client: EtcdClient, alarms: list[Alarm]) -> str | None:
         log.warning("etcd is out of space", quota=self._settings.etcd_quota_bytes, members=len(alarms))
-        revision = (await client.range(b"/")).header.revision
-        try:
-            await compact(client, revision, seconds=COMPACT_SECONDS)
-        except RequestRefused as error:
-            if error.refusal is not Refusal.COMPACTED:
-                raise
-        log.info("etcd history compacted", revision=revision)
+        await _compact_history(client)
         used = 0
         for member in await self._defragment_order(client):
             used = max(used, await self._defragment(client, member))
@@ -131,11 +148,11 @@ class NospaceRecovery:
         return None
 
     async def _defragment_order(self, client: EtcdClient) -> list[Member]:
-        """Return the responsive members with the Raft leader last, since pausing it blocks all writes."""
+        """Return the responsive voters with the Raft leader last, since pausing it blocks all writes."""
         responsive: list[tuple[bool, Member]] = []
         members = await list_members(client)
         self._connection.update_endpoints(members)  # each member is contacted directly
-        for member in members:
+        for member in (member for member in members if not member.learner):
             status = await probe_member(client, member)
             if status is None:
                 log.warning("etcd member not defragmented", member=member.name, reason="unresponsive")
@@ -151,3 +168,13 @@ class NospaceRecovery:
                 await self._sleep(RESUME_POLL_SECONDS)
         log.info("etcd member defragmented", member=member.name, bytes=status.db_size)
         return status.db_size
+
+
+async def _compact_history(client: EtcdClient) -> None:
+    revision = (await client.range(b"/")).header.revision
+    try:
+        await compact(client, revision, seconds=COMPACT_SECONDS)
+    except RequestRefused as error:
+        if error.refusal is not Refusal.COMPACTED:
+            raise
+    log.info("etcd history compacted", revision=revision)

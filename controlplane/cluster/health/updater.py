@@ -25,6 +25,7 @@ from controlplane.cluster.health.verdict import (
     stored_verdict,
 )
 from controlplane.cluster.monitoring.metric_sources import HostEndpoints, MetricSource, MetricsSnapshot
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import Leadership
@@ -35,6 +36,13 @@ CardKey = tuple[str, str, str]
 
 # (alert name, subject)
 AlertKey = tuple[str, str]
+
+_REMEDIES = {
+    "packet loss unconfirmed": "check the link of the host that reports it",
+    "health flapping": "repair the card or its link",
+    "metrics unavailable": "start Prometheus on the leader, and check AWC_PROMETHEUS_URL",
+    "witness unreachable": "start akv-witness-exporter there, and open its port",
+}
 
 log = get_logger("health")
 
@@ -182,10 +190,15 @@ class HealthUpdater:
         self._wall_clock = wall_clock
         self._state: Mapping[CardKey, DampedHealth] = {}
         self._alerts = AlertTracker()
+        self._alarms: dict[AlertKey, Alarm] = {}
+
+    def alarms(self) -> list[Alarm]:
+        return list(self._alarms.values())
 
     def begin_term(self) -> None:
         """Discard state from an earlier leadership term."""
         self._state = {}
+        self._alarms = {}
         self._alerts = AlertTracker()
 
     async def run(
@@ -225,7 +238,11 @@ class HealthUpdater:
         for (event, subject), reason in changes.raised.items():
             log.warning(event, subject=subject, reason=reason)
             self._events.record("alarm", subject, f"{event}: {reason}")
+            self._alarms[event, subject] = Alarm(
+                "warning", event.replace(" ", "-"), subject, reason, _REMEDIES[event]
+            )
         for event, subject in changes.resolved:
+            del self._alarms[event, subject]
             log.info(f"{event}: resolved", subject=subject)
 
     async def _write(self, client: EtcdClient, leadership: Leadership, plan: HealthPlan) -> None:

@@ -6,6 +6,7 @@ Any host can record these requests in etcd. The leader's `reconciler` then chang
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import replace
 from urllib.parse import urlsplit
 
@@ -21,18 +22,21 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
-from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
+from controlplane.cluster.etcd.connection import EtcdConnection, probe_member, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.events import EventSink
+from controlplane.cluster.membership.connectivity import Reports, link_problem
 from controlplane.cluster.membership.observer import observe
 from controlplane.cluster.membership.planner import removal_keeps_quorum
 from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.settings import HOST_NAME
+from controlplane.model.alarms import Alarm, RejectedIdentities
 from controlplane.model.cards import ClusterSnapshot, HostRecord
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import disable_host, forget_card, update_host
 from controlplane.store.codec import RecordError
 from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
+from controlplane.store.host_reports import read_reports
 from controlplane.store.membership import Member, list_members
 from controlplane.store.membership_records import JoinRecord, clear_join, read_join, write_join
 from controlplane.store.writes import delete_card
@@ -60,6 +64,10 @@ class HostsAdmin:
         self._connection = connection
         self._events = events
         self._secure = secure
+        self._rejected = RejectedIdentities()
+
+    def alarms(self) -> list[Alarm]:
+        return self._rejected.alarms(time.monotonic())
 
     async def join_cluster(self, request: cluster_pb2.JoinClusterRequest) -> cluster_pb2.JoinClusterResponse:
         """Record a join request. The joining host repeats the call until the leader has added its member.
@@ -109,7 +117,7 @@ class HostsAdmin:
         client = self._connection.client
         snapshot = await self._connection.snapshot(membership)
         members = await list_members(client)
-        _check_conflicts(request, snapshot, members)
+        await self._check_identity(request, snapshot, members)
         own = next((m for m in members if request.peer_url in m.peer_urls), None)
         for former in _hosts_at_peer_url(request, snapshot):
             await update_host(client, former.host, _without_peer_url)
@@ -127,6 +135,29 @@ class HostsAdmin:
         lost = own or next((m for m in members if _is_previous_member(m, request)), None)
         response.reason = await self._record_join_request(request, lost, members)
         return response
+
+    async def _check_identity(
+        self, request: cluster_pb2.JoinClusterRequest, snapshot: ClusterSnapshot, members: list[Member]
+    ) -> None:
+        """Reject an automatic rejoin by a removed host, and a name or peer URL that is in use."""
+        if request.rejoin and not any(
+            entry.host == request.host and entry.enabled for entry in snapshot.hosts
+        ):
+            raise NotFound(
+                f"{request.host} was removed from the cluster: run clustercli add_node on it to join again"
+            )
+        # A previous member that still responds means that the host was cloned, not moved.
+        claimed = [
+            member
+            for member in members
+            if not _is_previous_member(member, request) or await probe_member(self._connection.client, member)
+        ]
+        try:
+            _check_conflicts(request, snapshot, claimed)
+        except RequestError as error:
+            remedy = f"correct or stop the joining host at {request.peer_url}"
+            self._rejected.record(request.host, str(error), remedy, time.monotonic())
+            raise
 
     async def _record_join_request(
         self, request: cluster_pb2.JoinClusterRequest, lost: Member | None, members: list[Member]
@@ -147,7 +178,7 @@ class HostsAdmin:
             return (
                 f"its previous learner was removed ({previous.refused}); it is queued behind the other hosts"
             )
-        return _wait_reason(lost, members)
+        return _wait_reason(lost, members, await read_reports(client))
 
     async def _disable(
         self, membership: Membership, host: str, forgotten: list[str] | None, seconds: float
@@ -271,12 +302,7 @@ def _check_url(url: str, *, secure: bool) -> None:
 def _check_conflicts(
     request: cluster_pb2.JoinClusterRequest, snapshot: ClusterSnapshot, members: list[Member]
 ) -> None:
-    """Reject a name or peer URL that is in use, and an automatic rejoin by a removed host."""
-    record = next((entry for entry in snapshot.hosts if entry.host == request.host), None)
-    if request.rejoin and (record is None or not record.enabled):
-        raise NotFound(
-            f"{request.host} was removed from the cluster: run clustercli add_node on it to join again"
-        )
+    """Raise RequestError if the name or the peer URL is in use."""
     has_member = any(request.peer_url in member.peer_urls for member in members)
     for other in _hosts_at_peer_url(request, snapshot):
         if other.enabled or has_member:
@@ -284,8 +310,6 @@ def _check_conflicts(
                 f"{request.peer_url} is already used by {other.host}: correct AWC_ADDRESS or AWC_HOST"
             )
     for member in members:
-        if _is_previous_member(member, request):
-            continue
         if member.name == request.host and request.peer_url not in member.peer_urls:
             raise RequestError(
                 f"{request.host} is already a member at {', '.join(member.peer_urls)}: choose another "
@@ -333,10 +357,13 @@ def _initial_cluster(
     return ",".join(f"{name}={url}" for name, url in pairs)
 
 
-def _wait_reason(lost: Member | None, members: list[Member]) -> str:
+def _wait_reason(lost: Member | None, members: list[Member], reports: Reports) -> str:
     if lost is not None:
         return "waiting for the leader to remove the lost etcd member"
-    learner = next((member.name or "a host" for member in members if member.learner), None)
+    learner = next((member for member in members if member.learner), None)
     if learner is not None:
-        return f"the leader adds one host at a time, and {learner} is still a learner"
+        text = f"the leader adds one host at a time, and {learner.name or 'a host'} is still a learner"
+        voters = [member for member in members if not member.learner]
+        problem = link_problem(learner, voters, reports) if learner.started else None
+        return f"{text}: {problem}" if problem else text
     return "waiting for the leader to add the etcd member"

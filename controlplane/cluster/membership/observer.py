@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from controlplane.base.backoff import Clock
 from controlplane.cluster.etcd.connection import probe_member
+from controlplane.cluster.membership.connectivity import Reports, link_problem
 from controlplane.cluster.membership.planner import JoinRequest, MemberView, QuorumView
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.store.client import EtcdClient
@@ -47,7 +48,7 @@ class LearnerTimer:
     def update(self, members: tuple[MemberView, ...]) -> tuple[MemberView, ...]:
         """Record one observation and return the members with `overdue` set."""
         now = self._clock()
-        behind = [m.member_id for m in members if m.learner and not (m.responsive and m.caught_up)]
+        behind = [m.member_id for m in members if m.learner and not m.ready]
         self._since = {member_id: self._since.get(member_id, now) for member_id in behind}
         overdue = {member_id for member_id, since in self._since.items() if now - since >= self._seconds}
         return tuple(replace(m, overdue=True) if m.member_id in overdue else m for m in members)
@@ -92,6 +93,17 @@ async def observe(
         )
         for member, status in zip(listed, statuses, strict=True)
     )
+
+
+def with_link_problems(
+    views: tuple[MemberView, ...], members: Iterable[Member], reports: Reports
+) -> tuple[MemberView, ...]:
+    """Set `link_problem` on the responsive learners."""
+    responsive = {view.member_id for view in views if view.responsive}
+    running = [member for member in members if member.started and member.id in responsive]
+    voters = [member for member in running if not member.learner]
+    problems = {member.id: link_problem(member, voters, reports) for member in running if member.learner}
+    return tuple(replace(view, link_problem=problems.get(view.member_id)) for view in views)
 
 
 def quorum_view(

@@ -3,7 +3,8 @@
 The first rule that applies wins:
 
 1. Remove a member whose host has requested a replacement.
-2. Promote a caught-up learner if that leads to an odd number of voters.
+2. Promote a caught-up learner if that leads to an odd number of voters, and if it and every responsive voter
+   can reach each other's peer URL.
 3. Remove the member of a disabled host.
 4. Remove a voter that has been unresponsive for `strikes_limit` cycles, if a replacement is available or the
    smaller cluster tolerates more failures. Otherwise keep it, since it may return with its data.
@@ -31,6 +32,7 @@ class MemberView:
         caught_up: Its log is recent enough for promotion.
         strikes: Consecutive failed probes, including this cycle's.
         overdue: It is a learner that has not been promotable for AWC_LEARNER_SECONDS.
+        link_problem: Set for a learner whose peer connectivity is broken or not confirmed yet.
     """
 
     member_id: int
@@ -41,11 +43,17 @@ class MemberView:
     caught_up: bool = False
     strikes: int = 0
     overdue: bool = False
+    link_problem: str | None = None
 
     @property
     def started(self) -> bool:
         """True if the member has ever started."""
         return bool(self.name)
+
+    @property
+    def ready(self) -> bool:
+        """True if the member is fit to vote."""
+        return self.responsive and self.caught_up and self.link_problem is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +151,7 @@ def plan_step(view: QuorumView) -> Step:
     for rule in (
         _replace_lost_member,
         _promote,
+        _explain_link_problem,
         _remove_disabled,
         _remove_unresponsive,
         _remove_overdue,
@@ -166,11 +175,6 @@ def finished_joins(view: QuorumView) -> tuple[str, ...]:
     running = [member for member in view.members if member.started and member.responsive]
     urls, ids = {m.peer_url for m in running}, {m.member_id for m in running}
     return tuple(join.host for join in view.joins if join.peer_url in urls or join.replaces in ids)
-
-
-def tolerated_failures(voters: int) -> int:
-    """Return the number of voters that can fail without losing quorum."""
-    return max(0, (voters - 1) // 2)
 
 
 def removal_keeps_quorum(members: Iterable[MemberView], member_id: int) -> bool:
@@ -228,7 +232,14 @@ def _promote(view: QuorumView) -> Step | None:
 
 def _promotable(view: QuorumView, member: MemberView) -> bool:
     enabled = view.host_of(member) in view.enabled_hosts
-    return enabled and member.started and member.responsive and member.caught_up
+    return enabled and member.started and member.ready
+
+
+def _explain_link_problem(view: QuorumView) -> Step | None:
+    for learner in view.learners:
+        if learner.link_problem:
+            return Hold(f"{view.host_of(learner)} cannot be promoted: {learner.link_problem}")
+    return None
 
 
 def _remove_disabled(view: QuorumView) -> Step | None:
@@ -270,6 +281,8 @@ def _remove_overdue(view: QuorumView) -> Step | None:
     for learner in view.learners:
         if not learner.overdue or _promotable(view, learner):
             continue
+        if learner.link_problem and not _addable_joins(view):
+            continue  # a new member would have the same problem
         reason = _overdue_reason(learner)
         if learner.started and not learner.responsive and not _addable_joins(view):
             return Hold(
@@ -284,7 +297,7 @@ def _overdue_reason(learner: MemberView) -> str:
         return "its etcd member never started within AWC_LEARNER_SECONDS"
     if not learner.responsive:
         return "its etcd member was unresponsive for AWC_LEARNER_SECONDS"
-    return "its etcd member did not catch up within AWC_LEARNER_SECONDS"
+    return learner.link_problem or "its etcd member did not catch up within AWC_LEARNER_SECONDS"
 
 
 def _addable_joins(view: QuorumView) -> list[JoinRequest]:

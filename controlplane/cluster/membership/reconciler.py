@@ -25,6 +25,7 @@ from controlplane.cluster.membership.observer import (
     StrikeCounter,
     observe,
     quorum_view,
+    with_link_problems,
 )
 from controlplane.cluster.membership.planner import (
     AddLearner,
@@ -37,11 +38,13 @@ from controlplane.cluster.membership.planner import (
 )
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import Leadership
 from controlplane.store.endpoints import canonical_endpoint
 from controlplane.store.errors import OutcomeUnknown, RequestRefused, StoreError, StoreUnavailable
+from controlplane.store.host_reports import read_reports
 from controlplane.store.membership import (
     MEMBER_CALL_SECONDS,
     Member,
@@ -65,6 +68,8 @@ from controlplane.store.membership_records import (
 
 LEASE_MARGIN_SECONDS = 1.0
 REMOVAL_PROBES = 2
+# Every join waits briefly. A change that is held back for longer than this raises an alarm.
+BLOCKED_SECONDS = 10.0
 
 log = get_logger("membership")
 
@@ -87,6 +92,15 @@ class MembershipReconciler:
         self._strikes = StrikeCounter()
         self._learners = LearnerTimer(settings.learner_seconds, clock)
         self._even = EvenVotersTimer(settings.even_voters_seconds, clock)
+        self._clock = clock
+        self._hold_reason: str | None = None
+        self._held_since = self._planned_at = clock()
+
+    def alarms(self) -> list[Alarm]:
+        if self._hold_reason is None or self._planned_at - self._held_since < BLOCKED_SECONDS:
+            return []
+        remedy = "correct this; the leader then continues by itself"
+        return [Alarm("warning", "membership-blocked", "etcd", self._hold_reason, remedy)]
 
     async def reconcile(self, leadership: Leadership, snapshot: ClusterSnapshot, warming_up: bool) -> str:
         """Execute at most one step and return a summary for the log. Raises LeadershipLost or StoreError."""
@@ -98,6 +112,10 @@ class MembershipReconciler:
         for host in finished_joins(view):
             await clear_join(client, host, leadership)
         step = plan_step(view)
+        self._planned_at = self._clock()
+        if self._hold_reason is None:
+            self._held_since = self._planned_at
+        self._hold_reason = step.reason if isinstance(step, Hold) else None
         state = _summarize(view)
         if isinstance(step, Hold):
             return state + (f", {step.reason}" if step.reason else "")
@@ -110,9 +128,10 @@ class MembershipReconciler:
     async def _observe(
         self, client: EtcdClient, snapshot: ClusterSnapshot, members: list[Member], warming_up: bool
     ) -> QuorumView:
-        observed = self._learners.update(
-            await observe(client, members, None if warming_up else self._strikes)
-        )
+        observed = await observe(client, members, None if warming_up else self._strikes)
+        if any(member.learner for member in members):
+            observed = with_link_problems(observed, members, await read_reports(client))
+        observed = self._learners.update(observed)
         joins = [join for join in await read_joins(client) if not join.refused]
         view = replace(
             quorum_view(snapshot, observed, joins, self._settings.bad_member_strikes),

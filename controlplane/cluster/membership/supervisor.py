@@ -37,6 +37,7 @@ MIN_BACKOFF, MAX_BACKOFF = 0.3, 5.0
 BAD_DATA_LIMIT = 3
 # While the member is unresponsive or leaderless, check this often whether it was removed.
 REMOVAL_CHECK_SECONDS = 5.0
+_DEFRAGMENT_AT_START = {"experimental-bootstrap-defrag-threshold-megabytes": "1"}
 
 log = get_logger("member")
 
@@ -83,6 +84,7 @@ class MemberSupervisor:
         self._changed = asyncio.Event()
         self._backoff = Backoff(MIN_BACKOFF, MAX_BACKOFF)
         self._bad_data_exits = 0
+        self._defragment = False
         self._next_removal_check: float | None = None
         self.problem: str | None = None
         self.listeners: list[asyncio.Event] = []
@@ -95,6 +97,10 @@ class MemberSupervisor:
     def start_fresh(self, membership: Membership) -> None:
         """Switch to a new membership. etcd restarts with an empty data directory. Raises OSError."""
         self._set(replace(membership, fresh=True))
+
+    def restart_to_defragment(self) -> None:
+        """Restart etcd and have it defragment its database before it serves again."""
+        self._defragment = True
 
     def update_peers(self, peers: tuple[PeerHost, ...]) -> None:
         """Save the peers to contact if this member must be replaced."""
@@ -139,6 +145,7 @@ class MemberSupervisor:
         if membership is None:
             return
         await self._runner.start(self._etcd_config(membership))
+        self._defragment = False
         started_at = self._clock()
         self._next_removal_check = None
         etcd_exit = await self._monitor(membership.cluster_uuid)
@@ -205,7 +212,7 @@ class MemberSupervisor:
             state="new" if membership.phase == "creating" else "existing",
             token=membership.cluster_uuid,
             quota_bytes=settings.etcd_quota_bytes,
-            flags=self._credentials.etcd_flags(),
+            flags=self._credentials.etcd_flags() | (_DEFRAGMENT_AT_START if self._defragment else {}),
             readonly_dirs=(settings.pki_dir,) if self._credentials.secure else (),
         )
 
@@ -236,6 +243,12 @@ class MemberSupervisor:
             return "the host's membership changed"
         if membership.has_run and not has_data(self._settings.data_dir):
             return "its data directory was lost"
+        if self._defragment:
+            return "its database must be defragmented"
+        return await self._check_member(membership)
+
+    async def _check_member(self, membership: Membership) -> str | None:
+        """Probe the running member. Return a reason to stop it, or None."""
         ids = await self._probe()
         if self._membership is not membership:
             return None

@@ -21,6 +21,7 @@ from controlplane.fleet.agents.peer_connection import close_connection
 from controlplane.fleet.inventory.facts import first_register
 from controlplane.fleet.inventory.nodes import Admission
 from controlplane.fleet.term import LeaderTerm
+from controlplane.model.alarms import RejectedIdentities
 
 # Trailing metadata that carries the leader's address.
 LEADER_METADATA = "akv-leader"
@@ -61,6 +62,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         self._term = term
         self._leader_api = leader_api
         self._require_identity = require_identity
+        self.rejected = RejectedIdentities()
         self._version = program_version(DISTRIBUTION).split()[-1]
 
     # The generated stubs do not cover handlers that read and write through the context.
@@ -145,6 +147,10 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         verdict = term.inventory.register(register, sequence)
         if verdict is Admission.ADMITTED:
             return
+        text = "an agent was rejected because another one has registered under this node_id"
+        self.rejected.record(
+            register.node_id, text, "give each node its own name and certificate", term.clock()
+        )
         newest = term.inventory.nodes[register.node_id].sequence_filter.incarnation
         raise StreamRejected(
             grpc.StatusCode.ALREADY_EXISTS,

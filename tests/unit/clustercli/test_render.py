@@ -46,7 +46,7 @@ MEMBERS = cluster_pb2.GetMembersResponse(
     leader="storage-1",
     members=[
         cluster_pb2.Member(host="storage-1", member_id="a1", client_urls=["http://[::1]:2379"], started=True),
-        cluster_pb2.Member(host="storage-2", member_id="b2", learner=True),
+        cluster_pb2.Member(host="storage-2", member_id="b2", learner=True, state="not started"),
     ],
 )
 

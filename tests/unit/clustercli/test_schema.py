@@ -34,6 +34,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
     "cards forget": to_document(pb.ForgetCardResponse(moved_serials=["s"])),
     "plan": to_document(pb.ShowPlanResponse(slots=[pb.PlanSlot()], surplus_serials=["s"])),
     "events": to_document(pb.ListEventsResponse(events=[pb.ClusterEvent()])),
+    "alarms": to_document(pb.ListAlarmsResponse(alarms=[pb.Alarm()], age_seconds=1)),
     "doctor": render_cluster.doctor_document(pb.CheckHostResponse(checks=[pb.HostCheck()])),
     "pki show": pki_document(
         pki_pb2.GetPkiResponse(certificates=[pki_pb2.IssuedCertificate()], tokens=[pki_pb2.OpenToken()])
@@ -59,6 +60,10 @@ TYPES = {
     "surplus_serials": "list of str",
     "etcd_quorum": "object",
     "ca": "object",
+    "alarms": "list of object",
+    "severity": "str",
+    "stale": "bool",
+    "age_seconds": "float",
     **dict.fromkeys(("hosts", "cards", "places", "slots", "events", "checks"), "list of object"),
     **dict.fromkeys(("certificates", "tokens"), "list of object"),
 }

@@ -60,17 +60,30 @@ def test_unreadable_host_keeps_its_state() -> None:
     assert not cluster.plan.routable
 
 
-def test_duplicate_serial_keeps_the_active_record() -> None:
+def test_duplicate_serial_keeps_the_oldest_record() -> None:
     cluster = SimulatedCluster.of(1)
     cluster.poll()
     duplicate = replace(
-        cluster.cards[0].record(), host="a-host", paths=(CardPath("tcp", "127.0.0.8", "4420"),)
+        cluster.cards[0].record(),
+        host="a-host",
+        create_revision=9,
+        paths=(CardPath("tcp", "127.0.0.8", "4420"),),
     )
     before = cluster.plan
     decision = cluster.poll(cards=(duplicate, cluster.cards[0].record()))
     assert texts([decision]) == ["Cluster problem"]
     assert cluster.plan == before
     assert texts([cluster.poll()]) == ["Cluster problem solved"]
+
+
+def test_gateways_with_different_histories_choose_the_same_duplicate() -> None:
+    older = SimulatedCluster.of(1).cards[0].record()
+    newer = replace(older, host="a-host", create_revision=9, paths=(CardPath("tcp", "127.0.0.8", "4420"),))
+    for seen_before in ((), (older,), (newer,)):
+        cluster = SimulatedCluster.of(1)
+        cluster.poll(cards=seen_before)
+        cluster.poll(cards=(newer, older))
+        assert cluster.plan.cards[0].paths == older.paths
 
 
 def test_nqn_mismatch_is_not_connected() -> None:

@@ -65,7 +65,11 @@ async def recovery_for(
         Membership("member", member.name, member.peer_url, "u", "c", "", peers=peers)
     )
     settings = settings_of(member, directory, quota)
-    return NospaceRecovery(settings, connection, EventLog(settings.host, connection), clock=clock), connection
+    events = EventLog(settings.host, connection)
+    recovery = NospaceRecovery(
+        settings, connection, events, lambda: pytest.fail("a voter was restarted"), clock=clock
+    )
+    return recovery, connection
 
 
 async def test_only_the_raft_leaders_host_recovers(full: EtcdCluster, tmp_path: Path) -> None:

@@ -19,7 +19,6 @@ from controlplane.cluster.membership.planner import (
     Step,
     finished_joins,
     plan_step,
-    tolerated_failures,
 )
 
 ACTIONS = ["disable", "join", "stop", "revive", "wait", "even", "step", "step"]
@@ -374,7 +373,3 @@ def test_no_sequence_of_events_makes_a_step_lose_quorum(data: st.DataObject) -> 
             etcd.apply(step)
             assert not before or etcd.has_quorum(), step
             assert sum(m.learner for m in etcd.members) <= etcd.max_learners
-
-
-def test_tolerated_failures() -> None:
-    assert [tolerated_failures(voters) for voters in range(6)] == [0, 0, 0, 1, 1, 2]

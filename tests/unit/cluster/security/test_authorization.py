@@ -99,7 +99,7 @@ def test_only_mutating_calls_are_audited() -> None:
     }
     assert {method.rpartition("/")[2] for method in METHODS} - recorded == {
         *("GetMembers", "GetCluster", "JoinCluster", "ListCards", "ShowPlan", "ListEvents"),
-        *("CheckHost", "CheckPeer", "GetPki", "Connect"),
+        *("CheckHost", "ListAlarms", "CheckPeer", "GetPki", "Connect"),
         *("ListNodes", "GetNode", "GetLogs", "ListShards", "GetModels", "ListFabricMaps", "PairRails"),
     }
     assert not is_audited("/grpc.health.v1.Health/Check")

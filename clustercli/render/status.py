@@ -1,0 +1,44 @@
+"""The alarms and the staleness notice that precede every view."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rich.console import Group, RenderableType
+
+from clustercli.render.common import new_table
+
+MAX_BANNER_ALARMS = 8
+
+
+def age_text(status: dict[str, Any]) -> str:
+    age = status["age_seconds"]
+    return "age unknown" if age is None else f"{age:.0f} s old"
+
+
+def banner(status: dict[str, Any]) -> list[str]:
+    """Return the lines to print above a view. There are none if all is well."""
+    alarms = status["alarms"]
+    lines = [
+        f"{a['severity'].upper()} {a['name']} {a['subject']}: {a['text']}" for a in alarms[:MAX_BANNER_ALARMS]
+    ]
+    if len(alarms) > MAX_BANNER_ALARMS:
+        lines.append(f"and {len(alarms) - MAX_BANNER_ALARMS} more: see clustercli alarms")
+    return lines + _stale_notice(status)
+
+
+def alarms_table(status: dict[str, Any]) -> RenderableType:
+    if not status["alarms"]:
+        return "no alarms"
+    table = new_table("alarms", ("severity", "alarm", "subject", "details", "fix"))
+    for alarm in status["alarms"]:
+        table.add_row(alarm["severity"], alarm["name"], alarm["subject"], alarm["text"], alarm["remedy"])
+    return Group(table, *_stale_notice(status))
+
+
+def _stale_notice(status: dict[str, Any]) -> list[str]:
+    return (
+        [f"STALE ({age_text(status)}): the cluster's records are not being updated"]
+        if status["stale"]
+        else []
+    )

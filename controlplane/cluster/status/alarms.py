@@ -1,0 +1,103 @@
+"""Derive the standing alarms from observations and records. Pure functions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import permutations
+
+from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
+from controlplane.cluster.membership.connectivity import blocked_message, is_blocked
+from controlplane.cluster.status.quorum import MemberState, QuorumState
+from controlplane.model.alarms import IDENTITY_CONFLICT, Alarm
+from controlplane.model.card_check import CardCheck
+from controlplane.model.cards import ClusterSnapshot, Health
+from controlplane.model.observations import ActiveRecord, SnapshotIndex
+
+_ETCD_ALARMS = {
+    "NOSPACE": (
+        "the database has reached its quota and rejects writes",
+        "if this lasts for minutes, raise AWC_ETCD_QUOTA_BYTES on every host",
+    ),
+    "CORRUPT": (
+        "one member's data differs from the others",
+        "find the member with etcdctl alarm list, empty its AWC_DATA_DIR, and run etcdctl alarm disarm",
+    ),
+}
+_HOST_REMEDY = "start awide-cluster there and read its log, or run remove_node if the host is gone for good"
+
+
+def quorum_alarms(state: QuorumState) -> Iterator[Alarm]:
+    """Yield the alarms about etcd and its members, and those that hosts have reported."""
+    if state.snapshot is None:
+        text = f"this host reaches no quorum ({state.error})"
+        yield Alarm("critical", "no-quorum", "etcd", text, NO_QUORUM_REMEDY)
+    elif not state.leader:
+        remedy = "an election takes a few seconds; if it takes longer, read the hosts' logs"
+        yield Alarm("warning", "no-leader", "cluster", "no host is updating card health", remedy)
+    for kind in state.etcd_alarms:
+        yield Alarm("critical", f"etcd-{kind.lower()}", "etcd", *_ETCD_ALARMS[kind])
+    yield from _member_alarms(state)
+    yield from _reported_alarms(state)
+
+
+def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
+    hosts = state.hosts_by_peer_url
+    with_member = set()
+    for member in state.members:
+        url, result = member.peer_urls[0], state.states[member.id]
+        host = hosts.get(url, member.name or url)
+        with_member.add(host)
+        if result is MemberState.FOREIGN:
+            text = f"another etcd member responds at {member.client_urls[0]}"
+            yield Alarm(
+                "critical", IDENTITY_CONFLICT, host, text, "stop it, or run remove_node for this host"
+            )
+        elif result is MemberState.NO_LEADER:
+            text = "its etcd member is running but has no Raft leader"
+            yield Alarm("warning", "member-down", host, text, "check its connections to the other members")
+        elif result is not MemberState.STARTED:
+            yield Alarm("warning", "member-down", host, f"its etcd member is {result}", _HOST_REMEDY)
+    for record in state.snapshot.hosts if state.snapshot is not None else ():
+        if record.enabled and record.host not in with_member:
+            yield Alarm("warning", "member-missing", record.host, "it has no etcd member", _HOST_REMEDY)
+
+
+def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
+    """Yield the reported alarms, except from hosts that are down and so cannot withdraw theirs."""
+    for source, target in permutations(state.live_members, 2):
+        if is_blocked(state.reports, source.id, target.id):
+            remedy = f"open that port to {source.name}"
+            yield Alarm("warning", "peer-unreachable", target.name, blocked_message(source, target), remedy)
+    for report in state.reports.values():
+        if state.states.get(report.member_id) is MemberState.STARTED:
+            yield from report.alarms
+        if report.host == state.leader:
+            yield from report.leader_alarms
+
+
+def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Iterator[Alarm]:
+    """Yield the alarms about cards, choosing among conflicting records exactly as a gateway does."""
+    enabled = {record.host for record in snapshot.hosts if record.enabled}
+    for check in checks:
+        if check.host in enabled and check.state in {"mismatch", "duplicate"}:
+            text = f"{check.host} {check.device}: {check.text}"
+            yield Alarm("critical", IDENTITY_CONFLICT, check.xdp_serial, text, "see clustercli cards")
+    for problem in snapshot.problems:
+        yield Alarm("warning", "invalid-record", "etcd", problem, "correct or delete it with etcdctl")
+    index = SnapshotIndex(snapshot)
+    health = {(record.host, record.device, record.xdp_serial): record for record in snapshot.health}
+    for entry in snapshot.registry:
+        lookup = index.find(entry, ActiveRecord())
+        for problem in lookup.problems:
+            yield Alarm(
+                "warning", IDENTITY_CONFLICT, entry.serial, problem, "list each serial on one host only"
+            )
+        card = lookup.record
+        if card is None or card.host not in enabled:
+            remedy = f"bring it back, or run clustercli cards forget {entry.serial}"
+            yield Alarm("warning", "card-missing", entry.serial, "no enabled host lists it", remedy)
+            continue
+        verdict = health.get((card.host, card.device, entry.serial))
+        if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
+            name, remedy = f"card-{verdict.health_xdp.name.lower()}", f"run clustercli doctor on {card.host}"
+            yield Alarm("warning", name, entry.serial, verdict.reason, remedy)

@@ -1,0 +1,41 @@
+"""Standing alarms. Unlike an event, an alarm is listed only while its condition holds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+Severity = Literal["critical", "warning"]
+
+IDENTITY_CONFLICT = "identity-conflict"
+# Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
+REJECTION_SECONDS = 60.0
+MAX_REJECTIONS = 32
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Alarm:
+    """One alarm. `name` is a stable identifier from docs/runbooks/alarms.md. Critical alarms sort first."""
+
+    severity: Severity
+    name: str
+    subject: str
+    text: str
+    remedy: str
+
+
+class RejectedIdentities:
+    """Alarms about callers that claimed a name or address already in use. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._latest: dict[str, tuple[float, Alarm]] = {}
+
+    def record(self, subject: str, text: str, remedy: str, now: float) -> None:
+        self._latest.pop(subject, None)
+        self._latest[subject] = now, Alarm("critical", IDENTITY_CONFLICT, subject, text, remedy)
+        if len(self._latest) > MAX_REJECTIONS:
+            del self._latest[next(iter(self._latest))]
+
+    def alarms(self, now: float) -> list[Alarm]:
+        """Return an alarm for each subject that was rejected within REJECTION_SECONDS."""
+        return [alarm for at, alarm in self._latest.values() if now - at < REJECTION_SECONDS]

@@ -1,0 +1,57 @@
+"""What each host observes locally, stored at `/reports/<host>`. Gateways do not read it.
+
+Functions raise `StoreError` if etcd fails.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from urllib.parse import quote
+
+from controlplane.model.alarms import Alarm
+from controlplane.store import codec, kv
+from controlplane.store.client import EtcdClient
+from controlplane.store.writes import put_if_changed
+
+REPORTS_PREFIX = b"/reports/"
+
+
+@dataclass(frozen=True, slots=True)
+class HostReport:
+    """One host's report, rewritten only when it changes.
+
+    Attributes:
+        member_id: The host's etcd member.
+        reachable: IDs of the members whose peer URL responds to this host.
+        unreachable: IDs of those whose peer URL does not. Members in neither list were not probed yet.
+        alarms: Alarms about the host itself.
+        leader_alarms: Alarms that count only while the host is the leader.
+    """
+
+    host: str
+    member_id: int
+    reachable: tuple[int, ...] = ()
+    unreachable: tuple[int, ...] = ()
+    alarms: tuple[Alarm, ...] = ()
+    leader_alarms: tuple[Alarm, ...] = ()
+
+
+_REPORT = codec.Codec(HostReport)
+
+
+async def write_report(client: EtcdClient, report: HostReport) -> None:
+    await put_if_changed(
+        client, REPORTS_PREFIX + quote(report.host, safe="").encode(), _REPORT.encode(report)
+    )
+
+
+async def read_reports(client: EtcdClient, *, seconds: float | None = None) -> dict[int, HostReport]:
+    """Return the reports by member ID, skipping invalid ones, which their hosts will overwrite."""
+    response = await client.range(REPORTS_PREFIX, kv.prefix_end(REPORTS_PREFIX), seconds=seconds)
+    reports = {}
+    for pair in response.kvs:
+        with suppress(codec.RecordError):
+            report = _REPORT.decode(pair.value)
+            reports[report.member_id] = report
+    return reports
