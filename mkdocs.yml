@@ -31,7 +31,6 @@ nav:
   - Get started:
       - get-started/local-cluster.md
       - get-started/demo.md
-      - get-started/local-cluster.md
       - get-started/three-hosts.md
   - Engines:
       - vllm.md
@@ -45,6 +44,8 @@ nav:
       - operate/cluster.md
       - operate/health.md
       - operate/gateway.md
+      - operate/tenants.md
+      - operate/drain.md
       - operate/fleet.md
       - operate/agent.md
       - operate/tuning.md

@@ -14,7 +14,16 @@ from operator import attrgetter
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cluster_pb2, cluster_pb2_grpc, fleet_pb2, fleet_pb2_grpc, pki_pb2, pki_pb2_grpc
+from akv.v1 import (
+    cache_pb2,
+    cache_pb2_grpc,
+    cluster_pb2,
+    cluster_pb2_grpc,
+    fleet_pb2,
+    fleet_pb2_grpc,
+    pki_pb2,
+    pki_pb2_grpc,
+)
 from google.protobuf.message import Message
 from rich.console import Console, RenderableType
 
@@ -31,6 +40,7 @@ PIPE_COLUMNS = 240
 _RPC_BY_REQUEST = {
     method.input_type.full_name: (getattr(stubs, f"{service.name}Stub"), method.name)
     for messages, stubs in (
+        (cache_pb2, cache_pb2_grpc),
         (cluster_pb2, cluster_pb2_grpc),
         (fleet_pb2, fleet_pb2_grpc),
         (pki_pb2, pki_pb2_grpc),

@@ -1,5 +1,6 @@
 """The native engine (dataplane/core/python/module.cpp)."""
 
+from pathlib import Path
 from typing import Literal
 
 class ListenError(OSError):
@@ -45,7 +46,28 @@ class CardSpec:
     def __init__(self, serial: str, nqn: str, uuid: str, paths: list[CardPath]) -> None: ...
 
 class SlotAssignment:
-    def __init__(self, slot: int, routable: bool, card: CardSpec) -> None: ...
+    def __init__(self, slot: int, routable: bool, card: CardSpec, draining: bool) -> None: ...
+
+class NamespacePolicy:
+    def __init__(self, encrypt: bool, max_write_rate: int) -> None: ...
+
+class NamespaceStatus:
+    @property
+    def name(self) -> str: ...
+    @property
+    def generation(self) -> int: ...
+    @property
+    def sessions(self) -> int: ...
+
+class NamespaceTable:
+    """See dataplane/core/gateway/session/namespaces.hpp."""
+
+    def configure(self, policies: dict[str, NamespacePolicy], file: Path) -> None:
+        """Call before `Engine.start`. Raises ValueError if the file of generations is unreadable."""
+    def merge(self, generations: dict[str, int]) -> None: ...
+    def status(self) -> list[NamespaceStatus]: ...
+    @property
+    def clear_fd(self) -> int: ...
 
 class Engine:
     """Listeners, workers and cards. Call `start` and `stop` once each."""
@@ -61,6 +83,7 @@ class Engine:
         client_socket_group: int | None,
         shared_memory_size: int,
         read_cache_size: int,
+        read_cache_ttl_ms: int,
         max_value_size: int,
         client_regions: int,
         client_regions_size: int,
@@ -98,6 +121,8 @@ class Engine:
             RuntimeError: A worker did not respond in time.
         """
 
+    @property
+    def namespaces(self) -> NamespaceTable: ...
     def status(self) -> list[CardView]: ...
     def counters(self) -> dict[str, int]: ...
     def stop(self, timeout_ms: int) -> bool:

@@ -119,7 +119,11 @@ def native_slots(plan: plan_pb2.Plan) -> list[_native.SlotAssignment]:
         card = assignment.card
         paths = [_native.CardPath(path.transport, path.traddr, path.trsvcid) for path in card.paths]
         spec = _native.CardSpec(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
-        slots.append(_native.SlotAssignment(slot=assignment.slot, routable=assignment.routable, card=spec))
+        slots.append(
+            _native.SlotAssignment(
+                slot=assignment.slot, routable=assignment.routable, card=spec, draining=assignment.draining
+            )
+        )
     return slots
 
 

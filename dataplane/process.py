@@ -17,7 +17,7 @@ from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.logging import get_logger
 from controlplane.base.version import DISTRIBUTION
-from dataplane._native import Engine, capture_events, take_events
+from dataplane._native import Engine, NamespacePolicy, capture_events, take_events
 from dataplane.host import (
     REQUIRED_DESCRIPTORS,
     HostSetupError,
@@ -30,6 +30,7 @@ from dataplane.servicer import DataplaneServicer
 
 DRAIN_MS = 2000
 GRPC_GRACE_SECONDS = 1.0
+GENERATIONS_FILE = "namespace_generations"
 _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
 
 log = get_logger("dataplane")
@@ -47,7 +48,7 @@ def make_engine(config: GatewayConfig) -> Engine:
     claim_socket("client_socket", Path(config.client_socket))
     host = host_uuid(Path(config.state_dir))
     secrets = load_namespace_secrets(Path(config.namespace_secrets)) if config.namespace_secrets else {}
-    return Engine(
+    engine = Engine(
         backend=config.storage_backend,
         bind_address=config.bind_address,
         port=config.port,
@@ -58,6 +59,7 @@ def make_engine(config: GatewayConfig) -> Engine:
         lookup_timeout_ms=config.lookup_timeout_ms,
         shared_memory_size=config.shared_memory_size,
         read_cache_size=config.cache_bytes(),
+        read_cache_ttl_ms=config.read_cache_ttl_ms,
         client_regions=config.client_regions,
         client_regions_size=config.client_regions_size,
         cores=list(config.cores()[:-1]),
@@ -70,6 +72,15 @@ def make_engine(config: GatewayConfig) -> Engine:
         host_uuid=host,
         busy_poll=config.busy_poll,
     )
+    policies = {
+        name: NamespacePolicy(settings.encrypt, settings.max_write_rate or 0)
+        for name, settings in config.namespaces.items()
+    }
+    try:
+        engine.namespaces.configure(policies, Path(config.state_dir) / GENERATIONS_FILE)
+    except ValueError as error:
+        raise HostSetupError(str(error)) from error
+    return engine
 
 
 async def serve(config: GatewayConfig, engine: Engine) -> None:
@@ -124,7 +135,9 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 async def _control_socket(config: GatewayConfig, engine: Engine) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
-    servicer = DataplaneServicer(engine, config.storage_backend, _version())
+    servicer = DataplaneServicer(
+        engine, config.storage_backend, _version(), host_uuid(Path(config.state_dir))
+    )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket
     try:

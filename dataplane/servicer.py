@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import grpc
@@ -25,6 +27,8 @@ log = get_logger("dataplane")
 # Backend names in the startup log line.
 BACKEND_NAMES = {"kv-nvme": "NVMeTcpBackend", "kv-memory": "MemoryBackend"}
 
+LONG_POLL_SECONDS = 30.0
+
 _Context = grpc.aio.ServicerContext[object, object]
 
 
@@ -35,16 +39,20 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     is true once every worker has confirmed it.
     """
 
-    def __init__(self, engine: Engine, backend: str, version: str) -> None:
+    def __init__(self, engine: Engine, backend: str, version: str, host_uuid: str) -> None:
         self._engine = engine
         self._backend = backend
         self._version = version
         self._plan: plan_pb2.Plan | None = None
         self._settled = True
         self._applying: asyncio.Task[bool] | None = None
+        self._host_uuid = host_uuid
+        self._cleared = asyncio.Event()
+        asyncio.get_running_loop().add_reader(engine.namespaces.clear_fd, self._on_clear)
 
     async def close(self) -> None:
         """Wait for a plan that is being applied. Call this after the server has stopped."""
+        asyncio.get_running_loop().remove_reader(self._engine.namespaces.clear_fd)
         if self._applying is not None:
             await asyncio.wait({self._applying})
 
@@ -100,9 +108,35 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             ],
             counters=self._engine.counters(),
             backend=self._backend,
+            namespace_states=[
+                dataplane_pb2.NamespaceState(
+                    name=state.name, generation=state.generation, sessions=state.sessions
+                )
+                for state in self._engine.namespaces.status()
+            ],
+            draining_serials=self._draining_serials(),
+            host_uuid=self._host_uuid,
             version=self._version,
             plan_sequence=self._plan.sequence if self._plan is not None and self._settled else 0,
         )
+
+    async def WaitForClear(
+        self, request: dataplane_pb2.WaitForClearRequest, context: _Context
+    ) -> dataplane_pb2.WaitForClearResponse:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._cleared.wait(), LONG_POLL_SECONDS)
+        cleared = self._cleared.is_set()
+        self._cleared.clear()
+        return dataplane_pb2.WaitForClearResponse(cleared=cleared)
+
+    def _on_clear(self) -> None:
+        os.eventfd_read(self._engine.namespaces.clear_fd)
+        self._cleared.set()
+
+    def _draining_serials(self) -> list[str]:
+        if self._plan is None or not self._settled:
+            return []
+        return [slot.card.serial for slot in self._plan.slots if slot.draining]
 
     def _applied(self, task: asyncio.Task[bool]) -> None:
         self._applying = None
@@ -121,6 +155,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 name = BACKEND_NAMES[self._backend]
                 log.info(f"Initializing {name} with {len(plan.slots)} storage devices")
             self._plan, self._settled = plan, False
+            # First, so that a starting gateway never reads a card with an old generation.
+            await asyncio.to_thread(self._engine.namespaces.merge, dict(plan.namespace_generations))
             await asyncio.to_thread(
                 self._engine.apply_plan,
                 cluster_uuid=plan.cluster_uuid,

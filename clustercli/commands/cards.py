@@ -1,13 +1,14 @@
-"""Card commands: cards, cards forget, plan."""
+"""Card commands: cards, cards drain, cards forget, plan."""
 
 from __future__ import annotations
 
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cluster_pb2
+from akv.v1 import cache_pb2, cluster_pb2
 
 from clustercli.output import to_document
+from clustercli.render import cache as render_cache
 from clustercli.render import cluster as render_cluster
 from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
 
@@ -15,6 +16,7 @@ from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, sess
 def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None)
     group.callback(invoke_without_command=True)(cards)
+    group.command("drain")(drain)
     group.command("forget")(forget)
     app.add_typer(group, name="cards")
     app.command("plan")(plan)
@@ -32,6 +34,26 @@ def cards(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
         return to_document(response)
 
     session.present(fetch, render_cluster.cards_table, Watch(watch, every))
+
+
+def drain(
+    context: typer.Context,
+    serial: Annotated[str, typer.Argument(help="Serial number of the card.")],
+    undo: Annotated[bool, typer.Option("--undo", help="Let the card take new data again.")] = False,
+    watch: WatchFlag = False,
+    every: WatchEvery = 2.0,
+) -> None:
+    """Stop new data going to a card, and move the dialogs that are in use to other cards.
+
+    The card still serves reads. Repeat the command, or pass --watch, to see the progress.
+    """
+    session = session_of(context)
+    session.call("cards drain", cache_pb2.DrainCardRequest(xdp_serial=serial, undo=undo), WRITE_SECONDS)
+
+    def fetch() -> dict[str, Any]:
+        return to_document(session.call("cards drain", cache_pb2.GetDrainRequest(xdp_serial=serial)))
+
+    session.present(fetch, render_cache.drain_text, Watch(watch, every))
 
 
 def forget(

@@ -72,7 +72,7 @@ def _card_cells(card: dict[str, Any], document: dict[str, Any]) -> tuple[str, ..
         card["xdp_serial"],
         _health_text(card["health_xdp"], document),
         time_text(card["since"]),
-        str(card["slot"]) if card["slot"] >= 0 else "none",
+        _slot(card),
         ", ".join(card["addresses"]),
         card["reason"],
     )
@@ -86,7 +86,7 @@ def cards_table(document: dict[str, Any]) -> RenderableType:
     )
     remarks = []
     for card in document["cards"]:
-        first = (card["xdp_serial"], str(card["join_seq"] or "no"), _slot(card["slot"]))
+        first = (card["xdp_serial"], str(card["join_seq"] or "no"), _slot(card))
         for location in card["places"] or [None]:
             table.add_row(
                 *first, *(_location_cells(location, document) if location else ("no host lists it",))
@@ -104,8 +104,8 @@ def _location_cells(location: dict[str, Any], document: dict[str, Any]) -> tuple
     return location["host"], device + state, health, location["check"], ", ".join(location["addresses"])
 
 
-def _slot(slot: int) -> str:
-    return str(slot) if slot >= 0 else "none"
+def _slot(card: dict[str, Any]) -> str:
+    return (str(card["slot"]) if card["slot"] >= 0 else "none") + (" (draining)" if card["draining"] else "")
 
 
 def forgotten_text(document: dict[str, Any]) -> str:
@@ -123,7 +123,7 @@ def plan_table(document: dict[str, Any]) -> RenderableType:
     for slot in document["slots"]:
         health = _health_text(slot["health_xdp"], document)
         table.add_row(
-            str(slot["slot"]),
+            _slot(slot),
             slot["xdp_serial"],
             str(slot["join_seq"]),
             slot["host"],

@@ -20,6 +20,7 @@ from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.http_tls import HttpTls
+from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
 from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
@@ -179,6 +180,7 @@ class ClusterService:
         self._registrations = (
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
+            CacheServicer(settings.host, self._supervisor, self._connection, self._events).register,
             PkiServicer(settings.host, self._issuer).register,
         )
         self._revocations = Revocations(self._connection)

@@ -22,6 +22,7 @@ from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.members import MemberSource
 from controlplane.gateway.pusher import PlanPusher
 from controlplane.gateway.reader import ClusterReader
+from controlplane.gateway.reporter import GatewayReporter, watch_clears
 from controlplane.gateway.state import StateDir, StateError
 from controlplane.gateway.status import GatewayStatus, StatusWriter
 from controlplane.model.cards import RegistryEntry
@@ -59,7 +60,7 @@ class ControlProcess:
             self._plan_changed,
         )
         self._status = StatusWriter(
-            Path(config.status_file), self._dataplane, self._build_status, self._pusher.on_status
+            Path(config.status_file), self._dataplane, self._build_status, self._on_status
         )
         # `accept_cluster_uuid` overrides the pinned cluster.
         self._view = GatewayView(_limits(config), config.num_dbs, config.accept_cluster_uuid or self._pinned)
@@ -67,6 +68,7 @@ class ControlProcess:
         self._last_answer: float | None = None
         self._pin_error: str | None = None
         self._wake = asyncio.Event()
+        self._reporter = GatewayReporter()
 
     async def run(self) -> None:
         """Run until `stop` is set.
@@ -111,7 +113,12 @@ class ControlProcess:
         source = MemberSource(config.cluster_hosts(), seconds, credentials)
         reader = ClusterReader(source, self._view, seconds, self._wake)
         stack.push_async_callback(reader.close)
-        return [self._poll(reader), reader.run_member_refresh(config.cluster_poll_ms / 1000)]
+        return [
+            self._poll(reader),
+            reader.run_member_refresh(config.cluster_poll_ms / 1000),
+            self._reporter.run(source),
+            watch_clears(self._dataplane, self._status.touch),
+        ]
 
     def _use_fixed_list(self) -> None:
         devices = self.config.storage_devices or []
@@ -175,6 +182,11 @@ class ControlProcess:
         if plan is not None:
             self._pusher.set_plan(plan)
         self._status.touch()
+
+    def _on_status(self, response: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
+        self._pusher.on_status(response)
+        if self._view.plan is not None and not isinstance(response, DataplaneError):
+            self._reporter.update(response, self._view.plan)
 
     def _plan_changed(self) -> None:
         self._status.touch()

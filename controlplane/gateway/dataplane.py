@@ -11,6 +11,7 @@ from controlplane.base.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
 CALL_SECONDS = 2.0
+LONG_POLL_SECONDS = 60.0
 
 _OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
@@ -35,6 +36,7 @@ def plan_to_message(plan: GatewayPlan, sequence: int) -> plan_pb2.Plan:
         num_dbs=plan.num_dbs,
         fingerprint=plan.fingerprint,
         slots=[_slot_to_message(card) for card in plan.cards],
+        namespace_generations=dict(plan.generations),
     )
 
 
@@ -45,7 +47,7 @@ def _slot_to_message(card: PlannedCard) -> plan_pb2.SlotAssignment:
     ]
     target = plan_pb2.CardTarget(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
     return plan_pb2.SlotAssignment(
-        slot=card.slot, card=target, routable=card.routable, reason=card.reason or ""
+        slot=card.slot, card=target, routable=card.routable, reason=card.reason or "", draining=card.draining
     )
 
 
@@ -56,7 +58,8 @@ def plan_from_message(message: plan_pb2.Plan) -> GatewayPlan:
         PlanError: A path has an unknown transport.
     """
     cards = tuple(_slot_from_message(slot) for slot in message.slots)
-    return GatewayPlan(message.cluster_uuid, message.num_dbs, cards, message.layout_version)
+    generations = frozenset(message.namespace_generations.items())
+    return GatewayPlan(message.cluster_uuid, message.num_dbs, cards, message.layout_version, generations)
 
 
 def _slot_from_message(slot: plan_pb2.SlotAssignment) -> PlannedCard:
@@ -64,7 +67,9 @@ def _slot_from_message(slot: plan_pb2.SlotAssignment) -> PlannedCard:
     paths = tuple(_path_from_message(path) for path in card.paths)
     # An unknown reason maps to ABSENT, which clears as soon as the card is seen in etcd.
     reason = next((known for known in UnroutableReason if known == slot.reason), UnroutableReason.ABSENT)
-    return PlannedCard(slot.slot, card.serial, card.nqn, card.uuid, paths, None if slot.routable else reason)
+    return PlannedCard(
+        slot.slot, card.serial, card.nqn, card.uuid, paths, None if slot.routable else reason, slot.draining
+    )
 
 
 def _path_from_message(path: plan_pb2.CardPath) -> CardPath:
@@ -141,6 +146,14 @@ class DataplaneClient:
             return await self._stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=CALL_SECONDS)
         except grpc.aio.AioRpcError as error:
             raise _failure("GetStatus", error) from error
+
+    async def wait_for_clear(self) -> bool:
+        """Return True once a client has cleared a namespace, or False when the long poll ends."""
+        try:
+            request = dataplane_pb2.WaitForClearRequest()
+            return (await self._stub.WaitForClear(request, timeout=LONG_POLL_SECONDS)).cleared
+        except grpc.aio.AioRpcError as error:
+            raise _failure("WaitForClear", error) from error
 
     async def disconnected(self) -> None:
         """Wait until the connection is lost."""

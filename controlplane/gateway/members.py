@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 import grpc
 from akv.v1 import cluster_pb2, cluster_pb2_grpc
@@ -26,6 +27,7 @@ _OPTIONS = (
     ("grpc.max_receive_message_length", 1 << 20),
 )
 
+T = TypeVar("T")
 UuidCheck = Callable[[str], str | None]
 
 
@@ -97,6 +99,16 @@ class MemberSource:
                 refused.append(f"{host}: {reason}")
         raise MembersError("; ".join(f"{host}: {self._failures[host]}" for host in self._hosts))
 
+    async def call_current(self, rpc: Callable[[grpc.aio.Channel], Awaitable[T]]) -> T:
+        """Run `rpc` on the host that `find` last accepted, which is known to be in the right cluster.
+
+        Raises:
+            MembersError: There is no such host yet, or the call failed.
+        """
+        if self._current is None:
+            raise MembersError("no cluster host has answered yet")
+        return await _call(self._current, self._seconds, self.credentials, rpc)
+
     def _order(self) -> list[HostPort]:
         return sorted(self._hosts, key=lambda host: (host in self._deprioritized, host != self._current))
 
@@ -123,6 +135,21 @@ async def fetch_members(
     Raises:
         MembersError: The call failed, or the response has no usable endpoint.
     """
+
+    async def get_members(channel: grpc.aio.Channel) -> cluster_pb2.GetMembersResponse:
+        stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
+        return await stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=seconds)
+
+    response = await _call(host, seconds, credentials, get_members)
+    return Members(host, response.cluster_uuid, _endpoints(response, secure=credentials is not None))
+
+
+async def _call(
+    host: HostPort,
+    seconds: float,
+    credentials: CredentialsSource | None,
+    rpc: Callable[[grpc.aio.Channel], Awaitable[T]],
+) -> T:
     secure = credentials is not None
     try:
         async with asyncio.timeout(seconds):
@@ -130,12 +157,10 @@ async def fetch_members(
     except TimeoutError:
         raise MembersError(f"its name was not resolved within {seconds:g} s") from None
     async with _channel(str(address), credentials) as channel:
-        stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
         try:
-            response = await stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=seconds)
+            return await rpc(channel)
         except grpc.aio.AioRpcError as error:
             raise MembersError(_describe(error, seconds)) from error
-    return Members(host, response.cluster_uuid, _endpoints(response, secure=secure))
 
 
 def _channel(target: str, credentials: CredentialsSource | None) -> grpc.aio.Channel:

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field, FiniteFloat, PlainSerializer, PlainValidator
 
 from controlplane.base.nvme import CardPath, NamespaceUuid, Nqn, Serial
+from controlplane.model.namespaces import NamespaceRecord
 
 
 def _parse_flag(value: object) -> bool:
@@ -20,7 +21,7 @@ def _parse_flag(value: object) -> bool:
 NonEmptyStr = Annotated[str, Field(min_length=1)]
 # A boolean that is stored as 0 or 1.
 NumericBool = Annotated[bool, PlainValidator(_parse_flag), PlainSerializer(int, return_type=int)]
-RecordKind = Literal["config", "registry", "node", "card", "health"]
+RecordKind = Literal["config", "registry", "node", "card", "health", "namespace"]
 
 
 class Health(IntEnum):
@@ -43,12 +44,13 @@ StrictHealth = Annotated[Health, PlainValidator(_parse_health)]
 
 @dataclass(frozen=True, slots=True)
 class RegistryEntry:
-    """A card's immutable identity and join order, stored at `/cluster/cards/<serial>`."""
+    """A card's identity, join order and drain mark, stored at `/cluster/cards/<serial>`."""
 
     serial: Serial
     nqn: Nqn
     uuid: NamespaceUuid
     join_seq: Annotated[int, Field(ge=1, lt=2**63)]
+    draining: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,3 +137,9 @@ class ClusterSnapshot:
     health: tuple[HealthRecord, ...] = ()
     problems: tuple[str, ...] = ()
     unreadable: tuple[UnreadableRecord, ...] = ()
+    namespaces: tuple[NamespaceRecord, ...] = ()
+
+    @property
+    def generations(self) -> dict[str, int]:
+        """Generation of each namespace that was cleared."""
+        return {record.name: record.generation for record in self.namespaces}

@@ -7,7 +7,7 @@ from typing import Literal, get_args
 
 from pydantic import FiniteFloat
 
-EventKind = Literal["leader", "health", "membership", "host", "card", "alarm"]
+EventKind = Literal["leader", "health", "membership", "host", "card", "namespace", "alarm"]
 KINDS: tuple[EventKind, ...] = get_args(EventKind)
 # Older events are deleted.
 EVENTS_KEPT = 256

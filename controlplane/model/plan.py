@@ -33,6 +33,7 @@ class PlannedCard:
     uuid: str
     paths: tuple[CardPath, ...]
     reason: UnroutableReason | None = None
+    draining: bool = False
 
     @property
     def routable(self) -> bool:
@@ -47,6 +48,7 @@ class GatewayPlan:
     num_dbs: int
     cards: tuple[PlannedCard, ...]
     layout_version: int = LAYOUT_VERSION
+    generations: frozenset[tuple[str, int]] = frozenset()  # of the namespaces that were cleared
 
     @property
     def slot_plan(self) -> SlotPlan:
@@ -98,6 +100,11 @@ def plan_events(before: GatewayPlan | None, after: GatewayPlan) -> list[Event]:
         *(_joined(card) for card in after.cards if card.serial not in old),
         *(_forgotten(card) for card in before.cards if card.serial not in new),
         *(event for pair in both for event in _card_events(*pair)),
+        *(_drain_event(card) for previous, card in both if card.draining != previous.draining),
+        *(
+            Event("Cluster namespace cleared", fields={"namespace": name, "generation": generation})
+            for name, generation in sorted(after.generations - before.generations)
+        ),
     ]
 
 
@@ -117,6 +124,11 @@ def _joined(card: PlannedCard) -> Event:
 
 def _forgotten(card: PlannedCard) -> Event:
     return Event("Cluster card forgotten", "warning", {"serial": card.serial, "slot": card.slot})
+
+
+def _drain_event(card: PlannedCard) -> Event:
+    text = "Cluster card draining" if card.draining else "Cluster card drain undone"
+    return Event(text, fields={"serial": card.serial, "slot": card.slot})
 
 
 def _card_events(old: PlannedCard, new: PlannedCard) -> list[Event]:

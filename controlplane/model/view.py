@@ -117,7 +117,9 @@ class GatewayView:
         self._identity.uuid = plan.cluster_uuid
         self.plan = plan
         # join_seq 0 keeps these cards in their slots until the registry supplies the real value.
-        self._registry.seed(RegistryEntry(card.serial, card.nqn, card.uuid, 0) for card in plan.cards)
+        self._registry.seed(
+            RegistryEntry(card.serial, card.nqn, card.uuid, 0, card.draining) for card in plan.cards
+        )
         self._cards = {
             card.serial: _TrackedCard(
                 CardState.from_reason(card.reason), ActiveRecord(None, card.paths, card.uuid)
@@ -181,7 +183,10 @@ class GatewayView:
         planned = tuple(
             _planned(slot, by_serial[serial], cards[serial]) for slot, serial in slots.slots.items()
         )
-        return GatewayPlan(self._identity.uuid or "", self._num_dbs, planned), problems
+        generations = frozenset(snapshot.generations.items())
+        return GatewayPlan(
+            self._identity.uuid or "", self._num_dbs, planned, generations=generations
+        ), problems
 
     def _next_card(
         self, entry: RegistryEntry, index: SnapshotIndex, counts: bool
@@ -216,4 +221,4 @@ def _planned(slot: int, entry: RegistryEntry, card: _TrackedCard) -> PlannedCard
     """A sick card keeps its connection; an absent one, or one of a disabled host, is disconnected."""
     paths = card.in_use.paths if card.state.present and card.state.enabled else ()
     uuid = card.in_use.uuid if card.in_use.paths else entry.uuid
-    return PlannedCard(slot, entry.serial, entry.nqn, uuid, paths, card.state.reason)
+    return PlannedCard(slot, entry.serial, entry.nqn, uuid, paths, card.state.reason, entry.draining)

@@ -14,6 +14,7 @@ CLUSTER_PREFIX = b"/cluster/"
 TARGETS_PREFIX = b"/targets/"
 CONFIG_KEY = b"/cluster/config"
 REGISTRY_PREFIX = b"/cluster/cards/"
+NAMESPACES_PREFIX = b"/cluster/namespaces/"
 STEP_KEY = b"/cluster/step"
 LEADER_KEY = b"/leader"
 FLEET_PREFIX = b"/fleet/"
@@ -37,6 +38,11 @@ class RecordKey:
 def registry_key(serial: str) -> bytes:
     """`/cluster/cards/<serial>`."""
     return REGISTRY_PREFIX + _encode_segment(serial, "serial")
+
+
+def namespace_key(name: str) -> bytes:
+    """`/cluster/namespaces/<name>`."""
+    return NAMESPACES_PREFIX + _encode_segment(name, "namespace")
 
 
 def node_key(host: str) -> bytes:
@@ -99,8 +105,9 @@ def parse_key(key: bytes) -> RecordKey | None:
     if key == CONFIG_KEY:
         return RecordKey("config")
     parts = key.split(b"/")
-    if key.startswith(REGISTRY_PREFIX) and len(parts) == 4 and parts[3]:
-        return RecordKey("registry", "", _decode_segment(parts[3]))
+    if key.startswith((REGISTRY_PREFIX, NAMESPACES_PREFIX)) and len(parts) == 4 and parts[3]:
+        kind: RecordKind = "registry" if key.startswith(REGISTRY_PREFIX) else "namespace"
+        return RecordKey(kind, "", _decode_segment(parts[3]))
     if not key.startswith(TARGETS_PREFIX):
         return None
     match [_decode_segment(part) for part in parts[2:]]:

@@ -22,13 +22,14 @@ from controlplane.model.cards import (
     RegistryEntry,
     UnreadableRecord,
 )
+from controlplane.model.namespaces import NamespaceRecord
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 
-DECODE_CACHE_SIZE = 1024
+DECODE_CACHE_SIZE = 2048
 # The most paths per card that the dataplane accepts.
 MAX_PATHS = 16
-Record = ClusterConfig | RegistryEntry | HostRecord | CardRecord | HealthRecord
+Record = ClusterConfig | RegistryEntry | HostRecord | CardRecord | HealthRecord | NamespaceRecord
 
 
 async def read_snapshot(client: EtcdClient, *, seconds: float | None = None) -> ClusterSnapshot:
@@ -72,6 +73,7 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapsh
         tuple(record for record in records if isinstance(record, HealthRecord)),
         tuple(problems),
         tuple(unreadable),
+        tuple(record for record in records if isinstance(record, NamespaceRecord)),
     )
 
 
@@ -96,6 +98,8 @@ def _decode_record(key: schema.RecordKey, value: bytes) -> Record:
             return codec.CONFIG.decode(value)
         case "registry":
             return codec.REGISTRY.decode(value, serial=key.name)
+        case "namespace":
+            return codec.NAMESPACE.decode(value, name=key.name)
         case "node":
             return codec.HOST.decode(value, host=key.host)
         case "card":

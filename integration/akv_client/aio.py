@@ -8,7 +8,7 @@ import os
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from akv_client._transport.operations import Delete, Exists, MatchPrefix, Operation, Stats
+from akv_client._transport.operations import ClearNamespace, Delete, Exists, MatchPrefix, Operation, Stats
 from akv_client._transport.transfers import Get, Put
 from akv_client.client import BaseClient
 from akv_client.config import ClientConfig
@@ -70,6 +70,10 @@ class AsyncClient(BaseClient):
     async def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
         """See `Client.delete`."""
         return await self._call(Delete(keys, self._timeout(timeout)))
+
+    async def clear_namespace(self, *, timeout: float | None = None) -> bool:
+        """See `Client.clear_namespace`."""
+        return await self._call(ClearNamespace(self._timeout(timeout)))
 
     async def stats(self, *, timeout: float | None = None) -> dict[str, int]:
         """See `Client.stats`."""

@@ -11,7 +11,7 @@ from akv_client._memory.buffers import PinnedValues
 from akv_client._memory.regions import Region, allocate_region, wrap_region
 from akv_client._transport.dispatcher import MAX_OPERATIONS, Dispatcher
 from akv_client._transport.mailbox import Mailbox
-from akv_client._transport.operations import Delete, Exists, MatchPrefix, Operation, Stats
+from akv_client._transport.operations import ClearNamespace, Delete, Exists, MatchPrefix, Operation, Stats
 from akv_client._transport.transfers import Get, Put
 from akv_client.config import ClientConfig, check_timeout
 from akv_client.errors import ClientError, GatewayUnavailableError
@@ -116,6 +116,10 @@ class BaseClient:
     ) -> Request[list[Status]]:
         """Start `put` without blocking. Do not modify the buffers until the request is released."""
         return self._submit(Put(keys, buffers, prefix, self._timeout(timeout)))
+
+    def submit_clear_namespace(self, *, timeout: float | None = None) -> Request[bool]:
+        """Start `clear_namespace` without blocking."""
+        return self._submit(ClearNamespace(self._timeout(timeout)))
 
     def fileno(self) -> int:
         """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""
@@ -227,6 +231,17 @@ class Client(BaseClient):
     def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
         """Delete blocks and return, per key, True if every card confirmed that it is gone."""
         return self._call(Delete(keys, self._timeout(timeout)))
+
+    def clear_namespace(self, *, timeout: float | None = None) -> bool:
+        """Make every block of the namespace unreachable, for example after a weight update.
+
+        The clear applies at once to all clients of this gateway, which passes it on to its cluster.
+        Transfers that this client has not yet sent are cancelled.
+
+        Returns:
+            True if the gateway confirmed it. Otherwise it takes effect before this client's next request.
+        """
+        return self._call(ClearNamespace(self._timeout(timeout)))
 
     def stats(self, *, timeout: float | None = None) -> dict[str, int]:
         """Return the gateway's counters over all clients, or an empty dict if it is unavailable."""

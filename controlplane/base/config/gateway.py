@@ -21,6 +21,7 @@ from controlplane.base.addresses import (
     parse_host_port,
 )
 from controlplane.base.config.errors import ConfigError, explain
+from controlplane.base.config.namespace_secrets import check_namespace_name
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
 from controlplane.base.nvme import Nqn, Serial, is_uuid
 from controlplane.base.security.credentials import CredentialFiles
@@ -156,6 +157,22 @@ class StorageDevice(_Strict):
     )
 
 
+class NamespaceSettings(_Strict):
+    """An entry of `namespaces`."""
+
+    encrypt: bool = Field(
+        default=False,
+        description="Encrypt and authenticate values with the namespace's secret. Must be equal on all "
+        "gateways that share the namespace.",
+    )
+    max_write_rate: int | None = Field(
+        default=None,
+        ge=1024,
+        le=2**48,
+        description="Bytes per second that this gateway stores for the namespace. Excess blocks are dropped.",
+    )
+
+
 class GatewayConfig(_Strict):
     """Gateway settings. Keys that end in `_ms` are milliseconds, and those in `_size` are bytes."""
 
@@ -264,6 +281,13 @@ class GatewayConfig(_Strict):
         description="Bytes of `shared_memory_size` that the read cache may use while sessions do not need "
         "them. Defaults to half; 0 disables the cache.",
     )
+    read_cache_ttl_ms: int = Field(
+        default=5000,
+        ge=1,
+        le=86_400_000,
+        description="Age at which a block in the read cache is read from its card again. This bounds how "
+        "long another gateway's delete or rewrite goes unnoticed.",
+    )
     client_regions: int = Field(
         default=64,
         ge=0,
@@ -308,6 +332,9 @@ class GatewayConfig(_Strict):
     state_dir: _Path = Field(
         default="/run/akv",
         description="Directory for the pinned cluster UUID, the NVMe host identifier and the lock file.",
+    )
+    namespaces: dict[Annotated[str, AfterValidator(check_namespace_name)], NamespaceSettings] = Field(
+        default={}, description="Encryption and write rate limits, by namespace."
     )
     namespace_secrets: _Path | None = Field(
         default=None,
@@ -365,7 +392,7 @@ def load_gateway_config(path: Path) -> GatewayConfig:
     try:
         config = GatewayConfig.model_validate(document)
     except ValidationError as error:
-        keys = [*GatewayConfig.model_fields, *StorageDevice.model_fields]
+        keys = [*GatewayConfig.model_fields, *StorageDevice.model_fields, *NamespaceSettings.model_fields]
         raise ConfigError(origin, explain(error, keys, _MISPLACED)) from error
     problems = [*_source_problems(config), *_size_problems(config), *_path_problems(config)]
     if problems:
@@ -421,6 +448,12 @@ def _path_problems(config: GatewayConfig) -> list[str]:
                 f"{key}: {getattr(config, key)!r} is also used as {seen[path]}; choose another path"
             )
         seen[path] = key
+    if not config.namespace_secrets:
+        problems += [
+            f"namespaces: {name!r} has encrypt: true, which needs a secret; set namespace_secrets"
+            for name, settings in config.namespaces.items()
+            if settings.encrypt
+        ]
     if config.accept_cluster_uuid and not config.cluster_hostname:
         problems.append(
             f"accept_cluster_uuid: {config.accept_cluster_uuid!r} without cluster_hostname; remove it"

@@ -200,22 +200,26 @@ def cluster_response(
 def _host(record: HostRecord, snapshot: ClusterSnapshot, plan: SlotPlan) -> cluster_pb2.ClusterHost:
     health = {r.device: r for r in snapshot.health if r.host == record.host}
     cards = sorted((c for c in snapshot.cards if c.host == record.host), key=lambda card: card.device)
+    draining = {entry.serial for entry in snapshot.registry if entry.draining}
     return cluster_pb2.ClusterHost(
         host=record.host,
         enabled=int(record.enabled),
         witness=record.witness,
-        cards=[_card(card, health.get(card.device), plan) for card in cards],
+        cards=[_card(card, health.get(card.device), plan, draining) for card in cards],
         addresses=record.addresses,
     )
 
 
-def _card(card: CardRecord, health: HealthRecord | None, plan: SlotPlan) -> cluster_pb2.ClusterCard:
+def _card(
+    card: CardRecord, health: HealthRecord | None, plan: SlotPlan, draining: set[str]
+) -> cluster_pb2.ClusterCard:
     card_health = health if health is not None and health.xdp_serial == card.xdp_serial else None
     slot = plan.slot_of(card.xdp_serial)
     return cluster_pb2.ClusterCard(
         device=card.device,
         xdp_serial=card.xdp_serial,
         nqn=card.nqn,
+        draining=card.xdp_serial in draining,
         health_xdp=int(card_health.health_xdp if card_health is not None else Health.UNKNOWN),
         reason=card_health.reason if card_health is not None else "not yet evaluated by the leader",
         since=card_health.since if card_health is not None else 0.0,

@@ -199,6 +199,7 @@ def cards_response(
             nqn=entry.nqn,
             join_seq=entry.join_seq,
             slot=slot if (slot := plan.slot_of(entry.serial)) is not None else -1,
+            draining=entry.draining,
             places=locations.get(entry.serial, []),
         )
         for entry in [*registry, *unregistered]
@@ -227,12 +228,22 @@ def plan_response(membership: Membership, snapshot: ClusterSnapshot, num_dbs: in
     )
 
 
+def writable_serials(snapshot: ClusterSnapshot) -> set[str]:
+    """Return the cards on which gateways may place new data."""
+    entries = {entry.serial: entry for entry in snapshot.registry}
+    slots = (
+        _slot(slot, entries[serial], snapshot) for slot, serial in plan_slots(snapshot.registry).slots.items()
+    )
+    return {slot.xdp_serial for slot in slots if slot.routable and not slot.draining}
+
+
 def _slot(slot: int, entry: RegistryEntry, snapshot: ClusterSnapshot) -> pb.PlanSlot:
     plan_slot = pb.PlanSlot(
         slot=slot,
         xdp_serial=entry.serial,
         nqn=entry.nqn,
         join_seq=entry.join_seq,
+        draining=entry.draining,
         health_xdp=int(Health.UNKNOWN),
     )
     enabled = _enabled_hosts(snapshot)

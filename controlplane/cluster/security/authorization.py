@@ -36,6 +36,7 @@ _HOSTS = frozenset({Role.ADMIN, Role.HOST})
 _READERS = frozenset({Role.ADMIN, Role.HOST, Role.GATEWAY})
 _CLUSTER, _OPERATOR = "/akv.v1.ClusterService/", "/akv.v1.OperatorService/"
 _FLEET, _PKI = "/akv.v1.FleetService/", "/akv.v1.PkiService/"
+_CACHE = "/akv.v1.CacheService/"
 JOIN = f"{_CLUSTER}JoinCluster"
 # Exempt from STREAM_SECONDS: heartbeats detect a dead agent.
 _AGENT_STREAM = "/akv.v1.AgentService/Connect"
@@ -44,6 +45,7 @@ _METHODS: dict[str, frozenset[Role]] = {
     f"{_CLUSTER}GetMembers": _READERS,
     f"{_CLUSTER}GetCluster": _READERS,
     JOIN: _HOSTS,
+    f"{_CACHE}ReportGateway": frozenset({Role.GATEWAY}),
     f"{_OPERATOR}ListCards": _READERS,
     f"{_OPERATOR}ShowPlan": _READERS,
     f"{_OPERATOR}ListEvents": _HOSTS,
@@ -62,6 +64,9 @@ _NOT_AUDITED = frozenset(
         f"{_CLUSTER}GetMembers",
         f"{_CLUSTER}GetCluster",
         JOIN,
+        f"{_CACHE}ListNamespaces",
+        f"{_CACHE}GetDrain",
+        f"{_CACHE}ReportGateway",
         f"{_OPERATOR}ListCards",
         f"{_OPERATOR}ShowPlan",
         f"{_OPERATOR}ListEvents",

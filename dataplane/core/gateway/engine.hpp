@@ -70,6 +70,7 @@ class Engine {
   // Gives outstanding requests `timeout` to finish, then stops. Returns false if cards still held buffers.
   bool stop(std::chrono::milliseconds timeout);
 
+  [[nodiscard]] NamespaceTable& namespaces() noexcept { return shared_.namespaces; }
   [[nodiscard]] const std::string& backend() const noexcept { return config_.backend; }
 
  private:

@@ -14,6 +14,7 @@ struct SlotAssignment {
   Slot slot{0};
   bool routable{false};
   card::CardSpec card;
+  bool draining{false};
 
   bool operator==(const SlotAssignment&) const = default;
 };

@@ -98,7 +98,7 @@ void Worker::set_routing(std::shared_ptr<const Routing> routing) {
     if (before != nullptr && after != nullptr && *before == *after) {
       ++channel;
     } else {
-      draining_.push_back(std::move(channel->second));
+      retired_.push_back(std::move(channel->second));
       channel = channels_.erase(channel);
     }
   }
@@ -107,7 +107,7 @@ void Worker::set_routing(std::shared_ptr<const Routing> routing) {
 
 // An operation that started under an older plan can open a channel to a card that is no longer routable.
 void Worker::remove_unused_channels() {
-  std::erase_if(draining_, [](const auto& channel) { return channel->idle(); });
+  std::erase_if(retired_, [](const auto& channel) { return channel->idle(); });
   std::erase_if(channels_, [this](const auto& item) {
     return item.second->idle() && routing_->find(item.first) == nullptr;
   });
@@ -115,7 +115,7 @@ void Worker::remove_unused_channels() {
 
 bool Worker::idle() const noexcept {
   return std::ranges::all_of(channels_, [](const auto& item) { return item.second->idle(); }) &&
-         std::ranges::all_of(draining_, [](const auto& channel) { return channel->idle(); });
+         std::ranges::all_of(retired_, [](const auto& channel) { return channel->idle(); });
 }
 
 bool Worker::is_connected(std::string_view serial) noexcept {
@@ -189,7 +189,7 @@ void Worker::tick() {
   for (const auto& [serial, channel] : channels_) {
     if (!channel->idle()) channel->poll();
   }
-  for (const auto& channel : draining_) {
+  for (const auto& channel : retired_) {
     if (!channel->idle()) channel->poll();
   }
   remove_unused_channels();

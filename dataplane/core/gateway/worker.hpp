@@ -82,7 +82,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   Router router_;
   std::uint64_t last_channel_id_{0};
   std::map<std::string, std::unique_ptr<CardChannel>, std::less<>> channels_;  // by serial
-  std::vector<std::unique_ptr<CardChannel>> draining_;                         // their cards left the plan
+  std::vector<std::unique_ptr<CardChannel>> retired_;                          // their cards left the plan
   std::vector<std::unique_ptr<Session>> sessions_;
   std::vector<std::unique_ptr<Session>> closed_;
   DeferredTask destroy_closed_;

@@ -84,6 +84,23 @@ std::uint32_t namespace_id(std::string_view name) {
   return load_le<std::uint32_t>(finish(hash).data());
 }
 
+Secret derive_secret(const Secret& secret, std::string_view label, std::span<const std::byte> input) {
+  Secret derived;
+  Hash hash;
+  crypto_generichash_blake2b_init(&hash, raw(secret.data()), secret.size(), derived.size());
+  update_field(hash, as_byte_span(label));
+  update_field(hash, input);
+  crypto_generichash_blake2b_final(&hash, reinterpret_cast<unsigned char*>(derived.data()), derived.size());
+  return derived;
+}
+
+Secret generation_secret(const Secret& secret, std::uint64_t generation) {
+  if (generation == 0) return secret;
+  std::array<std::byte, sizeof generation> input;
+  store_le(input.data(), generation);
+  return derive_secret(secret, "akv-generation-1", input);
+}
+
 KeyDeriver::KeyDeriver(std::string_view name, const Secret& secret, std::uint32_t num_dbs)
     : value_prefix_(std::make_unique<Prefix>("akv-key-1", name, secret, num_dbs)),
       segment_prefix_(std::make_unique<Prefix>("akv-segment-1", name, secret, num_dbs)),

@@ -26,6 +26,13 @@ void init_crypto();
 // A 32-bit hash of the namespace, stored in envelopes. It is not secret.
 [[nodiscard]] std::uint32_t namespace_id(std::string_view name);
 
+// Keyed BLAKE2b-256 over `label` and `input`. Different labels give independent results.
+[[nodiscard]] Secret derive_secret(const Secret& secret, std::string_view label,
+                                   std::span<const std::byte> input);
+
+// The secret for the card keys of a namespace's generation. Generation 0 uses the namespace's own.
+[[nodiscard]] Secret generation_secret(const Secret& secret, std::uint64_t generation);
+
 // Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card").
 class KeyDeriver {
  public:

@@ -1,5 +1,7 @@
 // Python bindings (dataplane._native), documented in dataplane/_native.pyi. Blocking calls release the GIL.
 #include <nanobind/nanobind.h>
+#include <nanobind/stl/filesystem.h>
+#include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/vector.h>
@@ -50,11 +52,12 @@ card::DigestPolicy to_digest_policy(const std::string& name) {
 void make_engine(Engine* self, const std::string& backend, const std::string& bind_address,
                  std::uint16_t port, const std::string& client_socket, mode_t client_socket_mode,
                  std::optional<gid_t> client_socket_group, std::uint64_t shared_memory_size,
-                 std::uint64_t read_cache_size, std::uint32_t max_value_size, std::uint32_t client_regions,
-                 std::uint64_t client_regions_size, const std::vector<int>& cores, std::size_t workers,
-                 std::uint32_t io_timeout_ms, std::uint32_t io_timeout_strikes, const std::string& digests,
-                 const nb::dict& secrets, const std::string& host_nqn, const std::string& host_uuid,
-                 bool busy_poll, std::uint32_t lookup_timeout_ms) {
+                 std::uint64_t read_cache_size, std::uint32_t read_cache_ttl_ms, std::uint32_t max_value_size,
+                 std::uint32_t client_regions, std::uint64_t client_regions_size,
+                 const std::vector<int>& cores, std::size_t workers, std::uint32_t io_timeout_ms,
+                 std::uint32_t io_timeout_strikes, const std::string& digests, const nb::dict& secrets,
+                 const std::string& host_nqn, const std::string& host_uuid, bool busy_poll,
+                 std::uint32_t lookup_timeout_ms) {
   EngineConfig config;
   config.backend = backend;
   config.bind_address = bind_address;
@@ -64,6 +67,7 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
   config.client_socket_group = client_socket_group;
   config.shared_memory_size = shared_memory_size;
   config.read_cache_size = read_cache_size;
+  config.limits.cache_ttl = std::chrono::milliseconds(read_cache_ttl_ms);
   config.limits.max_value = max_value_size;
   config.limits.inline_bytes = std::max(config.limits.inline_bytes, std::uint64_t{4} * max_value_size);
   config.limits.max_regions = client_regions;
@@ -150,7 +154,25 @@ void bind_plan(nb::module_& module) {
       .def(nb::init<std::string, std::string, std::string, std::vector<card::CardPath>>(), "serial"_a,
            "nqn"_a, "uuid"_a, "paths"_a);
   nb::class_<gateway::SlotAssignment>(module, "SlotAssignment")
-      .def(nb::init<gateway::Slot, bool, card::CardSpec>(), "slot"_a, "routable"_a, "card"_a);
+      .def(nb::init<gateway::Slot, bool, card::CardSpec, bool>(), "slot"_a, "routable"_a, "card"_a,
+           "draining"_a);
+}
+
+void bind_namespaces(nb::module_& module) {
+  using gateway::NamespaceStatus;
+  using gateway::NamespaceTable;
+  nb::class_<gateway::NamespacePolicy>(module, "NamespacePolicy")
+      .def(nb::init<bool, std::uint64_t>(), "encrypt"_a, "max_write_rate"_a);
+  nb::class_<NamespaceStatus>(module, "NamespaceStatus")
+      .def_ro("name", &NamespaceStatus::name)
+      .def_ro("generation", &NamespaceStatus::generation)
+      .def_ro("sessions", &NamespaceStatus::sessions);
+  nb::class_<NamespaceTable>(module, "NamespaceTable")
+      .def(nb::init<>())
+      .def("configure", &NamespaceTable::configure, "policies"_a, "file"_a)
+      .def("merge", &NamespaceTable::merge, "generations"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("status", &NamespaceTable::status)
+      .def_prop_ro("clear_fd", &NamespaceTable::clear_fd);
 }
 
 void bind_card(nb::module_& module) {
@@ -174,13 +196,14 @@ void bind_engine(nb::module_& module) {
   nb::class_<Engine>(module, "Engine")
       .def("__init__", &make_engine, nb::kw_only(), "backend"_a, "bind_address"_a, "port"_a,
            "client_socket"_a, "client_socket_mode"_a, "client_socket_group"_a.none(), "shared_memory_size"_a,
-           "read_cache_size"_a, "max_value_size"_a, "client_regions"_a, "client_regions_size"_a, "cores"_a,
-           "workers"_a, "io_timeout_ms"_a, "io_timeout_strikes"_a, "digests"_a, "secrets"_a, "host_nqn"_a,
-           "host_uuid"_a, "busy_poll"_a, "lookup_timeout_ms"_a)
+           "read_cache_size"_a, "read_cache_ttl_ms"_a, "max_value_size"_a, "client_regions"_a,
+           "client_regions_size"_a, "cores"_a, "workers"_a, "io_timeout_ms"_a, "io_timeout_strikes"_a,
+           "digests"_a, "secrets"_a, "host_nqn"_a, "host_uuid"_a, "busy_poll"_a, "lookup_timeout_ms"_a)
       .def("start", &Engine::start, nb::call_guard<nb::gil_scoped_release>())
       .def("apply_plan", &apply_plan, nb::kw_only(), "cluster_uuid"_a, "sequence"_a, "num_dbs"_a,
            "fingerprint"_a, "slots"_a)
       .def("status", &status)
+      .def_prop_ro("namespaces", &Engine::namespaces)
       .def("counters", &counters)
       .def("stop", &stop, "timeout_ms"_a);
 }
@@ -191,6 +214,7 @@ NB_MODULE(_native, module) {
   [[maybe_unused]] const nb::exception<gateway::ListenError> listen_error(module, "ListenError",
                                                                           PyExc_OSError);
   bind_plan(module);
+  bind_namespaces(module);
   bind_card(module);
   bind_engine(module);
   module.def("capture_events", &capture_events);

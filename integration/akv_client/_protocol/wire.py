@@ -12,6 +12,7 @@ from akv_client.values import Key
 
 # Opcodes.
 HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER, UNREGISTER = range(1, 11)
+CLEAR = 12
 REPLY = 0x8000
 RELEASED = 0x800B
 ERROR = 0xFFFF

@@ -21,7 +21,7 @@ from akv_client._protocol.handshake import NONCE_BYTES, Handshake, Limits
 from akv_client._transport.connection import Connection
 from akv_client._transport.diagnostics import Diagnostics, logger
 from akv_client._transport.mailbox import Mailbox
-from akv_client._transport.operations import Operation
+from akv_client._transport.operations import ClearNamespace, Operation
 from akv_client._transport.session import Session
 from akv_client._transport.transfers import Get
 from akv_client.config import ClientConfig
@@ -61,6 +61,7 @@ class Dispatcher:
         self._lost_sessions: dict[int, Session] = {}  # By pidfd, while they hold region memory.
         self._connect_timer = 0.0  # Start of the next attempt, or deadline of the current one.
         self._connected_at = 0.0
+        self._last_clear: ClearNamespace | None = None
         self._backoff = _FIRST_BACKOFF
         self._logged_failure: str | None = None
         self._drain_deadline = math.inf
@@ -252,6 +253,8 @@ class Dispatcher:
                 limits.arena_bytes,
             )
         self._session, self._connected_at = session, time.monotonic()
+        if self._last_clear and not self._last_clear.confirmed:
+            self._start(ClearNamespace(self._config.timeout))
         self._sync_regions()
         self.first_attempt.set()
 
@@ -284,7 +287,13 @@ class Dispatcher:
             logger.warning("akv cache unavailable: %s", self._logged_failure)
 
     def _start(self, operation: Operation[Any]) -> None:
-        if not operation.count:
+        if isinstance(operation, ClearNamespace):
+            self._last_clear = operation
+            if self._session:
+                self._session.clear_namespace(operation)
+            else:
+                operation.finish(GatewayUnavailableError("not connected; the clear runs on reconnection"))
+        elif not operation.count:
             operation.finish()
         elif self._session is None or not self.connected:
             self.diagnostics.counters["unavailable"] += 1

@@ -179,6 +179,20 @@ class Delete(Operation[list[bool]]):
             ]
 
 
+class ClearNamespace(Operation[bool]):
+    opcode = wire.CLEAR
+    result = False
+    confirmed = False  # Unlike `result`, this is also set by a reply after the deadline.
+
+    def __init__(self, timeout: float) -> None:
+        super().__init__((), timeout)
+
+    def decode(self, context: SessionContext, frame: Frame, body: memoryview) -> None:
+        wire.check_length(body, 0)
+        self.confirmed = True
+        self.result = not self.done
+
+
 class Stats(Operation[dict[str, int]]):
     opcode = wire.STATS
     is_lookup = True

@@ -15,7 +15,7 @@ from akv_client._protocol import wire
 from akv_client._protocol.handshake import FEATURE_PIDFD, FEATURE_REGIONS, Limits
 from akv_client._transport.connection import Connection
 from akv_client._transport.diagnostics import Diagnostics
-from akv_client._transport.operations import Frame, Operation, SessionContext
+from akv_client._transport.operations import ClearNamespace, Frame, Operation, SessionContext
 from akv_client._transport.transfers import PIPELINE_DEPTH
 from akv_client.errors import ClientError, DeadlineExceededError, ProtocolError
 
@@ -65,6 +65,15 @@ class Session:
         self.operations.add(operation)
         (self._unsent_lookups if operation.is_lookup else self._unsent_transfers)[operation] = None
         self.next_deadline = min(self.next_deadline, operation.deadline)
+
+    def clear_namespace(self, clear: ClearNamespace) -> None:
+        """Send CLEAR ahead of every later request, regardless of flow control."""
+        # Blocks that were computed before the clear must not be stored after it.
+        for operation in list(self._unsent_transfers):
+            self.finish(operation)
+        self.operations.add(clear)
+        self.next_deadline = min(self.next_deadline, clear.deadline)
+        self._send_frame(Frame(clear, 0, 0, b""))
 
     def finish(self, operation: Operation[Any], error: ClientError | None = None) -> None:
         """Complete an operation with the results it has, and cancel its outstanding frames."""

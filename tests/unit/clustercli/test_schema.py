@@ -51,7 +51,7 @@ TYPES = {
     **dict.fromkeys(
         ("subject", "text", "result", "remedy", "role", "serial", "issued_by", "token_id"), "str"
     ),
-    **dict.fromkeys(("witness", "learner", "started", "in_use", "routable", "revoked"), "bool"),
+    **dict.fromkeys(("witness", "learner", "started", "in_use", "routable", "draining", "revoked"), "bool"),
     **dict.fromkeys(("enabled", "health_xdp", "slot", "join_seq", "members", "tolerated_failures"), "int"),
     **dict.fromkeys(("etcd_learners", "num_dbs", "layout_version", "number", "failed", "warnings"), "int"),
     **dict.fromkeys(("freed_slot",), "int"),

@@ -16,7 +16,7 @@ from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
-from dataplane._native import Engine
+from dataplane._native import Engine, NamespaceTable
 from dataplane.servicer import DataplaneServicer
 from tests.support.gateway_plans import make_plan, running
 from tests.support.procs import DEFAULT_TIMEOUT
@@ -27,6 +27,7 @@ class ScriptedEngine:
 
     def __init__(self) -> None:
         self.sequences: list[int] = []
+        self.namespaces = NamespaceTable()
         self.unblocked = threading.Event()
         self.unblocked.set()
         self.failure: Exception | None = None
@@ -51,7 +52,7 @@ class Service:
     def __init__(self, socket: Path) -> None:
         self.socket = str(socket)
         self.engine = ScriptedEngine()
-        self.servicer = DataplaneServicer(cast(Engine, self.engine), "kv-memory", "test")
+        self.servicer = DataplaneServicer(cast(Engine, self.engine), "kv-memory", "test", "")
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)
         )

@@ -32,9 +32,12 @@ std::optional<ReadCache::Slot> ReadCache::find_any(const BlockId& id) noexcept {
   return std::nullopt;
 }
 
-std::optional<ReadCache::Slot> ReadCache::find(const BlockId& id, const Generations& generations) {
+std::optional<ReadCache::Slot> ReadCache::find(const BlockId& id, const Generations& generations,
+                                               TimePoint now) {
   const auto slot = find_any(id);
-  if (!slot || generations.current(id.key_hash) == blocks_[*slot].generation) return slot;
+  if (!slot) return slot;
+  const Block& block = blocks_[*slot];
+  if (now < block.expires && generations.current(id.key_hash) == block.generation) return slot;
   counters_.add(Counter::cache_stale);
   drop(*slot);
   return std::nullopt;
@@ -91,12 +94,13 @@ ReadCache::Slot ReadCache::allocate_slot() {
   return slot;
 }
 
-void ReadCache::commit(Slot slot, const BlockId& id, std::uint64_t generation) {
+void ReadCache::commit(Slot slot, const BlockId& id, std::uint64_t generation, TimePoint expires) {
   if (const auto existing = find_any(id)) drop(*existing);
   if (policy_.size() == buckets_.size()) grow_buckets();
   Block& block = blocks_[slot];
   block.id = id;
   block.generation = generation;
+  block.expires = expires;
   block.next = std::exchange(bucket(id), slot);
   policy_.insert(slot, id.hash(), block.pages);
   counters_.add(Counter::cache_fills);

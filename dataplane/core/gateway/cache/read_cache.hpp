@@ -13,6 +13,7 @@
 #include "arena/budget.hpp"
 #include "arena/cache_memory.hpp"
 #include "arena/s3_fifo.hpp"
+#include "base/clock.hpp"
 #include "gateway/cache/block_id.hpp"
 #include "gateway/protocol/counters.hpp"
 
@@ -41,15 +42,15 @@ class ReadCache {
   ReadCache(const ReadCache&) = delete;
   ReadCache& operator=(const ReadCache&) = delete;
 
-  // Finds a current copy and drops a stale one. Does not count as an access.
-  [[nodiscard]] std::optional<Slot> find(const BlockId& id, const Generations& generations);
+  // Finds a current copy and drops a stale or expired one. Does not count as an access.
+  [[nodiscard]] std::optional<Slot> find(const BlockId& id, const Generations& generations, TimePoint now);
   [[nodiscard]] std::span<std::byte> bytes(Slot slot) const noexcept;
   void touch(Slot slot) noexcept { policy_.hit(slot); }
 
   // Allocates space that find() and trim() ignore until commit(). Returns nullopt if the block is too large.
   [[nodiscard]] std::optional<Slot> reserve(std::uint32_t length);
   // Publishes a reserved slot, replacing any block with the same id.
-  void commit(Slot slot, const BlockId& id, std::uint64_t generation);
+  void commit(Slot slot, const BlockId& id, std::uint64_t generation, TimePoint expires);
   // Frees a reserved slot.
   void cancel(Slot slot) { free_slot(slot); }
 
@@ -62,6 +63,7 @@ class ReadCache {
   struct Block {
     BlockId id;
     std::uint64_t generation{0};
+    TimePoint expires{};
     std::uint32_t first_page{0};
     std::uint32_t pages{0};
     std::uint32_t length{0};

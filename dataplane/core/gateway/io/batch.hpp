@@ -38,6 +38,7 @@ enum class Outcome : std::uint8_t {
   cancelled,     // by CANCEL, or because the session closed
   quarantined,   // a late command may still access the buffer
   memory_lost,   // the client truncated the file behind the buffer
+  rate_limited,  // the namespace exceeded its write rate
 };
 
 enum class ServedBy : std::uint8_t { card, cache, concurrent_get };

@@ -52,7 +52,8 @@ BlockId CachedReads::id_of(const EntryRef& target) const noexcept {
 bool CachedReads::try_get(const EntryRef& target) {
   const BlockId id = id_of(target);
   BatchEntry& entry = target.entry();
-  if (const auto slot = cache_.find(id, generations_)) {
+  const TimePoint now = reactor_.now();
+  if (const auto slot = cache_.find(id, generations_, now)) {
     cache_.touch(*slot);
     entry.served_by = ServedBy::cache;
     completions_.resolve(target, copy_value(cache_.bytes(*slot), entry));
@@ -61,16 +62,16 @@ bool CachedReads::try_get(const EntryRef& target) {
   const auto generation = generations_.current(id.key_hash);
   if (!generation) return false;
   const auto [position, inserted] =
-      singleflights_.try_emplace(id.key_hash, Singleflight{id, *generation, {}});
+      singleflights_.try_emplace(id.key_hash, Singleflight{id, *generation, now + ttl_, {}});
   Singleflight& flight = position->second;
   entry.leader = inserted;
-  if (inserted || flight.generation != *generation || flight.id != id) return false;
+  if (inserted || flight.generation != *generation || flight.id != id || now >= flight.expires) return false;
   flight.followers.push_back(target);
   return true;
 }
 
 bool CachedReads::try_exists(const EntryRef& target) {
-  if (!cache_.find(id_of(target), generations_)) return false;
+  if (!cache_.find(id_of(target), generations_, reactor_.now())) return false;
   target.entry().served_by = ServedBy::cache;
   completions_.resolve(target, Outcome::ok);
   return true;
@@ -103,7 +104,8 @@ void CachedReads::commit(Fill& fill, const EntryRef& target) {
   if (!fill.slot) return;
   const BlockId id = id_of(target);
   if (!unchanged_since_read(id)) return discard(fill);
-  cache_.commit(*std::exchange(fill.slot, std::nullopt), id, singleflights_.at(id.key_hash).generation);
+  const Singleflight& flight = singleflights_.at(id.key_hash);
+  cache_.commit(*std::exchange(fill.slot, std::nullopt), id, flight.generation, flight.expires);
 }
 
 void CachedReads::discard(Fill& fill) {

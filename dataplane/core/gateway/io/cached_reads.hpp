@@ -2,6 +2,7 @@
 // (singleflight). In a singleflight the first GET is the leader and the others are followers.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
@@ -12,6 +13,7 @@
 #include <vector>
 
 #include "base/crc32c.hpp"
+#include "base/reactor.hpp"
 #include "gateway/cache/read_cache.hpp"
 #include "gateway/io/batch.hpp"
 
@@ -20,9 +22,15 @@ namespace akv::gateway {
 // One per card channel. Not thread-safe.
 class CachedReads {
  public:
+  // A read from the card serves later GETs for `ttl`, counted from its start.
   CachedReads(ReadCache& cache, const Generations& generations, Completions& completions,
-              std::uint64_t channel) noexcept
-      : cache_(cache), generations_(generations), completions_(completions), channel_(channel) {}
+              std::uint64_t channel, const Reactor& reactor, std::chrono::milliseconds ttl) noexcept
+      : cache_(cache),
+        generations_(generations),
+        completions_(completions),
+        channel_(channel),
+        reactor_(reactor),
+        ttl_(ttl) {}
 
   // Returns true if the entry needs no command: it was resolved from the cache or has become a follower.
   [[nodiscard]] bool try_get(const EntryRef& target);
@@ -54,6 +62,7 @@ class CachedReads {
   struct Singleflight {
     BlockId id;
     std::uint64_t generation{0};  // when the leader started; a GET that follows a write cannot join
+    TimePoint expires;
     std::vector<EntryRef> followers;
   };
   struct Handoff {
@@ -70,6 +79,8 @@ class CachedReads {
   const Generations& generations_;
   Completions& completions_;
   std::uint64_t channel_;
+  const Reactor& reactor_;
+  std::chrono::milliseconds ttl_;
   std::unordered_map<std::uint64_t, Singleflight> singleflights_;  // by key hash
   std::deque<Handoff> handoffs_;
 };

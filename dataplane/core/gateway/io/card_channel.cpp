@@ -129,7 +129,8 @@ class CardChannel::PooledCommand final : public Command {
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
     : context_(context),
       serial_(std::move(serial)),
-      reads_(context.cache, context.generations, completions_, context.id),
+      reads_(context.cache, context.generations, completions_, context.id, context.reactor,
+             context.limits.cache_ttl),
       poll_(context.reactor, [this] { poll(); }) {}
 
 CardChannel::~CardChannel() {

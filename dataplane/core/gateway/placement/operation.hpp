@@ -25,6 +25,9 @@ struct UsableCards {
   std::shared_ptr<const Routing> routing;
   SlotMask mask{0};
   Capacities capacities{};
+
+  [[nodiscard]] SlotMask writable() const noexcept { return mask & ~routing->draining; }
+  [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
 };
 
 // Runs batches on cards. Never invokes a batch's callbacks from inside these calls.

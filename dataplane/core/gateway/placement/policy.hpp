@@ -40,7 +40,8 @@ struct RoutableCard {
 struct Routing {
   std::uint32_t num_dbs{1};
   std::array<std::optional<RoutableCard>, kSlots> routable;
-  SlotMask planned{0};  // includes cards that are sick or absent
+  SlotMask planned{0};   // includes cards that are sick or absent
+  SlotMask draining{0};  // cards that serve reads but take no new blocks
 
   // Returns null if the card is not routable.
   [[nodiscard]] const RoutableCard* find(std::string_view serial) const noexcept;

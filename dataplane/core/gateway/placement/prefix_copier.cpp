@@ -1,19 +1,35 @@
 #include "gateway/placement/prefix_copier.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <optional>
 #include <utility>
 
 #include "gateway/protocol/heap_buffer.hpp"
+#include "kv/hashing.hpp"
 
 namespace akv::gateway {
 namespace {
 
+// Other copies are optional, but a dropped evacuation loses a dialog when its card stops.
 constexpr std::size_t kMaxJobs = 64;
+constexpr std::size_t kMaxEvacuationJobs = 65'536;
+constexpr std::size_t kMaxQueuedKeys = std::size_t{1} << 22U;
 constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
 constexpr std::size_t kChunkBlocks = 256;
 // No session has this id, so copies get one session's share of a card.
 constexpr std::uint64_t kCopySession = 0;
+
+Counter failure_counter(const CopyJob& job) noexcept {
+  return job.evacuation ? Counter::drain_failures : Counter::prefix_copies_failed;
+}
+
+std::uint64_t job_hash(const CopyJob& job) noexcept {
+  std::uint64_t hash = job.evacuation ? kSlots : job.target;
+  for (const kv::EngineKey& key : job.keys)
+    hash = kv::mix64(hash, placement_hash(job.keyspace->id, key));
+  return hash;
+}
 
 }  // namespace
 
@@ -28,6 +44,33 @@ class PrefixCopier::CopyOperation final : public Operation {
 
   void start() {
     set_timeout(context().limits.io_timeout);
+    if (!job_.evacuation) return find_missing();
+    run_lookup(job_.keys, Lookup(Lookup::Goal::all_holders, job_.keys.size(), cards().mask),
+               [this] { plan_evacuation(); });
+  }
+
+ private:
+  void plan_evacuation() {
+    const SlotMask writable = cards().writable() & lookup().responsive();
+    failed_ = writable == 0 || (cards().draining() & ~lookup().responsive()) != 0;
+    if (failed_) return finish();
+    const SlotMask tail = lookup().holders(job_.keys.size() - 1) & writable;
+    job_.target = choose_card(hash_of(job_.keys.back()), tail != 0 ? tail : writable, *cards().routing,
+                              cards().capacities);
+    bool at_risk = false;
+    for (std::uint32_t i = 0; i < job_.keys.size(); ++i) {
+      const SlotMask holders = lookup().holders(i);
+      const SlotMask safe = holders & writable;
+      job_.sources.push_back(static_cast<Slot>(std::countr_zero(safe != 0 ? safe : holders)));
+      if (safe != 0) context().hints.remember(hash_of(job_.keys[i]), job_.sources[i]);
+      if (holders != 0 && !contains(holders, job_.target)) missing_.push_back(i);
+      at_risk = at_risk || (holders != 0 && safe == 0);
+    }
+    if (!at_risk) return finish();
+    read_chunk();
+  }
+
+  void find_missing() {
     run_lookup(job_.keys, Lookup(Lookup::Goal::every_key, job_.keys.size(), mask_of(job_.target)), [this] {
       failed_ = lookup().responsive() == 0;
       for (std::uint32_t i = 0; i < job_.keys.size(); ++i) {
@@ -37,7 +80,6 @@ class PrefixCopier::CopyOperation final : public Operation {
     });
   }
 
- private:
   struct Block {
     std::uint32_t index;
     std::optional<std::uint64_t> generation;  // before the read
@@ -111,15 +153,20 @@ class PrefixCopier::CopyOperation final : public Operation {
         static_cast<std::size_t>(std::ranges::count(batch.entries, Outcome::ok, &Entry::outcome));
     context().counters.add(Counter::prefix_blocks_copied, stored);
     failed_ = failed_ || stored != batch.entries.size();
+    for (const BatchEntry& entry : batch.entries) {
+      if (entry.outcome != Outcome::ok || !contains(cards().draining(), job_.sources[entry.tag])) continue;
+      context().counters.add(Counter::drained_blocks);
+      context().hints.remember(hash_of(entry.key), job_.target);
+    }
   }
 
   void on_finished(std::optional<Outcome> abort_reason) override {
-    if (failed_ || abort_reason) context().counters.add(Counter::prefix_copies_failed);
+    if (failed_ || abort_reason) context().counters.add(failure_counter(job_));
     copier_.job_finished();
   }
 
   PrefixCopier& copier_;
-  const CopyJob& job_;  // valid until on_finished()
+  CopyJob job_;
   std::size_t block_bytes_;
   std::deque<std::uint32_t> missing_;
   std::vector<Block> chunk_;
@@ -132,14 +179,31 @@ PrefixCopier::PrefixCopier(const OperationContext& context, arena::Budget& memor
     : context_(context), memory_(memory), pending_(pending) {}
 
 void PrefixCopier::add(CopyJob job) {
-  const auto same = [&job](const CopyJob& other) {
-    return other.target == job.target && other.keyspace->id == job.keyspace->id && other.keys == job.keys;
-  };
-  if (job.keys.empty() || std::ranges::any_of(jobs_, same)) return;
-  if (jobs_.size() == kMaxJobs) return context_.counters.add(Counter::prefix_copies_failed);
+  const std::uint64_t hash = job_hash(job);
+  if (job.keys.empty() || job_hashes_.contains(hash)) return;
+  if (jobs_.size() >= (job.evacuation ? kMaxEvacuationJobs : kMaxJobs) || queued_keys_ > kMaxQueuedKeys) {
+    return context_.counters.add(failure_counter(job));
+  }
+  job_hashes_.insert(hash);
+  queued_keys_ += job.keys.size();
   jobs_.push_back(std::move(job));
   pending_.fetch_add(1, std::memory_order_relaxed);
   if (jobs_.size() == 1) start_next();
+}
+
+void PrefixCopier::evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,
+                            std::vector<kv::EngineKey> keys) {
+  const auto is_safe = [&](const kv::EngineKey& key) {
+    return context_.hints.find(placement_hash(keyspace->id, key), cards.writable()).has_value();
+  };
+  if (std::ranges::all_of(keys, is_safe)) return;
+  // The first read of one page reports the real block size.
+  add({.cards = cards,
+       .keyspace = std::move(keyspace),
+       .keys = std::move(keys),
+       .sources = {},
+       .block_bytes = arena::kPageBytes,
+       .evacuation = true});
 }
 
 void PrefixCopier::start_next() {
@@ -147,6 +211,8 @@ void PrefixCopier::start_next() {
 }
 
 void PrefixCopier::job_finished() {
+  job_hashes_.erase(job_hash(jobs_.front()));
+  queued_keys_ -= jobs_.front().keys.size();
   jobs_.pop_front();
   pending_.fetch_sub(1, std::memory_order_relaxed);
   if (!jobs_.empty()) start_next();

@@ -1,4 +1,5 @@
-// Copies a dialog's prefix to the card that has its newest blocks, so that the dialog is whole there.
+// Copies a dialog's prefix to the card that has its newest blocks, so that the dialog is whole there, and
+// moves active dialogs off draining cards.
 #pragma once
 
 #include <atomic>
@@ -6,6 +7,7 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <unordered_set>
 #include <vector>
 
 #include "arena/budget.hpp"
@@ -20,6 +22,7 @@ struct CopyJob {
   std::vector<kv::EngineKey> keys;  // in prompt order; those already on the target are skipped
   std::vector<Slot> sources;        // one per key
   std::size_t block_bytes{0};       // an estimate, because Exist reports no length
+  bool evacuation{false};           // `target` and `sources` are chosen when the job runs
 };
 
 // Runs one job at a time in the background. Copies are best effort: a dialog that is split over cards is
@@ -31,6 +34,9 @@ class PrefixCopier {
 
   // Drops the job if it is a duplicate or the queue is full.
   void add(CopyJob job);
+  // Queues a copy of the chain `keys` to a writable card, if only draining cards may have some of them.
+  void evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,
+                std::vector<kv::EngineKey> keys);
 
  private:
   class CopyOperation;
@@ -42,6 +48,8 @@ class PrefixCopier {
   arena::Budget& memory_;
   std::atomic<std::uint64_t>& pending_;
   std::deque<CopyJob> jobs_;  // the first one is running
+  std::unordered_set<std::uint64_t> job_hashes_;
+  std::size_t queued_keys_{0};
 };
 
 }  // namespace akv::gateway

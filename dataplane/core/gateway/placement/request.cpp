@@ -43,6 +43,8 @@ FailureCounters failure_counters(const Entry& entry) noexcept {
       return {.get = Counter::miss_too_large};
     case Outcome::no_space:
       return {.put = Counter::lost_no_space};
+    case Outcome::rate_limited:
+      return {.put = Counter::lost_rate_limited};
     case Outcome::no_card:
       return {Counter::miss_no_card, Counter::lost_no_card};
     case Outcome::timeout:

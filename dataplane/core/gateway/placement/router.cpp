@@ -12,9 +12,11 @@ namespace akv::gateway {
 class RequestOperation : public Operation {
  public:
   // Placing a PUT depends on what the cards hold, so its lookups bypass the read cache.
-  RequestOperation(const OperationContext& context, const std::shared_ptr<Request>& request)
+  RequestOperation(const OperationContext& context, PrefixCopier& copier,
+                   const std::shared_ptr<Request>& request)
       : Operation(context, context.dispatcher.usable_cards(), request->keyspace, request->session_id,
                   /*use_cache=*/request->op != Op::put),
+        copier_(copier),
         request_(request) {}
 
   void start() {
@@ -32,6 +34,7 @@ class RequestOperation : public Operation {
       if (!entry.resolved()) entry.outcome = abort_reason.value_or(Outcome::not_found);
       entry.late = entry.late && has_late_batches();
     }
+    if (cards().draining() != 0 && request_->op != Op::remove) evacuate_chain();
     count_outcomes(*request_, context().counters);
     if (request_->sink != nullptr) request_->sink->request_finished(*request_);
     if (request_->sink != nullptr && !has_late_batches()) request_->sink->request_released(*request_);
@@ -71,6 +74,16 @@ class RequestOperation : public Operation {
   void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }
 
  private:
+  // Any request shows that its dialog is active, including a turn too short to store a block.
+  void evacuate_chain() {
+    std::vector<kv::EngineKey> keys = request_->prefix;
+    for (const Entry& entry : entries()) {
+      if (entry.outcome == Outcome::ok) keys.push_back(entry.key);
+    }
+    copier_.evacuate(cards(), request_->keyspace, std::move(keys));
+  }
+
+  PrefixCopier& copier_;
   std::shared_ptr<Request> request_;
 };
 
@@ -234,10 +247,11 @@ class DeleteOperation final : public RequestOperation {
 class Router::PutOperation final : public RequestOperation {
  public:
   PutOperation(Router& router, const std::shared_ptr<Request>& request)
-      : RequestOperation(router.context_, request), router_(router) {}
+      : RequestOperation(router.context_, router.copier_, request), router_(router) {}
 
  private:
   void run() override {
+    if (cards().writable() == 0) return abort(Outcome::no_card);
     if (const auto slot = only_card()) return store(*slot);
     // A lookup cannot see blocks that are still being written, so a PUT that continues a running one follows
     // it.
@@ -266,7 +280,8 @@ class Router::PutOperation final : public RequestOperation {
     look_up_chain(Lookup::Goal::prefix, [this] {
       const std::size_t found = lookup().prefix_length();
       const auto& prefix = request().prefix;
-      const SlotMask candidates = lookup().responsive() != 0 ? lookup().responsive() : cards().mask;
+      const SlotMask responsive = lookup().responsive() & cards().writable();
+      const SlotMask candidates = responsive != 0 ? responsive : cards().writable();
       if (found == 0 || found < prefix.size()) {
         // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
         const auto previous =
@@ -275,7 +290,10 @@ class Router::PutOperation final : public RequestOperation {
       }
       for (std::size_t i = 0; i < prefix.size(); ++i)
         prefix_holders_.push_back(lookup().holders(i));
-      if (found == chain_length()) return store(*lookup().holder(found - 1));
+      if (found == chain_length()) {
+        const SlotMask holders = lookup().holders(found - 1) & cards().writable();
+        return store(choose(chain_key(found - 1), holders != 0 ? holders : candidates));
+      }
       run_lookup({chain_key(found - 1)}, Lookup(Lookup::Goal::all_holders, 1, candidates),
                  [this, found] { store(choose_for_extension(found)); });
     });
@@ -285,11 +303,13 @@ class Router::PutOperation final : public RequestOperation {
   [[nodiscard]] Slot choose_for_extension(std::size_t found) {
     const kv::EngineKey& first_new = chain_key(found);
     const SlotMask holders = lookup().holders(0);
-    const Slot preferred =
-        choose(first_new, lookup().responsive() != 0 ? lookup().responsive() : lookup().cards());
+    const SlotMask candidates = lookup().responsive() != 0 ? lookup().responsive() : lookup().cards();
+    // The prefix is on a draining card. Its evacuation chooses a card by the same key.
+    if (holders == 0) return choose(chain_key(found - 1), candidates);
+    const Slot preferred = choose(first_new, candidates);
     const std::uint64_t branch_point = hash_of(chain_key(found - 1));
     const bool copy_earned = context().hints.earn_copy(branch_point, found, chain_length() - found);
-    if (holders == 0 || contains(holders, preferred)) return preferred;
+    if (contains(holders, preferred)) return preferred;
     if (!copy_earned) return choose(first_new, holders);
     context().hints.spend_copy(branch_point);
     return preferred;
@@ -363,11 +383,11 @@ void Router::execute(const std::shared_ptr<Request>& request) {
     case Op::put:
       return std::make_shared<PutOperation>(*this, request)->start();
     case Op::get:
-      return std::make_shared<GetOperation>(context_, request)->start();
+      return std::make_shared<GetOperation>(context_, copier_, request)->start();
     case Op::exists:
-      return std::make_shared<ExistsOperation>(context_, request)->start();
+      return std::make_shared<ExistsOperation>(context_, copier_, request)->start();
     case Op::remove:
-      return std::make_shared<DeleteOperation>(context_, request)->start();
+      return std::make_shared<DeleteOperation>(context_, copier_, request)->start();
   }
 }
 

@@ -11,6 +11,7 @@ struct Limits {
   std::uint32_t max_sessions{1024};
   std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
   std::uint64_t region_bytes{std::uint64_t{64} << 30U};  // total size of all registered regions
+  std::chrono::milliseconds cache_ttl{5000};  // bounds how long other gateways' writes go unnoticed
 
   // Per session.
   std::uint32_t credits{32};                       // outstanding requests

@@ -49,6 +49,7 @@ enum class Opcode : std::uint16_t {
   register_region = 9,
   unregister_region = 10,
   released = 11,  // sent only by the gateway
+  clear = 12,
 };
 
 enum class FrameStatus : std::uint16_t {

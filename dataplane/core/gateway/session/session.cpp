@@ -281,6 +281,8 @@ void Session::dispatch(const Frame& frame) {
       return handle_keys(frame, Op::exists);
     case wire::Opcode::remove:
       return handle_keys(frame, Op::remove);
+    case wire::Opcode::clear:
+      return handle_clear(frame);
     case wire::Opcode::stats:
       return handle_stats(frame);
     case wire::Opcode::register_region:
@@ -326,6 +328,7 @@ void Session::handle_hello(const Frame& frame) {
 void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome) {
   namespace_name_ = hello.namespace_name;
   secret_ = outcome.secret;
+  namespace_ = context_.shared.namespaces.open(namespace_name_);
   wire::Welcome welcome{.max_regions = limits().max_regions,
                         .credits = limits().credits,
                         .max_frame = limits().max_frame(),
@@ -400,8 +403,19 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     }
     if (op == Op::put && entry.buffer.size() > limits().max_value) entry.outcome = Outcome::too_large;
   }
+  if (op == Op::put) limit_write_rate(*request);
   // GET buffers can be far larger than any value, which must not stretch the deadline.
   start(request, std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
+}
+
+// Excess blocks are dropped rather than delayed, which would hold the engine's memory. They are the last
+// ones, so the stored blocks are still a usable prefix.
+void Session::limit_write_rate(Request& request) {
+  const TimePoint now = context_.reactor.now();
+  for (Entry& entry : request.entries) {
+    if (!entry.resolved() && !namespace_->admit_write(static_cast<std::uint32_t>(entry.buffer.size()), now))
+      entry.outcome = Outcome::rate_limited;
+  }
 }
 
 // Returns the buffer of an inline request, filled with the values for a PUT. Empty if out of memory.
@@ -435,6 +449,15 @@ void Session::handle_report(const Frame& frame) {
   context_.counters.add(Counter::hits_discarded, report.hits_discarded);
   context_.counters.add(Counter::puts, report.puts_too_large);
   context_.counters.add(Counter::puts_too_large, report.puts_too_large);
+}
+
+void Session::handle_clear(const Frame& frame) {
+  if (!frame.body.empty()) throw wire::BadBody{"CLEAR takes no body"};
+  // Closing the session keeps the requests behind this one from reading the old blocks.
+  if (!context_.shared.namespaces.clear(namespace_name_))
+    return fail_stream("too many namespaces were cleared; use a new namespace instead");
+  context_.counters.add(Counter::namespace_clears);
+  reply(frame.header, 0);
 }
 
 void Session::handle_stats(const Frame& frame) {
@@ -507,12 +530,14 @@ std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
 
 const std::shared_ptr<const Keyspace>& Session::keyspace() {
   const std::uint32_t num_dbs = context_.host.num_dbs();
-  if (keyspace_ == nullptr || keyspace_dbs_ != num_dbs) {
-    kv::KeyDeriver keys(namespace_name_, secret_, num_dbs);
+  const std::uint64_t generation = namespace_->generation();
+  if (keyspace_ == nullptr || keyspace_dbs_ != num_dbs || keyspace_generation_ != generation) {
+    kv::KeyDeriver keys(namespace_name_, kv::generation_secret(secret_, generation), num_dbs);
     const KeyspaceId id = keys.value_key({});
     keyspace_ =
         std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(namespace_name_)});
     keyspace_dbs_ = num_dbs;
+    keyspace_generation_ = generation;
   }
   return keyspace_;
 }

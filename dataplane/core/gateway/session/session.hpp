@@ -98,9 +98,11 @@ class Session final : private FdHandler, private RequestSink {
   void handle_transfer(const Frame& frame, Op op);
   [[nodiscard]] std::span<std::byte> inline_values(Request& request, const TransferBody& body,
                                                    const Frame& frame);
+  void limit_write_rate(Request& request);
   void handle_keys(const Frame& frame, Op op);
   void handle_cancel(const Frame& frame);
   void handle_report(const Frame& frame);
+  void handle_clear(const Frame& frame);
   void handle_stats(const Frame& frame);
   void handle_register(const Frame& frame);
   void handle_unregister(const Frame& frame);
@@ -134,6 +136,8 @@ class Session final : private FdHandler, private RequestSink {
   kv::Secret secret_{};
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint32_t keyspace_dbs_{0};
+  std::uint64_t keyspace_generation_{0};
+  std::shared_ptr<Namespace> namespace_;
 
   bool regions_granted_{false};
   RegionTable regions_;

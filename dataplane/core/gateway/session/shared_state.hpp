@@ -15,6 +15,7 @@
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/handshake.hpp"
 #include "gateway/protocol/limits.hpp"
+#include "gateway/session/namespaces.hpp"
 
 namespace akv::gateway {
 
@@ -32,6 +33,7 @@ struct SharedState {
   CacheQuota cache;
   Generations generations;
   LocationHints hints;
+  NamespaceTable namespaces;
   std::vector<Counters> counters;  // per worker
   std::atomic<std::uint64_t> prefix_copies{0};
   std::atomic<std::uint64_t> sessions{0};

@@ -1,0 +1,36 @@
+"""Namespace commands: namespace list, namespace clear."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+from akv.v1 import cache_pb2
+
+from clustercli.output import to_document
+from clustercli.render import cache as render_cache
+from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
+
+
+def register(app: typer.Typer) -> None:
+    group = typer.Typer(help="List and clear cache namespaces.", no_args_is_help=True, rich_markup_mode=None)
+    group.command("list")(list_namespaces)
+    group.command("clear")(clear)
+    app.add_typer(group, name="namespace")
+
+
+def list_namespaces(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
+    """List the namespaces that have a client or were ever cleared."""
+    session = session_of(context)
+
+    def fetch() -> dict[str, Any]:
+        return to_document(session.call("namespace list", cache_pb2.ListNamespacesRequest()))
+
+    session.present(fetch, render_cache.namespaces_table, Watch(watch, every))
+
+
+def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The namespace.")]) -> None:
+    """Make every block of a namespace unreachable, for example after a weight update."""
+    session = session_of(context)
+    response = session.call("namespace clear", cache_pb2.ClearNamespaceRequest(name=name), WRITE_SECONDS)
+    session.show(to_document(response.namespace), render_cache.cleared_text)

@@ -1,0 +1,46 @@
+"""Output of the namespace and drain commands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rich.console import RenderableType
+
+from clustercli.render.common import new_table, time_text
+
+
+def namespaces_table(document: dict[str, Any]) -> RenderableType:
+    table = new_table("namespaces", ("name", "last cleared", "gateways with clients", "gateways behind"))
+    for namespace in document["namespaces"]:
+        cleared = time_text(namespace["generation"] / 1e6) or "never"
+        table.add_row(
+            namespace["name"], cleared, str(namespace["gateways"]), str(namespace["gateways_behind"])
+        )
+    return table
+
+
+def cleared_text(namespace: dict[str, Any]) -> str:
+    text = f"Namespace {namespace['name']} is cleared."
+    if not namespace["gateways"]:
+        return f"{text} No gateway reports a client in it: check the name with `clustercli namespace list`."
+    return f"{text} `clustercli namespace list` shows whether any gateway is still behind."
+
+
+def drain_text(document: dict[str, Any]) -> str:
+    serial, progress = document["xdp_serial"], document["progress"]
+    if not document["draining"]:
+        return f"Card {serial} is not draining and takes new data."
+    confirmed, behind = document["gateways"], document["gateways_behind"]
+    if behind or not confirmed:
+        advice = "Waiting for the gateways to confirm; follow with --watch."
+    elif progress["copies_pending"]:
+        advice = "Copies are in progress; keep the card running."
+    elif progress["copies_failed"]:
+        advice = "Some copies failed. Those dialogs are lost with the card unless they have continued since."
+    else:
+        advice = "The dialogs used so far are on other cards. Stop the card once the count no longer grows."
+    return (
+        f"Card {serial} is draining on {confirmed} of {confirmed + behind} gateways: "
+        f"{progress['blocks_moved']} blocks moved, {progress['copies_pending']} copies pending, "
+        f"{progress['copies_failed']} failed.\n{advice}"
+    )

@@ -1,0 +1,160 @@
+"""CacheService: namespace clears and card drains. The RPCs are documented in `protos/akv/v1/cache.proto`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, TypeVar
+
+import grpc
+from akv.v1 import cache_pb2 as pb
+from akv.v1 import cache_pb2_grpc
+
+from controlplane.base.config.namespace_secrets import check_namespace_name
+from controlplane.base.nvme import is_uuid
+from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
+from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
+from controlplane.cluster.cards.admin import writable_serials
+from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
+from controlplane.cluster.events import EventSink
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.model.cards import ClusterSnapshot, RegistryEntry
+from controlplane.model.namespaces import MAX_CLEARED_NAMESPACES, GatewayReport
+from controlplane.store import cache_records
+from controlplane.store.codec import RecordError
+from controlplane.store.errors import StoreError
+
+T = TypeVar("T")
+
+
+class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
+    """Records the operator's intent in etcd, and sums up what the gateways report about it."""
+
+    def __init__(
+        self, host: str, supervisor: MemberSupervisor, connection: EtcdConnection, events: EventSink
+    ) -> None:
+        self._runner = RpcRunner(host)
+        self._supervisor = supervisor
+        self._connection = connection
+        self._events = events
+
+    def register(self, server: grpc.aio.Server) -> str:
+        """Add the service to `server` and return its full name."""
+        cache_pb2_grpc.add_CacheServiceServicer_to_server(self, server)
+        return "akv.v1.CacheService"
+
+    async def ListNamespaces(self, request: Any, context: Any) -> pb.ListNamespacesResponse:
+        return await self._run(context, self._list_namespaces)
+
+    async def ClearNamespace(self, request: Any, context: Any) -> pb.ClearNamespaceResponse:
+        return await self._run(context, partial(self._clear_namespace, request.name))
+
+    async def DrainCard(self, request: Any, context: Any) -> pb.DrainCardResponse:
+        return await self._run(context, partial(self._drain_card, request.xdp_serial, not request.undo))
+
+    async def GetDrain(self, request: Any, context: Any) -> pb.GetDrainResponse:
+        return await self._run(context, partial(self._get_drain, request.xdp_serial))
+
+    async def ReportGateway(self, request: Any, context: Any) -> pb.ReportGatewayResponse:
+        return await self._run(context, partial(self._record_report, request))
+
+    async def _run(self, context: Any, handler: Callable[[ClusterSnapshot], Awaitable[T]]) -> T:
+        async def operation(_: float) -> T:
+            membership = require_cluster(self._supervisor.membership)
+            try:
+                return await handler(await self._connection.snapshot(membership))
+            except RecordError as error:
+                raise InvalidRequest(str(error)) from error
+            except StoreError as error:
+                raise Unavailable(f"etcd: {error}; check get_members and try again") from error
+
+        return await self._runner.run(context, READ_SECONDS, operation)
+
+    async def _list_namespaces(self, snapshot: ClusterSnapshot) -> pb.ListNamespacesResponse:
+        reports = await cache_records.read_reports(self._connection.client)
+        generations = {name: 0 for report in reports for name in report.namespaces} | snapshot.generations
+        return pb.ListNamespacesResponse(
+            namespaces=[_namespace(name, generations[name], reports) for name in sorted(generations)]
+        )
+
+    async def _clear_namespace(self, name: str, snapshot: ClusterSnapshot) -> pb.ClearNamespaceResponse:
+        _check_clearable([name], snapshot)
+        client, now = self._connection.client, time.time_ns() // 1000
+        reports = await cache_records.read_reports(client)
+        generation = await cache_records.advance_generation(client, name, lambda old: max(old + 1, now))
+        self._events.record("namespace", name, f"was cleared by an administrator (generation {generation})")
+        return pb.ClearNamespaceResponse(namespace=_namespace(name, generation, reports))
+
+    async def _drain_card(
+        self, serial: str, draining: bool, snapshot: ClusterSnapshot
+    ) -> pb.DrainCardResponse:
+        entry = _registered(serial, snapshot)
+        if entry.draining == draining:
+            return pb.DrainCardResponse(changed=False)
+        if draining and not writable_serials(snapshot) - {serial}:
+            raise RequestError(
+                f"no other card can take the data of {serial}: add a card, or undo another card's drain"
+            )
+        await cache_records.set_draining(self._connection.client, entry, draining, snapshot.revision)
+        self._events.record("card", serial, "is draining" if draining else "takes new data again")
+        return pb.DrainCardResponse(changed=True)
+
+    async def _get_drain(self, serial: str, snapshot: ClusterSnapshot) -> pb.GetDrainResponse:
+        response = pb.GetDrainResponse(
+            xdp_serial=serial, draining=_registered(serial, snapshot).draining, progress=pb.DrainProgress()
+        )
+        for report in await cache_records.read_reports(self._connection.client):
+            if serial in report.draining_serials:
+                response.gateways += 1
+                response.progress.blocks_moved += report.blocks_moved
+                response.progress.copies_pending += report.copies_pending
+                response.progress.copies_failed += report.copies_failed
+            elif report.namespaces:
+                response.gateways_behind += 1
+        return response
+
+    async def _record_report(
+        self, request: pb.ReportGatewayRequest, snapshot: ClusterSnapshot
+    ) -> pb.ReportGatewayResponse:
+        if not is_uuid(request.gateway_id):
+            raise InvalidRequest("gateway_id is not a UUID")
+        client, progress = self._connection.client, request.progress
+        report = GatewayReport(
+            dict(request.namespaces),
+            tuple(request.draining_serials),
+            progress.blocks_moved,
+            progress.copies_pending,
+            progress.copies_failed,
+        )
+        await cache_records.write_report(client, request.gateway_id, report)
+        _check_clearable(request.clears, snapshot)
+        for name, generation in request.clears.items():
+            await cache_records.advance_generation(client, name, partial(max, generation))
+            self._events.record("namespace", name, "was cleared by a client")
+        return pb.ReportGatewayResponse()
+
+
+def _namespace(name: str, generation: int, reports: Iterable[GatewayReport]) -> pb.CacheNamespace:
+    reported = [report.namespaces[name] for report in reports if name in report.namespaces]
+    behind = sum(other < generation for other in reported)
+    return pb.CacheNamespace(name=name, generation=generation, gateways=len(reported), gateways_behind=behind)
+
+
+def _check_clearable(names: Iterable[str], snapshot: ClusterSnapshot) -> None:
+    try:
+        new = set(map(check_namespace_name, names)) - snapshot.generations.keys()
+    except ValueError as error:
+        raise InvalidRequest(f"the name {error}") from None
+    if new and len(new) + len(snapshot.namespaces) > MAX_CLEARED_NAMESPACES:
+        raise RequestError(
+            f"a cluster remembers the clears of at most {MAX_CLEARED_NAMESPACES} namespaces; "
+            "give the engines a new namespace instead"
+        )
+
+
+def _registered(serial: str, snapshot: ClusterSnapshot) -> RegistryEntry:
+    entries = {entry.serial: entry for entry in snapshot.registry}
+    if serial not in entries:
+        raise NotFound(f"there is no card {serial[:40]!r}; the cards are {', '.join(entries) or 'none'}")
+    return entries[serial]

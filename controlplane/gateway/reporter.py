@@ -1,0 +1,111 @@
+"""Reports the gateway's namespaces, its clients' clears and its drain progress to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+import grpc
+from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
+
+from controlplane.base.backoff import Backoff
+from controlplane.base.logging import get_logger
+from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
+from controlplane.gateway.members import MembersError, MemberSource
+from controlplane.model.namespaces import REPORT_SECONDS
+from controlplane.model.plan import GatewayPlan
+
+log = get_logger("reporter")
+
+CALL_SECONDS = 5.0
+# Bounds the etcd writes that a client can cause by clearing in a loop.
+MIN_INTERVAL_SECONDS = 0.5
+
+
+class ReportBuilder:
+    """Turns dataplane status into reports. Drain progress counts from the last status without a drain."""
+
+    def __init__(self) -> None:
+        self._moved_before = self._failed_before = 0
+
+    def build(
+        self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan
+    ) -> cache_pb2.ReportGatewayRequest:
+        report = cache_pb2.ReportGatewayRequest(
+            gateway_id=status.host_uuid, draining_serials=status.draining_serials
+        )
+        published = dict(plan.generations)
+        for namespace in status.namespace_states:
+            if namespace.sessions:
+                report.namespaces[namespace.name] = namespace.generation
+            if namespace.generation > published.get(namespace.name, 0):
+                report.clears[namespace.name] = namespace.generation
+        moved, failed = status.counters["drained_blocks"], status.counters["drain_failures"]
+        if not status.draining_serials:
+            self._moved_before, self._failed_before = moved, failed
+            return report
+        if moved < self._moved_before or failed < self._failed_before:  # The dataplane restarted.
+            self._moved_before = self._failed_before = 0
+        report.progress.blocks_moved = moved - self._moved_before
+        report.progress.copies_failed = failed - self._failed_before
+        report.progress.copies_pending = status.counters["prefix_copies_pending"]
+        return report
+
+
+class GatewayReporter:
+    """Sends the latest report when it changes, and repeats it before it expires."""
+
+    def __init__(self) -> None:
+        self._builder = ReportBuilder()
+        self._report = cache_pb2.ReportGatewayRequest()
+        self._changed = asyncio.Event()
+
+    def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan) -> None:
+        if not status.plan_sequence:  # The dataplane is between two plans.
+            return
+        previous, self._report = self._report, self._builder.build(status, plan)
+        if self._report != previous and (_has_content(previous) or _has_content(self._report)):
+            self._changed.set()
+
+    async def run(self, hosts: MemberSource) -> None:
+        """Send reports until cancelled."""
+        backoff = Backoff(MIN_INTERVAL_SECONDS, 5.0)
+        failing = False
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_SECONDS if _has_content(self._report) else None):
+                    await self._changed.wait()
+            self._changed.clear()
+            try:
+                await hosts.call_current(self._send)
+            except MembersError as error:
+                if not failing:
+                    log.warning("Gateway report failed", error=str(error), clears=sorted(self._report.clears))
+                failing = True
+                self._changed.set()
+                await asyncio.sleep(backoff.next())
+            else:
+                failing = False
+                backoff.reset()
+                await asyncio.sleep(MIN_INTERVAL_SECONDS)
+
+    async def _send(self, channel: grpc.aio.Channel) -> None:
+        stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
+        await stub.ReportGateway(self._report, timeout=CALL_SECONDS)
+
+
+async def watch_clears(dataplane: DataplaneClient, on_clear: Callable[[], None]) -> None:
+    """Call `on_clear` as soon as a client clears a namespace, rather than at the next status poll."""
+    backoff = Backoff(0.2, 2.0)
+    while True:
+        try:
+            if await dataplane.wait_for_clear():
+                on_clear()
+            backoff.reset()
+        except DataplaneError:  # The plan pusher logs an unreachable dataplane.
+            await asyncio.sleep(backoff.next())
+
+
+def _has_content(report: cache_pb2.ReportGatewayRequest) -> bool:
+    return bool(report.namespaces or report.clears or report.draining_serials)

@@ -1,0 +1,42 @@
+"""Namespace generations, and the reports in which gateways list the namespaces that they serve."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from pydantic import AfterValidator, Field
+
+from controlplane.base.config.namespace_secrets import check_namespace_name
+
+# Every poll of every gateway reads all of them.
+MAX_CLEARED_NAMESPACES = 1024
+# A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
+REPORT_SECONDS = 30
+REPORT_TTL_SECONDS = 75
+
+NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
+Generation = Annotated[int, Field(ge=0, lt=2**57)]
+_Count = Annotated[int, Field(ge=0, lt=2**48)]
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceRecord:
+    """A namespace that was cleared, stored at `/cluster/namespaces/<name>`.
+
+    `generation` is the Unix time of the latest clear in microseconds. It never decreases.
+    """
+
+    name: NamespaceName
+    generation: Generation
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayReport:
+    """Stored under a lease at `/reports/<gateway id>`. The fields are those of `ReportGatewayRequest`."""
+
+    namespaces: Annotated[dict[NamespaceName, Generation], Field(max_length=1024)]
+    draining_serials: Annotated[tuple[Annotated[str, Field(max_length=20)], ...], Field(max_length=8)]
+    blocks_moved: _Count
+    copies_pending: _Count
+    copies_failed: _Count
