@@ -19,7 +19,7 @@ PAGE = REPO_ROOT / "docs/operate/clustercli.md"
 VALUES = frozenset(
     {
         *("running", "stopped", "mismatch", "duplicate", "ok", "warning", "failed", "skipped"),
-        *("leader", "health", "membership", "host", "card", "alarm"),
+        *("leader", "health", "membership", "host", "card", "namespace", "alarm"),
     }
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
@@ -121,6 +121,9 @@ def test_every_command_is_documented() -> None:
         "create_cluster",
         "add_node",
         "remove_node",
+        "cards drain",
+        "namespace list",
+        "namespace clear",
         "pki issue",
         "pki renew",
         "pki revoke",
