@@ -177,8 +177,9 @@ BringUp::Next BringUp::on_response(const fabric::Response& response) {
   }
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) return on_error_status(status);
-  if (returns_data() && response.received != nvme::kIdentifyBytes) {
-    return fail(CardFault::wrong_length, "Identify returned " + std::to_string(response.received) + " bytes");
+  if (returns_data() && response.received && *response.received != nvme::kIdentifyBytes) {
+    return fail(CardFault::wrong_length,
+                "Identify returned " + std::to_string(*response.received) + " bytes");
   }
   switch (step_) {
     case Step::controller:
@@ -246,6 +247,8 @@ BringUp::Next BringUp::on_controller() {
     return fail(CardFault::wrong_serial, "unexpected serial number \"" + std::string(serial) + "\"");
   }
   info_.in_capsule_bytes = id.icdoff == 0 ? nvme::in_capsule_bytes(id) : 0;
+  info_.max_sgl_descriptors = id.msdbd;
+  info_.sgl_support = id.sgls;
   if (id.maxcmd > 0) info_.queue_depth = std::min<std::uint32_t>(info_.queue_depth, id.maxcmd);
   events_ = id.oaes & nvme::kOaesNamespaceAttribute;
   info_.aborts = static_cast<std::uint16_t>(id.acl + 1U);  // 0's based
@@ -291,6 +294,7 @@ BringUp::Next BringUp::on_kv_namespace() {
   if (format.key_max_bytes < nvme::kKvKeyMaxBytes || format.value_max_bytes == 0) return try_next_namespace();
   info_.nsid = namespaces_.nsid[namespace_index_];
   info_.capacity_bytes = id.nsze;
+  info_.used_bytes = id.nuse;
   info_.max_value_bytes =
       static_cast<std::uint32_t>(std::min<std::uint64_t>(format.value_max_bytes, transfer_limit_));
   return advance_to(Step::queues);

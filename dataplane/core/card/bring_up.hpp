@@ -87,10 +87,13 @@ struct ControllerInfo {
   std::uint32_t nsid{0};
   std::uint32_t max_value_bytes{0};
   std::uint64_t capacity_bytes{0};  // NSZE of the KV namespace
+  std::uint64_t used_bytes{0};      // NUSE
   std::uint32_t in_capsule_bytes{0};
-  std::uint32_t queue_depth{0};  // maximum outstanding commands per I/O queue
-  std::uint16_t queues{0};       // I/O queues allocated, at most the number requested
-  std::uint16_t aborts{1};       // concurrent Abort commands allowed (ACL + 1)
+  std::uint8_t max_sgl_descriptors{1};  // MSDBD
+  std::uint32_t sgl_support{0};         // SGLS
+  std::uint32_t queue_depth{0};         // maximum outstanding commands per I/O queue
+  std::uint16_t queues{0};              // I/O queues allocated, at most the number requested
+  std::uint16_t aborts{1};              // concurrent Abort commands allowed (ACL + 1)
 };
 
 // Enables a controller, verifies its serial number, selects the KV namespace and negotiates I/O queues. The

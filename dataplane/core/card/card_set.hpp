@@ -60,12 +60,13 @@ enum class CardFault : std::uint8_t {
   // Faults that disconnect a card or prevent it from connecting.
   no_path,  // no path with a valid address and a supported transport
   path_removed,
-  unreachable,  // no TCP connection
+  unreachable,  // no transport connection
   hung,         // connected but unresponsive
   reset,
   closed,
-  refused,     // Connect or an admin command failed
-  terminated,  // the card sent C2HTermReq
+  refused,      // Connect or an admin command failed
+  auth_failed,  // DH-HMAC-CHAP failed, or the card requires a secret and none is set
+  terminated,   // the card sent C2HTermReq
   wrong_id,
   protocol_error,    // any other NVMe/TCP violation
   controller_fatal,  // CSTS.CFS is set or CSTS.RDY is clear
@@ -98,9 +99,13 @@ struct CardSnapshot {
   std::uint64_t errors{0};  // completions with IoStatus::error
   std::uint64_t bytes_in{0};
   std::uint64_t bytes_out{0};
-  std::uint64_t inflight{0};  // commands that hold buffers, including timed-out ones
-  std::uint32_t queues{0};    // I/O queues connected
+  std::uint64_t bounce_copies{0};  // values copied because the transport could not use their buffers
+  std::uint64_t inflight{0};       // commands that hold buffers, including timed-out ones
+  std::uint32_t queues{0};         // I/O queues connected
   std::uint32_t max_value_bytes{0};
+  std::uint32_t strikes{0};         // consecutive timeouts
+  std::uint64_t capacity_bytes{0};  // NSZE
+  std::uint64_t used_bytes{0};      // NUSE, refreshed with every Keep Alive
 };
 
 // Threading: one control thread calls apply() and stop(), each worker calls queue() and serving_worker() on
@@ -154,6 +159,9 @@ struct NvmeCardConfig {
   std::uint64_t max_inflight_bytes{4U << 20U};  // per worker and card; further commands are queued
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};
+  // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the card.
+  std::string dhchap_secret;
+  std::string dhchap_ctrl_secret;
 };
 
 // Creates the NVMe/TCP backend. `workers[i]` is worker i's reactor. Throws std::invalid_argument on an

@@ -30,6 +30,8 @@ std::string_view to_string(CardFault fault) noexcept {
       return "closed";
     case CardFault::refused:
       return "refused";
+    case CardFault::auth_failed:
+      return "auth-failed";
     case CardFault::terminated:
       return "terminated";
     case CardFault::wrong_id:
@@ -90,6 +92,10 @@ CardFault to_card_fault(fabric::DisconnectReason cause) noexcept {
       return CardFault::protocol_error;
     case DisconnectReason::terminated:
       return CardFault::terminated;
+    case DisconnectReason::refused:
+      return CardFault::refused;
+    case DisconnectReason::auth_failed:
+      return CardFault::auth_failed;
     case DisconnectReason::local:
       return CardFault::local_error;
   }

@@ -102,6 +102,7 @@ struct alignas(64) QueueCounters {
   Counter errors;
   Counter bytes_in;
   Counter bytes_out;
+  Counter bounce_copies;
   Counter inflight;
 
   // Counts one completion that transferred `bytes` of payload.
@@ -124,6 +125,8 @@ struct alignas(64) QueueCounters {
       case IoOp::remove:
         removes.add();
         break;
+      case IoOp::list:
+        break;
     }
   }
 
@@ -137,6 +140,7 @@ struct alignas(64) QueueCounters {
     snapshot.errors += errors.get();
     snapshot.bytes_in += bytes_in.get();
     snapshot.bytes_out += bytes_out.get();
+    snapshot.bounce_copies += bounce_copies.get();
     snapshot.inflight += inflight.get();
   }
 };

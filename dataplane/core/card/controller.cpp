@@ -14,10 +14,10 @@
 namespace akv::card {
 namespace {
 
-enum Tag : std::uint32_t { kBringUp, kKeepAlive, kAsyncEvent, kControllerStatus, kLogPage, kAbort };
+enum Tag : std::uint32_t { kBringUp, kKeepAlive, kAsyncEvent, kControllerStatus, kLogPage, kUsage, kAbort };
 
 constexpr std::uint32_t kMaxAborts = 16;
-static_assert(kMaxAborts + 4 < kAdminDepth);
+static_assert(kMaxAborts + 5 < kAdminDepth);
 // Backoff resets only after this much uptime, so a flapping card is retried less and less often.
 constexpr std::chrono::seconds kStableUptime{10};
 
@@ -68,19 +68,15 @@ void Controller::stop() {
 }
 
 // Selects the next usable path. If there is none, fails the attempt with CardFault::no_path.
-std::optional<fabric::TcpAddress> Controller::next_address() {
+std::optional<fabric::Address> Controller::next_address() {
   std::string reason = "no path is listed";
   for (std::size_t tries = 0; tries < paths_.size(); ++tries) {
     path_ = paths_[path_index_ % paths_.size()];
     card_.status.set_path(format_path(*path_));
-    if (path_->transport == "tcp") {
-      try {
-        return fabric::TcpAddress(path_->traddr, path_->trsvcid);
-      } catch (const std::invalid_argument& error) {
-        reason = error.what();
-      }
-    } else {
-      reason = "transport \"" + path_->transport + "\" is not supported; use tcp";
+    try {
+      return fabric::Address(path_->traddr, path_->trsvcid, fabric::parse_transport(path_->transport));
+    } catch (const std::invalid_argument& error) {
+      reason = error.what();
     }
     ++path_index_;
   }
@@ -93,7 +89,7 @@ void Controller::connect() {
   phase_ = Phase::admin;
   queues_requested_ = queues_completed_ = 0;
   connected_mask_ = 0;
-  csts_pending_ = false;
+  csts_pending_ = usage_pending_ = false;
   aborts_outstanding_ = 0;
   card_.status.count_attempt();
   card_.status.set_connecting();
@@ -102,14 +98,17 @@ void Controller::connect() {
   bring_up_ =
       std::make_unique<BringUp>(card_.identity, static_cast<std::uint32_t>(config_.keep_alive.count()),
                                 config_.queue_depth, static_cast<std::uint16_t>(card_.workers.size()));
-  admin_ = fabric::make_tcp_queue_pair(reactor_,
-                                       fabric::TcpQueuePairConfig{.address = *address_,
-                                                                  .connect_timeout = config_.connect_timeout,
-                                                                  .depth = kAdminDepth,
-                                                                  .in_capsule_bytes = 0,
-                                                                  .header_digest = config_.header_digest,
-                                                                  .data_digest = config_.data_digest},
-                                       *this);
+  try {
+    admin_ = fabric::make_queue_pair(reactor_,
+                                     {.address = *address_,
+                                      .connect_timeout = config_.connect_timeout,
+                                      .depth = kAdminDepth,
+                                      .header_digest = config_.header_digest,
+                                      .data_digest = config_.data_digest},
+                                     *this);
+  } catch (const std::invalid_argument& error) {
+    return fail(CardFault::no_path, error.what());
+  }
   admin_->start();
   // Armed after the queue pair's own timer, so a TCP connect timeout is reported as unreachable rather than
   // hung.
@@ -122,7 +121,8 @@ void Controller::connect() {
 }
 
 void Controller::send(const fabric::Command& command, std::uint32_t tag) {
-  // The queue cannot be full: it holds at most Keep Alive, Property Get, AER, Get Log Page and kMaxAborts.
+  // The queue cannot be full: it holds at most Keep Alive, Property Get, AER, Get Log Page, Identify and
+  // kMaxAborts.
   [[maybe_unused]] const bool accepted = admin_->submit(command, tag);
 }
 
@@ -140,6 +140,8 @@ void Controller::on_response(std::uint32_t tag, const fabric::Response& response
       return on_async_event(response);
     case kControllerStatus:
       return on_controller_status(response.cqe);
+    case kUsage:
+      return on_usage(response.cqe.status());
     case kLogPage:
       aer_due_ = true;
       return;
@@ -220,6 +222,7 @@ void Controller::go_live() {
   card_.strikes.store(0);
   logged_fault_ = card_.recent_fault.at(live_since_);
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
+  card_.used_bytes.store(bring_up_->info().used_bytes);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   card_.serving.store(connected_mask_);
   card_.live_generation.store(generation_);
@@ -243,6 +246,7 @@ void Controller::keep_alive_tick() {
     send({.sqe = nvme::make_keep_alive()}, kKeepAlive);
   }
   poll_csts();
+  poll_usage();
   log_fault_change();
   // Resubmit the AER only on a tick, so that a controller that completes it immediately cannot cause a busy
   // loop.
@@ -275,6 +279,21 @@ void Controller::on_controller_status(const nvme::Cqe& cqe) {
     return fail(CardFault::controller_fatal, "the controller reports a fatal status (CSTS.CFS)");
   if (!status.ready())
     return fail(CardFault::controller_fatal, "the controller is no longer ready (CSTS.RDY)");
+}
+
+void Controller::poll_usage() {
+  if (phase_ != Phase::live || std::exchange(usage_pending_, true)) return;
+  const iovec vector{&usage_, sizeof usage_};
+  send({.sqe = nvme::make_identify(static_cast<std::uint8_t>(nvme::Cns::namespace_command_set),
+                                   bring_up_->info().nsid, nvme::kCsiKeyValue),
+        .direction = fabric::Direction::controller_to_host,
+        .data = std::span(&vector, 1)},
+       kUsage);
+}
+
+void Controller::on_usage(nvme::Status status) {
+  usage_pending_ = false;
+  if (status == nvme::kSuccess) card_.used_bytes.store(usage_.nuse);
 }
 
 void Controller::on_async_event(const fabric::Response& response) {

@@ -14,7 +14,7 @@
 #include "base/reactor.hpp"
 #include "card/bring_up.hpp"
 #include "card/card_set.hpp"
-#include "fabric/tcp_queue_pair.hpp"
+#include "fabric/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -48,7 +48,7 @@ class Controller final : private fabric::QueuePairListener {
   void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
 
   void connect();
-  [[nodiscard]] std::optional<fabric::TcpAddress> next_address();
+  [[nodiscard]] std::optional<fabric::Address> next_address();
   void send(const fabric::Command& command, std::uint32_t tag);
   void on_bring_up(const fabric::Response& response);
   void open_queues();
@@ -59,6 +59,8 @@ class Controller final : private fabric::QueuePairListener {
   void on_keep_alive(nvme::Status status);
   void poll_csts();
   void on_controller_status(const nvme::Cqe& cqe);
+  void poll_usage();
+  void on_usage(nvme::Status status);
   void on_async_event(const fabric::Response& response);
   void read_log_page(std::uint8_t page);
   void fail(CardFault fault, const std::string& reason);
@@ -86,7 +88,7 @@ class Controller final : private fabric::QueuePairListener {
   bool was_live_{false};
   TimePoint live_since_{};
 
-  std::optional<fabric::TcpAddress> address_;
+  std::optional<fabric::Address> address_;
   std::shared_ptr<fabric::QueuePair> admin_;
   std::unique_ptr<BringUp> bring_up_;
   std::size_t queues_requested_{0};
@@ -100,10 +102,12 @@ class Controller final : private fabric::QueuePairListener {
   TimerId keep_alive_timer_{0};
   std::optional<TimePoint> keep_alive_sent_;
   bool csts_pending_{false};
+  bool usage_pending_{false};
   bool aer_due_{false};
   std::uint32_t aborts_outstanding_{0};
   CardFault logged_fault_{CardFault::none};
   std::array<std::byte, 512> log_page_{};
+  nvme::IdentifyKvNamespace usage_{};
 };
 
 }  // namespace akv::card

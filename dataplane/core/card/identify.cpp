@@ -5,7 +5,6 @@
 #include <utility>
 
 #include "base/reactor.hpp"
-#include "fabric/tcp_queue_pair.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::card {
@@ -66,8 +65,8 @@ Next IdentifySequence::on_response(const fabric::Response& response) {
     if (step_ == Step::descriptors) return next_descriptors();
     return fail("Identify Controller failed: " + nvme::describe_status(status));
   }
-  if (response.received != nvme::kIdentifyBytes) {
-    return fail("Identify returned " + std::to_string(response.received) + " bytes");
+  if (response.received && *response.received != nvme::kIdentifyBytes) {
+    return fail("Identify returned " + std::to_string(*response.received) + " bytes");
   }
   switch (step_) {
     case Step::namespaces:
@@ -130,12 +129,8 @@ class IdentifySession final : private fabric::QueuePairListener {
  public:
   IdentifySession(const IdentifyTarget& target, std::chrono::milliseconds deadline)
       : sequence_(target), deadline_(deadline), address_(target.address.text()) {
-    queue_ = fabric::make_tcp_queue_pair(reactor_,
-                                         fabric::TcpQueuePairConfig{.address = target.address,
-                                                                    .connect_timeout = deadline,
-                                                                    .depth = kAdminDepth,
-                                                                    .in_capsule_bytes = 0},
-                                         *this);
+    queue_ = fabric::make_queue_pair(
+        reactor_, {.address = target.address, .connect_timeout = deadline, .depth = kAdminDepth}, *this);
   }
 
   SubsystemInfo run() {

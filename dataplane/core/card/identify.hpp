@@ -32,7 +32,7 @@ struct SubsystemInfo {
 };
 
 struct IdentifyTarget {
-  fabric::TcpAddress address;
+  fabric::Address address;
   std::string subsystem_nqn;
   std::string host_nqn;
   nvme::Uuid host_id{};

@@ -12,11 +12,13 @@ namespace akv::card {
 
 using CardKey = std::array<std::byte, 16>;
 
-enum class IoOp : std::uint8_t { store, retrieve, exist, remove };
+// `list` fills `data` with the keys from `key` on, in the format of NVMe KV 1.0, 3.2.2.
+enum class IoOp : std::uint8_t { store, retrieve, exist, remove, list };
 
 enum class IoStatus : std::uint8_t {
   ok,
   not_found,     // retrieve, exist, remove: the card has no such key
+  key_exists,    // store with nvme::kStoreOnlyIfKeyIsNew: the card kept its value
   too_large,     // exceeds max_value_bytes()
   no_space,      // the card is full and does not evict
   busy,          // rejected at submission: the queue is full or not connected
@@ -38,7 +40,11 @@ struct IoResult {
 struct IoRequest {
   IoOp op{IoOp::retrieve};
   CardKey key{};
-  std::span<const iovec> data;  // source for store, destination for retrieve; at most 8 vectors
+  std::uint8_t key_bytes{sizeof(CardKey)};  // 0 makes a list start at the first key
+  std::uint8_t store_options{0};            // nvme::kStoreOnlyIfKeyIsNew and its siblings
+  std::span<const iovec> data;  // source for store, destination for retrieve and list; at most 8 vectors
+  // Bytes just before the last vector that the queue may overwrite to make the value contiguous.
+  std::uint32_t headroom{0};
 
   // Returns the total length of `data`.
   [[nodiscard]] std::uint64_t bytes() const noexcept {

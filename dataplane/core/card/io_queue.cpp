@@ -29,6 +29,8 @@ nvme::KvOpcode opcode_of(IoOp op) noexcept {
       return nvme::KvOpcode::exist;
     case IoOp::remove:
       return nvme::KvOpcode::remove;
+    case IoOp::list:
+      return nvme::KvOpcode::list;
   }
   return nvme::KvOpcode::exist;
 }
@@ -37,6 +39,8 @@ IoResult from_status(IoOp op, nvme::Status status) noexcept {
   switch (nvme::status_code(status)) {
     case nvme::kKvKeyDoesNotExist:
       return {IoStatus::not_found, status, 0};
+    case nvme::kKvKeyExists:
+      return {IoStatus::key_exists, status, 0};
     case nvme::kCapacityExceeded:
       return {IoStatus::no_space, status, 0};
     case nvme::kKvInvalidValueSize:
@@ -46,11 +50,15 @@ IoResult from_status(IoOp op, nvme::Status status) noexcept {
   }
 }
 
-fabric::TcpQueuePairConfig transport_config(const NvmeCardConfig& config, const QueueParams& params) {
+fabric::QueuePairConfig transport_config(const NvmeCardConfig& config, const QueueParams& params) {
   return {.address = params.address,
           .connect_timeout = config.connect_timeout,
+          .qid = params.qid,
+          .cntlid = params.info.cntlid,
           .depth = params.info.queue_depth,
           .in_capsule_bytes = params.info.in_capsule_bytes,
+          .max_sgl_descriptors = params.info.max_sgl_descriptors,
+          .sgl_support = params.info.sgl_support,
           .header_digest = config.header_digest,
           .data_digest = config.data_digest};
 }
@@ -89,7 +97,7 @@ void NvmeIoQueue::open(const QueueParams& params) {
   fault_ = CardFault::none;
   in_grace_ = false;
   state_ = State::connecting;
-  queue_pair_ = fabric::make_tcp_queue_pair(reactor_, transport_config(*card_.config, params), *this);
+  queue_pair_ = fabric::make_queue_pair(reactor_, transport_config(*card_.config, params), *this);
   queue_pair_->start();
 }
 
@@ -157,7 +165,7 @@ bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
   }
   if (bytes_on_wire_ > 0 && bytes_on_wire_ + tracker.bytes > card_.config->max_inflight_bytes) return false;
   const bool store = tracker.request->op == IoOp::store;
-  const bool uses_r2t = store && !queue_pair_->in_capsule(tracker.bytes);
+  const bool uses_r2t = store && queue_pair_->reads_data_later(tracker.bytes);
   if (store && !uses_r2t) tracker.request->sending();
   if (!queue_pair_->submit(command_for(*tracker.request, tracker.bytes), index)) {
     next_to_send_ = tracker.next;
@@ -184,9 +192,10 @@ bool NvmeIoQueue::flush_then_prepare(const Tracker& tracker) noexcept {
 fabric::Command NvmeIoQueue::command_for(const IoRequest& request, std::uint32_t bytes) const noexcept {
   nvme::KvCommand kv;
   kv.opcode = opcode_of(request.op);
-  kv.key = {request.key, static_cast<std::uint8_t>(request.key.size())};
+  kv.key = {request.key, request.key_bytes};
+  if (request.op == IoOp::store) kv.options = request.store_options;
   fabric::Command command;
-  if (request.op == IoOp::store || request.op == IoOp::retrieve) {
+  if (request.op == IoOp::store || request.op == IoOp::retrieve || request.op == IoOp::list) {
     kv.size = bytes;
     command.data = request.data;
     command.direction = request.op == IoOp::store ? fabric::Direction::host_to_controller
@@ -215,8 +224,9 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const fabric::Response& respons
     bytes_on_wire_ -= tracker.bytes;
     const IoResult result = to_result(tracker, response);
     record_fault(tracker, response, result);
-    counters_.count(tracker.request->op, result.status,
-                    tracker.request->op == IoOp::retrieve ? response.received : tracker.bytes);
+    counters_.count(
+        tracker.request->op, result.status,
+        tracker.request->op == IoOp::retrieve ? std::min(result.value_size, tracker.bytes) : tracker.bytes);
     finish(tag, result);
   }
   if (next_to_send_ != kNoIndex) dispatch_.request();
@@ -228,8 +238,9 @@ IoResult NvmeIoQueue::to_result(const Tracker& tracker, const fabric::Response& 
   if (status != nvme::kSuccess) return from_status(op, status);
   if (op != IoOp::retrieve) return {IoStatus::ok, 0, 0};
   // The C2HData SUCCESS flag replaces the CQE, so the value size in DW0 is unavailable.
-  const std::uint32_t size = response.synthetic ? response.received : response.cqe.dw0;
-  if (response.received != std::min(size, tracker.bytes)) {
+  const std::uint32_t size = response.synthetic ? response.received.value_or(0) : response.cqe.dw0;
+  // Without a byte count, a short transfer is left to the checksums of the value.
+  if (response.received && *response.received != std::min(size, tracker.bytes)) {
     return {IoStatus::error, nvme::kDataTransferError, size};
   }
   return {IoStatus::ok, 0, size};

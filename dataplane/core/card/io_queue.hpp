@@ -10,7 +10,7 @@
 #include "card/card_status.hpp"
 #include "card/io.hpp"
 #include "card/request_table.hpp"
-#include "fabric/tcp_queue_pair.hpp"
+#include "fabric/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -21,7 +21,7 @@ struct QueueParams {
   std::uint64_t generation{0};
   std::uint16_t qid{1};
   ControllerInfo info;
-  fabric::TcpAddress address;
+  fabric::Address address;
 };
 
 // Lives as long as its card and is reopened on each reconnect. Used only on its worker's thread.

@@ -1,4 +1,5 @@
 // The kv-memory backend: each card is an in-process map.
+#include <algorithm>
 #include <cstring>
 #include <list>
 #include <mutex>
@@ -10,6 +11,7 @@
 #include "card/card_set.hpp"
 #include "card/card_status.hpp"
 #include "card/registry.hpp"
+#include "nvme/kv.hpp"
 
 namespace akv::card {
 namespace {
@@ -34,6 +36,11 @@ class ValueMap {
       at += vector.iov_len;
     }
     const std::lock_guard lock(mutex_);
+    const bool exists = values_.contains(request.key);
+    if (exists && (request.store_options & nvme::kStoreOnlyIfKeyIsNew) != 0)
+      return {IoStatus::key_exists, 0, 0};
+    if (!exists && (request.store_options & nvme::kStoreOnlyIfKeyExists) != 0)
+      return {IoStatus::not_found, 0, 0};
     erase(request.key);
     while (used_ + size > capacity_)
       erase(order_.front());
@@ -64,6 +71,32 @@ class ValueMap {
   IoResult remove(const CardKey& key) {
     const std::lock_guard lock(mutex_);
     return {erase(key) ? IoStatus::ok : IoStatus::not_found, 0, 0};
+  }
+
+  // Lists keys in ascending order into the first vector.
+  IoResult list(const IoRequest& request) const {
+    if (request.data.empty() || request.data[0].iov_len < nvme::kListHeaderBytes) return {};
+    constexpr std::size_t kEntryBytes = nvme::list_entry_bytes(sizeof(CardKey));
+    const std::span out(static_cast<std::byte*>(request.data[0].iov_base), request.data[0].iov_len);
+    const std::lock_guard lock(mutex_);
+    std::vector<CardKey> keys(order_.begin(), order_.end());
+    if (request.key_bytes != 0) std::erase_if(keys, [&](const CardKey& key) { return key < request.key; });
+    std::ranges::sort(keys);
+    keys.resize(std::min(keys.size(), (out.size() - nvme::kListHeaderBytes) / kEntryBytes));
+    std::ranges::fill(out, std::byte{0});
+    store_le(out.data(), static_cast<std::uint32_t>(keys.size()));
+    std::byte* entry = out.data() + nvme::kListHeaderBytes;
+    for (const CardKey& key : keys) {
+      store_le(entry, static_cast<std::uint16_t>(key.size()));
+      std::ranges::copy(key, entry + sizeof(std::uint16_t));
+      entry += kEntryBytes;
+    }
+    return {IoStatus::ok, 0, 0};
+  }
+
+  [[nodiscard]] std::uint64_t used_bytes() const {
+    const std::lock_guard lock(mutex_);
+    return used_;
   }
 
  private:
@@ -150,6 +183,8 @@ class MemoryQueue final : public IoQueue {
         return values_.exist(request.key);
       case IoOp::remove:
         return values_.remove(request.key);
+      case IoOp::list:
+        return values_.list(request);
     }
     return {};
   }
@@ -237,6 +272,8 @@ class MemoryCardSet final : public CardSet {
       snapshot.state = CardState::live;
       snapshot.path = "memory";
       snapshot.queues = static_cast<std::uint32_t>(card->queues.size());
+      snapshot.capacity_bytes = config_.capacity_bytes;
+      snapshot.used_bytes = card->values.used_bytes();
       snapshot.max_value_bytes = config_.max_value_bytes;
       for (const auto& queue : card->queues)
         queue->counters().add_to(snapshot);

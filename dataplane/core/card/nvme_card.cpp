@@ -56,6 +56,9 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.serial = serial;
   snapshot.queues = static_cast<std::uint32_t>(std::popcount(serving.load(std::memory_order_relaxed)));
   snapshot.max_value_bytes = max_value_bytes.load(std::memory_order_relaxed);
+  snapshot.strikes = strikes.load(std::memory_order_relaxed);
+  snapshot.capacity_bytes = capacity_bytes.load(std::memory_order_relaxed);
+  snapshot.used_bytes = used_bytes.load(std::memory_order_relaxed);
   status.add_to(snapshot);
   if (snapshot.state == CardState::live) snapshot.fault = recent_fault.at(monotonic_now());
   for (const auto& queue : queues)

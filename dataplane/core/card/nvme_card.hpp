@@ -47,6 +47,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint64_t> serving{0};  // bit w: worker w's queue is connected
   std::atomic<std::uint32_t> max_value_bytes{0};
   std::atomic<std::uint64_t> capacity_bytes{0};
+  std::atomic<std::uint64_t> used_bytes{0};
   RecentFault recent_fault;
   CardStatus status;
 

@@ -51,7 +51,7 @@ akv::card::IdentifyTarget host_to_controller(const Arguments& arguments) {
                                : arguments.host_nqn;
   if (host.size() > akv::nvme::kNqnMaxBytes)
     throw std::invalid_argument("host-nqn must have at most 223 bytes");
-  return {.address = akv::fabric::TcpAddress(arguments.traddr, arguments.trsvcid),
+  return {.address = akv::fabric::Address(arguments.traddr, arguments.trsvcid),
           .subsystem_nqn = arguments.nqn,
           .host_nqn = host,
           .host_id = id};

@@ -21,7 +21,14 @@ std::uint16_t parse_port(std::string_view text) {
 
 }  // namespace
 
-TcpAddress::TcpAddress(std::string_view traddr, std::string_view trsvcid) {
+Transport parse_transport(std::string_view name) {
+  if (name == "tcp") return Transport::tcp;
+  if (name == "rdma") return Transport::rdma;
+  throw std::invalid_argument("transport \"" + std::string(name) + "\" is not supported; use tcp or rdma");
+}
+
+Address::Address(std::string_view traddr, std::string_view trsvcid, Transport transport)
+    : transport_(transport) {
   const std::string host(traddr);
   const std::string port = std::to_string(parse_port(trsvcid));
   addrinfo hints{};
@@ -35,7 +42,8 @@ TcpAddress::TcpAddress(std::string_view traddr, std::string_view trsvcid) {
   const std::unique_ptr<addrinfo, decltype(&::freeaddrinfo)> owner(found, &::freeaddrinfo);
   std::memcpy(&storage_, found->ai_addr, found->ai_addrlen);
   size_ = found->ai_addrlen;
-  text_ = "tcp://" + (family() == AF_INET6 ? "[" + host + "]" : host) + ":" + port;
+  text_ = (transport == Transport::rdma ? "rdma://" : "tcp://") +
+          (family() == AF_INET6 ? "[" + host + "]" : host) + ":" + port;
 }
 
 }  // namespace akv::fabric

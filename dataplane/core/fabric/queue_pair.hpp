@@ -3,11 +3,18 @@
 
 #include <sys/uio.h>
 
+#include <chrono>
+#include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <span>
 #include <string>
 
+#include "base/dma_memory.hpp"
+#include "base/reactor.hpp"
+#include "fabric/address.hpp"
+#include "fabric/iovec_list.hpp"
 #include "fabric/transport_error.hpp"
 #include "nvme/command.hpp"
 
@@ -21,6 +28,19 @@ enum class DigestPolicy : std::uint8_t {
   require,  // the connection fails unless the target enables it
 };
 
+struct QueuePairConfig {
+  Address address;
+  std::chrono::milliseconds connect_timeout{3000};
+  std::uint16_t qid{0};                           // 0 is the admin queue
+  std::uint16_t cntlid{0};                        // I/O queues only
+  std::uint32_t depth{32};                        // commands outstanding, 1..1023
+  std::uint32_t in_capsule_bytes{0};              // the target's in-capsule data limit, from IOCCSZ
+  std::uint8_t max_sgl_descriptors{1};            // MSDBD; 0 means no limit
+  std::uint32_t sgl_support{0};                   // SGLS
+  DigestPolicy header_digest{DigestPolicy::off};  // TCP only
+  DigestPolicy data_digest{DigestPolicy::off};    // TCP only
+};
+
 struct Command {
   nvme::Sqe sqe;  // the queue pair sets command id, flags and SGL
   Direction direction{Direction::none};
@@ -31,8 +51,9 @@ struct Command {
 
 struct Response {
   nvme::Cqe cqe;
-  std::uint32_t received{0};  // bytes of C2H data received
-  bool synthetic{false};      // built from the C2HData SUCCESS flag, so DW0 and DW1 are invalid
+  // Bytes of C2H data received. Empty if the transport cannot tell, as with RDMA writes.
+  std::optional<std::uint32_t> received{};
+  bool synthetic{false};  // built from the C2HData SUCCESS flag, so DW0 and DW1 are invalid
   // A C2H data digest did not match. The status is then always an error.
   bool wrong_digest{false};
 };
@@ -47,7 +68,7 @@ class QueuePairListener {
   // Must not call submit() or close().
   virtual void on_data_received(std::uint32_t /*tag*/, std::uint32_t /*bytes*/) noexcept {}
   virtual void on_response(std::uint32_t tag, const Response& response) noexcept = 0;
-  // The final callback. The socket is closed, no buffer is referenced, and outstanding commands get no
+  // The final callback. The connection is closed, no buffer is referenced, and outstanding commands get no
   // response.
   virtual void on_closed(DisconnectReason cause, const std::string& reason) noexcept = 0;
 
@@ -61,11 +82,16 @@ class QueuePair {
   // Starts connecting. May call on_closed() synchronously.
   virtual void start() = 0;
   // Queues a command for the next flush(). `tag` is passed back to on_response(). Returns false if the queue
-  // is closed or full, or if the data has more than 8 vectors.
+  // is closed or full, or if the data has more than max_vectors() vectors.
   [[nodiscard]] virtual bool submit(const Command& command, std::uint32_t tag) noexcept = 0;
-  // Returns true if a write of this size uses in-capsule data. Larger writes are read only on R2T, which is
-  // handled in a later reactor callback than flush().
-  [[nodiscard]] virtual bool in_capsule(std::uint32_t bytes) const noexcept = 0;
+  // Returns true if the data of a write of this size is first read in a later reactor callback than flush().
+  // Otherwise the data must be final before submit().
+  [[nodiscard]] virtual bool reads_data_later(std::uint32_t /*bytes*/) const noexcept { return false; }
+  // Returns the number of vectors that one command may have. Valid after on_open().
+  [[nodiscard]] virtual std::size_t max_vectors() const noexcept { return kMaxVectors; }
+  // Returns the domain in which I/O buffers should be registered, or null if any memory will do. Valid after
+  // on_open().
+  [[nodiscard]] virtual DmaDomain* dma_domain() const noexcept { return nullptr; }
   // Returns the CID of the outstanding command with this tag, for Abort. Takes linear time.
   [[nodiscard]] virtual std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept = 0;
   // Sends queued PDUs, continuing in the background if the socket is full. May call on_response() and
@@ -74,5 +100,9 @@ class QueuePair {
   // Calls on_closed() with DisconnectReason::requested, unless already closed.
   virtual void close(const std::string& reason) noexcept = 0;
 };
+
+// Creates a queue pair for the transport of config.address.
+[[nodiscard]] std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
+                                                         QueuePairListener& listener);
 
 }  // namespace akv::fabric

@@ -19,7 +19,7 @@
 namespace akv::fabric {
 
 struct TcpQueuePairConfig {
-  TcpAddress address;
+  Address address;
   std::chrono::milliseconds connect_timeout{3000};  // TCP connect and ICReq/ICResp together
   std::uint32_t depth{32};                          // commands outstanding, 1..1023
   std::uint32_t in_capsule_bytes{0};                // the target's in-capsule data limit, from IOCCSZ
@@ -39,7 +39,11 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
 
   void start() override;
   [[nodiscard]] bool submit(const Command& command, std::uint32_t tag) noexcept override;
-  [[nodiscard]] bool in_capsule(std::uint32_t bytes) const noexcept override {
+  // Data outside the capsule is read only on R2T.
+  [[nodiscard]] bool reads_data_later(std::uint32_t bytes) const noexcept override {
+    return !in_capsule(bytes);
+  }
+  [[nodiscard]] bool in_capsule(std::uint32_t bytes) const noexcept {
     return bytes <= std::min(config_.in_capsule_bytes, config_.h2c_bytes);
   }
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept override;

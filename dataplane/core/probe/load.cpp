@@ -99,7 +99,8 @@ class Load final : private fabric::QueuePairListener {
     --outstanding_;
     reactor_.add_inflight(-1);
     ++result_.ios;
-    const bool full_length = config_.op == Op::write || response.received == config_.io_bytes;
+    const bool full_length =
+        config_.op == Op::write || response.received.value_or(config_.io_bytes) == config_.io_bytes;
     if (response.cqe.status() != nvme::kSuccess || !full_length) ++result_.errors;
     if (result_.latencies_us.size() < kMaxLatencySamples) {
       const auto latency =

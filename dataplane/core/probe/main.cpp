@@ -59,7 +59,7 @@ PollMode parse_poll_mode(const std::string& text) {
   return text == "adaptive" ? PollMode::adaptive : PollMode::sleep;
 }
 
-fabric::TcpAddress parse_address(const std::string& text) {
+fabric::Address parse_address(const std::string& text) {
   const auto colon = text.rfind(':');
   if (colon == std::string::npos) throw ProbeError("--target must be HOST:PORT, not \"" + text + "\"");
   std::string host = text.substr(0, colon);

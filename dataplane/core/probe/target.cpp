@@ -98,7 +98,8 @@ T Target::identify(std::uint8_t structure, std::uint32_t nsid, std::uint8_t csi,
                                      .direction = fabric::Direction::controller_to_host,
                                      .data = std::span(&vector, 1)},
                                     operation);
-  if (response.received != sizeof page) throw ProbeError(operation + " returned too few bytes");
+  if (response.received && *response.received != sizeof page)
+    throw ProbeError(operation + " returned too few bytes");
   return page;
 }
 

@@ -10,7 +10,7 @@
 namespace akv::probe {
 
 struct TargetConfig {
-  fabric::TcpAddress address;
+  fabric::Address address;
   std::string nqn;
   std::string host_nqn;
   std::uint32_t depth{1};  // commands outstanding

@@ -13,7 +13,7 @@ constexpr std::chrono::milliseconds kDeadline{10000};
 
 IdentifyTarget target_of(const FakeCard& target) {
   const CardPath path = target.path();
-  return {.address = fabric::TcpAddress(path.traddr, path.trsvcid),
+  return {.address = fabric::Address(path.traddr, path.trsvcid),
           .subsystem_nqn = "nqn.2024-01.io.akv:test",
           .host_nqn = "nqn.host",
           .host_id = {}};
@@ -54,7 +54,7 @@ TEST(Identify, TimesOutIfNeverReady) {
 }
 
 TEST(Identify, ClosedPortThrowsUnreachable) {
-  IdentifyTarget target{.address = fabric::TcpAddress("127.0.0.1", "1"),
+  IdentifyTarget target{.address = fabric::Address("127.0.0.1", "1"),
                         .subsystem_nqn = "nqn.x",
                         .host_nqn = "nqn.host",
                         .host_id = {}};
@@ -85,7 +85,7 @@ class IdentifySequenceTest : public ::testing::Test {
     return sequence.on_response(respond(nvme::kSuccess, 0, sizeof structure));
   }
 
-  IdentifySequence sequence{{.address = fabric::TcpAddress("127.0.0.1", "4420"),
+  IdentifySequence sequence{{.address = fabric::Address("127.0.0.1", "4420"),
                              .subsystem_nqn = "nqn.card",
                              .host_nqn = "nqn.host",
                              .host_id = {}}};

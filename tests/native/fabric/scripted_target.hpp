@@ -187,7 +187,7 @@ class ScriptedTarget {
   explicit ScriptedTarget(std::function<void(Peer&)> serve, int receive_buffer = 0)
       : serve_(std::move(serve)) {
     host_ = random_loopback();
-    const TcpAddress any(host_, "1");
+    const Address any(host_, "1");
     sockaddr_in address{};
     std::memcpy(&address, any.get(), sizeof address);
     address.sin_port = 0;
@@ -216,7 +216,7 @@ class ScriptedTarget {
 
   [[nodiscard]] const std::string& host() const noexcept { return host_; }
   [[nodiscard]] const std::string& port() const noexcept { return port_; }
-  [[nodiscard]] TcpAddress address() const { return {host_, port_}; }
+  [[nodiscard]] Address address() const { return {host_, port_}; }
 
  private:
   void accept_all() {

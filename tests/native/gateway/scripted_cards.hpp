@@ -163,6 +163,8 @@ class ScriptedQueue final : public card::IoQueue {
                        : card::IoResult{.status = card::IoStatus::not_found};
       case card::IoOp::exist:
         return {.status = present ? card::IoStatus::ok : card::IoStatus::not_found};
+      case card::IoOp::list:
+        break;
       case card::IoOp::remove:
         values.erase(request.key);
         return {.status = present ? card::IoStatus::ok : card::IoStatus::not_found};

@@ -140,7 +140,7 @@ class Proxy {
     return true;
   }
 
-  const fabric::TcpAddress target_;
+  const fabric::Address target_;
   const Rule rule_;
   UniqueFd listener_;
   std::string port_;

@@ -44,6 +44,7 @@ std::optional<Work> next_work(Batch& batch) {
 Outcome to_outcome(card::IoStatus status) noexcept {
   switch (status) {
     case card::IoStatus::ok:
+    case card::IoStatus::key_exists:
       return Outcome::ok;
     case card::IoStatus::not_found:
       return Outcome::not_found;

@@ -1,0 +1,23 @@
+#include "fabric/queue_pair.hpp"
+
+#include <stdexcept>
+
+#include "fabric/tcp_queue_pair.hpp"
+
+namespace akv::fabric {
+
+std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
+                                           QueuePairListener& listener) {
+  if (config.address.transport() == Transport::rdma)
+    throw std::invalid_argument("transport \"rdma\" is not supported; use tcp");
+  return make_tcp_queue_pair(reactor,
+                             {.address = config.address,
+                              .connect_timeout = config.connect_timeout,
+                              .depth = config.depth,
+                              .in_capsule_bytes = config.in_capsule_bytes,
+                              .header_digest = config.header_digest,
+                              .data_digest = config.data_digest},
+                             listener);
+}
+
+}  // namespace akv::fabric
