@@ -7,7 +7,7 @@ from pathlib import Path
 
 import grpc
 
-from controlplane.base.addresses import AddressError, is_loopback, parse_host_port
+from controlplane.base.addresses import AddressError, is_loopback, parse_host_port, unix_target
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
 from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
 
@@ -45,7 +45,8 @@ class Target:
             return grpc.secure_channel(self.address, secured, options=(*_OPTIONS, *TLS_OPTIONS))
         if self.is_socket:
             local = grpc.local_channel_credentials(grpc.LocalConnectionType.UDS)
-            return grpc.secure_channel(self.address, local, options=_OPTIONS)
+            path = self.address.removeprefix(_SOCKET_SCHEME)
+            return grpc.secure_channel(unix_target(path), local, options=_OPTIONS)
         return grpc.insecure_channel(self.address, options=_OPTIONS)
 
     def __str__(self) -> str:

@@ -3,6 +3,11 @@
 from pathlib import Path
 from typing import Literal
 
+# Upper bounds of the latency buckets, in seconds.
+LATENCY_BOUNDS: list[float]
+# The monotonic entries of `Engine.counters`. The others are gauges.
+COUNTER_NAMES: list[str]
+
 class ListenError(OSError):
     """Binding a socket failed. The message names the address and the fix."""
 
@@ -37,7 +42,22 @@ class CardView:
     @property
     def puts(self) -> int: ...
     @property
+    def bytes_read(self) -> int: ...
+    @property
+    def bytes_written(self) -> int: ...
+    @property
+    def errors(self) -> int: ...
+    @property
     def inflight(self) -> int: ...
+
+class LatencySnapshot:
+    @property
+    def operation(self) -> str: ...
+    @property
+    def counts(self) -> list[int]:
+        """Requests per bucket of LATENCY_BOUNDS, followed by the slower ones."""
+    @property
+    def sum_seconds(self) -> float: ...
 
 class CardPath:
     def __init__(self, transport: str, traddr: str, trsvcid: str) -> None: ...
@@ -125,6 +145,20 @@ class Engine:
     def namespaces(self) -> NamespaceTable: ...
     def status(self) -> list[CardView]: ...
     def counters(self) -> dict[str, int]: ...
+    def latency(self) -> list[LatencySnapshot]: ...
+    def namespace_metrics(self) -> dict[bytes, dict[str, int]]:
+        """Counters of the first 64 namespaces. Later ones are summed under `__other__`."""
+
+    def set_secrets(self, secrets: dict[str, bytes]) -> None:
+        """Replace the namespace secrets and end the sessions whose secret was changed or removed.
+
+        Raises:
+            RuntimeError: A worker did not respond in time.
+        """
+
+    def heartbeat(self) -> float:
+        """Return the seconds for which a worker has left a heartbeat unanswered, or send one and return 0."""
+
     def stop(self, timeout_ms: int) -> bool:
         """Drain outstanding requests and stop. Returns False if cards still held buffers."""
 

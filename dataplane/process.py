@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from importlib.metadata import PackageNotFoundError, version
+from functools import partial
 from pathlib import Path
 
 import grpc
 from akv.v1 import dataplane_pb2_grpc
 
-from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.addresses import unix_target
+from controlplane.base.config.gateway import ConfigError, GatewayConfig
+from controlplane.base.config.gateway_program import handle_signals
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
+from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
-from controlplane.base.version import DISTRIBUTION
+from controlplane.base.probes import serve_probes
+from controlplane.base.tasks import run_until
 from dataplane._native import Engine, NamespacePolicy, capture_events, take_events
 from dataplane.host import (
     REQUIRED_DESCRIPTORS,
@@ -28,7 +31,9 @@ from dataplane.host import (
 )
 from dataplane.servicer import DataplaneServicer
 
-DRAIN_MS = 2000
+STALL_SECONDS = 5.0
+# Time to disconnect from the cards after the drain.
+DISCONNECT_SECONDS = 4.0
 GRPC_GRACE_SECONDS = 1.0
 GENERATIONS_FILE = "namespace_generations"
 _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
@@ -83,12 +88,15 @@ def make_engine(config: GatewayConfig) -> Engine:
     return engine
 
 
-async def serve(config: GatewayConfig, engine: Engine) -> None:
-    """Run until SIGTERM or SIGINT."""
-    loop = asyncio.get_running_loop()
-    stop_requested = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop_requested.set)
+async def serve(source: ConfigSource, engine: Engine) -> None:
+    """Run until SIGTERM or SIGINT, then drain.
+
+    Raises:
+        HostSetupError: The control socket cannot be bound.
+        ProbeAddressError: The `dataplane_probes` address cannot be bound.
+    """
+    config, loop = source.config, asyncio.get_running_loop()
+    stop = handle_signals(source)
     limit = raise_descriptor_limit()
     if 0 <= limit < REQUIRED_DESCRIPTORS:
         log.warning("Descriptor limit is low", limit=limit, required=REQUIRED_DESCRIPTORS)
@@ -97,20 +105,51 @@ async def serve(config: GatewayConfig, engine: Engine) -> None:
         if cores := config.cores():
             os.sched_setaffinity(0, {cores[-1]})
         engine.start()
+        async with (
+            serve_probes(config.dataplane_probes, partial(_stalled_worker, engine), stop),
+            _draining(engine, config.drain_timeout_ms),
+            _control_socket(source, engine),
+        ):
+            log.info(
+                "Dataplane ready",
+                port=config.port,
+                bind_address=config.bind_address,
+                client_socket=config.client_socket,
+                backend=config.storage_backend,
+                workers=config.thread_pool_size,
+                pinned_cores=cores,
+            )
+            await run_until(stop, [source.watch(partial(_reload_secrets, engine))])
+            log.info("Dataplane stopping")
+
+
+def _stalled_worker(engine: Engine) -> str | None:
+    seconds = engine.heartbeat()
+    return f"a worker thread has been stalled for {seconds:.0f} s" if seconds > STALL_SECONDS else None
+
+
+async def _reload_secrets(engine: Engine, config: GatewayConfig) -> None:
+    if config.namespace_secrets is None:
+        return
+    secrets = load_namespace_secrets(Path(config.namespace_secrets))
+    try:
+        await asyncio.to_thread(engine.set_secrets, secrets)
+    except RuntimeError as error:
+        raise ConfigError("namespace_secrets", [f"{error}; send SIGHUP to try again"]) from error
+
+
+@asynccontextmanager
+async def _draining(engine: Engine, timeout_ms: int) -> AsyncIterator[None]:
+    """Stop the engine on exit, giving requests in flight `timeout_ms` to finish."""
+    try:
+        yield
+    finally:
         try:
-            async with _control_socket(config, engine):
-                log.info(
-                    "Dataplane ready",
-                    port=config.port,
-                    bind_address=config.bind_address,
-                    client_socket=config.client_socket,
-                    backend=config.storage_backend,
-                    workers=config.thread_pool_size,
-                )
-                await stop_requested.wait()
-                log.info("Dataplane stopping")
-        finally:
-            clean = await asyncio.to_thread(engine.stop, DRAIN_MS)
+            async with asyncio.timeout(timeout_ms / 1000 + DISCONNECT_SECONDS):
+                clean = await asyncio.to_thread(engine.stop, timeout_ms)
+        except TimeoutError:
+            log.error("Shutdown timed out")  # noqa: TRY400 - the traceback says nothing
+            os._exit(1)  # A normal exit would wait for the hung thread.
     log.info("Stopped", clean=clean)
 
 
@@ -132,17 +171,18 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _control_socket(config: GatewayConfig, engine: Engine) -> AsyncIterator[None]:
+async def _control_socket(source: ConfigSource, engine: Engine) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
+    config = source.config
     servicer = DataplaneServicer(
-        engine, config.storage_backend, _version(), host_uuid(Path(config.state_dir))
+        engine, config.storage_backend, host_uuid(Path(config.state_dir)), lambda: source.reload_failed
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket
     try:
         with private_files():
-            server.add_insecure_port(f"unix:{path}")
+            server.add_insecure_port(unix_target(path))
     except RuntimeError as error:
         raise HostSetupError(f"dataplane_socket: cannot listen on {path!r}: {error}") from error
     await server.start()
@@ -151,10 +191,3 @@ async def _control_socket(config: GatewayConfig, engine: Engine) -> AsyncIterato
     finally:
         await server.stop(GRPC_GRACE_SECONDS)
         await servicer.close()
-
-
-def _version() -> str:
-    try:
-        return version(DISTRIBUTION)
-    except PackageNotFoundError:
-        return "source tree"

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import grpc
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.logging import get_logger
+from controlplane.base.version import package_version
+from dataplane._native import COUNTER_NAMES, LATENCY_BOUNDS, CardView, Engine, LatencySnapshot
 from dataplane.plans import (
     StalePlanError,
     change_between,
@@ -18,9 +20,6 @@ from dataplane.plans import (
     check_plan,
     native_slots,
 )
-
-if TYPE_CHECKING:
-    from dataplane._native import Engine
 
 log = get_logger("dataplane")
 
@@ -39,10 +38,11 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     is true once every worker has confirmed it.
     """
 
-    def __init__(self, engine: Engine, backend: str, version: str, host_uuid: str) -> None:
+    def __init__(self, engine: Engine, backend: str, host_uuid: str, reload_failed: Callable[[], bool]) -> None:
         self._engine = engine
         self._backend = backend
-        self._version = version
+        self._reload_failed = reload_failed
+        self._version = package_version()
         self._plan: plan_pb2.Plan | None = None
         self._settled = True
         self._applying: asyncio.Task[bool] | None = None
@@ -87,26 +87,18 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self, request: dataplane_pb2.GetStatusRequest, context: _Context
     ) -> dataplane_pb2.GetStatusResponse:
         cards = await asyncio.to_thread(self._engine.status)
+        counters = self._engine.counters()
         return dataplane_pb2.GetStatusResponse(
-            cards=[
-                dataplane_pb2.CardStatus(
-                    serial=card.serial,
-                    slot=card.slot,
-                    state=card.state,
-                    active=card.active,
-                    last_error=card.last_error,
-                    reconnects=card.reconnects,
-                    timeouts=card.timeouts,
-                    gets=card.gets,
-                    hits=card.hits,
-                    puts=card.puts,
-                    inflight=card.inflight,
-                    path=card.path,
-                    fault=card.fault,
-                )
-                for card in cards
-            ],
-            counters=self._engine.counters(),
+            cards=map(_card_status, cards),
+            counters=counters,
+            gauge_names=sorted(counters.keys() - COUNTER_NAMES),
+            latency=map(_histogram, self._engine.latency()),
+            namespaces={
+                name.decode(errors="backslashreplace"): dataplane_pb2.NamespaceStatus(counters=values)
+                for name, values in self._engine.namespace_metrics().items()
+            },
+            worker_stall_seconds=self._engine.heartbeat(),
+            reload_failed=self._reload_failed(),
             backend=self._backend,
             namespace_states=[
                 dataplane_pb2.NamespaceState(
@@ -191,3 +183,33 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             now_routable=change.now_routable,
             now_unroutable=change.now_unroutable,
         )
+
+
+def _card_status(card: CardView) -> dataplane_pb2.CardStatus:
+    return dataplane_pb2.CardStatus(
+        serial=card.serial,
+        slot=card.slot,
+        state=card.state,
+        active=card.active,
+        last_error=card.last_error,
+        reconnects=card.reconnects,
+        timeouts=card.timeouts,
+        gets=card.gets,
+        hits=card.hits,
+        puts=card.puts,
+        inflight=card.inflight,
+        path=card.path,
+        fault=card.fault,
+        bytes_read=card.bytes_read,
+        bytes_written=card.bytes_written,
+        errors=card.errors,
+    )
+
+
+def _histogram(latency: LatencySnapshot) -> dataplane_pb2.LatencyHistogram:
+    return dataplane_pb2.LatencyHistogram(
+        operation=latency.operation,
+        bounds=LATENCY_BOUNDS,
+        counts=latency.counts,
+        sum_seconds=latency.sum_seconds,
+    )

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-import signal
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import uvloop
 
-from controlplane.base.config.cli import EXIT_CONFIG, GATEWAY_EPILOG_END, parse_config_arguments
-from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
-from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine
-from controlplane.base.logging import configure_logging, get_logger
+from controlplane.base.config.gateway_checks import CONTROL_CHECKS
+from controlplane.base.config.gateway_program import exit_with, handle_signals, start_program
+from controlplane.base.config.reload import ConfigSource
+from controlplane.base.logging import get_logger
+from controlplane.base.probes import ProbeAddressError
 from controlplane.gateway.control import ControlProcess
 from controlplane.gateway.state import StateDir, StateError
-from controlplane.gateway.status import MetricsAddressError
 
 PROGRAM = "akv-gateway"
 EXIT_STATE = 3
@@ -35,53 +32,18 @@ exit codes:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    invocation = parse_config_arguments(PROGRAM, _DESCRIPTION, _EXIT_CODES + GATEWAY_EPILOG_END, arguments)
-    sys.exit(_validate(invocation.path) if invocation.only_validate else _run(invocation.path))
-
-
-def _validate(path: Path) -> int:
-    """Run the startup checks of both the control process and the dataplane."""
+    source = start_program(PROGRAM, _DESCRIPTION, _EXIT_CODES, CONTROL_CHECKS, arguments)
     try:
-        config = load_gateway_config(path)
-        _raise_on_problems(path, check_machine(config))
-    except ConfigError as error:
-        print(error, file=sys.stderr)
-        return EXIT_CONFIG
-    print(f"{path.name}: the configuration is valid")
-    return 0
-
-
-def _run(path: Path) -> int:
-    try:
-        config = load_gateway_config(path)
-        _raise_on_problems(path, check_machine(config, CONTROL_CHECKS))
-    except ConfigError as error:
-        print(error, file=sys.stderr)
-        return EXIT_CONFIG
-    configure_logging(PROGRAM)
-    try:
-        with StateDir(Path(config.state_dir)) as state:
-            uvloop.run(_serve(config, state))
+        with StateDir(Path(source.config.state_dir)) as state:
+            uvloop.run(_serve(source, state))
     except StateError as error:
-        print(f"{path.name}: {error}", file=sys.stderr)
-        return EXIT_STATE
-    except MetricsAddressError as error:
-        print(f"{path.name}: metrics: {error}", file=sys.stderr)
-        return EXIT_CONFIG
-    return 0
+        exit_with(f"{source.path.name}: {error}", EXIT_STATE)
+    except ProbeAddressError as error:
+        exit_with(f"{source.path.name}: metrics: {error}")
 
 
-def _raise_on_problems(path: Path, problems: Sequence[str]) -> None:
-    if problems:
-        raise ConfigError(path.name, problems)
-
-
-async def _serve(config: GatewayConfig, state: StateDir) -> None:
-    process = ControlProcess(config, state)
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, process.stop.set)
-    await process.run()
+async def _serve(source: ConfigSource, state: StateDir) -> None:
+    await ControlProcess(source, state, stop=handle_signals(source)).run()
     get_logger("gateway").info("Stopped")
 
 

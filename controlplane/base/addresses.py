@@ -7,8 +7,10 @@ names are lower-cased and lose a trailing dot. All parsers raise `AddressError` 
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from dataclasses import dataclass
+from urllib.parse import quote
 
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)", re.ASCII)
 _DECIMAL_PORT = re.compile(r"[0-9]{1,5}", re.ASCII)
@@ -93,6 +95,12 @@ def canonical_port(text: str) -> str:
 def bracketed(host: str) -> str:
     """Enclose an IPv6 address in brackets. Other hosts are returned unchanged."""
     return f"[{host}]" if ":" in host else host
+
+
+def unix_target(path: str | os.PathLike[str]) -> str:
+    """Return the gRPC address of a Unix socket. gRPC parses it as a URI, so `#`, `?` and `%` need escapes."""
+    # Two leading slashes would begin an authority.
+    return "unix:" + re.sub("^/+", "/", quote(os.fsencode(path)))
 
 
 def is_loopback(host: str) -> bool:

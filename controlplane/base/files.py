@@ -31,6 +31,25 @@ def read_bounded(path: Path, limit: int) -> bytes:
     return data
 
 
+def permission_problem(mode: int) -> str | None:
+    """Explain why a secret must not be kept in a file with this `st_mode`, or return None.
+
+    The group may read, because Kubernetes mounts a Secret as root and grants access through `fsGroup`.
+    """
+    if not mode & (stat.S_IWGRP | stat.S_IRWXO):
+        return None
+    return f"is open to others (mode {mode & 0o777:o}); chmod 600 it, or mount it with defaultMode 0440"
+
+
+def file_version(path: Path) -> tuple[int, int, int] | None:
+    """Return a value that changes when the file, or a symbolic link to it, does. None if it is missing."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_ctime_ns, status.st_size
+
+
 def write_atomically(path: Path, text: str, mode: int, *, durable: bool = False, writer: str = "") -> None:
     """Replace a file so that readers see either the old or the new content in full.
 

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import MutableMapping
+import time
+from collections.abc import Callable, Hashable, MutableMapping
+from dataclasses import dataclass
 from typing import Any, Literal, TextIO, get_args
 
 import structlog
@@ -17,14 +19,26 @@ from structlog.typing import Processor
 LogFormat = Literal["json", "keyvalue"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
+LOG_INTERVAL_SECONDS = 60.0
+# Keys beyond this limit share one rate-limit window.
+MAX_LOG_KEYS = 256
+REPEAT_BURST = 10
+
 _SECRET_WORDS = ("secret", "token", "password", "private_key", "hmac")
 _HIDDEN = "<hidden>"
 
 
 def configure_logging(
-    program: str, *, fmt: LogFormat = "json", level: LogLevel = "info", stream: TextIO | None = None
+    program: str,
+    *,
+    fmt: LogFormat = "json",
+    level: LogLevel = "info",
+    stream: TextIO | None = None,
+    limit_repeats: bool = False,
 ) -> None:
-    """Configure process-wide logging. Call it once at the start of `main`.
+    """Configure process-wide logging. A later call replaces the configuration.
+
+    With `limit_repeats`, a line is logged at most REPEAT_BURST times every LOG_INTERVAL_SECONDS.
 
     Raises:
         ValueError: `fmt` or `level` is unknown.
@@ -41,13 +55,14 @@ def configure_logging(
         hide_secrets,
         structlog.processors.format_exc_info,
     ]
+    filters = [_RepeatFilter()] if limit_repeats else []
     structlog.configure(
-        processors=[*shared, _renderer(fmt)],
+        processors=[*filters, *shared, _renderer(fmt)],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
         logger_factory=structlog.PrintLoggerFactory(target),
         cache_logger_on_first_use=False,
     )
-    _route_standard_logging(shared, _renderer(fmt), threshold, target)
+    _route_standard_logging(filters, shared, _renderer(fmt), threshold, target)
 
 
 def get_logger(component: str) -> Any:
@@ -61,6 +76,79 @@ def hide_secrets(_logger: Any, _method: str, event: MutableMapping[str, Any]) ->
         if any(word in name.lower() for word in _SECRET_WORDS):
             event[name] = _HIDDEN
     return event
+
+
+@dataclass(slots=True)
+class _LogWindow:
+    """Start of a key's interval, and the entries logged and suppressed since."""
+
+    started_at: float
+    logged: int = 1
+    suppressed: int = 0
+
+
+class _OverflowKey:
+    """Sentinel shared by all keys beyond MAX_LOG_KEYS."""
+
+
+class LogRateLimiter:
+    """Allows `burst` log entries per key every LOG_INTERVAL_SECONDS, in bounded memory."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic, burst: int = 1) -> None:
+        self._burst = burst
+        self._clock = clock
+        self._windows: dict[Hashable, _LogWindow] = {}
+
+    def admit(self, key: Hashable) -> int | None:
+        """Return None to suppress this entry, or else the number suppressed since the last one."""
+        now = self._clock()
+        key = self._bounded_key(key, now)
+        window = self._windows.get(key)
+        if window is not None and now - window.started_at < LOG_INTERVAL_SECONDS:
+            if window.logged < self._burst:
+                window.logged += 1
+                return 0
+            window.suppressed += 1
+            return None
+        self._windows[key] = _LogWindow(now)
+        return window.suppressed if window is not None else 0
+
+    def _bounded_key(self, key: Hashable, now: float) -> Hashable:
+        """Return `key`, or the overflow key if the table is still full after evicting expired windows."""
+        if key in self._windows or len(self._windows) < MAX_LOG_KEYS:
+            return key
+        self._windows = {
+            candidate: window
+            for candidate, window in self._windows.items()
+            if now - window.started_at < LOG_INTERVAL_SECONDS or candidate is _OverflowKey
+        }
+        return key if len(self._windows) < MAX_LOG_KEYS else _OverflowKey
+
+
+def repeat_field(suppressed: int) -> dict[str, int]:
+    """Return the `repeated` log field if any entries were suppressed."""
+    return {"repeated": suppressed} if suppressed else {}
+
+
+class _RepeatFilter:
+    """Drops repetitions of a line. Works as a structlog processor and as a filter of `logging`."""
+
+    def __init__(self) -> None:
+        self._limiter = LogRateLimiter(burst=REPEAT_BURST)
+
+    def __call__(
+        self, _logger: Any, method: str, event: MutableMapping[str, Any]
+    ) -> MutableMapping[str, Any]:
+        # Reports of one failure differ in attempts and durations, whereas progress differs only in numbers.
+        ignored = () if method == "info" else (int, float)
+        key = tuple(str(value) for value in event.values() if not isinstance(value, ignored))
+        suppressed = self._limiter.admit(key)
+        if suppressed is None:
+            raise structlog.DropEvent
+        return {**event, **repeat_field(suppressed)}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        return self._limiter.admit((record.pathname, record.lineno)) is not None
 
 
 class _ProgramName:
@@ -87,8 +175,11 @@ def _renderer(fmt: LogFormat) -> Processor:
     return structlog.processors.LogfmtRenderer(key_order=["time", "level", "event"], drop_missing=True)
 
 
-def _route_standard_logging(shared: list[Processor], renderer: Processor, level: int, stream: TextIO) -> None:
+def _route_standard_logging(
+    filters: list[_RepeatFilter], shared: list[Processor], renderer: Processor, level: int, stream: TextIO
+) -> None:
     handler = logging.StreamHandler(stream)
+    handler.filters.extend(filters)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.add_logger_name],

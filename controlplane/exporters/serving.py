@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import signal
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from aiohttp import web
-from prometheus_client.exposition import CONTENT_TYPE_LATEST
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port, parse_port
 from controlplane.base.logging import get_logger
@@ -68,10 +69,30 @@ def listen_address(text: str, default_port: int, insecure: bool, tls_dir: Path |
     return listen
 
 
-def application(render: Render) -> web.Application:
+class CertificateCollector:
+    """Exports when the host's certificate and the cluster's CA expire."""
+
+    def __init__(self, files: CredentialFiles) -> None:
+        self._files = files
+
+    def collect(self) -> Iterator[Metric]:
+        family = GaugeMetricFamily(
+            "xkv_host_certificate_expiry_timestamp_seconds",
+            "Time at which the certificate expires",
+            labels=["certificate"],
+        )
+        for name, time in self._files.expiry_times().items():
+            family.add_metric([name], time)
+        yield family
+
+
+def application(render: Render, tls: HttpTls | None = None) -> web.Application:
 
     async def metrics(_request: web.Request) -> web.Response:
-        return web.Response(body=await render(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+        body = await render()
+        if tls is not None:
+            body += generate_latest(CertificateCollector(tls.files))
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     app = web.Application(client_max_size=1024)
     app.router.add_get("/metrics", metrics)
@@ -88,7 +109,7 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
     context = await _wait_for_certificate(tls, stop) if tls is not None else None
     if stop.is_set():
         return
-    runner = web.AppRunner(application(render), access_log=None)
+    runner = web.AppRunner(application(render, tls), access_log=None)
     await runner.setup()
     try:
         await web.TCPSite(runner, listen.host, listen.port, ssl_context=context).start()

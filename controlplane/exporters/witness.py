@@ -14,7 +14,7 @@ from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
 from controlplane.base.logging import configure_logging
-from controlplane.base.version import program_version
+from controlplane.base.version import package_version
 from controlplane.exporters.serving import (
     InsecureOption,
     TlsOption,
@@ -37,9 +37,8 @@ class WitnessCollector:
         self._started = started
 
     def collect(self) -> Iterator[Metric]:
-        version = program_version(PROGRAM).removeprefix(PROGRAM).strip()
         yield InfoMetricFamily(
-            "witness", "A cluster host without cards", {"witness": self._name, "version": version}
+            "witness", "A cluster host without cards", {"witness": self._name, "version": package_version()}
         )
         yield GaugeMetricFamily(
             "witness_start_time_seconds", "When the witness exporter started, Unix seconds", self._started

@@ -6,28 +6,32 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from akv.v1 import dataplane_pb2
 
-from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff
-from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.gateway import ConfigError, GatewayConfig
+from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine, check_validity
+from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import CardPath
+from controlplane.base.probes import Watchdog, serve_probes
 from controlplane.base.security.tls import ReloadingCredentials
-from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
-from controlplane.gateway.members import MemberSource
+from controlplane.base.tasks import run_until
+from controlplane.gateway.dataplane import CALL_SECONDS, DataplaneClient, DataplaneError
+from controlplane.gateway.fixed_list import FixedList
+from controlplane.gateway.members import MAX_MEMBERS, MemberSource
+from controlplane.gateway.metrics import GatewayStatus
 from controlplane.gateway.pusher import PlanPusher
 from controlplane.gateway.reader import ClusterReader
 from controlplane.gateway.reporter import GatewayReporter, watch_clears
+from controlplane.gateway.saved_plan import SavedPlan
 from controlplane.gateway.state import StateDir, StateError
-from controlplane.gateway.status import GatewayStatus, StatusWriter
-from controlplane.model.cards import RegistryEntry
+from controlplane.gateway.status import IDLE_SECONDS, StatusWriter
 from controlplane.model.debounce import PollLimits
-from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan, fixed_plan
+from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan
 from controlplane.model.view import Decision, GatewayView
 
 log = get_logger("gateway")
@@ -36,6 +40,8 @@ log = get_logger("gateway")
 ADOPT_SECONDS = 2.0
 # Minimum seconds between reads, which coalesces bursts of watch events.
 MIN_READ_INTERVAL = 0.02
+# A periodic task that is this much later than its deadlines allow fails the liveness probe.
+STALL_SECONDS = 30.0
 
 Clock = Callable[[], float]
 
@@ -44,10 +50,14 @@ Clock = Callable[[], float]
 class ControlProcess:
     """Owns the cluster reader, plan pusher and status writer of one gateway."""
 
-    config: GatewayConfig
+    source: ConfigSource
     state: StateDir
     clock: Clock = time.monotonic
     stop: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def config(self) -> GatewayConfig:
+        return self.source.config
 
     def __post_init__(self) -> None:
         config = self.config
@@ -64,7 +74,12 @@ class ControlProcess:
         )
         # `accept_cluster_uuid` overrides the pinned cluster.
         self._view = GatewayView(_limits(config), config.num_dbs, config.accept_cluster_uuid or self._pinned)
-        self._fixed: GatewayPlan | None = None
+        self._fixed: FixedList | None = None
+        self._plan: GatewayPlan | None = None
+        self._saved = SavedPlan(Path(config.state_dir))
+        self._watchdog = Watchdog(self.clock)
+        self._certificate_expiry = _certificate_expiry(config)
+        self._reconnect = False
         self._last_answer: float | None = None
         self._pin_error: str | None = None
         self._wake = asyncio.Event()
@@ -74,35 +89,57 @@ class ControlProcess:
         """Run until `stop` is set.
 
         Raises:
-            MetricsAddressError: The `metrics` address cannot be bound.
+            ProbeAddressError: The `metrics` address cannot be bound.
         """
+        config = self.config
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._dataplane.close)
-            if self.config.metrics is not None:
-                from controlplane.gateway.metrics_http import serve_metrics  # noqa: PLC0415 - rarely needed
-
-                runner = await serve_metrics(parse_host_port(self.config.metrics), self._status)
-                stack.push_async_callback(runner.cleanup)
-            await self._adopt()
-            work = [self._pusher.run(), self._status.run()]
-            if self.config.cluster_hostname:
-                work += self._cluster_work(stack)
+            await stack.enter_async_context(
+                serve_probes(config.metrics, self._watchdog.problem, self.stop, lambda: self._status.text)
+            )
+            served = await self._served_plan()
+            work = [
+                self._pusher.run(),
+                self._status.run(),
+                self._saved.run(),
+                self.source.watch(self._reload),
+            ]
+            if config.storage_devices:
+                previous = served or self._saved.load()
+                self._fixed = FixedList(config.storage_devices, config.num_dbs, previous, self._publish)
+                work.append(self._fixed.run())
             else:
-                self._use_fixed_list()
-            await self._until_stopped(work)
+                self._resume(served)
+                work += self._cluster_work(stack)
+            await run_until(self.stop, work)
 
-    async def _adopt(self) -> None:
-        """Resume from the dataplane's current plan, if it has one."""
+    async def _served_plan(self) -> GatewayPlan | None:
         try:
-            served = await self._dataplane.get_plan(ADOPT_SECONDS)
+            return (await self._dataplane.get_plan(ADOPT_SECONDS)).plan
         except DataplaneError as error:
             log.info("Dataplane not ready yet", error=str(error))
-            return
-        if served.plan is None or served.plan.cluster_uuid == FIXED_LIST or not self.config.cluster_hostname:
-            return
-        self._view.adopt(served.plan)
-        log.info("Plan continued", fingerprint=served.plan.fingerprint, sequence=served.sequence)
+            return None
+
+    def _resume(self, served: GatewayPlan | None) -> None:
+        """Until etcd answers, use the dataplane's plan, or else the saved plan of the pinned cluster."""
+        if served is not None and served.cluster_uuid != FIXED_LIST:
+            self._view.adopt(served)
+            log.info("Plan continued", fingerprint=served.fingerprint)
+        elif (saved := self._saved.load()) and saved.cluster_uuid == self._view.cluster_uuid:
+            saved = replace(saved, num_dbs=self.config.num_dbs)
+            self._view.adopt(saved)
+            log.info("Saved plan restored", fingerprint=saved.fingerprint, cards=len(saved.cards))
         self._publish(self._view.plan)
+
+    async def _reload(self, config: GatewayConfig) -> None:
+        if problems := check_machine(config, (*CONTROL_CHECKS, check_validity)):
+            raise ConfigError(self.source.path.name, problems)
+        if self._fixed is not None and config.storage_devices:
+            self._fixed.set_devices(config.storage_devices)
+        self._certificate_expiry = _certificate_expiry(config)
+        # Open connections would keep the old certificate, which may be revoked next.
+        self._reconnect = config.cluster_credentials() is not None
+        self._status.touch()
 
     def _cluster_work(self, stack: AsyncExitStack) -> list[Coroutine[Any, Any, None]]:
         config = self.config
@@ -120,24 +157,16 @@ class ControlProcess:
             watch_clears(self._dataplane, self._status.touch),
         ]
 
-    def _use_fixed_list(self) -> None:
-        devices = self.config.storage_devices or []
-        cards = [
-            (
-                RegistryEntry(device.serial, device.nqn, "", number),
-                (CardPath(device.transport, device.traddr, device.trsvcid),),
-            )
-            for number, device in enumerate(devices)
-        ]
-        self._fixed = fixed_plan(cards, self.config.num_dbs)
-        log.info("Using a fixed list of cards", cards=len(cards), fingerprint=self._fixed.fingerprint)
-        self._publish(self._fixed)
-
     async def _poll(self, reader: ClusterReader) -> None:
         """Read once per interval, and early when the watch reports a change."""
         interval = self.config.cluster_poll_ms / 1000
         next_poll = self.clock()
+        allowed = interval + _longest_read(self.config) + STALL_SECONDS
         while True:
+            self._watchdog.feed("cluster reader", allowed)
+            if self._reconnect:
+                self._reconnect = False
+                await reader.close()
             start = self.clock()
             is_poll = start >= next_poll
             if is_poll:
@@ -180,7 +209,9 @@ class ControlProcess:
 
     def _publish(self, plan: GatewayPlan | None) -> None:
         if plan is not None:
+            self._plan = plan
             self._pusher.set_plan(plan)
+            self._saved.save(plan)
         self._status.touch()
 
     def _on_status(self, response: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
@@ -192,9 +223,10 @@ class ControlProcess:
         self._status.touch()
 
     def _build_status(self, dataplane: dataplane_pb2.GetStatusResponse | None) -> GatewayStatus:
+        self._watchdog.feed("status writer", IDLE_SECONDS + CALL_SECONDS + STALL_SECONDS)
         view = self._view
         return GatewayStatus(
-            plan=self._fixed or view.plan,
+            plan=self._plan,
             cluster_mode=self.config.cluster_hostname is not None,
             stale=view.stale is not None or self._last_answer is None,
             last_answer=self._last_answer,
@@ -203,21 +235,21 @@ class ControlProcess:
             problems=len(view.problems),
             plan_in_sync=self._pusher.in_sync,
             dataplane=dataplane,
+            certificate_expiry=self._certificate_expiry,
+            reload_failed=self.source.reload_failed,
             written=time.time(),
         )
 
-    async def _until_stopped(self, work: list[Coroutine[Any, Any, None]]) -> None:
-        """Run the tasks until `stop` is set or one of them exits, propagating its exception."""
-        tasks = [asyncio.create_task(coroutine) for coroutine in work]
-        stopped = asyncio.create_task(self.stop.wait())
-        try:
-            done, _ = await asyncio.wait({stopped, *tasks}, return_when=asyncio.FIRST_COMPLETED)
-            for task in done - {stopped}:
-                task.result()
-        finally:
-            for task in (stopped, *tasks):
-                task.cancel()
-            await asyncio.gather(stopped, *tasks, return_exceptions=True)
+
+def _certificate_expiry(config: GatewayConfig) -> dict[str, float]:
+    files = config.cluster_credentials()
+    return files.expiry_times() if files is not None else {}
+
+
+def _longest_read(config: GatewayConfig) -> float:
+    """Return the seconds that a read takes if, for each host, every lookup, call and member times out."""
+    hosts = len(config.cluster_hosts())
+    return hosts * (2 * hosts + MAX_MEMBERS) * config.cluster_etcd_timeout_ms / 1000
 
 
 def _limits(config: GatewayConfig) -> PollLimits:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import grpc
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
+from controlplane.base.addresses import unix_target
 from controlplane.base.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
@@ -107,7 +108,7 @@ class DataplaneClient:
     """Client of DataplaneService. Every RPC has a deadline and raises `DataplaneError` on failure."""
 
     def __init__(self, socket_path: str) -> None:
-        self._channel = grpc.aio.insecure_channel(f"unix:{socket_path}", options=_OPTIONS)
+        self._channel = grpc.aio.insecure_channel(unix_target(socket_path), options=_OPTIONS)
         self._stub: dataplane_pb2_grpc.DataplaneServiceAsyncStub = dataplane_pb2_grpc.DataplaneServiceStub(
             self._channel
         )

@@ -25,6 +25,7 @@ from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
 _MAX_DIRECTORY_BYTES = 80
 _FIRST_GATEWAY_ADDRESS = 100
 _DEFAULT_NUM_DBS = 128
+_HTTP_PORTS = {"metrics": 9557, "dataplane_probes": 9558}
 
 
 class _Network(BaseModel):
@@ -66,6 +67,7 @@ class LocalCluster:
             control plane and this object pushes plans to the dataplanes, which starts much faster.
         gateways: Number of gateways. The first listens on `directory/gateway.sock`.
         settings: Keys of gateway.yaml for all gateways.
+        http: Make each gateway serve its metrics and probes over HTTP.
 
     Raises:
         LocalClusterError: On entry, if a process fails to start.
@@ -81,6 +83,7 @@ class LocalCluster:
         hosts: int = 0,
         gateways: int = 1,
         settings: Mapping[str, Any] | None = None,
+        http: bool = False,
     ) -> None:
         self.cards: list[LocalCard] = []
         self.hosts: list[LocalHost] = []
@@ -92,6 +95,7 @@ class LocalCluster:
         self._host_count = hosts
         self._gateway_count = gateways
         self._settings = dict(settings or {})
+        self._http = http
         self._cards_added = 0
 
     def __enter__(self) -> Self:
@@ -160,12 +164,15 @@ class LocalCluster:
             "cluster_hostname": ",".join(host.endpoint for host in self.hosts) or self._address(1),
             "cluster_security": "insecure-loopback",
         }
+        address = self._address(_FIRST_GATEWAY_ADDRESS + number)
+        if self._http:
+            defaults |= {key: f"{address}:{free_port(address, port)}" for key, port in _HTTP_PORTS.items()}
         settings = defaults | self._settings | settings
         num_dbs = settings.get("num_dbs", _DEFAULT_NUM_DBS)
         gateway = LocalGateway(
             name,
             directory=self.directory if number == 1 else self.directory / name,
-            address=self._address(_FIRST_GATEWAY_ADDRESS + number),
+            address=address,
             settings=settings,
             log_dir=self.log_dir,
             static_plan=None if self.hosts else lambda: self._static_plan(num_dbs),
@@ -259,7 +266,7 @@ def prepare_directory(directory: Path) -> None:
         raise LocalClusterError(
             f"{directory} is too long for Unix sockets; use a path of at most {_MAX_DIRECTORY_BYTES} bytes"
         )
-    # gRPC parses socket paths, and etcd its log path, as comma-separated URIs.
+    # etcd parses its log path as comma-separated URIs.
     if any(character in str(directory) for character in "#?%,"):
         raise LocalClusterError(f"cannot use {directory}; choose a path without '#', '?', '%' or ','")
     try:

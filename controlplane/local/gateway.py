@@ -12,6 +12,7 @@ import yaml
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from prometheus_client.parser import text_string_to_metric_families
 
+from controlplane.base.addresses import unix_target
 from controlplane.local.process import DEFAULT_TIMEOUT, Process, free_port, python_module, wait_until
 
 # Local processes restart within seconds, so gRPC's default backoff would dominate every wait.
@@ -30,7 +31,7 @@ class GatewayMonitor:
         self.config_file = directory / "gateway.yaml"
         self.status_file = directory / "status.prom"
         self._dataplane_socket = directory / "dataplane.sock"
-        self._channel = grpc.insecure_channel(f"unix:{self._dataplane_socket}", CHANNEL_OPTIONS)
+        self._channel = grpc.insecure_channel(unix_target(self._dataplane_socket), CHANNEL_OPTIONS)
         self._stub = dataplane_pb2_grpc.DataplaneServiceStub(self._channel)
 
     def close(self) -> None:

@@ -66,14 +66,15 @@ class GatewayPlan:
 
 
 def fixed_plan(devices: Iterable[tuple[RegistryEntry, tuple[CardPath, ...]]], num_dbs: int) -> GatewayPlan:
-    """Build a plan from a fixed list of at most 8 cards, all routable."""
+    """Build a plan from a fixed list of at most 8 cards. Those without a path are absent."""
     known = {entry.serial: (entry, paths) for entry, paths in devices}
     slots = plan_slots(entry for entry, _ in known.values()).slots
-    cards = tuple(
-        PlannedCard(slot, serial, known[serial][0].nqn, known[serial][0].uuid, known[serial][1])
-        for slot, serial in slots.items()
-    )
-    return GatewayPlan(FIXED_LIST, num_dbs, cards)
+    cards = []
+    for slot, serial in slots.items():
+        entry, paths = known[serial]
+        reason = None if paths else UnroutableReason.ABSENT
+        cards.append(PlannedCard(slot, serial, entry.nqn, entry.uuid, paths, reason))
+    return GatewayPlan(FIXED_LIST, num_dbs, tuple(cards))
 
 
 Level = Literal["info", "warning", "error"]

@@ -39,7 +39,7 @@ def run(options: argparse.Namespace) -> int:
         layout = _resolve_layout(directory, options.cards, options.capacity)
         print(f"Starting {layout.cards} x {layout.capacity >> 20} MiB of cards in {directory}", flush=True)
         cluster = LocalCluster(
-            directory, cards=layout.cards, capacity=layout.capacity, persistent=True, hosts=1
+            directory, cards=layout.cards, capacity=layout.capacity, persistent=True, hosts=1, http=True
         )
         with cluster, suppress(KeyboardInterrupt):
             print(_instructions(cluster), flush=True)
@@ -83,6 +83,7 @@ def _instructions(cluster: LocalCluster) -> str:
     return f"""
 Gateway: {cluster.gateway.socket}
 Cards:   {", ".join(f"{card.serial} (pid {card.pid})" for card in cluster.cards)}
+Metrics: http://{cluster.gateway.settings["metrics"]}/metrics
 Logs:    {cluster.log_dir}
 
 Serve a model (with akv-client installed next to vLLM):

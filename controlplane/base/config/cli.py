@@ -13,10 +13,6 @@ EXIT_CONFIG = 2
 
 GATEWAY_CONFIG_HELP = "the configuration (gateway.yaml)"
 GATEWAY_VALIDATE_HELP = "validate FILE (default: the --config file) against this machine and exit"
-GATEWAY_EPILOG_END = """
-Configuration errors go to stderr, one per line, with file, key, value and fix.
-See docs/operate/gateway.md.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +21,7 @@ class Invocation:
 
     path: Path
     only_validate: bool
+    only_print: bool
 
 
 def parse_config_arguments(
@@ -36,8 +33,11 @@ def parse_config_arguments(
     default: str | None = None,
     config_help: str = GATEWAY_CONFIG_HELP,
     validate_help: str = GATEWAY_VALIDATE_HELP,
+    printable: bool = False,
 ) -> Invocation:
     """Parse the command line. `--config` is required unless there is a `default` or a file to validate.
+
+    `printable` adds the option `--print-config`.
 
     Raises:
         SystemExit: With code 0 after `--help` or `--version`, and 2 for invalid arguments.
@@ -50,8 +50,16 @@ def parse_config_arguments(
     )
     parser.add_argument("--config", metavar="FILE", default=default, help=config_help)
     parser.add_argument("--validate-config", metavar="FILE", nargs="?", const="", help=validate_help)
+    if printable:
+        parser.add_argument(
+            "--print-config", action="store_true", help="print every setting's effective value and exit"
+        )
     parser.add_argument("--version", action="version", version=program_version(program))
     options = parser.parse_args(arguments)
     if options.config is None and not options.validate_config:
         parser.error("no configuration file; add --config FILE")
-    return Invocation(Path(options.validate_config or options.config), options.validate_config is not None)
+    return Invocation(
+        Path(options.validate_config or options.config),
+        options.validate_config is not None,
+        printable and options.print_config,
+    )

@@ -17,12 +17,15 @@ from controlplane.base.addresses import (
     AddressError,
     HostPort,
     canonical_address,
+    canonical_host,
     canonical_port,
     parse_host_port,
 )
+from controlplane.base.config.environment import apply_overrides, name_overrides
 from controlplane.base.config.errors import ConfigError, explain
 from controlplane.base.config.namespace_secrets import check_namespace_name
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.nvme import Nqn, Serial, is_uuid
 from controlplane.base.security.credentials import CredentialFiles
 
@@ -41,6 +44,13 @@ def _address(text: str) -> str:
         return canonical_address(text)
     except ValueError:
         raise ValueError("is not an IP address; write an IPv4 or IPv6 address") from None
+
+
+def _address_or_name(text: str) -> str:
+    try:
+        return canonical_host(text)
+    except ValueError:
+        raise ValueError("is not an IP address or a host name; write one, without a port") from None
 
 
 def _absolute(text: str) -> str:
@@ -90,7 +100,8 @@ def _group(value: object) -> object:
 
 
 def _cores(text: str) -> str:
-    parse_cpu_list(text)
+    if text != "auto":
+        parse_cpu_list(text)
     return text
 
 
@@ -151,7 +162,9 @@ class StorageDevice(_Strict):
     transport: Literal["tcp", "rdma"] = Field(
         default="tcp", description="NVMe-oF transport. This build supports only `tcp`."
     )
-    traddr: _Address = Field(description="IPv4 or IPv6 address of the card.")
+    traddr: Annotated[str, AfterValidator(_address_or_name)] = Field(
+        description="IP address or host name of the card. A name is resolved again every 5 seconds."
+    )
     trsvcid: Annotated[str, BeforeValidator(_service_id)] = Field(
         default="4420", description="Port of the card's NVMe-oF listener."
     )
@@ -218,11 +231,10 @@ class GatewayConfig(_Strict):
     )
     cluster_cert: _Path | None = Field(
         default=None,
-        description="Certificate from `clustercli pki issue --role gateway`. Reloaded for each new "
-        "connection.",
+        description="Certificate from `clustercli pki issue --role gateway`. Reloaded when the file changes.",
     )
     cluster_key: _Path | None = Field(
-        default=None, description="Private key of `cluster_cert`, with mode 0600."
+        default=None, description="Private key of `cluster_cert`, with mode 0640 or stricter."
     )
     accept_cluster_uuid: Annotated[str, AfterValidator(_cluster_uuid)] | None = Field(
         default=None,
@@ -305,7 +317,8 @@ class GatewayConfig(_Strict):
     core_list: Annotated[str, AfterValidator(_cores)] | None = Field(
         default=None,
         description="`thread_pool_size` + 1 cores, such as `100-104`: one per worker, and the last for "
-        "Python. Unset disables pinning.",
+        "Python. `auto` takes the process's cpuset, and pins if that has exactly as many cores. Unset "
+        "disables pinning.",
     )
     busy_poll: bool = Field(
         default=False,
@@ -331,19 +344,33 @@ class GatewayConfig(_Strict):
     )
     state_dir: _Path = Field(
         default="/run/akv",
-        description="Directory for the pinned cluster UUID, the NVMe host identifier and the lock file.",
+        description="Directory for the last plan, the pinned cluster UUID and the NVMe host identifier.",
     )
     namespaces: dict[Annotated[str, AfterValidator(check_namespace_name)], NamespaceSettings] = Field(
         default={}, description="Encryption and write rate limits, by namespace."
     )
     namespace_secrets: _Path | None = Field(
         default=None,
-        description="YAML file with mode 0600 that maps each namespace to 64 quoted hex digits (`openssl "
-        "rand -hex 32`).",
+        description="YAML file with mode 0640 or stricter that maps each namespace to 64 quoted hex digits "
+        "(`openssl rand -hex 32`). Reloaded when the file changes.",
     )
     metrics: Annotated[str, AfterValidator(_listen)] | None = Field(
-        default=None, description="`ADDRESS:PORT` at which to serve the status file as `/metrics`."
+        default=None,
+        description="`ADDRESS:PORT` at which `akv-gateway` serves `/metrics`, `/livez` and `/readyz`.",
     )
+    dataplane_probes: Annotated[str, AfterValidator(_listen)] | None = Field(
+        default=None, description="`ADDRESS:PORT` at which `akv-dataplane` serves `/livez` and `/readyz`."
+    )
+    drain_timeout_ms: int = Field(
+        default=5000,
+        ge=0,
+        le=600_000,
+        description="Time that requests in flight get to finish after SIGTERM.",
+    )
+    log_level: LogLevel = Field(
+        default="info", description="Least severe level to log. `debug` also logs every repeated line."
+    )
+    log_format: LogFormat = Field(default="json", description="Log lines as JSON objects or as logfmt.")
 
     def cluster_hosts(self) -> tuple[HostPort, ...]:
         """Return the API addresses of the cluster hosts in configured order."""
@@ -373,11 +400,16 @@ class GatewayConfig(_Strict):
 
     def cores(self) -> tuple[int, ...]:
         """Return the cores of `core_list`, or an empty tuple if pinning is off."""
+        if self.core_list == "auto":
+            # A cpuset of another size is likely the node's shared pool, where every pod would pick the same
+            # cores.
+            cpuset = tuple(sorted(os.sched_getaffinity(0)))
+            return cpuset if len(cpuset) == self.thread_pool_size + 1 else ()
         return parse_cpu_list(self.core_list) if self.core_list is not None else ()
 
 
 def load_gateway_config(path: Path) -> GatewayConfig:
-    """Load and validate `gateway.yaml`.
+    """Load `gateway.yaml`, apply the `AKV_CONFIG_*` environment variables and validate the result.
 
     Cross-field checks run only after every field is valid on its own.
 
@@ -390,13 +422,13 @@ def load_gateway_config(path: Path) -> GatewayConfig:
     except YamlError as error:
         raise ConfigError(str(path), [str(error)]) from error
     try:
-        config = GatewayConfig.model_validate(document)
+        config = GatewayConfig.model_validate(apply_overrides(document, GatewayConfig))
     except ValidationError as error:
         keys = [*GatewayConfig.model_fields, *StorageDevice.model_fields, *NamespaceSettings.model_fields]
-        raise ConfigError(origin, explain(error, keys, _MISPLACED)) from error
+        raise ConfigError(origin, name_overrides(explain(error, keys, _MISPLACED))) from error
     problems = [*_source_problems(config), *_size_problems(config), *_path_problems(config)]
     if problems:
-        raise ConfigError(origin, problems)
+        raise ConfigError(origin, name_overrides(problems))
     return config
 
 
@@ -454,6 +486,8 @@ def _path_problems(config: GatewayConfig) -> list[str]:
             for name, settings in config.namespaces.items()
             if settings.encrypt
         ]
+    if config.metrics is not None and config.metrics == config.dataplane_probes:
+        problems.append(f"dataplane_probes: {config.metrics!r} is also used as metrics; choose another port")
     if config.accept_cluster_uuid and not config.cluster_hostname:
         problems.append(
             f"accept_cluster_uuid: {config.accept_cluster_uuid!r} without cluster_hostname; remove it"

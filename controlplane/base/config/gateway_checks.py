@@ -15,7 +15,7 @@ from pathlib import Path
 from controlplane.base.addresses import AddressError, canonical_address, is_loopback, parse_host_port
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
-from controlplane.base.security.credentials import CredentialsError
+from controlplane.base.security.credentials import CredentialsError, CredentialsValidityError
 from controlplane.base.security.pki import Role
 
 Check = Callable[[GatewayConfig], list[str]]
@@ -69,7 +69,9 @@ def _credential_problems(config: GatewayConfig) -> list[str]:
     files = config.cluster_credentials()
     assert files is not None, "all three are named"
     try:
-        identity = files.load().identity
+        identity = files.load(allow_expired=True).identity
+    except CredentialsValidityError:
+        return []  # reported by check_validity
     except CredentialsError as error:
         return [f"cluster_cert: {error}"]
     if identity.role is not Role.GATEWAY:
@@ -77,6 +79,19 @@ def _credential_problems(config: GatewayConfig) -> list[str]:
             f"cluster_cert: {config.cluster_cert!r} is the certificate of {identity}; a gateway needs "
             "its own: run `clustercli pki issue --role gateway`"
         ]
+    return []
+
+
+def check_validity(config: GatewayConfig) -> list[str]:
+    """Check that the certificates are valid now. Not run at startup, since the saved plan can still serve."""
+    files = config.cluster_credentials()
+    try:
+        if files is not None:
+            files.load()
+    except CredentialsValidityError as error:
+        return [f"cluster_cert: {error}"]
+    except CredentialsError:
+        pass  # reported by check_cluster
     return []
 
 
@@ -121,16 +136,17 @@ def check_port(config: GatewayConfig) -> list[str]:
     return [] if error is None else [_port_problem(config, error)]
 
 
-def check_metrics(config: GatewayConfig) -> list[str]:
-    """Check that the metrics address can be bound."""
-    if config.metrics is None:
-        return []
-    address = parse_host_port(config.metrics)
-    error = _listening_error(address.host, address.port)
-    if error is None:
-        return []
-    reason = error.strerror or error
-    return [f"metrics: {config.metrics!r} can't be listened on: {reason}; choose another address or port"]
+def check_http_addresses(config: GatewayConfig) -> list[str]:
+    """Check that the addresses for metrics and probes can be bound."""
+    problems = []
+    for key, text in (("metrics", config.metrics), ("dataplane_probes", config.dataplane_probes)):
+        if text is None:
+            continue
+        address = parse_host_port(text)
+        if error := _listening_error(address.host, address.port):
+            reason = error.strerror or error
+            problems.append(f"{key}: {text!r} can't be listened on: {reason}; choose another address or port")
+    return problems
 
 
 def _listening_error(address: str, port: int) -> OSError | None:
@@ -223,7 +239,7 @@ DATAPLANE_CHECKS: tuple[Check, ...] = (
 )
 
 
-ALL_CHECKS: tuple[Check, ...] = (*DATAPLANE_CHECKS, check_cluster, check_metrics)
+ALL_CHECKS: tuple[Check, ...] = (*DATAPLANE_CHECKS, check_cluster, check_validity, check_http_addresses)
 
 
 def check_machine(config: GatewayConfig, checks: tuple[Check, ...] = ALL_CHECKS) -> list[str]:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.files import permission_problem
 
 SECRET_BYTES = 32
 MAX_NAME_BYTES = 128
@@ -18,9 +19,8 @@ def load_namespace_secrets(path: Path) -> dict[str, bytes]:
         ConfigError: The file is invalid or accessible to other users. Messages never include a secret.
     """
     try:
-        mode = path.stat().st_mode
-        if mode & 0o077:
-            raise ConfigError(path.name, [f"is open to others (mode {mode & 0o777:o}); chmod 600 it"])
+        if exposed := permission_problem(path.stat().st_mode):
+            raise ConfigError(path.name, [exposed])
         document = load_mapping(path)
     except OSError as error:
         raise ConfigError(

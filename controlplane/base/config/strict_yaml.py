@@ -74,8 +74,18 @@ def load_mapping(path: Path) -> dict[str, Any]:
         raise YamlError(f"cannot be read: {error.strerror}; check path and permissions") from error
     except NotReadableError as error:
         raise YamlError(str(error)) from error
+    document = parse_value(data)
+    if document is None:
+        return {}
+    if not isinstance(document, dict):
+        raise YamlError(f"is a {type(document).__name__}, not lines of KEY: VALUE; write one mapping")
+    return document
+
+
+def parse_value(data: bytes) -> Any:
+    """Parse one YAML value. Raises YamlError."""
     try:
-        document = yaml.load(data.decode("utf-8"), Loader=_StrictLoader)  # noqa: S506 (it is a SafeLoader)
+        return yaml.load(data.decode("utf-8"), Loader=_StrictLoader)  # noqa: S506 (it is a SafeLoader)
     except UnicodeDecodeError as error:
         raise YamlError(f"is not UTF-8 text (byte {error.start}); save it as UTF-8") from error
     except yaml.MarkedYAMLError as error:
@@ -86,11 +96,6 @@ def load_mapping(path: Path) -> dict[str, Any]:
         raise YamlError("is nested too deeply for a configuration: is it the right file?") from error
     except yaml.YAMLError as error:
         raise YamlError(f"is not YAML: {' '.join(str(error).split())}; correct the syntax") from error
-    if document is None:
-        return {}
-    if not isinstance(document, dict):
-        raise YamlError(f"is a {type(document).__name__}, not lines of KEY: VALUE; write one mapping")
-    return document
 
 
 def _syntax_line(error: yaml.MarkedYAMLError) -> str:

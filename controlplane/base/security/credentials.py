@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
-from controlplane.base.files import NotReadableError, read_bounded
+from controlplane.base.files import NotReadableError, permission_problem, read_bounded
 from controlplane.base.security.pki import (
     CertificateValidityError,
     Identity,
@@ -75,6 +76,14 @@ class CredentialFiles:
         """Return True if all three files exist."""
         return all(path.exists() for path in (self.ca, self.certificate, self.key))
 
+    def expiry_times(self) -> dict[str, float]:
+        """Return the expiry of the `leaf` and `ca` certificates as Unix times, omitting unreadable ones."""
+        times = {}
+        for name, path in (("leaf", self.certificate), ("ca", self.ca)):
+            with suppress(CredentialsError, PkiError):
+                times[name] = load_certificate(_read(path)).not_valid_after_utc.timestamp()
+        return times
+
     def load(self, now: WallClock = utc_now, *, allow_expired: bool = False) -> Credentials:
         """Read the files and verify that CA, certificate and key belong together.
 
@@ -102,15 +111,14 @@ class CredentialFiles:
 
 
 def read_private(path: Path) -> bytes:
-    """Read a file that only its owner may access.
+    """Read a file that only its owner and group may read.
 
     Raises:
         CredentialsError: The file is unreadable or its mode is too permissive.
     """
     data = _read(path)
-    mode = path.stat().st_mode
-    if mode & 0o077:
-        raise CredentialsError(f"{path} is open to others (mode {mode & 0o777:o}); chmod 600 it")
+    if problem := permission_problem(path.stat().st_mode):
+        raise CredentialsError(f"{path} {problem}")
     return data
 
 

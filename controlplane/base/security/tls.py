@@ -6,11 +6,11 @@ Clients verify `HOST_DNS_NAME` instead of the address they dialled, so any alias
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Protocol
 
 import grpc
 
+from controlplane.base.files import file_version
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
 from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role, identity_of, utc_now
@@ -118,15 +118,9 @@ class CertificateSource:
             return None
 
     def _state(self) -> tuple[tuple[int, int, int] | None, ...]:
-        return tuple(_state_of(path) for path in (self._files.ca, self._files.certificate, self._files.key))
-
-
-def _state_of(path: Path) -> tuple[int, int, int] | None:
-    try:
-        stat = path.stat()
-    except OSError:
-        return None
-    return stat.st_ino, stat.st_mtime_ns, stat.st_size
+        return tuple(
+            file_version(path) for path in (self._files.ca, self._files.certificate, self._files.key)
+        )
 
 
 def _server_configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:

@@ -16,6 +16,7 @@ from akv.v1 import cluster_pb2_grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from controlplane.base.addresses import unix_target
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialsError, CredentialsValidityError
 from controlplane.base.security.tls import server_credentials
@@ -201,6 +202,6 @@ class Listeners:
         previous_umask = os.umask(0o177)
         try:
             local = grpc.local_server_credentials(grpc.LocalConnectionType.UDS)
-            await self._serve(f"unix:{path}", local)
+            await self._serve(unix_target(path), local)
         finally:
             os.umask(previous_umask)

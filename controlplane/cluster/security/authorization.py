@@ -8,21 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Hashable
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import aclosing
-from dataclasses import dataclass
 from typing import Any
 
 import grpc
 
 from controlplane.base.backoff import Clock
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.security.pki import Identity, Role
 from controlplane.base.security.tls import LOCAL_ADMIN, NoPeerError, peer_identity
-
-LOG_INTERVAL_SECONDS = 60.0
-# Keys beyond this limit share one rate-limit window.
-MAX_LOG_KEYS = 256
 
 # Trailing metadata key that names the host that returned an error.
 HOST_METADATA = "awide-host"
@@ -87,53 +82,6 @@ _NOT_AUDITED = frozenset(
 _SECRET_FIELDS = frozenset({"token", "request_pem"})
 
 log = get_logger("audit")
-
-
-@dataclass(slots=True)
-class _LogWindow:
-    """Time of a key's last log entry, and the number suppressed since."""
-
-    started_at: float
-    suppressed: int = 0
-
-
-class _OverflowKey:
-    """Sentinel shared by all keys beyond MAX_LOG_KEYS."""
-
-
-class LogRateLimiter:
-    """Allows one log entry per key every LOG_INTERVAL_SECONDS, in bounded memory."""
-
-    def __init__(self, clock: Clock = time.monotonic) -> None:
-        self._clock = clock
-        self._windows: dict[Hashable, _LogWindow] = {}
-
-    def admit(self, key: Hashable) -> int | None:
-        """Return None to suppress this entry, or else the number suppressed since the last one."""
-        now = self._clock()
-        key = self._bounded_key(key, now)
-        window = self._windows.get(key)
-        if window is not None and now - window.started_at < LOG_INTERVAL_SECONDS:
-            window.suppressed += 1
-            return None
-        self._windows[key] = _LogWindow(now)
-        return window.suppressed if window is not None else 0
-
-    def _bounded_key(self, key: Hashable, now: float) -> Hashable:
-        """Return `key`, or the overflow key if the table is still full after evicting expired windows."""
-        if key in self._windows or len(self._windows) < MAX_LOG_KEYS:
-            return key
-        self._windows = {
-            candidate: window
-            for candidate, window in self._windows.items()
-            if now - window.started_at < LOG_INTERVAL_SECONDS or candidate is _OverflowKey
-        }
-        return key if len(self._windows) < MAX_LOG_KEYS else _OverflowKey
-
-
-def repeat_field(suppressed: int) -> dict[str, int]:
-    """Return the `repeated` log field if any entries were suppressed."""
-    return {"repeated": suppressed} if suppressed else {}
 
 
 def allowed_roles(method: str) -> frozenset[Role]:

@@ -23,11 +23,10 @@ from akv.v1 import cluster_pb2
 from google.protobuf.message import DecodeError
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
 from controlplane.base.security import pki
 from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role
-from controlplane.cluster.security.authorization import LogRateLimiter, repeat_field
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken

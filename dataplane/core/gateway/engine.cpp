@@ -181,6 +181,25 @@ std::vector<std::pair<std::string, std::uint64_t>> Engine::counters() const {
   return collect_stats(shared_);
 }
 
+void Engine::set_secrets(Secrets secrets) {
+  shared_.secrets.replace(std::move(secrets));
+  run_on_all_workers([](Worker& worker) { worker.check_session_secrets(); }, kPlanTimeout);
+}
+
+std::chrono::nanoseconds Engine::heartbeat() {
+  if (heartbeats_pending_ != 0) return Clock::now() - heartbeat_sent_;
+  const TimePoint now = Clock::now();
+  for (const auto& worker : workers_) {
+    ++heartbeats_pending_;
+    if (worker->reactor().post([this] { --heartbeats_pending_; })) continue;
+    // A full mailbox is no answer either.
+    --heartbeats_pending_;
+    return now - heartbeat_sent_;
+  }
+  heartbeat_sent_ = now;
+  return {};
+}
+
 void Engine::wait_no_sessions(std::chrono::milliseconds timeout) const {
   const auto end = Clock::now() + timeout;
   while (shared_.sessions.load(std::memory_order_relaxed) != 0 && Clock::now() < end)

@@ -1,8 +1,10 @@
 // The native dataplane: listeners, workers and cards. The Python process controls it through this class.
 #pragma once
 
+#include <atomic>
 #include <chrono>
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -49,7 +51,7 @@ struct CardView {
   bool active{false};  // routable and live
 };
 
-// Use from one control thread; counters() is thread-safe. Call start() and stop() once each.
+// Call start() and stop() once each, and heartbeat() from one thread. The other methods are thread-safe.
 class Engine {
  public:
   // Binds the sockets. Throws ListenError, or std::invalid_argument for a bad configuration.
@@ -67,6 +69,16 @@ class Engine {
   [[nodiscard]] std::optional<Plan> plan() const;
   [[nodiscard]] std::vector<CardView> status() const;
   [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> counters() const;
+  [[nodiscard]] std::vector<LatencySnapshot> latency() const { return shared_.latency.snapshot(); }
+  [[nodiscard]] std::map<std::string, CounterValues> namespace_metrics() const {
+    return shared_.namespace_metrics.snapshot();
+  }
+  // Ends the sessions whose secret was changed or removed. Throws std::runtime_error if a worker does not
+  // respond.
+  void set_secrets(Secrets secrets);
+  // Returns how long a worker has left the previous heartbeat unanswered. If all have answered, sends the
+  // next one and returns zero. Never blocks.
+  std::chrono::nanoseconds heartbeat();
   // Gives outstanding requests `timeout` to finish, then stops. Returns false if cards still held buffers.
   bool stop(std::chrono::milliseconds timeout);
 
@@ -89,6 +101,8 @@ class Engine {
   std::vector<std::unique_ptr<Listener>> listeners_;  // used only by worker 0
   std::size_t next_worker_{0};                        // used only by worker 0
   std::vector<std::thread> threads_;
+  TimePoint heartbeat_sent_;
+  std::atomic<std::size_t> heartbeats_pending_{0};
   mutable std::mutex plan_mutex_;
   std::optional<Plan> plan_;
   bool plan_applied_{true};  // every worker and card has plan_

@@ -74,6 +74,11 @@ void Worker::session_closed(Session& session) noexcept {
   destroy_closed_.request();
 }
 
+void Worker::check_session_secrets() {
+  for (const auto& session : sessions_)
+    session->check_secret();
+}
+
 void Worker::shut_down_sessions() {
   for (const auto& session : sessions_)
     session->shut_down();

@@ -37,6 +37,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   // Starts a session on an accepted socket.
   void adopt(UniqueFd socket, bool local);
   void set_routing(std::shared_ptr<const Routing> routing);
+  void check_session_secrets();
   void shut_down_sessions();
   void close_sessions();
   // True if no channel has work queued or in flight.

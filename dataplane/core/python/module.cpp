@@ -7,6 +7,7 @@
 #include <nanobind/stl/vector.h>
 
 #include <algorithm>
+#include <chrono>
 #include <memory>
 #include <stdexcept>
 #include <string>
@@ -108,6 +109,24 @@ nb::dict counters(const Engine& engine) {
   return all;
 }
 
+// Names are bytes because clients may send any.
+nb::dict namespace_metrics(const Engine& engine) {
+  nb::dict all;
+  for (const auto& [name, values] : engine.namespace_metrics())
+    all[nb::bytes(name.data(), name.size())] = values;
+  return all;
+}
+
+void set_secrets(Engine& engine, const nb::dict& names) {
+  gateway::Secrets secrets = to_secrets(names);
+  const nb::gil_scoped_release unlocked;
+  engine.set_secrets(std::move(secrets));
+}
+
+double heartbeat(Engine& engine) {
+  return std::chrono::duration<double>(engine.heartbeat()).count();
+}
+
 bool stop(Engine& engine, std::uint32_t timeout_ms) {
   const nb::gil_scoped_release unlocked;
   return engine.stop(std::chrono::milliseconds(timeout_ms));
@@ -189,7 +208,21 @@ void bind_card(nb::module_& module) {
       .def_prop_ro("gets", card_field(&card::CardSnapshot::retrieves))
       .def_prop_ro("hits", card_field(&card::CardSnapshot::hits))
       .def_prop_ro("puts", card_field(&card::CardSnapshot::stores))
+      .def_prop_ro("bytes_read", card_field(&card::CardSnapshot::bytes_in))
+      .def_prop_ro("bytes_written", card_field(&card::CardSnapshot::bytes_out))
+      .def_prop_ro("errors", card_field(&card::CardSnapshot::errors))
       .def_prop_ro("inflight", card_field(&card::CardSnapshot::inflight));
+}
+
+void bind_metrics(nb::module_& module) {
+  nb::class_<gateway::LatencySnapshot>(module, "LatencySnapshot")
+      .def_ro("operation", &gateway::LatencySnapshot::operation)
+      .def_ro("counts", &gateway::LatencySnapshot::counts)
+      .def_ro("sum_seconds", &gateway::LatencySnapshot::sum_seconds);
+  module.attr("LATENCY_BOUNDS") =
+      std::vector<double>(gateway::kLatencyBounds.begin(), gateway::kLatencyBounds.end());
+  module.attr("COUNTER_NAMES") =
+      std::vector<std::string>(gateway::kCounterNames.begin(), gateway::kCounterNames.end());
 }
 
 void bind_engine(nb::module_& module) {
@@ -205,6 +238,10 @@ void bind_engine(nb::module_& module) {
       .def("status", &status)
       .def_prop_ro("namespaces", &Engine::namespaces)
       .def("counters", &counters)
+      .def("latency", &Engine::latency)
+      .def("namespace_metrics", &namespace_metrics)
+      .def("set_secrets", &set_secrets, "secrets"_a)
+      .def("heartbeat", &heartbeat)
       .def("stop", &stop, "timeout_ms"_a);
 }
 
@@ -216,6 +253,7 @@ NB_MODULE(_native, module) {
   bind_plan(module);
   bind_namespaces(module);
   bind_card(module);
+  bind_metrics(module);
   bind_engine(module);
   module.def("capture_events", &capture_events);
   module.def("take_events", [] { return take_events(*installed_queue()); });

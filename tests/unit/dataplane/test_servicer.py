@@ -45,6 +45,15 @@ class ScriptedEngine:
     def counters(self) -> dict[str, int]:
         return {}
 
+    def latency(self) -> list[object]:
+        return []
+
+    def namespace_metrics(self) -> dict[bytes, object]:
+        return {}
+
+    def heartbeat(self) -> float:
+        return 0.0
+
 
 class Service:
     """The servicer on a Unix socket, with a client stub."""
@@ -52,7 +61,7 @@ class Service:
     def __init__(self, socket: Path) -> None:
         self.socket = str(socket)
         self.engine = ScriptedEngine()
-        self.servicer = DataplaneServicer(cast(Engine, self.engine), "kv-memory", "test", "")
+        self.servicer = DataplaneServicer(cast(Engine, self.engine), "kv-memory", "", lambda: False)
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)
         )

@@ -7,14 +7,8 @@ from typing import Any
 
 from akv.v1 import dataplane_pb2
 
-from controlplane.gateway.status import (
-    ACTIVE_SECONDS,
-    IDLE_POLLS,
-    IDLE_SECONDS,
-    GatewayStatus,
-    PollInterval,
-    render,
-)
+from controlplane.gateway.metrics import GatewayStatus, render
+from controlplane.gateway.status import ACTIVE_SECONDS, IDLE_POLLS, IDLE_SECONDS, PollInterval
 from tests.support.gateway_plans import make_plan
 from tests.support.paths import REPO_ROOT
 
@@ -33,8 +27,11 @@ def make_status(**changes: Any) -> GatewayStatus:
             cards=[
                 dataplane_pb2.CardStatus(serial="L0P0", state="live", active=True, timeouts=4, fault="slow")
             ],
-            counters={"misses": 9},
+            counters={"misses": 9, "miss_timeout": 9, "sessions": 2, "busy_ns": 1_500_000_000, "novel": 3},
+            gauge_names=["sessions"],
         ),
+        "certificate_expiry": {"leaf": 1_800_000_000.0},
+        "reload_failed": False,
         "written": 1_700_000_001.0,
     }
     return GatewayStatus(**{**values, **changes})
@@ -49,8 +46,17 @@ def test_status_reports_cards_in_use() -> None:
     assert 'xkv_gateway_storage_group_state{group="L0P0",state="live"} 1.0' in lines
     assert 'xkv_gateway_storage_group_fault{fault="slow",group="L0P0"} 1.0' in lines
     assert 'xkv_gateway_storage_group_timeouts_total{group="L0P0"} 4.0' in lines
-    assert 'xkv_gateway_dataplane_counter_total{name="misses"} 9.0' in lines
     assert "xkv_gateway_cluster_last_answer_timestamp_seconds 1.70000000025e+09" in lines
+
+
+def test_stats_entries_get_their_own_names_types_and_units() -> None:
+    lines = render(make_status()).splitlines()
+    assert [line for line in lines if line.startswith("xkv_gateway_miss")] == [
+        'xkv_gateway_misses_total{reason="timeout"} 9.0'
+    ]
+    assert "# TYPE xkv_gateway_sessions gauge" in lines
+    assert "# TYPE xkv_gateway_novel_total counter" in lines
+    assert "xkv_gateway_worker_busy_seconds_total 1.5" in lines
 
 
 def test_every_card_fault_is_documented() -> None:

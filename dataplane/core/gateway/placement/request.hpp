@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "arena/region.hpp"
+#include "base/clock.hpp"
 #include "gateway/io/batch.hpp"
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/heap_buffer.hpp"
@@ -35,6 +36,7 @@ struct Request {
   Op op{Op::get};
   std::uint64_t session_id{0};
   std::shared_ptr<const Keyspace> keyspace;
+  TimePoint received;
   std::chrono::nanoseconds timeout{};
   std::vector<kv::EngineKey> prefix;  // PUT: the keys before the first entry
   std::vector<Entry> entries;         // those with an unusable buffer are resolved from the start

@@ -34,7 +34,8 @@ Session::Session(const SessionContext& context, UniqueFd socket, bool local)
       socket_(std::move(socket)),
       local_(local),
       id_(context.shared.next_session.fetch_add(1, std::memory_order_relaxed)),
-      handshake_(context.shared.secrets),
+      handshake_secrets_(context.shared.secrets.current()),
+      handshake_(*handshake_secrets_),
       reader_(context.shared.inline_memory),
       interest_(EPOLLIN),
       state_since_(context.reactor.now()),
@@ -63,6 +64,13 @@ void Session::close() noexcept {
 void Session::shut_down() {
   shutting_down_ = true;
   flush_.request();
+}
+
+void Session::check_secret() {
+  const auto secrets = context_.shared.secrets.current();
+  if (*secrets == *handshake_secrets_) return;
+  const auto entry = secrets->find(namespace_name_);
+  if (entry == secrets->end() || entry->second != secret_) shut_down();
 }
 
 void Session::on_events(std::uint32_t events) noexcept {
@@ -327,6 +335,7 @@ void Session::handle_hello(const Frame& frame) {
 
 void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome) {
   namespace_name_ = hello.namespace_name;
+  namespace_counters_ = &context_.shared.namespace_metrics.counters(namespace_name_);
   secret_ = outcome.secret;
   namespace_ = context_.shared.namespaces.open(namespace_name_);
   wire::Welcome welcome{.max_regions = limits().max_regions,
@@ -521,6 +530,7 @@ std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
   auto request = std::make_shared<Request>();
   request->header = frame.header;
   request->op = op;
+  request->received = context_.reactor.now();
   request->session_id = id_;
   request->keyspace = keyspace();
   request->entries.resize(frame.header.count);
@@ -562,6 +572,8 @@ void Session::request_finished(Request& request) {
     return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated",
                        request.header.request_id);
   }
+  context_.shared.latency.observe(request.op, Clock::now() - request.received);
+  namespace_counters_->count(request);
   regions_.quarantine(request);
   append_result(request, output_);
   flush_.request();

@@ -61,6 +61,8 @@ class Session final : private FdHandler, private RequestSink {
   void check_timeouts();
   // Refuses new requests and closes once the outstanding ones are answered.
   void shut_down();
+  // Shuts down unless the session has authenticated with its namespace's current secret.
+  void check_secret();
   void close() noexcept;
 
  private:
@@ -125,6 +127,7 @@ class Session final : private FdHandler, private RequestSink {
   State state_{State::hello};
   bool shutting_down_{false};
   std::uint64_t id_;
+  std::shared_ptr<const Secrets> handshake_secrets_;
   Handshake handshake_;
   FrameReader reader_;
   SendQueue output_;
@@ -133,6 +136,7 @@ class Session final : private FdHandler, private RequestSink {
   TimerId backlog_timer_{0};
 
   std::string namespace_name_;
+  NamespaceCounters* namespace_counters_{nullptr};
   kv::Secret secret_{};
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint32_t keyspace_dbs_{0};

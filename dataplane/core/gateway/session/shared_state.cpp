@@ -7,6 +7,16 @@
 
 namespace akv::gateway {
 
+void SecretStore::replace(Secrets secrets) {
+  const std::lock_guard lock(mutex_);
+  current_ = std::make_shared<const Secrets>(std::move(secrets));
+}
+
+std::shared_ptr<const Secrets> SecretStore::current() const {
+  const std::lock_guard lock(mutex_);
+  return current_;
+}
+
 SharedState::SharedState(Limits engine_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
                          std::size_t workers, std::uint64_t cache_bytes)
     : limits(engine_limits),

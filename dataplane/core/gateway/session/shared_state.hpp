@@ -4,6 +4,7 @@
 #include <atomic>
 #include <cstdint>
 #include <memory>
+#include <mutex>
 #include <string>
 #include <utility>
 #include <vector>
@@ -16,8 +17,21 @@
 #include "gateway/protocol/handshake.hpp"
 #include "gateway/protocol/limits.hpp"
 #include "gateway/session/namespaces.hpp"
+#include "gateway/session/request_metrics.hpp"
 
 namespace akv::gateway {
+
+// The current namespace secrets. A reader keeps the version that it got.
+class SecretStore {
+ public:
+  explicit SecretStore(Secrets secrets) { replace(std::move(secrets)); }
+  void replace(Secrets secrets);
+  [[nodiscard]] std::shared_ptr<const Secrets> current() const;
+
+ private:
+  mutable std::mutex mutex_;
+  std::shared_ptr<const Secrets> current_;
+};
 
 struct SharedState {
   // Read caches may use up to `cache_bytes` of `memory_bytes` while session arenas do not need them.
@@ -25,7 +39,7 @@ struct SharedState {
               std::size_t workers, std::uint64_t cache_bytes = 0);
 
   const Limits limits;
-  const Secrets secrets;
+  SecretStore secrets;
   const UniqueFd pidfd;  // of this process; empty if the kernel refuses pidfd_open
   const std::shared_ptr<arena::Budget> arena;
   const std::shared_ptr<arena::Budget> inline_memory;
@@ -35,12 +49,14 @@ struct SharedState {
   LocationHints hints;
   NamespaceTable namespaces;
   std::vector<Counters> counters;  // per worker
+  RequestLatency latency;
+  NamespaceMetrics namespace_metrics;
   std::atomic<std::uint64_t> prefix_copies{0};
   std::atomic<std::uint64_t> sessions{0};
   std::atomic<std::uint64_t> next_session{1};
 };
 
-// Every counter and gauge by name, summed over the workers.
+// The counters of kCounterNames, summed over the workers, followed by the gauges.
 [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedState& state);
 [[nodiscard]] std::string stats_json(const SharedState& state);
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.cluster.security.authorization import (
+from controlplane.base.logging import (
     LOG_INTERVAL_SECONDS,
     MAX_LOG_KEYS,
     LogRateLimiter,

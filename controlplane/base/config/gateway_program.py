@@ -1,0 +1,74 @@
+"""Command line and signals that `akv-gateway` and `akv-dataplane` have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from collections.abc import Sequence
+from typing import NoReturn
+
+import yaml
+
+from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
+from controlplane.base.config.environment import name_overrides
+from controlplane.base.config.gateway import ConfigError, GatewayConfig
+from controlplane.base.config.gateway_checks import ALL_CHECKS, Check, check_machine
+from controlplane.base.config.reload import ConfigSource
+
+_EPILOG = """
+AKV_CONFIG_<KEY> overrides a key of the file, as in AKV_CONFIG_LOG_LEVEL=debug.
+SIGHUP reloads the log settings, storage_devices, secrets and certificates.
+Configuration errors go to stderr, one per line, with file, key, value and fix.
+See docs/operate/gateway.md.
+"""
+
+
+def start_program(
+    program: str,
+    description: str,
+    exit_codes: str,
+    checks: tuple[Check, ...],
+    arguments: Sequence[str] | None,
+) -> ConfigSource:
+    """Parse the command line, load the configuration, run `checks` on it and configure logging.
+
+    Raises:
+        SystemExit: The configuration is invalid, or an option such as `--print-config` has done its work.
+    """
+    options = parse_config_arguments(program, description, exit_codes + _EPILOG, arguments, printable=True)
+    try:
+        source = ConfigSource(program, options.path)
+    except ConfigError as error:
+        exit_with(str(error))
+    if options.only_print:
+        sys.stdout.write(_to_yaml(source.config))
+        sys.exit(0)
+    if problems := check_machine(source.config, ALL_CHECKS if options.only_validate else checks):
+        exit_with(str(ConfigError(options.path.name, name_overrides(problems))))
+    if options.only_validate:
+        sys.stdout.write(f"{options.path.name}: the configuration is valid\n")
+        sys.exit(0)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until handle_signals()
+    source.configure_logging()
+    return source
+
+
+def handle_signals(source: ConfigSource) -> asyncio.Event:
+    """Make SIGHUP request a reload, and return an event that SIGTERM and SIGINT set."""
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_signal_handler(signal.SIGHUP, source.request_reload)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    return stop
+
+
+def exit_with(message: str, code: int = EXIT_CONFIG) -> NoReturn:
+    sys.stderr.write(f"{message}\n")
+    sys.exit(code)
+
+
+def _to_yaml(config: GatewayConfig) -> str:
+    """Format the settings as a valid gateway.yaml. They name secret files but contain no secrets."""
+    settings = config.model_dump() | {"client_socket_mode": f"0{config.client_socket_mode:03o}"}
+    return yaml.safe_dump(settings, sort_keys=False)

@@ -1,0 +1,81 @@
+"""Reloads `gateway.yaml` and the files that it names, on request and when they change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.base.files import file_version
+from controlplane.base.logging import configure_logging, get_logger
+from controlplane.base.tasks import take_event
+
+# Kubernetes replaces a mounted ConfigMap or Secret without sending a signal.
+WATCH_SECONDS = 5.0
+RELOADABLE = frozenset({"log_level", "log_format", "storage_devices"})
+
+# Puts a configuration into effect, or raises ConfigError.
+Apply = Callable[[GatewayConfig], Awaitable[None]]
+
+log = get_logger("config")
+
+
+class ConfigSource:
+    """The configuration of a running gateway process.
+
+    Attributes:
+        config: The settings in effect.
+        reload_failed: True if the latest reload was rejected.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid.
+    """
+
+    def __init__(self, program: str, path: Path) -> None:
+        self.path = path
+        self.reload_failed = False
+        self._program = program
+        self._requested = asyncio.Event()
+        # Versions are taken before the files are read, so that no change is missed.
+        self._versions = {path: file_version(path)}
+        self.config = config = load_gateway_config(path)
+        named = (config.namespace_secrets, config.cluster_ca, config.cluster_cert, config.cluster_key)
+        self._versions |= {Path(name): file_version(Path(name)) for name in named if name}
+
+    def configure_logging(self) -> None:
+        level = self.config.log_level
+        configure_logging(
+            self._program, fmt=self.config.log_format, level=level, limit_repeats=level != "debug"
+        )
+
+    def request_reload(self) -> None:
+        self._requested.set()
+
+    async def watch(self, apply: Apply) -> None:
+        """Reload until cancelled. An invalid file is logged and changes nothing."""
+        while True:
+            requested = await take_event(self._requested, WATCH_SECONDS)
+            versions = {path: file_version(path) for path in self._versions}
+            if not requested and versions == self._versions:
+                continue
+            self._versions = versions
+            try:
+                await self._reload(apply)
+            except ConfigError as error:
+                self.reload_failed = True
+                log.error("Reload failed", problems=error.problems)  # noqa: TRY400 - an expected error
+
+    async def _reload(self, apply: Apply) -> None:
+        loaded = load_gateway_config(self.path)
+        changed = {key for key, value in loaded if value != getattr(self.config, key)}
+        applied = changed & RELOADABLE
+        if "cluster_hostname" in changed:
+            applied.discard("storage_devices")  # a change of mode
+        config = self.config.model_copy(update={key: getattr(loaded, key) for key in applied})
+        await apply(config)
+        self.config, self.reload_failed = config, False
+        self.configure_logging()
+        if changed != applied:
+            log.warning("Restart required", settings=sorted(changed - applied))
+        log.info("Configuration reloaded", settings=sorted(applied))

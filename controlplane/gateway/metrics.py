@@ -1,0 +1,220 @@
+"""Names, types and descriptions of the gateway's Prometheus metrics (docs/operate/monitoring.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+
+from akv.v1 import dataplane_pb2
+from prometheus_client import generate_latest
+from prometheus_client.core import HistogramMetricFamily, Metric
+
+from controlplane.base.version import package_version
+from controlplane.model.plan import GatewayPlan
+
+PREFIX = "xkv_gateway_"
+
+Sample = tuple[dict[str, str], float]
+
+# Field of CardStatus: name after `storage_group_`, description.
+_CARD_METRICS = {
+    "reconnects": ("reconnects_total", "Reconnections to the card."),
+    "timeouts": ("timeouts_total", "Commands that timed out."),
+    "errors": ("errors_total", "Commands that failed with an unexpected NVMe status."),
+    "gets": ("gets_total", "Blocks requested from the card."),
+    "hits": ("hits_total", "Blocks found on the card."),
+    "puts": ("puts_total", "Blocks written to the card."),
+    "bytes_read": ("read_bytes_total", "Bytes received from the card."),
+    "bytes_written": ("written_bytes_total", "Bytes sent to the card."),
+    "bounce_copies": ("bounce_copies_total", "Commands whose data was copied through a bounce buffer."),
+    "inflight": ("queue_depth", "Commands in flight."),
+    "strikes": ("strikes", "Consecutive command timeouts."),
+}
+_CARD_FILL = {
+    "capacity_bytes": ("capacity_bytes", "Size of the card's KV namespace."),
+    "used_bytes": ("used_bytes", "Space in use on the card, by all gateways."),
+}
+
+# A STATS entry is exported under its own name unless one of the next two tables says otherwise.
+_RENAMED = {
+    "bytes_read": "read_bytes",
+    "bytes_written": "written_bytes",
+    "busy": "busy_refusals",
+    "busy_ns": "worker_busy_ns",
+    "no_memory": "arenas_reduced",
+}
+# Totals that are exported as their parts, which begin with this prefix and become the label `reason`.
+_BY_REASON = {"misses": "miss_", "lost_puts": "lost_"}
+_DESCRIPTIONS = {
+    "gets": "Blocks that clients requested.",
+    "hits": "Blocks returned to clients.",
+    "misses": "Requested blocks that were not returned.",
+    "puts": "Blocks that clients sent.",
+    "stored": "Blocks stored.",
+    "lost_puts": "Blocks that could not be stored.",
+    "bytes_read": "Bytes returned to clients.",
+    "bytes_written": "Bytes stored for clients.",
+    "exists_keys": "Blocks looked up.",
+    "exists_present": "Blocks that a lookup found.",
+    "cache_hits": "Blocks returned from the read cache.",
+    "busy": "Requests refused for lack of credits or memory.",
+    "busy_ns": "Time that workers spent neither sleeping nor polling.",
+    "no_memory": "Sessions that got less shared memory than they requested.",
+    "auth_failures": "Connections refused for a missing or wrong namespace secret.",
+    "sessions": "Open client sessions.",
+    "arena_bytes": "Shared memory granted to sessions.",
+    "arena_limit_bytes": "The setting shared_memory_size.",
+    "cache_bytes": "Memory used by the read cache.",
+    "cache_limit_bytes": "The setting read_cache_size.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayStatus:
+    """Contents of the status file.
+
+    Attributes:
+        last_answer: Unix time of the last successful cluster read, or None if there was none.
+        dataplane: None while the dataplane is unreachable.
+        certificate_expiry: Unix times by certificate, `leaf` or `ca`.
+        reload_failed: The control process rejected the latest configuration.
+        written: Unix time at which this status was collected.
+    """
+
+    plan: GatewayPlan | None
+    cluster_mode: bool
+    stale: bool
+    last_answer: float | None
+    slots_moved: int
+    cards_without_slot: int
+    problems: int
+    plan_in_sync: bool
+    dataplane: dataplane_pb2.GetStatusResponse | None
+    certificate_expiry: Mapping[str, float]
+    reload_failed: bool
+    written: float
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric families, as a prometheus-client collector."""
+        if self.cluster_mode:
+            yield from _cluster_metrics(self)
+        if self.plan is not None:
+            labels = {"fingerprint": self.plan.fingerprint}
+            yield _family("cluster_slot_plan_info", "Fingerprint of the slot plan.", [(labels, 1)])
+            yield _gauge("plan_in_sync", "1 if the dataplane serves this plan.", self.plan_in_sync)
+        yield from _process_metrics(self)
+        if self.dataplane is not None:
+            yield from _card_metrics(self.dataplane, self.plan)
+            yield from _stats_metrics(self.dataplane)
+            yield from _namespace_metrics(self.dataplane.namespaces)
+            yield _latency_metric(self.dataplane.latency)
+        yield _gauge("status_timestamp_seconds", "Time this file was written.", self.written)
+
+
+def render(status: GatewayStatus) -> str:
+    """Format the status file. Unknown values are omitted, so that they cannot pass for current ones."""
+    return generate_latest(status).decode()
+
+
+def _process_metrics(status: GatewayStatus) -> Iterator[Metric]:
+    dataplane = status.dataplane
+    processes = [("control", package_version(), status.reload_failed)]
+    yield _gauge("dataplane_up", "1 if the dataplane responds.", dataplane is not None)
+    if dataplane is not None:
+        processes.append(("dataplane", dataplane.version, dataplane.reload_failed))
+        yield _gauge(
+            "worker_stall_seconds", "Age of an unanswered heartbeat.", dataplane.worker_stall_seconds
+        )
+    versions = [({"process": name, "version": version}, 1) for name, version, _ in processes]
+    yield _family("build_info", "Version of each process.", versions)
+    reloads = [({"process": name}, not failed) for name, _, failed in processes]
+    yield _family("config_last_reload_successful", "0 if the latest configuration was rejected.", reloads)
+
+
+def _cluster_metrics(status: GatewayStatus) -> Iterator[Metric]:
+    yield _gauge("cluster_answered", "1 if the last cluster read succeeded, 0 if stale.", not status.stale)
+    if status.last_answer is not None:
+        yield _gauge("cluster_last_answer_timestamp_seconds", "Time of the last read.", status.last_answer)
+    # Operators rely on this exact name. As a counter, it would get the suffix `_total`.
+    yield _gauge("cluster_slots_moved", "Cards moved to another slot since startup.", status.slots_moved)
+    yield _gauge("cluster_problems", "Current problems in the cluster's records.", status.problems)
+    yield _gauge("cluster_cards_without_slot", "Unused cards beyond the eighth.", status.cards_without_slot)
+    expiry = [({"certificate": name}, time) for name, time in status.certificate_expiry.items()]
+    yield _family("certificate_expiry_timestamp_seconds", "Time at which the certificate expires.", expiry)
+
+
+def _card_metrics(status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | None) -> Iterator[Metric]:
+    active = {card.serial: card.active for card in status.cards}
+    serials = [card.serial for card in plan.cards] if plan else sorted(active)
+    yield _gauge("storage_groups_active", "Cards in use.", sum(active.values()))
+    in_use = [({"group": serial}, active.get(serial, False)) for serial in serials]
+    yield _family("storage_group_active", "1 if the card is in use.", in_use)
+    states = [({"group": card.serial, "state": card.state}, 1) for card in status.cards]
+    yield _family("storage_group_state", "State of the connection to the card.", states)
+    faults = [({"group": card.serial, "fault": card.fault}, 1) for card in status.cards if card.fault]
+    yield _family("storage_group_fault", "Current fault of the card, if any.", faults)
+    sized = [card for card in status.cards if card.capacity_bytes]
+    for table, cards in ((_CARD_METRICS, list(status.cards)), (_CARD_FILL, sized)):
+        for field, (name, description) in table.items():
+            samples = [({"group": card.serial}, getattr(card, field)) for card in cards]
+            yield _family(f"storage_group_{name}", description, samples)
+
+
+def _stats_metrics(status: dataplane_pb2.GetStatusResponse) -> Iterator[Metric]:
+    values = sorted(status.counters.items())
+    for key, value in values:
+        if key in status.gauge_names:
+            yield _gauge(key, _describe(key), value)
+        elif prefix := _BY_REASON.get(key):
+            parts = [(name, count) for name, count in values if name.startswith(prefix) and name != key]
+            yield _counter(key, [({"reason": name.removeprefix(prefix)}, count) for name, count in parts])
+        elif not key.startswith(tuple(_BY_REASON.values())):
+            yield _counter(key, [({}, value)])
+
+
+def _namespace_metrics(namespaces: Mapping[str, dataplane_pb2.NamespaceStatus]) -> Iterator[Metric]:
+    # Kubernetes service discovery already uses the label `namespace`.
+    rows = [({"cache_namespace": name}, namespaces[name].counters) for name in sorted(namespaces)]
+    for key in sorted({key for _, counters in rows for key in counters}):
+        yield _counter(key, [(labels, counters.get(key, 0)) for labels, counters in rows], "namespace_")
+
+
+def _latency_metric(histograms: Sequence[dataplane_pb2.LatencyHistogram]) -> Metric:
+    family = HistogramMetricFamily(
+        f"{PREFIX}request_duration_seconds",
+        "Time from a client's request to its reply.",
+        labels=["operation"],
+    )
+    for histogram in histograms:
+        buckets = zip([*map(str, histogram.bounds), "+Inf"], accumulate(histogram.counts), strict=True)
+        family.add_metric([histogram.operation], list(buckets), histogram.sum_seconds)
+    return family
+
+
+def _counter(key: str, samples: Iterable[Sample], scope: str = "") -> Metric:
+    """Build the family of a STATS counter, converting nanoseconds to seconds."""
+    name = _RENAMED.get(key, key)
+    if name.endswith("_ns"):
+        name = name.removesuffix("_ns") + "_seconds"
+        samples = [(labels, value / 1e9) for labels, value in samples]
+    return _family(f"{scope}{name}_total", _describe(key), samples)
+
+
+def _describe(key: str) -> str:
+    return _DESCRIPTIONS.get(key, f"See {key} under STATS in the protocol reference.")
+
+
+def _gauge(name: str, description: str, value: float) -> Metric:
+    return _family(name, description, [({}, value)])
+
+
+def _family(name: str, description: str, samples: Iterable[Sample]) -> Metric:
+    """Build a metric family: a counter if the name ends in `_total`, otherwise a gauge."""
+    name = PREFIX + name
+    family = Metric(
+        name.removesuffix("_total"), description, "counter" if name.endswith("_total") else "gauge"
+    )
+    for labels, value in samples:
+        family.add_sample(name, labels, value)
+    return family

@@ -1,0 +1,69 @@
+#include "gateway/session/request_metrics.hpp"
+
+#include <algorithm>
+
+namespace akv::gateway {
+
+void RequestLatency::observe(Op op, std::chrono::nanoseconds duration) noexcept {
+  const auto add = [duration](Histogram& histogram) {
+    const double seconds = std::chrono::duration<double>(duration).count();
+    const auto bucket = std::ranges::lower_bound(kLatencyBounds, seconds) - kLatencyBounds.begin();
+    histogram.counts[static_cast<std::size_t>(bucket)].fetch_add(1, std::memory_order_relaxed);
+    histogram.sum_ns.fetch_add(static_cast<std::uint64_t>(duration.count()), std::memory_order_relaxed);
+  };
+  if (op == Op::get) add(get_);
+  if (op == Op::put) add(put_);
+  if (op == Op::exists) add(exists_);
+}
+
+std::vector<LatencySnapshot> RequestLatency::snapshot() const {
+  const auto read = [](const char* operation, const Histogram& histogram) {
+    return LatencySnapshot{
+        .operation = operation,
+        .counts = std::vector<std::uint64_t>(histogram.counts.begin(), histogram.counts.end()),
+        .sum_seconds = static_cast<double>(histogram.sum_ns.load()) / 1e9};
+  };
+  return {read("get", get_), read("put", put_), read("exists", exists_)};
+}
+
+// Workers share the totals, so they are updated once per request and not once per block.
+void NamespaceCounters::Totals::add(const Request& request) noexcept {
+  std::uint64_t ok_entries = 0;
+  std::uint64_t ok_bytes = 0;
+  for (const Entry& entry : request.entries) {
+    if (entry.outcome != Outcome::ok) continue;
+    ++ok_entries;
+    ok_bytes += request.op == Op::get ? entry.value_length : entry.buffer.size();
+  }
+  entries.fetch_add(request.entries.size(), std::memory_order_relaxed);
+  succeeded.fetch_add(ok_entries, std::memory_order_relaxed);
+  bytes.fetch_add(ok_bytes, std::memory_order_relaxed);
+}
+
+void NamespaceCounters::count(const Request& request) noexcept {
+  if (request.op == Op::get) get_.add(request);
+  if (request.op == Op::put) put_.add(request);
+  if (request.op == Op::exists) exists_.add(request);
+}
+
+CounterValues NamespaceCounters::snapshot() const {
+  return {{"gets", get_.entries.load()},           {"hits", get_.succeeded.load()},
+          {"bytes_read", get_.bytes.load()},       {"puts", put_.entries.load()},
+          {"stored", put_.succeeded.load()},       {"bytes_written", put_.bytes.load()},
+          {"exists_keys", exists_.entries.load()}, {"exists_present", exists_.succeeded.load()}};
+}
+
+NamespaceCounters& NamespaceMetrics::counters(const std::string& name) {
+  const std::lock_guard lock(mutex_);
+  return entries_.size() < kLimit || entries_.contains(name) ? entries_[name] : entries_[kOverflowName];
+}
+
+std::map<std::string, CounterValues> NamespaceMetrics::snapshot() const {
+  const std::lock_guard lock(mutex_);
+  std::map<std::string, CounterValues> values;
+  for (const auto& [name, entry] : entries_)
+    values.emplace(name, entry.snapshot());
+  return values;
+}
+
+}  // namespace akv::gateway
