@@ -30,10 +30,15 @@ def test_round_trip(authority: TestAuthority) -> None:
     assert modes == [0o644, 0o644, 0o600]
 
 
-def test_group_readable_key_is_rejected(authority: TestAuthority) -> None:
+@pytest.mark.parametrize("mode", [0o644, 0o660, 0o602])
+def test_only_the_group_may_read_a_key(authority: TestAuthority, mode: int) -> None:
     files = authority.issue(Role.GATEWAY, "pod-1")
-    files.key.chmod(0o640)
-    with pytest.raises(CredentialsError, match=r"key\.pem is open to others \(mode 640\); chmod 600 it"):
+    files.key.chmod(0o440)
+    files.load()
+    files.key.chmod(mode)
+    with pytest.raises(
+        CredentialsError, match=rf"key\.pem is open to others \(mode {mode:o}\); chmod 600 it"
+    ):
         files.load()
 
 

@@ -3,6 +3,7 @@
 import io
 import json
 import logging
+from collections import Counter
 from collections.abc import Iterator
 
 import pytest
@@ -79,3 +80,16 @@ def test_traceback_stays_on_one_line() -> None:
 def test_unknown_format_or_level_is_rejected(fmt: str, level: str) -> None:
     with pytest.raises(ValueError, match="choose one of"):
         configure_logging("test", fmt=fmt, level=level)  # type: ignore[arg-type]
+
+
+def test_repeated_lines_are_limited_without_hiding_others() -> None:
+    stream, log = io.StringIO(), get_logger("part")
+    configure_logging("test", stream=stream, limit_repeats=True)
+    for number in range(50):
+        log.warning("failed", serial="A", attempt=number)
+        log.info("recovered")
+        log.info("progress", keys=number)
+        logging.getLogger("library").error("bad request")
+    log.warning("failed", serial="B", attempt=0)
+    counts = Counter(json.loads(line)["event"] for line in stream.getvalue().splitlines())
+    assert counts == {"failed": 11, "recovered": 10, "progress": 50, "bad request": 10}
