@@ -46,10 +46,12 @@ nav:
       - operate/gateway.md
       - operate/tenants.md
       - operate/drain.md
+      - operate/monitoring.md
       - operate/fleet.md
       - operate/agent.md
       - operate/tuning.md
   - Troubleshoot:
+      - troubleshoot/alerts.md
       - troubleshoot/cluster.md
       - troubleshoot/gateway.md
       - troubleshoot/fleet.md

@@ -38,7 +38,9 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     is true once every worker has confirmed it.
     """
 
-    def __init__(self, engine: Engine, backend: str, host_uuid: str, reload_failed: Callable[[], bool]) -> None:
+    def __init__(
+        self, engine: Engine, backend: str, host_uuid: str, reload_failed: Callable[[], bool]
+    ) -> None:
         self._engine = engine
         self._backend = backend
         self._reload_failed = reload_failed

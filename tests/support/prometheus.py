@@ -5,15 +5,21 @@ from __future__ import annotations
 import functools
 import os
 import shutil
+import ssl
 import subprocess
 import tempfile
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from tests.support.procs import Program
+import yaml
+
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import DEFAULT_TIMEOUT, Program
 
 PORT = 9090
+RULES_FILE = REPO_ROOT / "deploy/helm/akv/files/alerts.yaml"
 _SERVER = Path("usr/bin/prometheus")
 _TOOL = Path("usr/bin/promtool")
 
@@ -29,6 +35,32 @@ def promtool() -> Path:
     """Return the promtool binary."""
     on_path = shutil.which("promtool")
     return Path(on_path) if on_path is not None else _extracted() / _TOOL
+
+
+def run_promtool(*arguments: str | Path, stdin: str = "") -> None:
+    """Run promtool and assert that it succeeds."""
+    result = subprocess.run(
+        [promtool(), *arguments],
+        input=stdin,
+        capture_output=True,
+        text=True,
+        timeout=DEFAULT_TIMEOUT,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def scrape_checked(endpoint: str, tls: ssl.SSLContext | None = None) -> str:
+    """Return the metrics at HOST:PORT, which must pass `promtool check metrics`."""
+    url = f"{'https' if tls else 'http'}://{endpoint}/metrics"
+    with urllib.request.urlopen(url, timeout=DEFAULT_TIMEOUT, context=tls) as response:
+        text: str = response.read().decode()
+    run_promtool("check", "metrics", stdin=text)
+    return text
+
+
+def alert_rules() -> list[dict[str, Any]]:
+    return [rule for group in yaml.safe_load(RULES_FILE.read_text())["groups"] for rule in group["rules"]]
 
 
 def _extracted() -> Path:

@@ -29,7 +29,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import EXPORTER_PORT, ClusterHost, card
 from tests.support.pki import TestAuthority
 from tests.support.procs import wait_until
-from tests.support.prometheus import PORT, start_prometheus
+from tests.support.prometheus import PORT, scrape_checked, start_prometheus
 
 SCRAPE_SECONDS = 0.5
 
@@ -80,6 +80,15 @@ def exporter(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exporter]:
 
 def test_cluster_host_can_scrape(exporter: Exporter) -> None:
     assert exporter.read(exporter.credentials).status == {"L0P0": 1.0}
+
+
+def test_certificate_expiry_is_exported(exporter: Exporter) -> None:
+    context = HttpTls(exporter.credentials, server=False).context()
+    context.check_hostname = False
+    samples = dict(line.rsplit(" ", 1) for line in scrape_checked(exporter.endpoint, context).splitlines())
+    served = CredentialFiles.in_directory(exporter.host.pki_dir).load().certificate
+    expiry = samples['xkv_host_certificate_expiry_timestamp_seconds{certificate="leaf"}']
+    assert float(expiry) == served.not_valid_after_utc.timestamp()
 
 
 def test_missing_or_foreign_certificate_is_rejected(exporter: Exporter, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from controlplane.exporters.pinger import IcmpProbe
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main
 from tests.support.procs import Program, python_module, wait_until
+from tests.support.prometheus import run_promtool, scrape_checked
 
 PORT = 9427
 FAST = ("--interval", "0.2", "--window", "4")
@@ -69,6 +70,7 @@ def test_loss_per_destination_and_target_reload(
     assert metrics["ping_round_trip_seconds", "near"] > 0
     assert metrics["ping_received_total", "far"] == 0
     assert metrics["ping_socket_up", ""] == 1
+    scrape_checked(f"{source}:{PORT}")
     targets.write_bytes(encode_targets(PingTargets("storage-1", peers[:1])))
     wait_metrics(source, lambda m: ("ping_sent_total", "far") not in m and m["ping_sent_total", "near"] > 0)
     assert exporter.stop() == 0
@@ -129,4 +131,5 @@ def test_witness_exports_no_card_metrics(loopback_net: LoopbackNet) -> None:
             text = response.read().decode()
         assert 'witness="witness-1"' in text
         assert "xdp_service_status" not in text
+        run_promtool("check", "metrics", stdin=text)
         assert program.stop() == 0

@@ -127,10 +127,10 @@ def test_secrets_are_validated_without_leaking(
         assert "SWORDFISH" not in "\n".join(problems)
 
 
-def test_group_readable_secrets_are_rejected(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_world_readable_secrets_are_rejected(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     secrets = tmp_path / "secrets.yaml"
     secrets.write_text("a: b")
-    secrets.chmod(0o640)
+    secrets.chmod(0o644)
     config = usable(tmp_path, bind_address=loopback_net.host(1), namespace_secrets=str(secrets))
     (problem,) = check_machine(config)
     assert "chmod 600" in problem

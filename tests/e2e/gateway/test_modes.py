@@ -1,0 +1,165 @@
+"""Runs the example file of each mode. Only addresses, paths and a timeout are overridden."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import akv_client
+import yaml
+
+from controlplane.base.security.pki import Role, utc_now
+from controlplane.local.gateway import GatewayMonitor
+from tests.support.addresses import LoopbackNet
+from tests.support.blocks import count_hits, store_blocks
+from tests.support.cli import run_cli
+from tests.support.cluster_hosts import ClusterHost, cluster_hosts, join_all
+from tests.support.gateway_yaml import DEVICE
+from tests.support.grpc_peers import RecordingDataplane, serials
+from tests.support.kubelet import mount_secret, probe
+from tests.support.paths import REPO_ROOT
+from tests.support.pki import TestAuthority
+from tests.support.pod import Pod
+from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.softcard import Card, softcard_program
+
+EXPIRY = "xkv_gateway_certificate_expiry_timestamp_seconds"
+
+
+@dataclass
+class Gateway:
+    monitor: GatewayMonitor
+    control: Program
+    dataplane: Program
+    client: akv_client.Client
+
+    def wait_cards(self, count: int) -> None:
+        wait_until(lambda: len(self.monitor.active_cards()) == count, f"{count} active cards", every=0.1)
+
+
+def example(mode: str) -> Path:
+    return REPO_ROOT / f"deploy/examples/gateway-{mode}.yaml"
+
+
+@contextmanager
+def run_gateway(mode: str, directory: Path, **overrides: str) -> Iterator[Gateway]:
+    with closing(GatewayMonitor(directory)) as monitor:
+        overrides |= monitor.path_settings()
+        overrides |= {"bind_address": LoopbackNet.pick().host(1), "lookup_timeout_ms": "4000"}
+        env = python_environment({f"AKV_CONFIG_{key.upper()}": value for key, value in overrides.items()})
+        arguments = ("--config", str(example(mode)))
+        with (
+            Program(python_module("controlplane.apps.akv_gateway", *arguments), env=env) as control,
+            Program(python_module("dataplane.main", *arguments), env=env) as dataplane,
+        ):
+            dataplane.wait_event("Dataplane ready")
+            with akv_client.connect(
+                str(monitor.socket), namespace="test", strict=True, timeout=60, connect_timeout=60
+            ) as client:
+                yield Gateway(monitor, control, dataplane, client)
+
+
+@contextmanager
+def example_cards(mode: str, directory: Path) -> Iterator[list[Card]]:
+    devices = yaml.safe_load(example(mode).read_text())["storage_devices"]
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(
+                Card(directory / item["serial"], "127.0.0.1", serial=item["serial"], nqn=item["nqn"])
+            )
+            for item in devices
+        ]
+
+
+def device_list(cards: Sequence[Card]) -> str:
+    return json.dumps(
+        [
+            {"serial": card.serial, "nqn": card.nqn, "traddr": "localhost", "trsvcid": card.address[1]}
+            for card in cards
+        ]
+    )
+
+
+def certificate_paths(directory: Path) -> dict[str, Any]:
+    return {f"cluster_{name}": str(directory / f"{name}.pem") for name in ("ca", "cert", "key")}
+
+
+def mount_certificate(host: ClusterHost, name: str, days: int, secret: Path) -> None:
+    out = host.directory / name
+    options = ("--role", "gateway", "--name", name, "--days", str(days), "--out", str(out))
+    assert run_cli("--host", host.cli_target, "pki", "issue", *options).returncode == 0
+    mount_secret(secret, {file.name: file.read_bytes() for file in out.glob("*.pem")})
+
+
+def test_shared_cache(short_path: Path) -> None:
+    with (
+        example_cards("shared-cache", short_path) as cards,
+        run_gateway("shared-cache", short_path / "a", storage_devices=device_list(cards)) as first,
+        run_gateway("shared-cache", short_path / "b#?%41,", storage_devices=device_list(cards)) as second,
+    ):
+        first.wait_cards(2)
+        second.wait_cards(2)
+        assert (second.monitor.directory / "dataplane.sock").is_socket()
+        assert count_hits(second.client, store_blocks(first.client, 20)) == 20
+
+
+def test_card_is_added_to_a_fixed_list_without_a_restart(tmp_path: Path) -> None:
+    pod = Pod(tmp_path, [], storage_devices=[DEVICE])
+    dataplane = RecordingDataplane(pod.socket)
+    try:
+        pod.start()
+        dataplane.wait_plan(lambda plan: serials(plan) == {"L0P0"}, "the first card")
+        pod.settings["storage_devices"].append(DEVICE | {"serial": "L0P1"})
+        pod.config.write_text(yaml.safe_dump(pod.settings))
+        dataplane.wait_plan(lambda plan: serials(plan) == {"L0P0", "L0P1"}, "both cards")
+    finally:
+        pod.stop()
+        dataplane.stop()
+
+
+def test_card_cluster_with_a_shared_secret_that_is_replaced(
+    short_path: Path, loopback_net: LoopbackNet
+) -> None:
+    secret, cards = short_path / "secret", short_path / "cards"
+    card_cli = f"{softcard_program()} list --json --state-dir {cards}"
+    with (
+        Card(cards, loopback_net.host(1)),
+        cluster_hosts(short_path, loopback_net, 1, secure=True, AWC_CARD_CLI=card_cli) as [host],
+    ):
+        join_all([host])
+        mount_certificate(host, "old", 10, secret)
+        settings = {"cluster_hostname": host.api, **certificate_paths(secret)}
+        with (
+            run_gateway("card-cluster", short_path / "a", **settings) as first,
+            run_gateway("card-cluster", short_path / "b", **settings) as second,
+        ):
+            first.wait_cards(1)
+            second.wait_cards(1)
+            assert count_hits(second.client, store_blocks(first.client, 20)) == 20
+
+            def days_left() -> int:
+                return round((first.monitor.metrics().get((EXPIRY, "leaf"), 0) - time.time()) / 86400)
+
+            wait_until(lambda: days_left() == 10, "the expiry of the first certificate")
+            mount_certificate(host, "new", 20, secret)
+            assert run_cli("--host", host.cli_target, "pki", "revoke", "--name", "old").returncode == 0
+            wait_until(lambda: days_left() == 20, "the expiry of the second certificate", every=0.2)
+            with Card(cards, loopback_net.host(1), card_id="xdp1", serial="L0P1"):
+                first.wait_cards(2)
+                second.wait_cards(2)
+
+
+def test_expired_certificate_does_not_stop_the_pod(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    files = TestAuthority(tmp_path).issue(Role.GATEWAY, "pod", now=utc_now() - timedelta(days=2), days=1)
+    address = f"{loopback_net.host(2)}:9557"
+    pod = Pod(tmp_path / "pod", [loopback_net.host(1)], cluster_security="mtls", metrics=address)
+    with pod.start(**certificate_paths(files.ca.parent)):
+        samples = pod.wait_status("xkv_gateway_cluster_answered", 0)
+        assert samples[f'{EXPIRY}{{certificate="leaf"}}'] < time.time()
+        assert probe(address, "/readyz") == 200

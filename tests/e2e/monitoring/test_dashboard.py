@@ -1,0 +1,72 @@
+"""The dashboard and the alert rules against a real Prometheus that scrapes `akv up`."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import urllib.request
+from pathlib import Path
+from string import Template
+from urllib.parse import urlencode, urlsplit
+
+import akv_client
+import yaml
+
+from tests.support.addresses import LoopbackNet
+from tests.support.akv_command import START_TIMEOUT, start_akv
+from tests.support.blocks import count_hits, store_blocks
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.prometheus import PORT, RULES_FILE, alert_rules, is_ready, scrape_checked, start_prometheus
+
+DASHBOARD = json.loads(RULES_FILE.with_name("dashboard.json").read_text())
+VARIABLES = {"job": "akv", "instance": ".+", "__rate_interval": "5m"}
+
+
+def query(address: str, expression: str) -> list[float]:
+    parameters = urlencode({"query": Template(expression).substitute(VARIABLES)})
+    with urllib.request.urlopen(
+        f"http://{address}:{PORT}/api/v1/query?{parameters}", timeout=DEFAULT_TIMEOUT
+    ) as response:
+        return [float(series["value"][1]) for series in json.load(response)["data"]["result"]]
+
+
+def dashboard_queries() -> list[str]:
+    panels = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
+    variables = [item["query"] for item in DASHBOARD["templating"]["list"] if item["type"] == "query"]
+    return panels + [
+        re.sub(r"label_values\((.*), (\w+)\)", r"count by (\2) (\1)", text) for text in variables
+    ]
+
+
+def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    address = loopback_net.host(1)
+    with start_akv("up", "--dir", short_path, "--cards", 2, "--capacity", "64M") as up:
+        target = urlsplit(up.wait_line("Metrics:", START_TIMEOUT).split()[1]).netloc
+        job = {"job_name": "akv", "scrape_interval": "1s", "static_configs": [{"targets": [target]}]}
+        (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
+        with (
+            start_prometheus(tmp_path, address, tmp_path / "data"),
+            akv_client.connect(
+                str(short_path / "gateway.sock"), namespace="chat", strict=True, timeout=60
+            ) as client,
+        ):
+
+            def traffic_is_visible() -> bool:
+                blocks = store_blocks(client, 4)
+                client.match_prefix(list(blocks))
+                count_hits(client, blocks)
+                visible = "rate(xkv_gateway_namespace_hits_total[5m]) > 0"
+                return is_ready(address) and bool(query(address, visible))
+
+            wait_until(traffic_is_visible, "Prometheus sees the traffic", START_TIMEOUT, every=0.5)
+            scrape_checked(target)
+            for expression in dashboard_queries():
+                values = query(address, expression)
+                assert values, expression
+                assert all(map(math.isfinite, values)), expression
+
+            names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
+            # `akv up` has no certificates. tests/e2e/gateway/test_modes.py covers their metric.
+            absent = {name for name in names if not query(address, name)}
+            assert absent == {"xkv_gateway_certificate_expiry_timestamp_seconds"}

@@ -1,0 +1,63 @@
+"""Latency histograms and the counters per card and namespace."""
+
+from pathlib import Path
+
+from tests.support.addresses import LoopbackNet
+from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import wait_until
+from tests.support.softcard import Card
+
+
+def test_requests_are_counted_by_namespace_operation_and_card(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    with (
+        Card(tmp_path / "card", loopback_net.host(2), capacity="64M") as card,
+        Dataplane(tmp_path, storage_backend="kv-nvme", thread_pool_size=2) as dataplane,
+    ):
+        dataplane.apply([TestCard.of(card)])
+        card.fault("retrieve", "delay", "ms=30")
+        with dataplane.client("a") as writer, dataplane.client("a") as reader, dataplane.client("b") as other:
+            blocks = store_blocks(writer, 3, 1000)
+            assert reader.match_prefix([*blocks, *random_keys(1)]) == count_hits(reader, blocks) == 3
+            assert count_hits(other, blocks) == 0
+        wait_until(
+            lambda: dataplane.card(card.serial).used_bytes >= 3000, "the card reports its fill", every=0.2
+        )
+        status = dataplane.status()
+
+    nonzero = {
+        name: {k: v for k, v in entry.counters.items() if v} for name, entry in status.namespaces.items()
+    }
+    assert nonzero["b"] == {"gets": 3}
+    assert nonzero["a"] == {
+        **{"puts": 3, "stored": 3, "bytes_written": 3000},
+        **{"gets": 3, "hits": 3, "bytes_read": 3000},
+        **{"exists_keys": 4, "exists_present": 3},
+    }
+    latency = {histogram.operation: histogram for histogram in status.latency}
+    assert {name: sum(histogram.counts) for name, histogram in latency.items()} == {
+        "get": 6,
+        "put": 1,
+        "exists": 1,
+    }
+    gets = latency["get"]
+    assert sum(gets.counts[list(gets.bounds).index(0.05) :]) >= 3, "the hits took the card's delay or longer"
+    assert gets.sum_seconds >= 3 * 0.025
+    [reported] = status.cards
+    assert min(reported.bytes_read, reported.bytes_written) >= 3000
+    assert reported.capacity_bytes == 64 * MIB
+    assert "sessions" in status.gauge_names
+    assert "gets" not in status.gauge_names
+
+
+def test_number_of_namespaces_is_bounded(tmp_path: Path) -> None:
+    with Dataplane(tmp_path) as dataplane:
+        for number in (*range(70), 0):
+            with dataplane.client(f"n{number}", tcp=True) as client:
+                client.match_prefix(["key"])
+        lookups = {
+            name: entry.counters["exists_keys"] for name, entry in dataplane.status().namespaces.items()
+        }
+    assert (len(lookups), lookups["n0"], lookups["__other__"]) == (65, 2, 6)

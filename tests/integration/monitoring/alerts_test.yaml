@@ -1,0 +1,229 @@
+# Input of `promtool test rules`. Each case lists every alert that fires after 20 minutes.
+rule_files: [../../../deploy/helm/akv/files/alerts.yaml]
+tests:
+  - name: healthy, with a restart, a brief outage and occasional errors
+    interval: 1m
+    input_series:
+      - series: 'up{job="akv", instance="a"}'
+        values: 1x16 0 0 1 1
+      - series: 'up{job="unrelated", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_status_timestamp_seconds{job="akv", instance="a"}'
+        values: 0+60x20
+      - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
+        values: 1x18 0 0
+      - series: 'xkv_gateway_plan_in_sync{job="akv", instance="a"}'
+        values: 1x18 0 0
+      - series: 'xkv_gateway_worker_stall_seconds{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_storage_groups_active{job="akv", instance="a"}'
+        values: 2x20
+      - series: 'xkv_gateway_storage_group_active{job="akv", instance="a", group="A"}'
+        values: 1x17 0x2
+      - series: 'xkv_gateway_storage_group_timeouts_total{job="akv", instance="a", group="A"}'
+        values: 0x17 3x2
+      - series: 'xkv_gateway_storage_group_errors_total{job="akv", instance="a", group="A"}'
+        values: 0x20
+      - series: 'xkv_gateway_storage_group_reconnects_total{job="akv", instance="a", group="A"}'
+        values: 1x20
+      - series: 'xkv_gateway_misses_total{job="akv", instance="a", reason="not_found"}'
+        values: 0+99x20
+      - series: 'xkv_gateway_puts_total{job="akv", instance="a"}'
+        values: 0+100x20
+      - series: 'xkv_gateway_lost_puts_total{job="akv", instance="a", reason="timeout"}'
+        values: 0+1x20
+      - series: 'xkv_gateway_lost_puts_total{job="akv", instance="a", reason="rate_limited"}'
+        values: 0+50x20
+      - series: 'xkv_gateway_request_duration_seconds_bucket{job="akv", instance="a", operation="exists", le="0.05"}'
+        values: 0+999x20
+      - series: 'xkv_gateway_request_duration_seconds_bucket{job="akv", instance="a", operation="exists", le="0.1"}'
+        values: 0+1000x20
+      - series: 'xkv_gateway_request_duration_seconds_bucket{job="akv", instance="a", operation="exists", le="+Inf"}'
+        values: 0+1000x20
+      - series: 'xkv_gateway_cluster_answered{job="akv", instance="a"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_answered{job="akv", instance="b"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_slot_plan_info{job="akv", instance="a", fingerprint="1"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_slot_plan_info{job="akv", instance="b", fingerprint="1"}'
+        values: 1x20
+      - series: 'xkv_gateway_certificate_expiry_timestamp_seconds{job="akv", instance="a", certificate="leaf"}'
+        values: 700000x20
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: the control process is gone
+    interval: 1m
+    input_series:
+      - series: 'up{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_status_timestamp_seconds{job="node", instance="a"}'
+        values: 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvTargetDown"}', value: 1}
+          - {labels: '{alertname="AkvStatusStale"}', value: 1}
+
+  - name: a dead dataplane is not also a rejected plan
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_plan_in_sync{job="akv", instance="a"}'
+        values: 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvDataplaneDown"}', value: 1}
+
+  - name: a worker hangs
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
+        values: 1x20
+      - series: 'xkv_gateway_plan_in_sync{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_worker_stall_seconds{job="akv", instance="a"}'
+        values: 0+60x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvWorkerStalled"}', value: 1}
+          - {labels: '{alertname="AkvPlanNotApplied"}', value: 1}
+
+  - name: the only card is down, reported once for all gateways
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_storage_groups_active{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_storage_group_active{job="akv", instance="a", group="A"}'
+        values: 0x20
+      - series: 'xkv_gateway_storage_group_active{job="akv", instance="b", group="A"}'
+        values: 0x20
+      - series: 'xdp_service_status{job="akv", instance="a", serial="A"}'
+        values: 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvNoCards"}', value: 1}
+          - {labels: '{alertname="AkvCardOutOfService"}', value: 1}
+          - {labels: '{alertname="AkvCardServiceDown"}', value: 1}
+
+  - name: a card is overloaded
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_storage_group_timeouts_total{job="akv", instance="a", group="A"}'
+        values: 0+1x20
+      - series: 'xkv_gateway_storage_group_errors_total{job="akv", instance="a", group="A"}'
+        values: 0x20
+      - series: 'xkv_gateway_storage_group_reconnects_total{job="akv", instance="a", group="A"}'
+        values: 0x20
+      - series: 'xkv_gateway_puts_total{job="akv", instance="a"}'
+        values: 0+100x20
+      - series: 'xkv_gateway_lost_puts_total{job="akv", instance="a", reason="timeout"}'
+        values: 0+3x20
+      - series: 'xkv_gateway_lost_puts_total{job="akv", instance="a", reason="deadline"}'
+        values: 0+3x20
+      - series: 'xkv_gateway_request_duration_seconds_bucket{job="akv", instance="a", operation="exists", le="0.05"}'
+        values: 0+95x20
+      - series: 'xkv_gateway_request_duration_seconds_bucket{job="akv", instance="a", operation="exists", le="0.1"}'
+        values: 0+100x20
+      - series: 'xkv_gateway_request_duration_seconds_bucket{job="akv", instance="a", operation="exists", le="+Inf"}'
+        values: 0+100x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvCardErrors"}', value: 1}
+          - {labels: '{alertname="AkvWritesLost"}', value: 1}
+          - {labels: '{alertname="AkvSlowLookups"}', value: 1}
+
+  - name: single events
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_misses_total{job="akv", instance="a", reason="payload_crc"}'
+        values: 0x18 1 1
+      - series: 'xkv_gateway_arenas_reduced_total{job="akv", instance="a"}'
+        values: 0x18 1 1
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvCorruptValues"}', value: 1}
+          - {labels: '{alertname="AkvSharedMemoryExhausted"}', value: 1}
+
+  - name: a stale gateway may have another plan
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_cluster_answered{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'xkv_gateway_cluster_answered{job="akv", instance="b"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_slot_plan_info{job="akv", instance="a", fingerprint="1"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_slot_plan_info{job="akv", instance="b", fingerprint="2"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvClusterStale"}', value: 1}
+
+  - name: current gateways disagree
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_cluster_answered{job="akv", instance="a"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_answered{job="akv", instance="b"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_slot_plan_info{job="akv", instance="a", fingerprint="1"}'
+        values: 1x20
+      - series: 'xkv_gateway_cluster_slot_plan_info{job="akv", instance="b", fingerprint="2"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvSlotPlansDiffer"}', value: 1}
+
+  - name: a broken Secret leaves the old certificate in use
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_config_last_reload_successful{job="akv", instance="a", process="control"}'
+        values: 0x20
+      - series: 'xkv_gateway_certificate_expiry_timestamp_seconds{job="akv", instance="a", certificate="leaf"}'
+        values: 500000x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvReloadFailed"}', value: 1}
+          - {labels: '{alertname="AkvCertificateExpiring"}', value: 1}
+
+  - name: a storage host has problems
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_cluster_problems{job="akv", instance="a"}'
+        values: 1x20
+      - series: 'card_cli_up{job="akv", instance="a"}'
+        values: 0x20
+      - series: 'ping_loss_percent{job="akv", instance="a", source="a", destination="b"}'
+        values: 20x20
+      - series: 'xkv_host_certificate_expiry_timestamp_seconds{job="akv", instance="a", certificate="leaf"}'
+        values: 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvClusterProblem"}', value: 1}
+          - {labels: '{alertname="AkvCardCliFailing"}', value: 1}
+          - {labels: '{alertname="AkvPacketLoss"}', value: 1}
+          - {labels: '{alertname="AkvCertificateExpiring"}', value: 1}
