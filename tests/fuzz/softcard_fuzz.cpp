@@ -120,7 +120,7 @@ class Run {
         store_(config_.capacity, config_.max_value_bytes),
         access_(store_),
         target_(reactor_, config_, access_, faults_) {
-    target_.listen(softcard::parse_endpoint("127.0.0.1:0"));
+    port_ = target_.listen(softcard::parse_endpoint("127.0.0.1:0")).port;
     if ((flags & 2U) != 0) return;
     for (std::uint16_t qid = 0; qid < 2; ++qid)
       set_up(qid, flags);
@@ -130,7 +130,7 @@ class Run {
     const auto selector = input.number<std::uint8_t>();
     auto& host = hosts_[selector / 16U % hosts_.size()];
     if (!host) {
-      host.emplace(target_.endpoint().port);
+      host.emplace(port_);
       pump();
     }
     switch (selector % 16) {
@@ -177,7 +177,7 @@ class Run {
  private:
   void set_up(std::uint16_t qid, std::uint8_t flags) {
     auto& host = hosts_[qid];
-    host.emplace(target_.endpoint().port);
+    host.emplace(port_);
     host->handshake(flags >> 4U);
     host->connect(qid, 1);
     if (qid == 0) host->enable();
@@ -200,6 +200,7 @@ class Run {
   softcard::FaultInjector faults_;
   softcard::InlineStore access_;
   softcard::Target target_;
+  std::uint16_t port_{0};
   std::array<std::optional<Host>, 3> hosts_;
 };
 

@@ -5,7 +5,7 @@
 namespace akv::softcard::test {
 namespace {
 
-CardRecord card(const std::string& id, const std::string& serial, std::vector<TcpEndpoint> addresses = {}) {
+CardRecord card(const std::string& id, const std::string& serial, std::vector<Endpoint> addresses = {}) {
   return {.id = id, .serial = serial, .nqn = "nqn.a", .uuid = "u", .addresses = std::move(addresses)};
 }
 

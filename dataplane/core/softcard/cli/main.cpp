@@ -34,7 +34,7 @@ struct ServeArguments {
   std::string id;
   std::string serial;
   std::string nqn;
-  std::string listen;
+  std::vector<std::string> listen;
   std::string uuid;
   std::string state_dir{kDefaultStateDir};
   std::string capacity;
@@ -65,7 +65,10 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--serial", arguments.serial, "Serial number of the subsystem: the card's identity")
       ->required();
   serve.add_option("--nqn", arguments.nqn, "NVMe qualified name of the subsystem")->required();
-  serve.add_option("--listen", arguments.listen, "ADDRESS:PORT; port 0 selects a free port")->required();
+  serve
+      .add_option("--listen", arguments.listen,
+                  "ADDRESS:PORT; repeat for several paths; port 0 selects a free port")
+      ->required();
   serve
       .add_option("--capacity", arguments.capacity,
                   "Capacity in bytes (K, M, G or T suffix); evicts when full")
@@ -112,7 +115,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
                  "Allow a non-loopback address (traffic is not encrypted or authenticated)");
 }
 
-TcpEndpoint listen_endpoint(const std::string& text) {
+Endpoint listen_endpoint(const std::string& text) {
   try {
     return parse_endpoint(text);
   } catch (const std::invalid_argument& error) {
@@ -139,11 +142,14 @@ ServeOptions to_options(const ServeArguments& arguments) {
   check_card_id(arguments.id);
   check_serial(arguments.serial);
   check_nqn(arguments.nqn);
-  ServeOptions options{
-      .card = {}, .listen = listen_endpoint(arguments.listen), .state_dir = arguments.state_dir};
-  if (!is_loopback(options.listen) && !arguments.allow_network) {
-    throw std::invalid_argument("listen " + options.listen.text() +
-                                " is not a loopback address; add --allow-network if the network is trusted");
+  ServeOptions options{.card = {}, .listen = {}, .state_dir = arguments.state_dir};
+  for (const auto& text : arguments.listen) {
+    const auto& endpoint = options.listen.emplace_back(listen_endpoint(text));
+    if (!is_loopback(endpoint) && !arguments.allow_network) {
+      throw std::invalid_argument(
+          "listen " + endpoint.text() +
+          " is not a loopback address; add --allow-network if the network is trusted");
+    }
   }
   auto& card = options.card;
   card.id = arguments.id;
@@ -195,7 +201,9 @@ void print_cards(const std::string& state_dir, bool json) {
   }
   std::printf("%-16s %-20s %-8s %-24s %s\n", "ID", "SERIAL", "STATE", "ADDRESS", "NQN");
   for (const auto& card : cards) {
-    const auto address = card.addresses.empty() ? std::string("-") : card.addresses.front().text();
+    std::string address = card.addresses.empty() ? "-" : "";
+    for (const auto& endpoint : card.addresses)
+      address.append(address.empty() ? "" : ",").append(endpoint.text());
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
   }

@@ -99,7 +99,7 @@ Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& fa
 }
 
 // `endpoints` is empty while the card is starting.
-CardRecord record_of(const CardConfig& card, std::vector<TcpEndpoint> endpoints) {
+CardRecord record_of(const CardConfig& card, std::vector<Endpoint> endpoints) {
   return {.id = card.id,
           .serial = card.serial,
           .nqn = card.nqn,
@@ -143,20 +143,22 @@ void serve_card(const ServeOptions& options) {
   FaultInjector faults;
   auto storage = open_storage(reactor, card, faults);
   Target target(reactor, card, *storage.access, faults);
-  target.listen(options.listen);
+  std::vector<Endpoint> endpoints;
+  for (const auto& endpoint : options.listen)
+    endpoints.push_back(target.listen(endpoint));
   const ControlServer control(
       reactor, registration.listen_control(),
       {.stats = [&] { return card_stats(card, target); },
        .stop = [&] { reactor.stop(); },
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
-  registration.publish(record_of(card, {target.endpoint()}));
+  registration.publish(record_of(card, endpoints));
   log_event(Level::info, "ready",
             {{"id", card.id},
              {"serial", card.serial},
-             {"traddr", target.endpoint().address},
-             {"trsvcid", std::to_string(target.endpoint().port)},
-             {"address", target.endpoint().text()},
-             {"port", target.endpoint().port},
+             {"traddr", endpoints.front().address},
+             {"trsvcid", std::to_string(endpoints.front().port)},
+             {"address", endpoints.front().text()},
+             {"port", endpoints.front().port},
              {"keys", storage.store->stats().keys}});
   reactor.run();
   target.shut_down();

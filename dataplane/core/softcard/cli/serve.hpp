@@ -2,6 +2,7 @@
 #pragma once
 
 #include <filesystem>
+#include <vector>
 
 #include "softcard/target/config.hpp"
 #include "softcard/transport/address.hpp"
@@ -10,7 +11,7 @@ namespace akv::softcard {
 
 struct ServeOptions {
   CardConfig card;
-  TcpEndpoint listen;
+  std::vector<Endpoint> listen;  // at least one
   std::filesystem::path state_dir;
 };
 

@@ -18,7 +18,7 @@ struct CardRecord {
   std::string serial;
   std::string nqn;
   std::string uuid;
-  std::vector<TcpEndpoint> addresses;
+  std::vector<Endpoint> addresses;
   bool running{false};  // derived from the lock, not stored
 
   // Returns false during startup, before the addresses are published.

@@ -25,4 +25,11 @@ struct Value {
   [[nodiscard]] std::span<const std::byte> view() const noexcept { return {bytes.get(), size}; }
 };
 
+// `owner` keeps `bytes` alive until sent. `memory` is the size of that allocation, if it is larger.
+struct Payload {
+  std::shared_ptr<const std::byte[]> owner;
+  std::span<const std::byte> bytes;
+  std::size_t memory{0};
+};
+
 }  // namespace akv::softcard

@@ -1,4 +1,4 @@
-// Target-side queue pair: one NVMe/TCP connection and the commands in progress on it.
+// Target-side queue pair: the commands in progress on one connection, whatever its transport.
 #pragma once
 
 #include <cstdint>
@@ -8,13 +8,10 @@
 #include <string_view>
 
 #include "base/reactor.hpp"
-#include "base/unique_fd.hpp"
 #include "nvme/kv.hpp"
-#include "nvme/pdu.hpp"
 #include "softcard/common/faults.hpp"
-#include "softcard/transport/receiver.hpp"
+#include "softcard/common/value.hpp"
 #include "softcard/transport/transfers.hpp"
-#include "softcard/transport/tx_queue.hpp"
 
 namespace akv::softcard {
 
@@ -32,10 +29,26 @@ struct Request {
   }
 };
 
-class Connection final : public FdHandler, public BudgetWaiter {
+// A completion and its controller-to-host data.
+struct Response {
+  std::uint16_t cid{0};  // of the command; an injected fault may change the one in `cqe`
+  nvme::Cqe cqe{};
+  Payload data;
+  bool bad_digest{false};  // injected fault
+};
+
+// The fields of Identify Controller that depend on the transport.
+struct TransportLimits {
+  std::uint32_t sgls{0};
+  std::uint32_t in_capsule_bytes{0};
+  std::uint8_t mdts{0};
+};
+
+// Subclasses move capsules and data. They present every host buffer to the command handlers as a transport
+// SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
+class Connection : public BudgetWaiter {
  public:
-  Connection(Target& target, UniqueFd socket, std::uint64_t id);
-  ~Connection();
+  virtual ~Connection() = default;
   Connection(const Connection&) = delete;
   Connection& operator=(const Connection&) = delete;
 
@@ -43,20 +56,19 @@ class Connection final : public FdHandler, public BudgetWaiter {
   [[nodiscard]] Target& target() const noexcept { return target_; }
   [[nodiscard]] Controller* controller() const noexcept { return controller_; }
   [[nodiscard]] std::uint16_t qid() const noexcept { return qid_; }
+  [[nodiscard]] virtual TransportLimits limits() const noexcept = 0;
 
-  void on_events(std::uint32_t events) noexcept override;
   bool on_budget_available() override;
   // Closes the connection if a handshake or transfer has timed out. Called periodically.
   void check_deadlines(TimePoint now);
 
   // Queues a completion. `result` is DW0 and DW1.
   void respond(std::uint16_t cid, nvme::Status status, std::uint64_t result = 0);
-  // Queues C2HData and a completion. The SUCCESS flag is not used, because Retrieve returns the value size in
-  // DW0.
-  void respond_data(std::uint16_t cid, TxQueue::Payload data, std::uint64_t result = 0);
+  // Queues data and a successful completion.
+  void respond_data(std::uint16_t cid, Payload data, std::uint64_t result = 0);
 
-  // Sends queued PDUs. Required after responding from outside this connection's own event handler.
-  void flush();
+  // Sends what is queued. Required after responding from outside this connection's own event handler.
+  virtual void flush() = 0;
 
   // Tracks a command submitted to the store that holds `bytes` outside the receive budget. Terminates the
   // connection and returns false if the host has overrun its queue.
@@ -68,72 +80,63 @@ class Connection final : public FdHandler, public BudgetWaiter {
 
   // Binds the connection to a controller after Connect. `entries` is SQSIZE + 1.
   void attach(Controller& controller, std::uint16_t qid, std::uint16_t entries, bool sq_flow_control);
-  // Starts a Store that needs an R2T, which is sent as soon as the receive budget allows.
+  // Starts a Store whose value is fetched from the host as soon as the receive budget allows.
   void begin_store(std::uint16_t cid, const nvme::KvCommand& command);
   [[nodiscard]] bool abort_waiting_store(std::uint16_t cid) { return transfers_.cancel_waiting(cid); }
 
-  // Closes the socket. The target destroys this object after the current callback.
+  // Disconnects. The target destroys this object after the current callback.
   void close(std::string_view reason) noexcept;
 
- private:
-  // Backpressure threshold: stop reading commands while pending commands and responses hold more memory than
+ protected:
+  // Backpressure threshold: start no commands while pending commands and responses hold more memory than
   // this.
   static constexpr std::uint64_t kMaxBufferedBytes = std::uint64_t{16} << 20U;
 
-  enum class Phase : std::uint8_t { initialize, connect, live, terminating, closed };
+  enum class Phase : std::uint8_t { connect, live, terminating, closed };
 
-  void handle_events(std::uint32_t events);
-  void receive();
-  void process();
-  [[nodiscard]] bool process_one();
-  void handle_pdu(const nvme::PduHeader& header);
-  void initialize(const nvme::PduHeader& header);
-  void begin_capsule(const nvme::PduHeader& header);
-  [[nodiscard]] bool needs_capsule_data(std::uint32_t capsule_data) const;
-  void end_capsule() noexcept;
-  void begin_h2c_data(const nvme::PduHeader& header);
-  void end_data();
-  void end_h2c_data(std::uint16_t tag);
-  [[nodiscard]] bool check_data_digest();
+  Connection(Target& target, std::uint64_t id);
+
+  [[nodiscard]] Phase phase() const noexcept { return phase_; }
+  [[nodiscard]] bool is_open() const noexcept { return phase_ == Phase::connect || phase_ == Phase::live; }
+  // Returns the memory held by commands that have no response yet.
+  [[nodiscard]] std::uint64_t command_bytes() const noexcept { return pending_bytes_ + delayed_bytes_; }
+  [[nodiscard]] std::chrono::milliseconds transfer_timeout(std::uint64_t bytes) const;
+
+  // Call once for each capsule received.
+  void advance_sq_head() noexcept { sqhd_ = static_cast<std::uint16_t>((sqhd_ + 1U) % entries_); }
   void execute(const Request& request);
+  // Returns null for an unknown tag.
+  [[nodiscard]] Transfer* find_transfer(std::uint16_t tag) noexcept { return transfers_.find(tag); }
+  // Stores the value that fetch_value() asked for.
+  void finish_transfer(std::uint16_t tag);
+  // Stops responding, and closes the connection after `timeout` unless the host does so first.
+  void begin_termination(std::chrono::milliseconds timeout);
+  // Injected fault: closes as abruptly as the transport allows.
+  virtual void drop() { close("fault"); }
+
+ private:
+  // Queues a response for the next flush().
+  virtual void send(Response response) = 0;
+  // Queues a request for a Store's value. The transport fills `transfer.bytes`, then calls finish_transfer().
+  virtual void fetch_value(std::uint16_t tag, const Transfer& transfer) = 0;
+  // Ends the connection of a host that has more commands outstanding than its queue has entries.
+  virtual void on_queue_overrun() = 0;
+  virtual void check_transport_deadlines(TimePoint now) = 0;
+  // Afterwards the transport accesses no buffer.
+  virtual void close_transport() noexcept = 0;
+
   void dispatch(const Request& request);
   void inject_fault(const Fault& fault, const Request& request);
   void dispatch_after(std::chrono::milliseconds delay, const Request& request);
-  void half_close();
   void flush_responses() noexcept;
-  [[nodiscard]] std::uint64_t held_bytes() const noexcept {
-    return tx_.held() + pending_bytes_ + delayed_bytes_;
-  }
   [[nodiscard]] std::optional<FaultKind> take_response_fault(std::uint16_t cid);
-  void push_response(std::uint16_t cid, nvme::Status status, std::uint64_t result);
-  void send_r2t(std::uint16_t tag);
-
-  void update_interest();
-  void terminate(const nvme::FatalError& error, std::span<const std::byte> header);
-  void drain();
-  void update_pdu_deadline(TimePoint now);
-  [[nodiscard]] std::chrono::milliseconds transfer_timeout(std::uint64_t bytes) const;
-
-  [[nodiscard]] bool is_open() const noexcept {
-    return phase_ != Phase::terminating && phase_ != Phase::closed;
-  }
+  void complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data);
+  void start_transfer(std::uint16_t tag);
 
   Target& target_;
-  UniqueFd socket_;
   std::uint64_t id_;
-  Phase phase_{Phase::initialize};
-  std::uint32_t interest_{0};
-  bool paused_{false};  // see kMaxBufferedBytes
-
-  nvme::ReceiveRules rules_;
-  nvme::Framing send_framing_{};
-  Receiver rx_;
-  TxQueue tx_;
+  Phase phase_{Phase::connect};
   TransferTable transfers_;
-  Request request_{};                     // capsule being received
-  std::uint32_t capsule_bytes_{0};        // budget charged for request_
-  std::optional<std::uint16_t> h2c_tag_;  // TTAG of the H2CData being received
-  std::uint32_t h2c_bytes_{0};
 
   std::map<std::uint16_t, std::uint64_t> pending_;  // CID -> bytes held, for commands in the store
   std::uint64_t pending_bytes_{0};
@@ -151,9 +154,6 @@ class Connection final : public FdHandler, public BudgetWaiter {
   std::map<std::uint16_t, FaultKind> response_faults_;
 
   TimePoint phase_deadline_;
-  std::optional<TimePoint> pdu_deadline_;
-  std::optional<TimePoint> tx_deadline_;
-  std::uint64_t tx_sent_{0};
 };
 
 }  // namespace akv::softcard

@@ -28,12 +28,13 @@ void send_page(Connection& connection, const Request& request, const T& structur
 
 nvme::IdentifyController describe_controller(const Connection& connection) {
   const auto& target = connection.target();
+  const auto limits = connection.limits();
   nvme::IdentifyController id;
   nvme::set_padded(id.sn, target.config().serial);
   nvme::set_padded(id.mn, kModel);
   nvme::set_padded(id.fr, AKV_VERSION);
   id.cmic = nvme::kCmicMultiController;
-  id.mdts = target.mdts();
+  id.mdts = limits.mdts;
   id.cntlid = connection.controller()->cntlid();
   id.ver = nvme::kVersion20;
   id.cntrltype = 1;
@@ -45,9 +46,9 @@ nvme::IdentifyController describe_controller(const Connection& connection) {
   id.maxcmd = kMaxQueueEntries;
   id.nn = kNamespaceId;
   id.mnan = kNamespaceId;
-  id.sgls = nvme::kSglsSupported | nvme::kSglsInCapsuleOffset | nvme::kSglsTransport;
+  id.sgls = limits.sgls;
   std::copy(target.config().nqn.begin(), target.config().nqn.end(), id.subnqn);
-  id.ioccsz = static_cast<std::uint32_t>((sizeof(nvme::Sqe) + target.config().in_capsule_bytes) / 16);
+  id.ioccsz = static_cast<std::uint32_t>((sizeof(nvme::Sqe) + limits.in_capsule_bytes) / 16);
   id.iorcsz = sizeof(nvme::Cqe) / 16;
   id.msdbd = 1;
   return id;

@@ -61,7 +61,7 @@ Status check_buffer(const Target& target, const Request& request, std::uint32_t 
 
 // Zero-copy, unless less than half of the value's buffer is sent. Copying then stops short reads from pinning
 // large values.
-TxQueue::Payload make_payload(const Value& value, std::uint32_t size) {
+Payload make_payload(const Value& value, std::uint32_t size) {
   const auto bytes = value.view().first(std::min(value.size, size));
   if (2 * bytes.size() >= value.held()) return {.owner = value.bytes, .bytes = bytes, .memory = value.held()};
   auto copy = allocate_bytes(bytes.size());

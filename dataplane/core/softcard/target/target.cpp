@@ -1,24 +1,16 @@
 #include "softcard/target/target.hpp"
 
-#include <sys/epoll.h>
-#include <sys/socket.h>
-
 #include <algorithm>
 #include <bit>
-#include <cerrno>
 #include <nlohmann/json.hpp>
-#include <system_error>
 #include <utility>
 
 #include "base/events.hpp"
-#include "base/socket_options.hpp"
 
 namespace akv::softcard {
 namespace {
 
 constexpr auto kDeadlineCheckInterval = std::chrono::milliseconds(100);
-constexpr auto kAcceptPause = std::chrono::milliseconds(100);
-constexpr int kAcceptsPerEvent = 32;
 constexpr std::uint16_t kMaxCntlid = 0xFFEF;  // NVMe Base 2.0, 3.1.2
 constexpr std::uint32_t kPageBytes = 4096;
 
@@ -46,54 +38,31 @@ Target::~Target() {
   connections_.clear();
 }
 
-void Target::listen(const TcpEndpoint& endpoint) {
-  listener_ = listen_tcp(endpoint);
-  endpoint_ = local_endpoint(listener_.get());
-  reactor_.add(listener_.get(), EPOLLIN, *this);
+Endpoint Target::listen(const Endpoint& endpoint) {
+  listeners_.push_back(make_tcp_listener(*this, endpoint));
+  return listeners_.back()->endpoint();
 }
 
 void Target::shut_down() noexcept {
-  reactor_.cancel(accept_timer_);
-  if (listener_) reactor_.remove(listener_.get());
-  listener_.reset();
+  listeners_.clear();
   for (const auto& [id, connection] : connections_)
     connection->close("shutting down");
 }
 
-void Target::on_events(std::uint32_t) noexcept {
-  for (int accepted = 0; accepted < kAcceptsPerEvent; ++accepted) {
-    UniqueFd socket(::accept4(listener_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
-    if (socket) {
-      accept_one(std::move(socket));
-    } else if (errno == EMFILE || errno == ENFILE || errno == ENOMEM || errno == ENOBUFS) {
-      return pause_accepting();
-    } else if (errno != ECONNABORTED && errno != EINTR) {
-      return;
-    }
-  }
-}
-
-// Closes connections over the limit immediately. Leaving them in the backlog would make the card look hung.
-void Target::accept_one(UniqueFd socket) {
+// Refuses connections over the limit immediately. Leaving them in the backlog would make the card look hung.
+void Target::accept(const ConnectionFactory& create) noexcept {
   if (connections_.size() >= config_.max_connections) {
     ++counters_.refused;
     return;
   }
-  ++counters_.accepted;
-  set_card_socket_options(socket.get());
   try {
     const auto id = ++last_connection_;
-    connections_.emplace(id, std::make_unique<Connection>(*this, std::move(socket), id));
-  } catch (const std::exception& error) {  // out of memory or epoll watches
+    connections_.emplace(id, create(id));
+    ++counters_.accepted;
+  } catch (const std::exception& error) {  // out of memory, epoll watches or RDMA resources
     ++counters_.refused;
     log_event(Level::error, "connection_refused", {{"error", error.what()}});
   }
-}
-
-// Out of descriptors or memory: leave connections in the backlog and retry shortly.
-void Target::pause_accepting() {
-  reactor_.modify(listener_.get(), 0);
-  accept_timer_ = reactor_.call_after(kAcceptPause, [this] { reactor_.modify(listener_.get(), EPOLLIN); });
 }
 
 void Target::check_deadlines() {
@@ -148,13 +117,13 @@ void Target::connection_closed(Connection& connection, Controller* controller,
   controllers_.erase(controller->cntlid());
 }
 
-void Target::count_fatal_error(const Connection& connection, const nvme::FatalError& error) {
+void Target::count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info) {
   ++counters_.fatal_errors;
   // Rate limit: log only the 1st, 2nd, 4th, 8th, ... error.
   if (!std::has_single_bit(counters_.fatal_errors)) return;
   log_event(Level::warning, "connection_terminated",
-            {{"error", nvme::to_string(error.status)},
-             {"info", error.info},
+            {{"error", error},
+             {"info", info},
              {"cntlid", connection.controller() == nullptr ? 0U : connection.controller()->cntlid()},
              {"qid", connection.qid()},
              {"fatal_errors", counters_.fatal_errors}});

@@ -1,22 +1,23 @@
-// The NVMe-oF target: one subsystem with its listener, connections and controllers. Single-threaded.
+// The NVMe-oF target: one subsystem with its listeners, connections and controllers. Single-threaded.
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <nlohmann/json_fwd.hpp>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "base/reactor.hpp"
-#include "base/unique_fd.hpp"
-#include "nvme/pdu.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/store/async_store.hpp"
 #include "softcard/store/store.hpp"
 #include "softcard/target/config.hpp"
 #include "softcard/target/connection.hpp"
 #include "softcard/target/controller.hpp"
+#include "softcard/target/listener.hpp"
 #include "softcard/transport/address.hpp"
 #include "softcard/transport/transfers.hpp"
 
@@ -38,17 +39,19 @@ struct Counters {
   std::uint64_t faults{0};  // commands with an injected fault
 };
 
-class Target final : private FdHandler {
+class Target {
  public:
   Target(Reactor& reactor, const CardConfig& config, AsyncStore& access, FaultInjector& faults);
   ~Target();
   Target(const Target&) = delete;
   Target& operator=(const Target&) = delete;
 
-  // Port 0 selects a free port. Throws std::system_error.
-  void listen(const TcpEndpoint& endpoint);
-  [[nodiscard]] const TcpEndpoint& endpoint() const noexcept { return endpoint_; }
-  // Closes the listener and all connections.
+  // Adds a listener and returns its endpoint. Port 0 selects a free port. Throws std::runtime_error.
+  Endpoint listen(const Endpoint& endpoint);
+  // Adds the connection that `create` returns, unless the connection limit is reached or `create` throws.
+  using ConnectionFactory = std::function<std::unique_ptr<Connection>(std::uint64_t id)>;
+  void accept(const ConnectionFactory& create) noexcept;
+  // Closes all listeners and connections.
   void shut_down() noexcept;
 
   [[nodiscard]] Reactor& reactor() const noexcept { return reactor_; }
@@ -71,16 +74,13 @@ class Target final : private FdHandler {
   [[nodiscard]] Connection* find_connection(std::uint64_t id) const;
   // Called by Connection::close(). Closing an admin queue also destroys its controller and I/O queues.
   void connection_closed(Connection& connection, Controller* controller, std::string_view reason) noexcept;
-  void count_fatal_error(const Connection& connection, const nvme::FatalError& error);
+  void count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info = 0);
 
   [[nodiscard]] std::size_t connections() const noexcept { return connections_.size(); }
   [[nodiscard]] std::size_t controllers() const noexcept { return controllers_.size(); }
   [[nodiscard]] nlohmann::ordered_json stats() const;
 
  private:
-  void on_events(std::uint32_t events) noexcept override;
-  void accept_one(UniqueFd socket);
-  void pause_accepting();
   void check_deadlines();
 
   Reactor& reactor_;
@@ -91,14 +91,12 @@ class Target final : private FdHandler {
   Counters counters_;
   DeferredTask serve_budget_;
   ReceiveBudget budget_;
-  UniqueFd listener_;
-  TcpEndpoint endpoint_;
+  std::vector<std::unique_ptr<Listener>> listeners_;
   std::map<std::uint16_t, std::unique_ptr<Controller>> controllers_;
   std::map<std::uint64_t, std::unique_ptr<Connection>> connections_;
   std::uint64_t last_connection_{0};
   std::uint16_t last_cntlid_{0};
   TimerId deadline_timer_{0};
-  TimerId accept_timer_{0};
 };
 
 }  // namespace akv::softcard

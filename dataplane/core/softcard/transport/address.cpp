@@ -23,7 +23,7 @@ struct SocketAddress {
   [[nodiscard]] sockaddr* get() noexcept { return reinterpret_cast<sockaddr*>(&storage); }
 };
 
-bool fill_v4(SocketAddress& out, const TcpEndpoint& endpoint) {
+bool fill_v4(SocketAddress& out, const Endpoint& endpoint) {
   sockaddr_in v4{};
   v4.sin_family = AF_INET;
   v4.sin_port = htons(endpoint.port);
@@ -33,7 +33,7 @@ bool fill_v4(SocketAddress& out, const TcpEndpoint& endpoint) {
   return true;
 }
 
-bool fill_v6(SocketAddress& out, const TcpEndpoint& endpoint) {
+bool fill_v6(SocketAddress& out, const Endpoint& endpoint) {
   sockaddr_in6 v6{};
   v6.sin6_family = AF_INET6;
   v6.sin6_port = htons(endpoint.port);
@@ -43,7 +43,7 @@ bool fill_v6(SocketAddress& out, const TcpEndpoint& endpoint) {
   return true;
 }
 
-SocketAddress to_socket_address(const TcpEndpoint& endpoint) {
+SocketAddress to_socket_address(const Endpoint& endpoint) {
   SocketAddress out;
   if (!fill_v4(out, endpoint) && !fill_v6(out, endpoint)) {
     throw std::invalid_argument("'" + endpoint.address +
@@ -52,18 +52,18 @@ SocketAddress to_socket_address(const TcpEndpoint& endpoint) {
   return out;
 }
 
-[[noreturn]] void fail(const TcpEndpoint& endpoint, const char* what) {
+[[noreturn]] void fail(const Endpoint& endpoint, const char* what) {
   throw std::system_error(errno, std::generic_category(), std::string(what) + " " + endpoint.text());
 }
 
 }  // namespace
 
-std::string TcpEndpoint::text() const {
+std::string Endpoint::text() const {
   const bool v6 = address.find(':') != std::string::npos;
   return (v6 ? "[" + address + "]" : address) + ":" + std::to_string(port);
 }
 
-TcpEndpoint parse_endpoint(std::string_view text) {
+Endpoint parse_endpoint(std::string_view text) {
   const auto colon = text.rfind(':');
   const auto bad = [&](const std::string& reason) {
     return std::invalid_argument("'" + std::string(text) + "' " + reason +
@@ -79,16 +79,16 @@ TcpEndpoint parse_endpoint(std::string_view text) {
   const bool bracketed = host.size() >= 2 && host.front() == '[' && host.back() == ']';
   if (bracketed) host = host.substr(1, host.size() - 2);
   if (bracketed != (host.find(':') != std::string_view::npos)) throw bad("must use brackets for IPv6 only");
-  TcpEndpoint endpoint{.address = std::string(host), .port = port};
+  Endpoint endpoint{.address = std::string(host), .port = port};
   static_cast<void>(to_socket_address(endpoint));
   return endpoint;
 }
 
-bool is_loopback(const TcpEndpoint& endpoint) {
+bool is_loopback(const Endpoint& endpoint) {
   return endpoint.address.starts_with("127.") || endpoint.address == "::1";
 }
 
-UniqueFd listen_tcp(const TcpEndpoint& endpoint) {
+UniqueFd listen_tcp(const Endpoint& endpoint) {
   auto address = to_socket_address(endpoint);
   UniqueFd socket(::socket(address.storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
   if (!socket) fail(endpoint, "cannot create a socket for");
@@ -100,7 +100,7 @@ UniqueFd listen_tcp(const TcpEndpoint& endpoint) {
   return socket;
 }
 
-TcpEndpoint local_endpoint(int socket) {
+Endpoint local_endpoint(int socket) {
   SocketAddress address;
   address.size = sizeof address.storage;
   if (::getsockname(socket, address.get(), &address.size) != 0) {

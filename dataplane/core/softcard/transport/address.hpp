@@ -9,7 +9,7 @@
 
 namespace akv::softcard {
 
-struct TcpEndpoint {
+struct Endpoint {
   std::string address;  // IPv4 or IPv6 literal, without brackets
   std::uint16_t port{0};
 
@@ -17,12 +17,12 @@ struct TcpEndpoint {
 };
 
 // Parses "127.0.0.11:4420" or "[::1]:0". Throws std::invalid_argument on bad syntax or a host name.
-[[nodiscard]] TcpEndpoint parse_endpoint(std::string_view text);
-[[nodiscard]] bool is_loopback(const TcpEndpoint& endpoint);
+[[nodiscard]] Endpoint parse_endpoint(std::string_view text);
+[[nodiscard]] bool is_loopback(const Endpoint& endpoint);
 
 // Returns a non-blocking listening socket. Throws std::system_error.
-[[nodiscard]] UniqueFd listen_tcp(const TcpEndpoint& endpoint);
+[[nodiscard]] UniqueFd listen_tcp(const Endpoint& endpoint);
 // Returns the socket's bound address. Throws std::system_error.
-[[nodiscard]] TcpEndpoint local_endpoint(int socket);
+[[nodiscard]] Endpoint local_endpoint(int socket);
 
 }  // namespace akv::softcard

@@ -19,13 +19,6 @@ class TxQueue {
  public:
   enum class Result : std::uint8_t { done, blocked, failed };
 
-  // `owner` keeps `bytes` alive until sent. `memory` is the size of that allocation, if it is larger.
-  struct Payload {
-    std::shared_ptr<const std::byte[]> owner;
-    std::span<const std::byte> bytes;
-    std::size_t memory{0};
-  };
-
   template <nvme::WireStruct T>
   void push(const T& pdu, const nvme::Framing& framing, Payload payload);
   template <nvme::WireStruct T>

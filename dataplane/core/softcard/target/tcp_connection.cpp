@@ -1,0 +1,333 @@
+#include "softcard/target/tcp_connection.hpp"
+
+#include <sys/epoll.h>
+#include <sys/socket.h>
+
+#include <algorithm>
+#include <array>
+#include <cstring>
+#include <new>
+#include <utility>
+
+#include "nvme/identify.hpp"
+#include "softcard/target/commands.hpp"
+#include "softcard/target/target.hpp"
+
+namespace akv::softcard {
+namespace {
+
+constexpr int kReadsPerEvent = 8;
+constexpr auto kTerminationTimeout = std::chrono::seconds(1);
+
+// Field offsets for C2HTermReq.
+constexpr std::size_t kPfvOffset = 8;
+constexpr std::size_t kHpdaOffset = 10;
+constexpr std::size_t kDgstOffset = 11;
+constexpr std::size_t kCccidOffset = 8;
+constexpr std::size_t kTtagOffset = 10;
+constexpr std::size_t kDataoOffset = 12;
+constexpr std::size_t kDatalOffset = 16;
+
+}  // namespace
+
+TcpConnection::TcpConnection(Target& target, std::uint64_t id, UniqueFd socket)
+    : Connection(target, id),
+      socket_(std::move(socket)),
+      interest_(EPOLLIN),
+      rules_{.role = nvme::Role::controller,
+             .framing = {},
+             .max_capsule_data = kAdminInCapsuleBytes,
+             .max_data = kMaxH2cDataBytes} {
+  target.reactor().add(socket_.get(), interest_, *this);
+}
+
+TcpConnection::~TcpConnection() {
+  close("destroyed");
+}
+
+TransportLimits TcpConnection::limits() const noexcept {
+  return {.sgls = nvme::kSglsSupported | nvme::kSglsInCapsuleOffset | nvme::kSglsTransport,
+          .in_capsule_bytes = target().config().in_capsule_bytes,
+          .mdts = target().mdts()};
+}
+
+void TcpConnection::on_events(std::uint32_t events) noexcept {
+  try {
+    handle_events(events);
+  } catch (const std::bad_alloc&) {
+    close("out of memory");
+  }
+}
+
+void TcpConnection::handle_events(std::uint32_t events) {
+  if ((events & EPOLLERR) != 0) return close("connection reset");
+  if ((events & (EPOLLIN | EPOLLHUP)) != 0) {
+    if (phase() == Phase::terminating) {
+      drain();
+    } else {
+      receive();
+    }
+  }
+  flush();
+}
+
+void TcpConnection::receive() {
+  for (int reads = 0; reads < kReadsPerEvent && is_open() && !paused_; ++reads) {
+    const auto result = rx_.read(socket_.get());
+    if (result == Receiver::Read::would_block) break;
+    if (result == Receiver::Read::end) return close("closed by the host");
+    if (result == Receiver::Read::failed) return close("connection reset");
+    process();
+    if (result == Receiver::Read::drained) break;
+  }
+  if (is_open()) update_pdu_deadline(target().reactor().now());
+}
+
+void TcpConnection::flush() {
+  if (phase() == Phase::terminating) paused_ = false;  // input must be drained
+  while (phase() != Phase::closed) {
+    if (tx_.flush(socket_.get()) == TxQueue::Result::failed) return close("connection reset");
+    if (!paused_ || held_bytes() > kMaxBufferedBytes / 2) break;
+    paused_ = false;
+    process();  // already buffered commands will not trigger EPOLLIN
+  }
+  if (phase() == Phase::terminating && tx_.empty()) ::shutdown(socket_.get(), SHUT_WR);
+  if (phase() != Phase::closed) update_interest();
+}
+
+void TcpConnection::update_interest() {
+  const std::uint32_t wanted = (paused_ ? 0U : EPOLLIN) | (tx_.empty() ? 0U : EPOLLOUT);
+  if (wanted != interest_) target().reactor().modify(socket_.get(), wanted);
+  interest_ = wanted;
+}
+
+// Handles a fatal transport error: sends C2HTermReq with the offending header (TCP 1.0, 3.6.2.5), then shuts
+// down.
+void TcpConnection::terminate(const nvme::FatalError& error, std::span<const std::byte> header) {
+  target().count_fatal_error(*this, nvme::to_string(error.status), error.info);
+  nvme::TermReq pdu;
+  pdu.fes = static_cast<std::uint16_t>(error.status);
+  pdu.fei_low = static_cast<std::uint16_t>(error.info);
+  pdu.fei_high = static_cast<std::uint16_t>(error.info >> 16U);
+  Payload payload;
+  const auto bytes = std::min(header.size(), nvme::kTermDataMax);
+  if (bytes > 0) {
+    auto copy = allocate_bytes(bytes);
+    std::memcpy(copy.get(), header.data(), bytes);
+    payload.bytes = {copy.get(), bytes};
+    payload.owner = std::move(copy);
+  }
+  tx_.push(pdu, {}, std::move(payload));
+  begin_termination(kTerminationTimeout);
+}
+
+// Discards input. Closing with unread data would send a reset, and the host could lose the C2HTermReq.
+void TcpConnection::drain() {
+  std::array<std::byte, 16384> ignored;
+  for (int reads = 0; reads < kReadsPerEvent; ++reads) {
+    const auto bytes_read = ::recv(socket_.get(), ignored.data(), ignored.size(), MSG_DONTWAIT);
+    if (bytes_read == 0) return close("terminated");
+    if (bytes_read < 0) return;
+  }
+}
+
+void TcpConnection::update_pdu_deadline(TimePoint now) {
+  if (!rx_.partial() || paused_) {
+    pdu_deadline_.reset();
+  } else if (!pdu_deadline_) {
+    pdu_deadline_ = now + target().config().stall_timeout;
+  }
+}
+
+void TcpConnection::check_transport_deadlines(TimePoint now) {
+  if (pdu_deadline_ && now > *pdu_deadline_) return close("timed out receiving a PDU");
+  if (tx_.empty()) {
+    tx_deadline_.reset();
+  } else if (!tx_deadline_ || tx_.sent() != tx_sent_) {
+    tx_sent_ = tx_.sent();
+    tx_deadline_ = now + transfer_timeout(tx_.head_bytes());
+  } else if (now > *tx_deadline_) {
+    close("timed out sending: the host is not reading");
+  }
+}
+
+void TcpConnection::process() {
+  while (is_open() && !paused_ && process_one()) {
+    pdu_deadline_.reset();
+    paused_ = held_bytes() > kMaxBufferedBytes;
+  }
+}
+
+// Processes one PDU header or payload. Returns true if it made progress.
+bool TcpConnection::process_one() {
+  if (rx_.expecting_data()) {
+    if (!rx_.advance_data()) return false;
+    end_data();
+    return true;
+  }
+  if (qid() != 0) rules_.max_capsule_data = target().config().in_capsule_bytes;
+  const auto bytes = rx_.buffered();
+  const auto result = nvme::parse_pdu(bytes, rules_);
+  switch (result.kind) {
+    case nvme::ParseResult::Kind::need_more:
+      return false;
+    case nvme::ParseResult::Kind::error:
+      terminate(result.error, bytes);
+      return false;
+    case nvme::ParseResult::Kind::header:
+      handle_pdu(result.header);
+      return true;
+  }
+  return false;
+}
+
+void TcpConnection::handle_pdu(const nvme::PduHeader& header) {
+  const bool first = !initialized_;
+  if (first != (header.type == nvme::PduType::ic_req) && header.type != nvme::PduType::h2c_term_req) {
+    return terminate({nvme::FatalStatus::sequence_error, 0}, rx_.buffered());
+  }
+  switch (header.type) {
+    case nvme::PduType::ic_req:
+      return initialize(header);
+    case nvme::PduType::capsule_cmd:
+      return begin_capsule(header);
+    case nvme::PduType::h2c_data:
+      return begin_h2c_data(header);
+    default:  // h2c_term_req; parse_pdu() rejects all other types
+      return close("terminated by the host");
+  }
+}
+
+// Validates ICReq and sends ICResp (TCP 1.0, 3.6.2.2 and 3.6.2.3).
+void TcpConnection::initialize(const nvme::PduHeader& header) {
+  const auto request = nvme::read_wire<nvme::IcReq>(rx_.buffered());
+  const auto unsupported = [this](std::size_t offset) {
+    terminate({nvme::FatalStatus::unsupported_parameter, static_cast<std::uint32_t>(offset)}, rx_.buffered());
+  };
+  if (request.pfv != 0) return unsupported(kPfvOffset);
+  if (request.hpda > nvme::kPdaMax) {
+    return terminate({nvme::FatalStatus::invalid_header_field, kHpdaOffset}, rx_.buffered());
+  }
+  constexpr unsigned both = nvme::kDigestHeader | nvme::kDigestData;
+  const auto digests = static_cast<std::uint8_t>(request.dgst & both);
+  if (target().config().require_digests && digests != both) return unsupported(kDgstOffset);
+  rx_.consume(header.plen);
+
+  nvme::IcResp response;
+  response.dgst = digests;
+  response.maxh2cdata = kMaxH2cDataBytes;
+  tx_.push(response, {});
+  rules_.framing = {.hdgst = (digests & nvme::kDigestHeader) != 0,
+                    .ddgst = (digests & nvme::kDigestData) != 0};
+  send_framing_ = rules_.framing;
+  send_framing_.pda = request.hpda;
+  initialized_ = true;
+}
+
+void TcpConnection::begin_capsule(const nvme::PduHeader& header) {
+  request_ = {
+      .sqe = nvme::read_wire<nvme::CapsuleCmd>(rx_.buffered()).sqe, .data = {}, .data_bytes = header.data};
+  rx_.consume(header.prefix);
+  advance_sq_head();
+  if (header.data == 0) return execute(std::exchange(request_, {}));
+  if (!needs_capsule_data(header.data)) return rx_.skip_data(header.data, header.has_ddgst);
+  request_.data = allocate_bytes(header.data);
+  capsule_bytes_ = header.data;
+  target().budget().charge(capsule_bytes_);
+  rx_.expect_data({request_.data.get(), header.data}, header.has_ddgst);
+}
+
+// Only Store and Fabrics commands use in-capsule data. Anything else is discarded without allocating memory.
+bool TcpConnection::needs_capsule_data(std::uint32_t capsule_data) const {
+  if (request_.sqe.opcode == nvme::kFabricsOpcode) return capsule_data <= kAdminInCapsuleBytes;
+  return qid() != 0 && is_valid_in_capsule_store(target(), request_.sqe, capsule_data);
+}
+
+// Releases the budget charged for in-capsule data.
+void TcpConnection::end_capsule() noexcept {
+  if (const auto bytes = std::exchange(capsule_bytes_, 0); bytes > 0) target().budget().release(bytes);
+}
+
+void TcpConnection::begin_h2c_data(const nvme::PduHeader& header) {
+  const auto pdu = nvme::read_wire<nvme::DataPdu>(rx_.buffered());
+  const auto reject = [this](nvme::FatalStatus status, std::size_t offset) {
+    terminate({status, static_cast<std::uint32_t>(offset)}, rx_.buffered());
+  };
+  auto* const transfer = find_transfer(pdu.ttag);
+  if (transfer == nullptr) return reject(nvme::FatalStatus::invalid_header_field, kTtagOffset);
+  if (transfer->cid != pdu.cccid) return reject(nvme::FatalStatus::invalid_header_field, kCccidOffset);
+  if (pdu.datal != header.data) return reject(nvme::FatalStatus::invalid_header_field, kDatalOffset);
+  const auto remaining = transfer->command.size - transfer->received;
+  if (pdu.datao != transfer->received || pdu.datal > remaining) {
+    return reject(nvme::FatalStatus::data_out_of_range, kDataoOffset);
+  }
+  if (header.flag(nvme::kPduLast) != (pdu.datal == remaining))
+    return reject(nvme::FatalStatus::invalid_header_field, 1);
+  rx_.consume(header.prefix);
+  h2c_tag_ = pdu.ttag;
+  h2c_bytes_ = pdu.datal;
+  rx_.expect_data({transfer->bytes.get() + transfer->received, pdu.datal}, header.has_ddgst);
+}
+
+void TcpConnection::end_data() {
+  if (h2c_tag_) return end_h2c_data(*std::exchange(h2c_tag_, std::nullopt));
+  end_capsule();
+  const auto request = std::exchange(request_, {});
+  // A data digest error is non-fatal and fails only its command.
+  if (!check_data_digest()) return respond(request.sqe.cid, nvme::kTransientTransportError);
+  execute(request);
+}
+
+// A host that pads data for its digests (SPDK) expects padded digests in return.
+bool TcpConnection::check_data_digest() {
+  if (rx_.digest() == nvme::DataDigest::padded) tx_.pad_digests();
+  return rx_.digest() != nvme::DataDigest::wrong;
+}
+
+void TcpConnection::end_h2c_data(std::uint16_t tag) {
+  auto* const transfer = find_transfer(tag);
+  transfer->received += h2c_bytes_;
+  transfer->digest_failed |= !check_data_digest();
+  if (transfer->received < transfer->command.size) return;
+  finish_transfer(tag);
+}
+
+// The C2HData SUCCESS flag is not used, because Retrieve returns the value size in DW0.
+void TcpConnection::send(Response response) {
+  if (!response.data.bytes.empty()) {
+    nvme::DataPdu pdu;
+    pdu.common.type = static_cast<std::uint8_t>(nvme::PduType::c2h_data);
+    pdu.common.flags = nvme::kPduLast;
+    pdu.cccid = response.cqe.cid;
+    pdu.datal = static_cast<std::uint32_t>(response.data.bytes.size());
+    tx_.push(pdu, send_framing_, std::move(response.data));
+    if (response.bad_digest) tx_.corrupt_last_digest();
+  }
+  tx_.push(nvme::CapsuleResp{.cqe = response.cqe}, send_framing_);
+}
+
+void TcpConnection::fetch_value(std::uint16_t tag, const Transfer& transfer) {
+  nvme::R2t pdu;
+  pdu.cccid = transfer.cid;
+  pdu.ttag = tag;
+  pdu.r2tl = transfer.command.size;
+  tx_.push(pdu, send_framing_);
+}
+
+void TcpConnection::on_queue_overrun() {
+  terminate({nvme::FatalStatus::sequence_error, 0}, {});
+}
+
+void TcpConnection::drop() {
+  const linger no_linger{.l_onoff = 1, .l_linger = 0};  // makes close() send RST
+  ::setsockopt(socket_.get(), SOL_SOCKET, SO_LINGER, &no_linger, sizeof no_linger);
+  Connection::drop();
+}
+
+void TcpConnection::close_transport() noexcept {
+  target().reactor().remove(socket_.get());
+  socket_.reset();
+  end_capsule();
+}
+
+}  // namespace akv::softcard

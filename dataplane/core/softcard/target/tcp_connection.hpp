@@ -1,0 +1,71 @@
+// NVMe/TCP (NVMe TCP Transport 1.0) on the target: one TCP connection is one queue pair.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+
+#include "base/unique_fd.hpp"
+#include "nvme/pdu.hpp"
+#include "softcard/target/connection.hpp"
+#include "softcard/transport/receiver.hpp"
+#include "softcard/transport/tx_queue.hpp"
+
+namespace akv::softcard {
+
+class TcpConnection final : public Connection, private FdHandler {
+ public:
+  TcpConnection(Target& target, std::uint64_t id, UniqueFd socket);
+  ~TcpConnection() override;
+
+  [[nodiscard]] TransportLimits limits() const noexcept override;
+  void flush() override;
+
+ private:
+  void on_events(std::uint32_t events) noexcept override;
+  void send(Response response) override;
+  void fetch_value(std::uint16_t tag, const Transfer& transfer) override;
+  void on_queue_overrun() override;
+  void check_transport_deadlines(TimePoint now) override;
+  void drop() override;
+  void close_transport() noexcept override;
+
+  void handle_events(std::uint32_t events);
+  void receive();
+  void process();
+  [[nodiscard]] bool process_one();
+  void handle_pdu(const nvme::PduHeader& header);
+  void initialize(const nvme::PduHeader& header);
+  void begin_capsule(const nvme::PduHeader& header);
+  [[nodiscard]] bool needs_capsule_data(std::uint32_t capsule_data) const;
+  void end_capsule() noexcept;
+  void begin_h2c_data(const nvme::PduHeader& header);
+  void end_data();
+  void end_h2c_data(std::uint16_t tag);
+  [[nodiscard]] bool check_data_digest();
+  void update_interest();
+  void terminate(const nvme::FatalError& error, std::span<const std::byte> header);
+  void drain();
+  void update_pdu_deadline(TimePoint now);
+  [[nodiscard]] std::uint64_t held_bytes() const noexcept { return tx_.held() + command_bytes(); }
+
+  UniqueFd socket_;
+  std::uint32_t interest_{0};
+  bool initialized_{false};  // ICReq has been received
+  bool paused_{false};       // see kMaxBufferedBytes
+
+  nvme::ReceiveRules rules_;
+  nvme::Framing send_framing_{};
+  Receiver rx_;
+  TxQueue tx_;
+  Request request_{};                     // capsule being received
+  std::uint32_t capsule_bytes_{0};        // budget charged for request_
+  std::optional<std::uint16_t> h2c_tag_;  // TTAG of the H2CData being received
+  std::uint32_t h2c_bytes_{0};
+
+  std::optional<TimePoint> pdu_deadline_;
+  std::optional<TimePoint> tx_deadline_;
+  std::uint64_t tx_sent_{0};
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,66 @@
+#include <sys/epoll.h>
+#include <sys/socket.h>
+
+#include <cerrno>
+#include <utility>
+
+#include "base/socket_options.hpp"
+#include "softcard/target/listener.hpp"
+#include "softcard/target/target.hpp"
+#include "softcard/target/tcp_connection.hpp"
+
+namespace akv::softcard {
+namespace {
+
+constexpr auto kAcceptPause = std::chrono::milliseconds(100);
+constexpr int kAcceptsPerEvent = 32;
+
+class TcpListener final : public Listener, private FdHandler {
+ public:
+  TcpListener(Target& target, const Endpoint& endpoint)
+      : target_(target), reactor_(target.reactor()), socket_(listen_tcp(endpoint)) {
+    reactor_.add(socket_.get(), EPOLLIN, *this);
+  }
+  ~TcpListener() override {
+    reactor_.cancel(pause_timer_);
+    reactor_.remove(socket_.get());
+  }
+
+  [[nodiscard]] Endpoint endpoint() const override { return local_endpoint(socket_.get()); }
+
+ private:
+  void on_events(std::uint32_t) noexcept override {
+    for (int accepted = 0; accepted < kAcceptsPerEvent; ++accepted) {
+      UniqueFd socket(::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
+      if (socket) {
+        set_card_socket_options(socket.get());
+        target_.accept([&](std::uint64_t id) {
+          return std::make_unique<TcpConnection>(target_, id, std::move(socket));
+        });
+      } else if (errno == EMFILE || errno == ENFILE || errno == ENOMEM || errno == ENOBUFS) {
+        return pause();
+      } else if (errno != ECONNABORTED && errno != EINTR) {
+        return;
+      }
+    }
+  }
+
+  // Out of descriptors or memory: leave connections in the backlog and retry shortly.
+  void pause() {
+    reactor_.modify(socket_.get(), 0);
+    pause_timer_ = reactor_.call_after(kAcceptPause, [this] { reactor_.modify(socket_.get(), EPOLLIN); });
+  }
+
+  Target& target_;
+  Reactor& reactor_;
+  UniqueFd socket_;
+  TimerId pause_timer_{0};
+};
+
+}  // namespace
+
+std::unique_ptr<Listener> make_tcp_listener(Target& target, const Endpoint& endpoint) {
+  return std::make_unique<TcpListener>(target, endpoint);
+}
+
+}  // namespace akv::softcard
