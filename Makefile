@@ -91,7 +91,7 @@ performance: ## Write tables and plots of docs/performance.md from the results i
 	@tools/setup plots
 	@$(BIN)/python -m bench.publish
 
-lab: ## A real engine under the agent; the initiator against Linux nvmet in a virtual machine
+lab: ## A real engine under the agent; Linux nvmet and soft RoCE in virtual machines
 	@tools/setup lab
 	@tools/lab
 

@@ -31,6 +31,19 @@ class GuestImage:
     kernel: Path
     initrd: Path
 
+    def qemu_command(self, megabytes: int, console: Path, kernel_options: str = "") -> list[str]:
+        """Return the command that boots this image, with the kernel's console written to `console`."""
+        if shutil.which("qemu-system-x86_64") is None:
+            raise LabError("there is no qemu-system-x86_64: install the Debian package qemu-system-x86")
+        options = f"console=ttyS0 quiet panic=-1 mitigations=off random.trust_cpu=on nokaslr {kernel_options}"
+        # Disable ERMS and FSRM, because QEMU emulates "rep movsb" one byte at a time.
+        return [
+            "qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", "max,-erms,-fsrm",
+            "-m", str(megabytes), "-smp", "1", "-nodefaults", "-display", "none", "-no-reboot",
+            "-kernel", str(self.kernel), "-initrd", str(self.initrd), "-append", options,
+            "-serial", f"file:{console}",
+        ]  # fmt: skip
+
 
 def make_image(cache: Path, modules: Iterable[str], init: str) -> GuestImage:
     """Build an image with `modules`, their dependencies and the BusyBox script `init`."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -36,8 +35,6 @@ class NvmetGuest:
     """Context manager that boots the guest, waits for nvmet and kills QEMU on exit."""
 
     def __init__(self, cache: Path, run_dir: Path) -> None:
-        if shutil.which("qemu-system-x86_64") is None:
-            raise LabError("there is no qemu-system-x86_64: install the Debian package qemu-system-x86")
         init = Path(__file__).with_name("nvmet_init.sh").read_text()
         self.image = make_image(cache, MODULES, init)
         self.port = _free_port()
@@ -83,13 +80,8 @@ class NvmetGuest:
 
     def _command(self) -> list[str]:
         settings = f"lab.nqn={NQN} lab.serial={SERIAL} lab.megabytes={DISK_MEGABYTES}"
-        # Disable ERMS and FSRM, because QEMU emulates "rep movsb" one byte at a time.
         return [
-            "qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", "max,-erms,-fsrm",
-            "-m", str(MEMORY_MEGABYTES), "-smp", "1", "-nodefaults", "-display", "none", "-no-reboot",
-            "-kernel", str(self.image.kernel), "-initrd", str(self.image.initrd),
-            "-append", f"console=ttyS0 quiet panic=-1 mitigations=off random.trust_cpu=on nokaslr {settings}",
-            "-serial", f"file:{self._console}",
+            *self.image.qemu_command(MEMORY_MEGABYTES, self._console, settings),
             "-serial", f"unix:{self.control},server=on,wait=off",
             "-netdev", f"user,id=lab,restrict=on,hostfwd=tcp:127.0.0.1:{self.port}-:4420",
             "-device", "virtio-net-pci,netdev=lab,romfile=",
