@@ -37,6 +37,7 @@ nav:
   - Deploy:
       - deploy/install.md
       - deploy/security.md
+      - deploy/card-authentication.md
       - design/hardware-status.md
   - Operate:
       - operate/operations.md

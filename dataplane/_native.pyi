@@ -112,6 +112,8 @@ class Engine:
         io_timeout_ms: int,
         io_timeout_strikes: int,
         digests: Literal["none", "prefer", "require"],
+        dhchap_secret: str | None,
+        dhchap_ctrl_secret: str | None,
         secrets: dict[str, bytes],
         host_nqn: str,
         host_uuid: str,
@@ -161,6 +163,9 @@ class Engine:
 
     def stop(self, timeout_ms: int) -> bool:
         """Drain outstanding requests and stop. Returns False if cards still held buffers."""
+
+def read_dhchap_secret(path: str) -> str:
+    """Return a file's DHHC-1 secret. Raises ValueError if it is malformed or open to other users."""
 
 def capture_events() -> int:
     """Queue native log events for `take_events`. Returns a descriptor that is readable while any wait."""

@@ -20,7 +20,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import run_until
-from dataplane._native import Engine, NamespacePolicy, capture_events, take_events
+from dataplane._native import Engine, NamespacePolicy, capture_events, read_dhchap_secret, take_events
 from dataplane.host import (
     REQUIRED_DESCRIPTORS,
     HostSetupError,
@@ -72,6 +72,8 @@ def make_engine(config: GatewayConfig) -> Engine:
         io_timeout_ms=config.io_timeout_ms,
         io_timeout_strikes=config.io_timeout_strikes,
         digests=config.nvme_tcp_digests,
+        dhchap_secret=_dhchap_secret(config, "dhchap_secret_file"),
+        dhchap_ctrl_secret=_dhchap_secret(config, "dhchap_ctrl_secret_file"),
         secrets=secrets,
         host_nqn=_HOST_NQN + host,
         host_uuid=host,
@@ -86,6 +88,14 @@ def make_engine(config: GatewayConfig) -> Engine:
     except ValueError as error:
         raise HostSetupError(str(error)) from error
     return engine
+
+
+def _dhchap_secret(config: GatewayConfig, key: str) -> str | None:
+    path = getattr(config, key)
+    try:
+        return None if path is None else read_dhchap_secret(path)
+    except ValueError as error:
+        raise HostSetupError(f"{key}: {error}") from error
 
 
 async def serve(source: ConfigSource, engine: Engine) -> None:

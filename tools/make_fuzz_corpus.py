@@ -134,6 +134,13 @@ def softcard() -> Iterator[bytes]:
         yield bytes([options]) + b"\0" + _u16(128) + rng.randbytes(128)
 
 
+def dhchap() -> Iterator[bytes]:
+    """Unmodified handshakes in which each side does or does not have the secret, and an all-zero secret."""
+    for knowledge in range(4):
+        yield bytes([knowledge]) + bytes(32)
+    yield b"DHHC-1:00:" + b"A" * 42 + b"CtVQoZ:"
+
+
 def card_file() -> Iterator[bytes]:
     """Stores, overwrites and deletes across restarts, with and without file corruption."""
     rng = random.Random(20260717)
@@ -157,7 +164,7 @@ def card_file() -> Iterator[bytes]:
         yield bytes([4 | 1]) + (b"\x3c" + steps + b"\1" + patch + b"\0") * 2
 
 
-TARGETS = (envelope, gateway, nvme, bring_up, initiator, softcard, card_file)
+TARGETS = (envelope, gateway, nvme, dhchap, bring_up, initiator, softcard, card_file)
 
 
 def main() -> None:

@@ -38,6 +38,7 @@ class CardIdentifier:
 
     command: Sequence[str] = ("akv-nvme",)
     timeout: float = 3.0
+    dhchap_secret_file: Path | None = None
 
     async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         """Identify the subsystem `nqn` at one address.
@@ -49,6 +50,8 @@ class CardIdentifier:
             raise IdentifyError(f"identify is not supported over {path.transport}")
         arguments = ["identify", "--json", "--traddr", path.traddr, "--trsvcid", path.trsvcid]
         arguments += ["--nqn", nqn, "--timeout-ms", str(round(self.timeout * 1000))]
+        if self.dhchap_secret_file is not None:
+            arguments += ["--dhchap-secret-file", str(self.dhchap_secret_file)]
         try:
             command = [find_program(self.command[0]), *self.command[1:], *arguments]
             result = await run_bounded(command, self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)

@@ -158,7 +158,9 @@ class ClusterService:
         )
         self._monitoring = ScrapeConfigWriter(settings, self._supervisor, self._connection)
         cli = CardCli(settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)))
-        self._checker = SerialChecker(CardIdentifier(settings.card_check))
+        self._checker = SerialChecker(
+            CardIdentifier(settings.card_check, dhchap_secret_file=settings.dhchap_secret_file)
+        )
         self._discovery = CardDiscovery(
             settings, self._supervisor, self._connection, cli, self._checker, self._events
         )

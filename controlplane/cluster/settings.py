@@ -255,6 +255,9 @@ class ClusterSettings(BaseModel):
     # Cards
     card_cli: _Command = _setting("akv-softcard list --json", "Command that lists this host's cards as JSON.")
     card_check: _Command = _setting("akv-nvme", "Program that reads a card's serial with NVMe Identify.")
+    dhchap_secret_file: _AbsolutePath | None = _setting(
+        None, "File with the DH-HMAC-CHAP secret for cards that require authentication."
+    )
     card_check_seconds: float = _setting(
         60,
         "Register a new, running card unverified if it has not responded to Identify within this time.",

@@ -274,6 +274,13 @@ class GatewayConfig(_Strict):
         description="NVMe/TCP header and data digests (CRC-32C). `prefer` uses them if the card agrees. "
         "Stored values are checksummed regardless.",
     )
+    dhchap_secret_file: _Path | None = Field(
+        default=None,
+        description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) that authenticates this gateway.",
+    )
+    dhchap_ctrl_secret_file: _Path | None = Field(
+        default=None, description="File with a second secret that every card must prove it has."
+    )
     port: int = Field(default=5557, ge=1, le=65535, description="TCP port for clients.")
     bind_address: _Address = Field(
         default="127.0.0.1",
@@ -480,6 +487,8 @@ def _path_problems(config: GatewayConfig) -> list[str]:
                 f"{key}: {getattr(config, key)!r} is also used as {seen[path]}; choose another path"
             )
         seen[path] = key
+    if config.dhchap_ctrl_secret_file and not config.dhchap_secret_file:
+        problems.append("dhchap_ctrl_secret_file: needs a host secret too; set dhchap_secret_file")
     if not config.namespace_secrets:
         problems += [
             f"namespaces: {name!r} has encrypt: true, which needs a secret; set namespace_secrets"

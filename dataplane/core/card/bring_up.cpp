@@ -80,7 +80,8 @@ NextStep ControllerEnabler::on_error_status(nvme::Status status) {
 NextStep ControllerEnabler::on_connect(const nvme::Cqe& cqe) {
   const auto result = nvme::parse_connect_result(cqe.dw0);
   if (result.authentication) {
-    return fail(CardFault::refused, "the subsystem requires authentication, which is not supported");
+    return fail(CardFault::auth_failed,
+                "the subsystem requires authentication; configure its DH-HMAC-CHAP secret file");
   }
   cntlid_ = result.cntlid;
   return advance_to(Step::capabilities);

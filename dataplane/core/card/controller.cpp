@@ -104,7 +104,9 @@ void Controller::connect() {
                                       .connect_timeout = config_.connect_timeout,
                                       .depth = kAdminDepth,
                                       .header_digest = config_.header_digest,
-                                      .data_digest = config_.data_digest},
+                                      .data_digest = config_.data_digest,
+                                      .dhchap_secret = config_.dhchap_secret,
+                                      .dhchap_ctrl_secret = config_.dhchap_ctrl_secret},
                                      *this);
   } catch (const std::invalid_argument& error) {
     return fail(CardFault::no_path, error.what());

@@ -129,8 +129,12 @@ class IdentifySession final : private fabric::QueuePairListener {
  public:
   IdentifySession(const IdentifyTarget& target, std::chrono::milliseconds deadline)
       : sequence_(target), deadline_(deadline), address_(target.address.text()) {
-    queue_ = fabric::make_queue_pair(
-        reactor_, {.address = target.address, .connect_timeout = deadline, .depth = kAdminDepth}, *this);
+    queue_ = fabric::make_queue_pair(reactor_,
+                                     {.address = target.address,
+                                      .connect_timeout = deadline,
+                                      .depth = kAdminDepth,
+                                      .dhchap_secret = target.dhchap_secret},
+                                     *this);
   }
 
   SubsystemInfo run() {
@@ -140,7 +144,7 @@ class IdentifySession final : private fabric::QueuePairListener {
     reactor_.defer([this] { queue_->start(); });
     reactor_.run();
     if (outcome_ == Outcome::done) return sequence_.info();
-    if (outcome_ == Outcome::refused) throw Refused(address_ + ": " + sequence_.reason());
+    if (outcome_ == Outcome::refused) throw Refused(address_ + ": " + reason_);
     throw Unreachable(address_ + ": " + reason_);
   }
 
@@ -162,11 +166,13 @@ class IdentifySession final : private fabric::QueuePairListener {
         return finish("done");
       case Next::failed:
         outcome_ = Outcome::refused;
-        return finish(sequence_.reason());
+        reason_ = sequence_.reason();
+        return finish(reason_);
     }
   }
-  void on_closed(fabric::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
-    reason_ = reason;
+  void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override {
+    if (cause == fabric::DisconnectReason::auth_failed) outcome_ = Outcome::refused;
+    if (reason_.empty()) reason_ = reason;
     reactor_.stop();
   }
 

@@ -36,6 +36,7 @@ struct IdentifyTarget {
   std::string subsystem_nqn;
   std::string host_nqn;
   nvme::Uuid host_id{};
+  std::string dhchap_secret{};  // DHHC-1 format; empty for none
 };
 
 // The connection failed, timed out or was lost.

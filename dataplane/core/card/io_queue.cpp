@@ -60,7 +60,9 @@ fabric::QueuePairConfig transport_config(const NvmeCardConfig& config, const Que
           .max_sgl_descriptors = params.info.max_sgl_descriptors,
           .sgl_support = params.info.sgl_support,
           .header_digest = config.header_digest,
-          .data_digest = config.data_digest};
+          .data_digest = config.data_digest,
+          .dhchap_secret = config.dhchap_secret,
+          .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// akv-nvme: prints the Identify data of an NVMe-oF subsystem.
+// akv-nvme: prints the Identify data of an NVMe-oF subsystem, and creates authentication secrets.
 #include <CLI/CLI.hpp>
 #include <cstdio>
 #include <exception>
@@ -9,10 +9,12 @@
 
 #include "card/identify.hpp"
 #include "nvme/connect.hpp"
+#include "nvme/dhchap_crypto.hpp"
 #include "nvme/uuid.hpp"
 
 namespace {
 
+namespace dhchap = akv::nvme::dhchap;
 using Json = nlohmann::ordered_json;
 
 constexpr int kRefused = 1;
@@ -25,6 +27,7 @@ struct Arguments {
   std::string trsvcid{"4420"};
   std::string nqn;
   std::string host_nqn;
+  std::string dhchap_secret_file;
   std::uint32_t timeout_ms{3000};
   bool json{false};
 };
@@ -41,7 +44,7 @@ akv::nvme::Uuid host_id() {
   return akv::nvme::parse_uuid(id).value_or(akv::nvme::Uuid{0x61, 0x6B, 0x76});
 }
 
-akv::card::IdentifyTarget host_to_controller(const Arguments& arguments) {
+akv::card::IdentifyTarget to_target(const Arguments& arguments) {
   if (arguments.nqn.empty() || arguments.nqn.size() > akv::nvme::kNqnMaxBytes) {
     throw std::invalid_argument("nqn must have 1 to 223 bytes");
   }
@@ -54,7 +57,24 @@ akv::card::IdentifyTarget host_to_controller(const Arguments& arguments) {
   return {.address = akv::fabric::Address(arguments.traddr, arguments.trsvcid),
           .subsystem_nqn = arguments.nqn,
           .host_nqn = host,
-          .host_id = id};
+          .host_id = id,
+          .dhchap_secret = arguments.dhchap_secret_file.empty()
+                               ? ""
+                               : dhchap::Secret::load(arguments.dhchap_secret_file).text()};
+}
+
+// Makes a secret from the hexadecimal key in `path`, or from random bytes if `path` is empty.
+dhchap::Secret generate_secret(const std::string& path) {
+  if (path.empty()) return dhchap::Secret(dhchap::random_bytes(32));
+  std::string digits;
+  std::ifstream(path) >> digits;
+  if (digits.empty() || digits.size() % 2 != 0 ||
+      digits.find_first_not_of("0123456789abcdefABCDEF") != std::string::npos)
+    throw std::invalid_argument(path + " must be a readable file with 64, 96 or 128 hexadecimal digits");
+  dhchap::Bytes key;
+  for (std::size_t i = 0; i < digits.size(); i += 2)
+    key.push_back(static_cast<std::byte>(std::stoi(digits.substr(i, 2), nullptr, 16)));
+  return dhchap::Secret(std::move(key));
 }
 
 std::string hex(const std::array<std::uint8_t, 16>& bytes) {
@@ -120,14 +140,23 @@ int main(int argc, char** argv) {
       ->check(CLI::Range(10, 60000))
       ->capture_default_str();
   identify.add_flag("--json", arguments.json, "Print JSON");
+  identify.add_option("--dhchap-secret-file", arguments.dhchap_secret_file,
+                      "File with the host's DH-HMAC-CHAP secret");
+  std::string key_file;
+  auto& generate = *app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
+  generate.add_option("--secret-file", key_file, "File with the key in hexadecimal (default: a random key)");
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
     return app.exit(error) == 0 ? 0 : kUsageError;
   }
   try {
-    const auto info = akv::card::identify_subsystem(host_to_controller(arguments),
-                                                    std::chrono::milliseconds(arguments.timeout_ms));
+    if (generate.parsed()) {
+      std::cout << generate_secret(key_file).text() << "\n";
+      return 0;
+    }
+    const auto info =
+        akv::card::identify_subsystem(to_target(arguments), std::chrono::milliseconds(arguments.timeout_ms));
     print(info, arguments.json);
     return 0;
   } catch (const std::invalid_argument& error) {

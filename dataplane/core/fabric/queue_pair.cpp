@@ -2,12 +2,14 @@
 
 #include <stdexcept>
 
+#include "fabric/authenticating_queue_pair.hpp"
 #include "fabric/tcp_queue_pair.hpp"
 
 namespace akv::fabric {
+namespace {
 
-std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
-                                           QueuePairListener& listener) {
+std::shared_ptr<QueuePair> make_transport(Reactor& reactor, const QueuePairConfig& config,
+                                          QueuePairListener& listener) {
   if (config.address.transport() == Transport::rdma)
     throw std::invalid_argument("transport \"rdma\" is not supported; use tcp");
   return make_tcp_queue_pair(reactor,
@@ -18,6 +20,15 @@ std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConf
                               .header_digest = config.header_digest,
                               .data_digest = config.data_digest},
                              listener);
+}
+
+}  // namespace
+
+std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
+                                           QueuePairListener& listener) {
+  const auto transport = [&](QueuePairListener& above) { return make_transport(reactor, config, above); };
+  return config.dhchap_secret.empty() ? transport(listener)
+                                      : make_authenticating_queue_pair(config, listener, transport);
 }
 
 }  // namespace akv::fabric

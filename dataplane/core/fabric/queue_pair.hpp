@@ -39,6 +39,9 @@ struct QueuePairConfig {
   std::uint32_t sgl_support{0};                   // SGLS
   DigestPolicy header_digest{DigestPolicy::off};  // TCP only
   DigestPolicy data_digest{DigestPolicy::off};    // TCP only
+  // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the target.
+  std::string dhchap_secret{};
+  std::string dhchap_ctrl_secret{};
 };
 
 struct Command {

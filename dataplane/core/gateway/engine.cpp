@@ -89,6 +89,8 @@ std::unique_ptr<card::CardSet> Engine::make_cards() {
   card::NvmeCardConfig cards;
   cards.host_nqn = config_.host_nqn;
   cards.host_uuid = config_.host_uuid;
+  cards.dhchap_secret = config_.dhchap_secret;
+  cards.dhchap_ctrl_secret = config_.dhchap_ctrl_secret;
   cards.io_timeout = config_.limits.io_timeout;
   cards.io_timeout_strikes = config_.io_timeout_strikes;
   // Channels already limit the bytes in flight, but may overshoot by one block. Leave room for that block.

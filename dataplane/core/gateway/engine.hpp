@@ -42,6 +42,9 @@ struct EngineConfig {
   std::string host_uuid;  // kv-nvme
   bool busy_poll{false};
   Limits limits{};
+  // As in card::NvmeCardConfig.
+  std::string dhchap_secret{};
+  std::string dhchap_ctrl_secret{};
 };
 
 // Status of one card of the plan.

@@ -1,2 +1,2 @@
-add_library(akv_nvme STATIC command.cpp connect.cpp kv.cpp pdu.cpp status.cpp uuid.cpp)
-target_link_libraries(akv_nvme PUBLIC akv_base)
+add_library(akv_nvme STATIC command.cpp connect.cpp dhchap.cpp dhchap_crypto.cpp kv.cpp pdu.cpp status.cpp uuid.cpp)
+target_link_libraries(akv_nvme PUBLIC akv_base PRIVATE OpenSSL::Crypto)

@@ -95,6 +95,8 @@ enum class FabricsType : std::uint8_t {
   property_set = 0x00,
   connect = 0x01,
   property_get = 0x04,
+  authentication_send = 0x05,
+  authentication_receive = 0x06,
   disconnect = 0x08
 };
 

@@ -46,6 +46,8 @@ struct ConnectCommand {
 [[nodiscard]] Sqe make_connect(const ConnectCommand& command);
 [[nodiscard]] ConnectCommand parse_connect(const Sqe& sqe);
 
+inline constexpr std::uint32_t kConnectAuthenticationRequired = 1U << 17U;  // ATR in DW0
+
 // DW0 of a successful Connect: controller id and whether authentication is required (ATR or ASCR).
 struct ConnectResult {
   std::uint16_t cntlid{0};

@@ -61,6 +61,7 @@ inline constexpr Status kConnectControllerBusy = 0x181;
 inline constexpr Status kConnectInvalidParameters = 0x182;
 inline constexpr Status kConnectRestartDiscovery = 0x183;
 inline constexpr Status kConnectInvalidHost = 0x184;
+inline constexpr Status kAuthenticationRequired = 0x191;
 
 // For logs: "key does not exist (sct 0, sc 0x87)".
 [[nodiscard]] std::string describe_status(Status status);

@@ -17,6 +17,7 @@
 
 #include "base/events.hpp"
 #include "gateway/engine.hpp"
+#include "nvme/dhchap_crypto.hpp"
 
 namespace nb = nanobind;
 using nb::literals::operator""_a;
@@ -56,7 +57,9 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
                  std::uint64_t read_cache_size, std::uint32_t read_cache_ttl_ms, std::uint32_t max_value_size,
                  std::uint32_t client_regions, std::uint64_t client_regions_size,
                  const std::vector<int>& cores, std::size_t workers, std::uint32_t io_timeout_ms,
-                 std::uint32_t io_timeout_strikes, const std::string& digests, const nb::dict& secrets,
+                 std::uint32_t io_timeout_strikes, const std::string& digests,
+                 const std::optional<std::string>& dhchap_secret,
+                 const std::optional<std::string>& dhchap_ctrl_secret, const nb::dict& secrets,
                  const std::string& host_nqn, const std::string& host_uuid, bool busy_poll,
                  std::uint32_t lookup_timeout_ms) {
   EngineConfig config;
@@ -78,6 +81,8 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
   config.limits.io_timeout = std::chrono::milliseconds(io_timeout_ms);
   config.io_timeout_strikes = io_timeout_strikes;
   config.digests = to_digest_policy(digests);
+  config.dhchap_secret = dhchap_secret.value_or("");
+  config.dhchap_ctrl_secret = dhchap_ctrl_secret.value_or("");
   config.secrets = to_secrets(secrets);
   config.host_nqn = host_nqn;
   config.host_uuid = host_uuid;
@@ -231,7 +236,8 @@ void bind_engine(nb::module_& module) {
            "client_socket"_a, "client_socket_mode"_a, "client_socket_group"_a.none(), "shared_memory_size"_a,
            "read_cache_size"_a, "read_cache_ttl_ms"_a, "max_value_size"_a, "client_regions"_a,
            "client_regions_size"_a, "cores"_a, "workers"_a, "io_timeout_ms"_a, "io_timeout_strikes"_a,
-           "digests"_a, "secrets"_a, "host_nqn"_a, "host_uuid"_a, "busy_poll"_a, "lookup_timeout_ms"_a)
+           "digests"_a, "dhchap_secret"_a.none(), "dhchap_ctrl_secret"_a.none(), "secrets"_a, "host_nqn"_a,
+           "host_uuid"_a, "busy_poll"_a, "lookup_timeout_ms"_a)
       .def("start", &Engine::start, nb::call_guard<nb::gil_scoped_release>())
       .def("apply_plan", &apply_plan, nb::kw_only(), "cluster_uuid"_a, "sequence"_a, "num_dbs"_a,
            "fingerprint"_a, "slots"_a)
@@ -255,6 +261,8 @@ NB_MODULE(_native, module) {
   bind_card(module);
   bind_metrics(module);
   bind_engine(module);
+  module.def("read_dhchap_secret",
+             [](const std::string& path) { return nvme::dhchap::Secret::load(path).text(); });
   module.def("capture_events", &capture_events);
   module.def("take_events", [] { return take_events(*installed_queue()); });
 }

@@ -50,7 +50,9 @@ struct ServeArguments {
   std::string digests{"allow"};
   std::uint32_t handshake_timeout_ms{5000};
   std::uint32_t stall_timeout_ms{30000};
-  bool allow_network{false};
+  std::vector<std::string> dhchap_secret_files;
+  std::string dhchap_ctrl_secret_file;
+  bool insecure_no_auth{false};
 };
 
 void add_state_dir(CLI::App& command, std::string& state_dir) {
@@ -104,15 +106,24 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->capture_default_str();
   serve
       .add_option("--handshake-timeout-ms", arguments.handshake_timeout_ms,
-                  "Timeout from TCP accept to a successful Connect")
+                  "Timeout from accept to the end of Connect and authentication")
       ->check(CLI::Range(10, 600000))
       ->capture_default_str();
   serve
       .add_option("--stall-timeout-ms", arguments.stall_timeout_ms, "Timeout for each PDU or MiB transferred")
       ->check(CLI::Range(10, 600000))
       ->capture_default_str();
-  serve.add_flag("--allow-network", arguments.allow_network,
-                 "Allow a non-loopback address (traffic is not encrypted or authenticated)");
+  auto* const secret =
+      serve.add_option("--dhchap-secret-file", arguments.dhchap_secret_files,
+                       "File with the DH-HMAC-CHAP secret that hosts must have; repeat to accept several");
+  serve
+      .add_option("--dhchap-ctrl-secret-file", arguments.dhchap_ctrl_secret_file,
+                  "File with the secret that proves this card's identity to hosts")
+      ->needs(secret);
+  serve
+      .add_flag("--insecure-no-auth", arguments.insecure_no_auth,
+                "Serve a non-loopback address without authentication")
+      ->excludes(secret);
 }
 
 Endpoint listen_endpoint(const std::string& text) {
@@ -145,10 +156,11 @@ ServeOptions to_options(const ServeArguments& arguments) {
   ServeOptions options{.card = {}, .listen = {}, .state_dir = arguments.state_dir};
   for (const auto& text : arguments.listen) {
     const auto& endpoint = options.listen.emplace_back(listen_endpoint(text));
-    if (!is_loopback(endpoint) && !arguments.allow_network) {
+    if (!is_loopback(endpoint) && arguments.dhchap_secret_files.empty() && !arguments.insecure_no_auth) {
       throw std::invalid_argument(
           "listen " + endpoint.text() +
-          " is not a loopback address; add --allow-network if the network is trusted");
+          " is not a loopback address; add --dhchap-secret-file (see `akv-nvme gen-dhchap-key`), or "
+          "--insecure-no-auth to let anyone read and write the card");
     }
   }
   auto& card = options.card;
@@ -168,6 +180,10 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.max_queues = arguments.max_queues;
   card.max_connections = arguments.max_connections;
   card.receive_bytes = parse_bytes("receive-memory", arguments.receive_memory);
+  for (const auto& path : arguments.dhchap_secret_files)
+    card.secrets.hosts.push_back(akv::nvme::dhchap::Secret::load(path));
+  if (!arguments.dhchap_ctrl_secret_file.empty())
+    card.secrets.controller = akv::nvme::dhchap::Secret::load(arguments.dhchap_ctrl_secret_file);
   card.require_digests = arguments.digests == "require";
   card.handshake_timeout = std::chrono::milliseconds(arguments.handshake_timeout_ms);
   card.stall_timeout = std::chrono::milliseconds(arguments.stall_timeout_ms);

@@ -14,6 +14,8 @@ struct Request;
 
 // Rejects everything except Connect.
 void execute_unconnected(Connection& connection, const Request& request);
+// Rejects everything except Authentication Send and Receive. The connection must have a handshake.
+void execute_authentication(Connection& connection, const Request& request);
 void execute_admin(Connection& connection, const Request& request);
 void execute_io(Connection& connection, const Request& request);
 

@@ -8,6 +8,7 @@
 #include <string>
 
 #include "nvme/connect.hpp"
+#include "nvme/dhchap.hpp"
 
 namespace akv::softcard {
 
@@ -34,8 +35,9 @@ struct CardConfig {
   // envelope.
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};
   bool require_digests{false};
+  nvme::dhchap::ControllerSecrets secrets{};               // without host secrets, any host may connect
   std::uint64_t receive_bytes{std::uint64_t{128} << 20U};  // ReceiveBudget limit
-  std::chrono::milliseconds handshake_timeout{5000};       // from accept to a successful Connect
+  std::chrono::milliseconds handshake_timeout{5000};       // from accept to Connect and authentication
   std::chrono::milliseconds stall_timeout{30000};          // per PDU or MiB transferred
 };
 

@@ -49,7 +49,7 @@ std::chrono::milliseconds Connection::transfer_timeout(std::uint64_t bytes) cons
 
 void Connection::check_deadlines(TimePoint now) {
   if (phase_ == Phase::closed) return;
-  if (phase_ != Phase::live && now > phase_deadline_) {
+  if ((phase_ != Phase::live || !authenticated()) && now > phase_deadline_) {
     return close(phase_ == Phase::terminating ? "terminated" : "handshake timed out");
   }
   if (transfers_.has_expired(now)) return close("timed out receiving a value");
@@ -120,7 +120,9 @@ void Connection::begin_termination(std::chrono::milliseconds timeout) {
 void Connection::dispatch(const Request& request) {
   const bool in_use = transfers_.contains_cid(request.sqe.cid) || pending_.contains(request.sqe.cid);
   if (in_use) return respond(request.sqe.cid, nvme::dnr(nvme::kCommandIdConflict));
-  if (controller_ != nullptr && qid_ == 0) {
+  if (!authenticated()) {
+    execute_authentication(*this, request);
+  } else if (controller_ != nullptr && qid_ == 0) {
     execute_admin(*this, request);
   } else if (controller_ != nullptr) {
     execute_io(*this, request);

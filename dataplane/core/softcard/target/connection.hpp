@@ -8,6 +8,7 @@
 #include <string_view>
 
 #include "base/reactor.hpp"
+#include "nvme/dhchap.hpp"
 #include "nvme/kv.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
@@ -80,6 +81,15 @@ class Connection : public BudgetWaiter {
 
   // Binds the connection to a controller after Connect. `entries` is SQSIZE + 1.
   void attach(Controller& controller, std::uint16_t qid, std::uint16_t entries, bool sq_flow_control);
+  // Refuses everything but Authentication Send and Receive until `handshake` has succeeded.
+  void require_authentication(const nvme::dhchap::ControllerHandshake& handshake) {
+    handshake_.emplace(handshake);
+  }
+  // Null if the card requires no authentication.
+  [[nodiscard]] nvme::dhchap::ControllerHandshake* handshake() noexcept {
+    return handshake_ ? &*handshake_ : nullptr;
+  }
+  [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
   // Starts a Store whose value is fetched from the host as soon as the receive budget allows.
   void begin_store(std::uint16_t cid, const nvme::KvCommand& command);
   [[nodiscard]] bool abort_waiting_store(std::uint16_t cid) { return transfers_.cancel_waiting(cid); }
@@ -143,6 +153,7 @@ class Connection : public BudgetWaiter {
   DeferredTask flush_task_;
 
   Controller* controller_{nullptr};
+  std::optional<nvme::dhchap::ControllerHandshake> handshake_;
   std::uint16_t qid_{0};
   std::uint32_t entries_{1};  // submission queue size
   std::uint16_t sqhd_{0};

@@ -1,6 +1,10 @@
-// Fabrics commands (NVMe Base 2.0, 6): Connect, Property Get and Set.
+// Fabrics commands (NVMe Base 2.0, 6): Connect, Authentication Send and Receive, Property Get and Set.
+#include <algorithm>
 #include <optional>
+#include <stdexcept>
+#include <string>
 
+#include "base/events.hpp"
 #include "nvme/connect.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/connection.hpp"
@@ -83,7 +87,51 @@ void connect(Connection& connection, const Request& request) {
                              : connect_io(connection, command, data, flow_control);
   }
   if (error) return fail(*error);
-  connection.respond(sqe.cid, nvme::kSuccess, connection.controller()->cntlid());
+  std::uint32_t result = connection.controller()->cntlid();
+  // I/O queues authenticate too, because all that ties them to a controller is sent in the clear.
+  if (const CardConfig& config = connection.target().config(); !config.secrets.hosts.empty()) {
+    connection.require_authentication({config.secrets, std::string(nvme::get_nqn(data.hostnqn)), config.nqn});
+    result |= nvme::kConnectAuthenticationRequired;
+  }
+  connection.respond(sqe.cid, nvme::kSuccess, result);
+}
+
+bool is_authentication(const nvme::Sqe& sqe) {
+  return sqe.opcode == nvme::kFabricsOpcode && (type_of(sqe) == FabricsType::authentication_send ||
+                                                type_of(sqe) == FabricsType::authentication_receive);
+}
+
+void authentication_send(Connection& connection, const Request& request) {
+  const auto& sqe = request.sqe;
+  if (sqe.sgl.identifier != nvme::kSglInCapsule)
+    return connection.respond(sqe.cid, nvme::dnr(nvme::kSglTypeInvalid));
+  if (request.view().size() < sqe.cdw11)
+    return connection.respond(sqe.cid, nvme::dnr(nvme::kDataSglLengthInvalid));
+  auto& handshake = *connection.handshake();
+  const bool had_failed = handshake.failure().has_value();
+  try {
+    handshake.receive(request.view().first(sqe.cdw11));
+  } catch (const std::runtime_error& error) {
+    return connection.close(error.what());
+  }
+  if (const auto failure = handshake.failure(); failure && !had_failed)
+    log_event(Level::warning, "authentication_failed",
+              {{"connection", connection.id()}, {"reason", to_string(*failure)}});
+  // The host learns of a failure from the next Authentication Receive.
+  connection.respond(sqe.cid, nvme::kSuccess);
+}
+
+// Hosts expect their whole buffer to be written, so the message is padded with zeros.
+void authentication_receive(Connection& connection, const nvme::Sqe& sqe) {
+  if (sqe.sgl.identifier != nvme::kSglTransport)
+    return connection.respond(sqe.cid, nvme::dnr(nvme::kSglTypeInvalid));
+  if (sqe.sgl.length < sqe.cdw11) return connection.respond(sqe.cid, nvme::dnr(nvme::kDataSglLengthInvalid));
+  auto message = connection.handshake()->next_message();
+  message.resize(sqe.cdw11);
+  auto owner = allocate_bytes(message.size());
+  const std::span<std::byte> bytes(owner.get(), message.size());
+  std::ranges::copy(message, bytes.begin());
+  connection.respond_data(sqe.cid, {.owner = std::move(owner), .bytes = bytes});
 }
 
 std::optional<std::uint64_t> read_property(const Controller& controller,
@@ -133,7 +181,18 @@ void execute_unconnected(Connection& connection, const Request& request) {
   connect(connection, request);
 }
 
+void execute_authentication(Connection& connection, const Request& request) {
+  const auto& sqe = request.sqe;
+  if (!is_authentication(sqe)) return connection.respond(sqe.cid, nvme::dnr(nvme::kAuthenticationRequired));
+  if (sqe.cdw10 != nvme::dhchap::kProtocolSelector || sqe.cdw11 == 0 || sqe.cdw11 > kAdminInCapsuleBytes)
+    return connection.respond(sqe.cid, nvme::dnr(nvme::kInvalidField));
+  if (type_of(sqe) == FabricsType::authentication_send) return authentication_send(connection, request);
+  authentication_receive(connection, sqe);
+}
+
 void execute_fabrics(Connection& connection, const Request& request) {
+  if (is_authentication(request.sqe) && connection.handshake() != nullptr)
+    return execute_authentication(connection, request);
   const auto cid = request.sqe.cid;
   const auto type = type_of(request.sqe);
   if (type == FabricsType::connect) return connection.respond(cid, nvme::dnr(nvme::kCommandSequenceError));

@@ -1,0 +1,161 @@
+"""DH-HMAC-CHAP between the software card and each backend. With kv-spdk, the host side is SPDK's own."""
+
+from __future__ import annotations
+
+import base64
+import os
+import struct
+import subprocess
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from controlplane.base.identify import CardIdentifier, IdentifyError, find_program
+from controlplane.base.nvme import CardPath
+from tests.support.blocks import assert_round_trip
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.nvme_tcp import Queue
+from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
+from tests.support.softcard import Card
+
+AUTHENTICATION_REQUIRED = 0x191
+ATR = 1 << 17
+
+Secrets = dict[str, str]
+
+
+def encode_secret(key: bytes, transform: int = 0) -> str:
+    return f"DHHC-1:{transform:02x}:{base64.b64encode(key + struct.pack('<I', zlib.crc32(key))).decode()}:\n"
+
+
+def write_private(path: Path, text: str, mode: int = 0o440) -> str:
+    path.write_text(text)
+    path.chmod(mode)
+    return str(path)
+
+
+def generate(*arguments: str) -> str:
+    command = [find_program("akv-nvme"), "gen-dhchap-key", *arguments]
+    return subprocess.check_output(command, text=True, timeout=DEFAULT_TIMEOUT)
+
+
+@pytest.fixture(scope="module")
+def secrets(tmp_path_factory: pytest.TempPathFactory) -> Secrets:
+    directory = tmp_path_factory.mktemp("secrets")
+    texts = {
+        "host": encode_secret(os.urandom(48), 2),
+        "card": encode_secret(os.urandom(64), 3),
+        "other": generate(),
+    }
+    return {name: write_private(directory / name, text) for name, text in texts.items()}
+
+
+@pytest.fixture(scope="module")
+def cards(secrets: Secrets, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Card]]:
+    host, card = "--dhchap-secret-file", "--dhchap-ctrl-secret-file"
+    options = {
+        "OPEN": [],
+        "ROTATING": [host, secrets["other"], host, secrets["host"]],
+        "MUTUAL": [host, secrets["host"], card, secrets["card"]],
+        "IMPOSTOR": [host, secrets["host"], card, secrets["other"]],
+        "FOREIGN": [host, secrets["other"]],
+    }
+    with ExitStack() as stack:
+        yield {
+            serial: stack.enter_context(
+                Card(tmp_path_factory.mktemp("c"), "127.0.0.1", serial=serial, extra=extra)
+            )
+            for serial, extra in options.items()
+        }
+
+
+@pytest.mark.parametrize("backend", ["kv-nvme"])
+@pytest.mark.parametrize(
+    ("settings", "accepted"),
+    [
+        ({}, {"OPEN"}),
+        ({"dhchap_secret_file": "host"}, {"OPEN", "ROTATING", "MUTUAL", "IMPOSTOR"}),
+        ({"dhchap_secret_file": "host", "dhchap_ctrl_secret_file": "card"}, {"MUTUAL"}),
+    ],
+    ids=["no secret", "host secret", "both secrets"],
+)
+def test_only_cards_with_matching_secrets_enter_service(
+    tmp_path: Path,
+    secrets: Secrets,
+    cards: dict[str, Card],
+    backend: str,
+    settings: Secrets,
+    accepted: set[str],
+) -> None:
+    files = {key: secrets[name] for key, name in settings.items()}
+    with Dataplane(tmp_path, None, storage_backend=backend, thread_pool_size=2, **files) as dataplane:
+        dataplane.apply([TestCard.of(card) for card in cards.values()], wait_active=False)
+        refused = cards.keys() - accepted
+        wait_until(lambda: all(dataplane.card(s).fault == "auth-failed" for s in refused), "the refusals")
+        dataplane.wait_active(accepted)
+        with dataplane.client() as client:
+            for _ in range(20):
+                assert_round_trip(client)
+        for program in (dataplane.running, *cards.values()):
+            assert "DHHC-1" not in program.tail(10_000)
+
+
+def test_an_unauthenticated_host_can_do_nothing_and_is_disconnected(tmp_path: Path, secrets: Secrets) -> None:
+    extra = ["--dhchap-secret-file", secrets["host"], "--handshake-timeout-ms", "3000"]
+    with Card(tmp_path, "127.0.0.1", extra=extra) as card, Queue(card.address) as admin:
+        assert admin.connect(card.nqn).result & ATR
+        attempts = (admin.property_get(0), admin.property_set(0x14, 0x460061), admin.identify(1))
+        assert {attempt.code for attempt in attempts} == {AUTHENTICATION_REQUIRED}
+        card.wait_connections(0)
+
+
+def test_a_stranger_cannot_use_an_authenticated_hosts_controller(tmp_path: Path, secrets: Secrets) -> None:
+    with (
+        Card(tmp_path, "127.0.0.1", extra=["--dhchap-secret-file", secrets["host"]]) as card,
+        Dataplane(tmp_path, storage_backend="kv-nvme", dhchap_secret_file=secrets["host"]) as dataplane,
+    ):
+        # Holding back the gateway's second Connect leaves its I/O queue free for the stranger.
+        card.fault("connect", "hang", "after=1", "count=1")
+        dataplane.apply([TestCard.of(card)], wait_active=False)
+        host = dataplane.status().host_uuid
+        wait_until(card.hits, "the gateway to authenticate")
+        with dataplane.suspended(), Queue(card.address) as queue:
+            nqn, host_id = f"nqn.2014-08.org.nvmexpress:uuid:{host}", bytes.fromhex(host.replace("-", ""))
+            assert queue.connect(card.nqn, qid=1, cntlid=1, hostnqn=nqn, hostid=host_id).result & ATR
+            attempts = (
+                queue.store(b"k", b"v"),
+                queue.store(b"k", b"v", in_capsule=False),
+                queue.retrieve(b"k", 64),
+            )
+            assert {attempt.code for attempt in attempts} == {AUTHENTICATION_REQUIRED}
+        assert card.stats()["keys"] == 0
+
+
+async def test_the_serial_check_authenticates(secrets: Secrets, cards: dict[str, Card]) -> None:
+    card = cards["MUTUAL"]
+    path = CardPath("tcp", card.address[0], str(card.address[1]))
+    identifier = CardIdentifier(timeout=30, dhchap_secret_file=Path(secrets["host"]))
+    assert (await identifier.identify(path, card.nqn)).serial == "MUTUAL"
+    for file in (None, Path(secrets["other"])):
+        with pytest.raises(IdentifyError, match="authentication"):
+            await CardIdentifier(timeout=30, dhchap_secret_file=file).identify(path, card.nqn)
+
+
+def test_generated_secrets_have_the_format_of_nvme_cli(tmp_path: Path) -> None:
+    key = os.urandom(32)
+    assert generate("--secret-file", write_private(tmp_path / "hex", key.hex())) == encode_secret(key)
+    assert generate() != generate()
+
+
+@pytest.mark.parametrize(
+    ("text", "mode"), [(encode_secret(b"s" * 32), 0o644), (encode_secret(b"s" * 31), 0o600)]
+)
+def test_an_unusable_secret_file_is_named_but_not_quoted(tmp_path: Path, text: str, mode: int) -> None:
+    file = write_private(tmp_path / "secret", text, mode)
+    with Program(Dataplane(tmp_path, dhchap_secret_file=file).command(), name="akv-dataplane") as program:
+        assert program.wait_exit() == 2
+        assert file in program.tail()
+        assert text[10:20] not in program.tail()
