@@ -64,7 +64,7 @@ async def run_leader(directory: Path, endpoint: str) -> None:
         lease = await Lease.grant(client, 60)
         leadership = await campaign(client, lease, "host-1")
         election = ElectionState(client, leadership, "host-1", f"127.0.0.1:{port}")
-        task = asyncio.create_task(fleet.run(lambda: election))
+        task = asyncio.create_task(fleet.run(lambda: election, lambda *event: None))
         await eventually(lambda: fleet.term() is not None, "the host leads", 30.0)
         wall_times: list[float] = []
         cpu_times: list[float] = []

@@ -8,7 +8,7 @@ import time
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cluster_pb2
+from akv.v1 import cluster_pb2, fleet_pb2
 
 from clustercli.call import EXIT_FAILED, CallError
 from clustercli.output import escape_controls, to_document
@@ -90,8 +90,9 @@ def _fetch(session: Session, after: int, limit: int, wait: float) -> cluster_pb2
 
 def doctor(
     context: typer.Context,
-    node: Annotated[
-        str, typer.Option("-n", "--node", help="Also check connectivity to the cluster of this host.")
+    node: Annotated[str, typer.Option("--node", help="Check this GPU host through its agent instead.")] = "",
+    via: Annotated[
+        str, typer.Option("-n", "--via", help="Also check connectivity to the cluster of this host.")
     ] = "",
     token: Annotated[
         str,
@@ -106,13 +107,19 @@ def doctor(
     Exits with 1 if a check failed. Warnings do not affect the exit code.
     """
     session = session_of(context)
-    if not node:
+    if node and via:
+        raise typer.BadParameter("--node and --via are mutually exclusive")
+    if not via:
         # Ignore CLUSTERCLI_TOKEN, which may have been set for add_node.
         source = context.get_parameter_source("token")
         if token and source is not None and source.name == "COMMANDLINE":
             raise typer.BadParameter("--token is for -n HOST: name a host of the cluster to join")
         token = ""
-    request = cluster_pb2.CheckHostRequest(via_host=node, token=token)
+    request = (
+        fleet_pb2.CheckNodeRequest(node_id=node)
+        if node
+        else cluster_pb2.CheckHostRequest(via_host=via, token=token)
+    )
     response = session.call("doctor", request, CHECK_SECONDS)
     document = render_cluster.doctor_document(response)
     session.show(document, render_cluster.doctor_table)

@@ -1,12 +1,12 @@
-"""Output of `fabric-test` and `fabric-scan`."""
+"""Output of `fabrics`, `fabric-test` and `fabric-scan`."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
 
-from clustercli.render.common import new_table, time_text
+from clustercli.render.common import new_table
 
 Document = dict[str, Any]
 
@@ -27,7 +27,7 @@ def _port(rail: Document, side: str) -> str:
 def result_text(result: Document) -> str:
     if result["error"]:
         return f"failed: {result['error']}"
-    bandwidth = f"{result['average_gbps']:.1f} Gb/s"
+    bandwidth = f"{_gbps(result['average_gbps'])} Gb/s"
     if result["grade"] == "unspecified":
         return f"{bandwidth}, not graded: the link's rate is not known"
     return f"{result['grade']}: {bandwidth}, {100 * result['share']:.0f} % of {result['rate_gbps']} Gb/s"
@@ -42,8 +42,8 @@ def rails_table(document: Document) -> RenderableType:
         table.add_row(
             rail_text(result),
             f"{result['link_layer']} {result['rate_gbps']} Gb/s" if result["rate_gbps"] else "",
-            f"{result['average_gbps']:.1f} Gb/s" if measured else "",
-            f"{result['peak_gbps']:.1f} Gb/s" if measured else "",
+            f"{_gbps(result['average_gbps'])} Gb/s" if measured else "",
+            f"{_gbps(result['peak_gbps'])} Gb/s" if measured else "",
             f"{100 * result['share']:.0f} %" if measured and graded else "",
             result["grade"] if graded else "failed" if result["error"] else "not graded",
             result["error"],
@@ -51,35 +51,104 @@ def rails_table(document: Document) -> RenderableType:
     return table
 
 
-def scan_text(document: Document) -> RenderableType:
-    return f"{document['output']}\n\n{_scan_origin(document)}"
+def _gbps(value: float) -> str:
+    return f"{value:.1f}" if value >= 1 else f"{value:.2g}"
 
 
-def map_text(document: Document) -> RenderableType:
-    """Render the leader's latest scan of one fabric in full."""
-    [scan] = document["maps"]
-    return f"{scan['error'] or scan['output']}\n\n{_scan_origin(scan)} at {time_text(scan['at'])}"
+def matrix_table(document: Document) -> RenderableType:
+    """Render each pair's slowest rail, followed by the rails that did not pass."""
+    nodes = document["nodes"]
+    cells = {(pair["client_node"], pair["server_node"]): _matrix_cell(pair) for pair in document["pairs"]}
+    table = new_table("Gb/s of the slowest rail", ("from \\ to", *nodes))
+    for client in nodes:
+        table.add_row(client, *(cells.get((client, server), "-") for server in nodes))
+    remarks = []
+    for pair in (pair for pair in document["pairs"] if not pair["passed"]):
+        problems = [
+            f"{rail_text(rail)}: {result_text(rail)}" for rail in pair["rails"] if rail["grade"] != "good"
+        ]
+        remarks += [
+            f"{pair['client_node']} to {pair['server_node']}: {text}" for text in problems or [pair["error"]]
+        ]
+    return Group(table, *remarks)
 
 
-def _scan_origin(scan: Document) -> str:
-    location = f"{scan['node_id']} {scan['hca']}/{scan['port']}"
-    return f"seen from {location} in {scan['duration_seconds']:.1f} s"
+def _matrix_cell(pair: Document) -> str:
+    rails = pair["rails"]
+    if pair["error"] or any(rail["error"] for rail in rails):
+        return "failed"
+    worst = min(rails, key=lambda rail: rail["share"])["grade"]
+    return _gbps(min(rail["average_gbps"] for rail in rails)) + (
+        f" {worst}" if worst in {"slow", "bad"} else ""
+    )
 
 
-def maps_table(document: Document) -> RenderableType:
-    """Summarise the leader's latest scan of each fabric."""
-    if not document["maps"]:
-        return (
-            "No InfiniBand fabric is mapped: no node has a working port, or the leader was only just elected"
-        )
-    table = new_table("InfiniBand fabrics", ("fabric", "seen from", "at", "duration", "devices", "problem"))
-    for scan in document["maps"]:
+def managers_text(managers: list[Document]) -> str:
+    return "\n".join(
+        f"{one['state']} {one['guid']} (LID {one['lid']}, priority {one['priority']})" for one in managers
+    )
+
+
+def fabrics_table(document: Document) -> RenderableType:
+    if not document["fabrics"]:
+        return "No fabrics: no node reports an active InfiniBand or RoCE port"
+    table = new_table(
+        "fabrics",
+        ("fabric", "kind", "nodes", "switches", "adapters", "links", "subnet managers", "scanned", "state"),
+    )
+    for fabric in document["fabrics"]:
+        scanned = fabric["scan_age_seconds"] is not None
         table.add_row(
-            scan["fabric"],
-            f"{scan['node_id']} {scan['hca']}/{scan['port']}",
-            time_text(scan["at"]),
-            f"{scan['duration_seconds']:.1f} s",
-            f"{scan['switches']} switches, {scan['adapters']} adapters, {scan['routers']} routers",
-            scan["error"],
+            fabric["name"],
+            fabric["kind"],
+            str(len(fabric["node_ids"])),
+            str(fabric["switches"]) if scanned else "",
+            str(fabric["adapters"]),
+            str(fabric["links"]) if scanned else "",
+            managers_text(fabric["subnet_managers"]),
+            f"{fabric['scan_age_seconds']:.0f} s ago" if scanned else "",
+            "problems" if fabric["problems"] else "ok",
         )
-    return table
+    return Group(
+        table, *(f"{one['name']}: {text}" for one in document["fabrics"] for text in one["problems"])
+    )
+
+
+def fabric_details(document: Document) -> RenderableType:
+    [fabric] = document["fabrics"]
+    ports = new_table("node ports", ("node", "port", "state", "rate", "MTU", "GUID"))
+    for port in fabric["ports"]:
+        name, rate = f"{port['hca']}/{port['port']}", f"{port['rate_gbps']} Gb/s"
+        ports.add_row(port["node_id"], name, port["state"], rate, str(port["mtu"] or ""), port["port_guid"])
+    topology = _topology_tables(fabric["topology"]) if fabric["topology"] else []
+    return Group(
+        f"name in model profiles: {', '.join(fabric['labels']) or 'none'}\n",
+        ports,
+        *topology,
+        fabrics_table(document),
+    )
+
+
+def scan_text(document: Document) -> RenderableType:
+    topology = document["topology"]
+    managers = managers_text(topology["subnet_managers"]), topology["subnet_managers_error"]
+    origin = f"{document['node_id']} {document['hca']}/{document['port']}"
+    return Group(
+        *_topology_tables(topology),
+        "subnet managers",
+        *filter(None, managers),
+        f"\nseen from {origin} in {document['duration_seconds']:.1f} s",
+    )
+
+
+def _topology_tables(topology: Document) -> list[RenderableType]:
+    devices = new_table("devices", ("name", "kind", "GUID", "ports"))
+    for device in sorted(topology["devices"], key=lambda device: device["kind"] != "switch"):
+        devices.add_row(device["name"], device["kind"], device["guid"], str(device["ports"]))
+    links = new_table("links", ("from", "to", "mode", "Gb/s", "expected", "state"))
+    for link in topology["links"]:
+        ends = (f"{link[end]['name']} port {link[end]['port']}" for end in ("a", "b"))
+        links.add_row(
+            *ends, link["mode"], f"{link['rate_gbps']:g}", f"{link['expected_gbps']:g}", link["state"]
+        )
+    return [devices, links]

@@ -10,6 +10,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from clustercli.render.common import new_table, time_text
+from clustercli.render.fabric import managers_text
 
 GIB = 1 << 30
 
@@ -112,7 +113,7 @@ def _ports(node: dict[str, Any], rates: Iterable[dict[str, Any]]) -> list[Render
             port["link_layer"],
             f"{decimal(int(rate.get('transmit_bytes_per_second', 0)))}/s",
             f"{decimal(int(rate.get('receive_bytes_per_second', 0)))}/s",
-            port["sm_guid"] or port["sm_error"],
+            managers_text(port["subnet_managers"]) or port["sm_error"],
         )
     return [table]
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from akv.v1 import agent_pb2
 
+from controlplane.agent.doctor import NodeDoctor
 from controlplane.agent.engines.environment import DesiredEngine
 from controlplane.agent.engines.provisioner import Provisioner
 from controlplane.agent.fabric.bandwidth import FabricTestConfig, run_test
@@ -20,7 +21,7 @@ from controlplane.agent.shards.supervisor import StartRejectedError, Supervisor
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.base.logging import get_logger
 
-FEATURES = ("logs", "logs-follow", "fabric-scan", "fabric-test", "remove-weights", "drain")
+FEATURES = ("logs", "logs-follow", "fabric-scan", "fabric-test", "remove-weights", "drain", "doctor")
 AGENT_LOG = "agent"
 MAX_TASKS = 64
 MAX_DRAIN_SECONDS = 86_400.0
@@ -41,6 +42,7 @@ class CommandDispatcher:
         *,
         agent_log: Path,
         fabric: FabricTestConfig,
+        doctor: NodeDoctor,
     ) -> None:
         self._supervisor = supervisor
         self._launcher = launcher
@@ -49,8 +51,9 @@ class CommandDispatcher:
         self._send = send
         self._agent_log = agent_log
         self._fabric = fabric
+        self._doctor = doctor
         self._tasks: set[asyncio.Task[None]] = set()
-        self._fabric_tasks: set[asyncio.Task[None]] = set()
+        self._fabric_tasks: dict[asyncio.Task[None], str] = {}  # values are request IDs
         self._handlers: dict[str, Callable[[Any], Coroutine[Any, Any, None]]] = {
             "start_shard": self._start,
             "stop_shard": self._stop,
@@ -59,6 +62,7 @@ class CommandDispatcher:
             "fabric_scan_request": self._scan,
             "fabric_test_request": self._test,
             "remove_weights": self._remove,
+            "doctor_request": self._check,
         }
 
     def handle(self, message: agent_pb2.LeaderMessage) -> None:
@@ -69,6 +73,10 @@ class CommandDispatcher:
                 DesiredEngine(entry.engine, entry.version, entry.variant)
                 for entry in message.provision.engines
             )
+        elif kind == "cancel_fabric_test":
+            for task, request_id in self._fabric_tasks.items():
+                if request_id == message.cancel_fabric_test.request_id:
+                    task.cancel()
         elif kind in self._handlers:
             self._spawn(kind, getattr(message, kind))
         elif kind != "ack":
@@ -94,12 +102,12 @@ class CommandDispatcher:
         task = asyncio.create_task(self._handlers[kind](request), name=f"command-{kind}")
         self._tasks.add(task)
         if kind.startswith("fabric_"):
-            self._fabric_tasks.add(task)
+            self._fabric_tasks[task] = request.request_id
         task.add_done_callback(self._done)
 
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        self._fabric_tasks.discard(task)
+        self._fabric_tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None:
             log.error("Command failed", command=task.get_name(), exc_info=error)
@@ -153,6 +161,11 @@ class CommandDispatcher:
         response = await run_test(request, self._fabric, listening)
         self._send(agent_pb2.AgentMessage(fabric_test_response=response))
 
+    async def _check(self, request: agent_pb2.DoctorRequest) -> None:
+        checks = await self._doctor.check(request.cards)
+        response = agent_pb2.DoctorResponse(request_id=request.request_id, checks=checks)
+        self._send(agent_pb2.AgentMessage(doctor_response=response))
+
     async def _remove(self, request: agent_pb2.RemoveWeights) -> None:
         response = await self._weights.remove(request, self._launcher.weights_in_use())
         self._send(agent_pb2.AgentMessage(remove_weights_response=response))
@@ -165,6 +178,7 @@ def _busy_response(kind: str, request_id: str) -> agent_pb2.AgentMessage:
         "fabric_scan_request": ("fabric_scan_response", agent_pb2.FabricScanResponse),
         "fabric_test_request": ("fabric_test_response", agent_pb2.FabricTestResponse),
         "remove_weights": ("remove_weights_response", agent_pb2.RemoveWeightsResponse),
+        "doctor_request": ("doctor_response", agent_pb2.DoctorResponse),
     }
     name, response_type = response_types.get(kind, ("command_response", agent_pb2.CommandResponse))
     message: Any = response_type(request_id=request_id, error=error)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import platform
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,11 +21,11 @@ from controlplane.agent.discovery.gpus import GpuReader, read_imex
 from controlplane.agent.discovery.host import memory_total, operating_system, read_cpu, read_storage
 from controlplane.agent.discovery.infiniband import (
     adapter_problems,
-    add_subnet_manager,
-    fabrics_of,
+    assign_fabrics,
     load_pyverbs,
     read_ports,
 )
+from controlplane.agent.discovery.subnet_managers import query_subnet_managers
 from controlplane.agent.procfs import boot_id
 from controlplane.agent.settings import AgentConfig
 from controlplane.agent.tasks import in_thread
@@ -35,7 +36,6 @@ from controlplane.base.version import DISTRIBUTION, program_version
 
 STUCK_SECONDS = 30.0
 
-_SM_FIELDS = ("sm_guid", "sm_lid", "sm_priority", "sm_state", "sm_error")
 SUBNET_SECONDS, SLOW_SECONDS, STORAGE_SECONDS = 60.0, 60.0, 15.0
 
 log = get_logger("discovery")
@@ -190,20 +190,21 @@ class Inventory:
     def _set_ports(self, ports: list[agent_pb2.IbPort]) -> None:
         for port in ports:
             known = self._managers.get((port.hca, port.port))
-            for name in _SM_FIELDS if known is not None and port.state == "ACTIVE" else ():
-                setattr(port, name, getattr(known, name))
+            if known is not None and port.state == "ACTIVE":
+                port.MergeFrom(known)
+        fabrics = assign_fabrics(ports, self._config.fabrics)
         self.facts.ib_ports.CopyFrom(agent_pb2.IbPortsReport(ports=ports))
-        fabrics = fabrics_of(ports, self._config.fabrics)
         self.facts.fabrics.CopyFrom(agent_pb2.FabricsReport(fabrics=fabrics))
 
-    def _read_subnet_managers(self) -> list[agent_pb2.IbPort]:
+    def _read_subnet_managers(self) -> dict[tuple[str, int], agent_pb2.IbPort]:
+        # In parallel: with a dead manager, many ports in turn would time out for longer than STUCK_SECONDS.
         ports = read_ports(self._sys)
-        for port in ports:
-            add_subnet_manager(port)
-        return ports
+        with ThreadPoolExecutor(len(ports) or 1) as pool:
+            found = pool.map(query_subnet_managers, ports)
+            return dict(zip(((port.hca, port.port) for port in ports), found, strict=True))
 
-    def _set_subnet_managers(self, ports: list[agent_pb2.IbPort]) -> None:
-        self._managers = {(port.hca, port.port): port for port in ports}
+    def _set_subnet_managers(self, managers: dict[tuple[str, int], agent_pb2.IbPort]) -> None:
+        self._managers = managers
 
     def _set_verbs_problems(self, problems: list[str]) -> None:
         self.set_problem("verbs", "; ".join(problems) or None)

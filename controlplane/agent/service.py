@@ -12,6 +12,7 @@ from akv.v1 import agent_pb2
 from controlplane.agent.commands import CommandDispatcher
 from controlplane.agent.connection import HostSelector, LeaderConnection
 from controlplane.agent.discovery.host import read_load
+from controlplane.agent.doctor import NodeDoctor
 from controlplane.agent.engines.provisioner import Provisioner
 from controlplane.agent.fabric.bandwidth import FabricTestConfig
 from controlplane.agent.heartbeat import LoadMeter, build_heartbeat, must_register, reported_after
@@ -25,6 +26,7 @@ from controlplane.agent.shards.supervisor import Supervisor
 from controlplane.agent.state import AgentState
 from controlplane.agent.tasks import in_thread, until_first
 from controlplane.agent.weights.cache import WeightCache
+from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 
 FIRST_SAMPLE_SECONDS = 10.0
@@ -72,6 +74,7 @@ class Agent:
             self._send,
             agent_log=state.log,
             fabric=FabricTestConfig(config.address, Path(config.sys_root), config.perftest_install),
+            doctor=NodeDoctor(Path(config.sys_root), CardIdentifier()),
         )
         hosts = HostSelector(config.hosts(), only_loopback=config.cluster_security == INSECURE_LOOPBACK)
         self._connection = LeaderConnection(hosts, config.credentials(), self, heartbeat_seconds)

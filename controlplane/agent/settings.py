@@ -162,7 +162,8 @@ class AgentConfig(_Strict):
         default={}, description="Free-form labels reported with the node."
     )
     fabrics: Annotated[dict[str, list[str]], AfterValidator(_fabrics)] = Field(
-        default={}, description="Adapters by fabric name. Others are on `ib-<subnet prefix>` or `roce`."
+        default={},
+        description="Adapters by fabric name. Others are on `ib-<subnet prefix>` or `roce-<IP subnet>`.",
     )
     perftest_install: list[str] = Field(
         default=[],

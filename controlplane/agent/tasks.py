@@ -17,8 +17,8 @@ KEPT_LINES = 15
 _INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE")
 
 
-async def until_first(*coroutines: Coroutine[Any, Any, Any]) -> None:
-    """Run coroutines until one finishes, cancel the rest, and propagate its exception.
+async def until_first(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Run coroutines until one finishes, cancel the rest, and return its result or raise its exception.
 
     TaskGroup is avoided because in Python 3.11 it loses a cancellation that coincides with a task's error.
     """
@@ -29,9 +29,8 @@ async def until_first(*coroutines: Coroutine[Any, Any, Any]) -> None:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    for task in tasks:
-        if task in done:
-            task.result()
+    results = [task.result() for task in tasks if task in done]
+    return results[0]
 
 
 def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:

@@ -6,7 +6,7 @@ import json
 import shutil
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,9 @@ class SubsystemIdentity:
     nqn: str
     multi_controller: bool
     namespaces: tuple[str, ...]
+    # Totals of the KV namespaces. They are not part of the identity.
+    capacity_bytes: int = field(default=0, compare=False)
+    used_bytes: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +90,20 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
         if not all(text.isprintable() for text in (serial, nqn, *map(str, names))):
             raise IdentifyError("the card's serial or name has unprintable characters")
         return SubsystemIdentity(
-            serial, nqn, document["multi_controller"] is True, tuple(sorted(map(str, names)))
+            serial,
+            nqn,
+            document["multi_controller"] is True,
+            tuple(sorted(map(str, names))),
+            _total(document, "capacity_bytes"),
+            _total(document, "used_bytes"),
         )
     except (ValueError, KeyError, TypeError, RecursionError):
         raise IdentifyError("akv-nvme printed invalid JSON") from None
+
+
+def _total(document: dict[str, Any], key: str) -> int:
+    """Sum a size over the namespaces, saturating at the range of a uint64."""
+    return min(sum(int(entry.get(key, 0)) for entry in document["namespaces"]), 2**64 - 1)
 
 
 def _text(document: dict[str, Any], key: str) -> str:

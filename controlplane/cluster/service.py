@@ -27,6 +27,7 @@ from controlplane.cluster.api.server import ClusterServer, Listeners, Registrati
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
 from controlplane.cluster.cards.serial_check import SerialChecker
+from controlplane.cluster.cards.usage import CardUsageReader
 from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import run_preflight
 from controlplane.cluster.etcd.binary import find_etcd
@@ -52,6 +53,7 @@ from controlplane.cluster.settings import DOCKER, MTLS, ClusterSettings
 from controlplane.cluster.status.quorum import QuorumMonitor
 from controlplane.cluster.status.reporter import HostReporter
 from controlplane.model.alarms import Alarm
+from controlplane.model.events import RecordEvent
 from controlplane.store.election import ElectionState
 
 LOCK_FILE = "lock"
@@ -76,7 +78,7 @@ class ServicePlugin(Protocol):
     def alarms(self) -> list[Alarm]:
         """Return the standing alarms of the plugin on this host."""
 
-    async def run(self, election_state: Callable[[], ElectionState]) -> None:
+    async def run(self, election_state: Callable[[], ElectionState], record_event: RecordEvent) -> None:
         """Run until cancelled. `election_state` returns the host's current view of the election."""
 
 
@@ -158,9 +160,8 @@ class ClusterService:
         )
         self._monitoring = ScrapeConfigWriter(settings, self._supervisor, self._connection)
         cli = CardCli(settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)))
-        self._checker = SerialChecker(
-            CardIdentifier(settings.card_check, dhchap_secret_file=settings.dhchap_secret_file)
-        )
+        identifier = CardIdentifier(settings.card_check, dhchap_secret_file=settings.dhchap_secret_file)
+        self._checker = SerialChecker(identifier)
         self._discovery = CardDiscovery(
             settings, self._supervisor, self._connection, cli, self._checker, self._events
         )
@@ -178,6 +179,7 @@ class ClusterService:
             CardsAdmin(self._supervisor, self._connection, self._events),
             queries,
             HostDoctor(settings, self._supervisor, cli, self._credentials, queries.list_alarms),
+            CardUsageReader(self._supervisor, self._connection, identifier),
         )
         self._registrations = (
             *(register for plugin in plugins for register in plugin.registrations),
@@ -249,7 +251,7 @@ class ClusterService:
             self._supervisor.listeners.append(wake)
             tasks.append(asyncio.create_task(run_periodically(name, work, interval, wake), name=name))
         for plugin in self._plugins:
-            plugin_run = plugin.run(self._election_state)
+            plugin_run = plugin.run(self._election_state, self._events.record)
             tasks.append(asyncio.create_task(plugin_run, name="plugin"))
         if self._credentials.secure:
             refreshing = run_periodically(

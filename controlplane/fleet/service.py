@@ -18,6 +18,7 @@ from controlplane.fleet.api.fleet_service import ChannelFactory, FleetServicer, 
 from controlplane.fleet.inventory.nodes import FleetTimeouts
 from controlplane.fleet.term import LeaderTerm
 from controlplane.model.alarms import Alarm
+from controlplane.model.events import RecordEvent
 from controlplane.store.election import ElectionState, LeadershipLost
 from controlplane.store.errors import StoreError
 from controlplane.store.fleet import FleetStore
@@ -78,7 +79,8 @@ class Fleet:
         return self._term if self._election.leads else None
 
     def alarms(self) -> list[Alarm]:
-        return self._agents.rejected.alarms(self._clock())
+        term = self.term()
+        return [*self._agents.rejected.alarms(self._clock()), *(term.scanner.alarms() if term else ())]
 
     @property
     def registrations(self) -> Sequence[Callable[[grpc.aio.Server], str]]:
@@ -93,24 +95,26 @@ class Fleet:
         fleet_pb2_grpc.add_FleetServiceServicer_to_server(self._api, server)
         return FLEET_SERVICE
 
-    async def run(self, election: Callable[[], ElectionState]) -> None:
+    async def run(self, election: Callable[[], ElectionState], record_event: RecordEvent) -> None:
         """Follow the election until cancelled."""
         try:
             while True:
                 self._election = election()
                 if self._election.leads:
-                    await self._lead(election)
+                    await self._lead(election, record_event)
                 await asyncio.sleep(self._poll_seconds)
         finally:
             await self._forwarder.close()
 
-    async def _lead(self, election: Callable[[], ElectionState]) -> None:
+    async def _lead(self, election: Callable[[], ElectionState], record_event: RecordEvent) -> None:
         """Serve one term until the leadership is lost."""
         elected = self._election
         if elected.client is None or elected.leadership is None:
             return
         store = FleetStore(elected.client, elected.leadership)
-        term = LeaderTerm(store, self._timeouts, clock=self._clock, wall=self._wall)
+        term = LeaderTerm(
+            store, self._timeouts, record_event=record_event, clock=self._clock, wall=self._wall
+        )
         try:
             await term.open()
         except StoreError as error:

@@ -16,10 +16,11 @@ from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.fleet.agents.connections import Connection, Connections, DisconnectReason
 from controlplane.fleet.agents.requests import AgentRequests
 from controlplane.fleet.fabric.scanner import FabricScanner
-from controlplane.fleet.inventory.facts import NodeFacts, check_register
+from controlplane.fleet.inventory.facts import FactChange, NodeFacts, check_register
 from controlplane.fleet.inventory.nodes import Admission, FleetTimeouts, Inventory, Node
 from controlplane.fleet.scheduler.reconciler import Reconciler
 from controlplane.fleet.scheduler.shards import ShardTracker
+from controlplane.model.events import RecordEvent
 from controlplane.store.fleet import FleetStore
 
 log = get_logger("fleet")
@@ -36,6 +37,7 @@ class LeaderTerm:
         store: FleetStore,
         timeouts: FleetTimeouts,
         *,
+        record_event: RecordEvent = lambda kind, subject, text: None,
         clock: Clock = time.monotonic,
         wall: Clock = time.time,
         uniform: Random = random.random,
@@ -47,10 +49,14 @@ class LeaderTerm:
         self.wake = asyncio.Event()
         # Serializes read-modify-write updates of models.
         self.catalogue_lock = asyncio.Lock()
-        self.inventory = Inventory(timeouts, on_change=self.wake.set, clock=clock, wall=wall)
+        self.inventory = Inventory(
+            timeouts, on_change=self.wake.set, on_event=self._on_node_event, clock=clock, wall=wall
+        )
         self.connections = Connections()
         self.requests = AgentRequests(self.connections)
-        self.scanner = FabricScanner(self.inventory, self.connections, self.requests, wall)
+        self.scanner = FabricScanner(
+            self.inventory, self.connections, self.requests, store, record_event, clock
+        )
         self.shards = ShardTracker(clock, self.wake.set, uniform)
         self.reconciler = Reconciler(
             store, self.inventory, self.connections, self.shards, self.wake, clock, wall
@@ -64,6 +70,7 @@ class LeaderTerm:
             "fabric_scan_response": self._on_response,
             "fabric_test_listening": self._on_response,
             "fabric_test_response": self._on_response,
+            "doctor_response": self._on_response,
             "remove_weights_response": self._on_response,
         }
 
@@ -75,6 +82,7 @@ class LeaderTerm:
         self.inventory.expect(self.store.records.nodes.values())
         self.shards.assign(self.store.records.assignments.values())
         self.reconciler.load_node_exclusions()
+        self.scanner.load()
 
     def close(self, reason: DisconnectReason) -> None:
         self.connections.close_all(reason)
@@ -139,6 +147,9 @@ class LeaderTerm:
         verdict = self.inventory.register(register, message.sequence)
         if verdict is not Admission.ADMITTED:
             log.warning("message dropped", node=register.node_id, kind="register", verdict=verdict.value)
+
+    def _on_node_event(self, node_id: str, change: FactChange) -> None:
+        self.scanner.on_node_event(node_id, change)
 
     def _on_shard_event(self, node: Node, event: pb.ShardEvent) -> None:
         unclaimed = self.shards.on_event(node.node_id, event)

@@ -143,3 +143,9 @@ class ClusterSnapshot:
     def generations(self) -> dict[str, int]:
         """Generation of each namespace that was cleared."""
         return {record.name: record.generation for record in self.namespaces}
+
+    @property
+    def enabled_cards(self) -> tuple[CardRecord, ...]:
+        """The cards that enabled hosts report."""
+        enabled = {record.host for record in self.hosts if record.enabled}
+        return tuple(card for card in self.cards if card.host in enabled)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, get_args
 
 from pydantic import FiniteFloat
 
-EventKind = Literal["leader", "health", "membership", "host", "card", "namespace", "alarm"]
+EventKind = Literal["leader", "health", "membership", "host", "card", "namespace", "fabric", "alarm"]
 KINDS: tuple[EventKind, ...] = get_args(EventKind)
+# Takes an event's kind, subject and text. Never blocks or raises.
+RecordEvent = Callable[[EventKind, str, str], None]
 # Older events are deleted.
 EVENTS_KEPT = 256
 MAX_TEXT = 500

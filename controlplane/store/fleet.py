@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 from akv.etcd import etcd_pb2 as pb
-from pydantic import FiniteFloat
+from pydantic import Field, FiniteFloat
 
 from controlplane.base.backoff import Attempts
+from controlplane.model.cards import CardRecord
 from controlplane.model.catalogue import (
     Assignment,
     CatalogueError,
@@ -28,6 +29,7 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.codec import Codec, RecordError
 from controlplane.store.election import Leadership, LeadershipLost
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
+from controlplane.store.snapshot import read_snapshot
 from controlplane.store.writes import fenced_txn
 
 # etcd allows 128 operations and 1.5 MiB per transaction. Leave room for the fence's compares.
@@ -64,6 +66,36 @@ class _NodeExclusions:
     nodes: dict[Identifier, FiniteFloat]
 
 
+@dataclass(frozen=True, slots=True)
+class LinkEndRecord:
+    guid: str
+    name: str
+    port: Annotated[int, Field(ge=0, lt=2**32)]
+    port_guid: str
+
+
+@dataclass(frozen=True, slots=True)
+class LinkRecord:
+    """A degraded or lost link. The fields are those of FabricLink in agent.proto."""
+
+    a: LinkEndRecord
+    b: LinkEndRecord
+    mode: str
+    rate_gbps: FiniteFloat
+    expected_gbps: FiniteFloat
+    state: str
+
+
+@dataclass(frozen=True, slots=True)
+class FabricRecord:
+    """What the next leader cannot learn from a scan: a fabric's name, its identifying GUIDs, its faults."""
+
+    name: str
+    guids: tuple[str, ...]
+    faults: tuple[LinkRecord, ...]
+
+
+FABRIC_CODEC = Codec(FabricRecord)
 MODEL_CODEC = Codec(ModelSpec)
 ASSIGNMENT_CODEC = Codec(Assignment)
 NODE_CODEC = Codec(NodeRecord, "node_id")
@@ -86,6 +118,7 @@ class FleetRecords:
     nodes: dict[str, NodeRecord] = field(default_factory=dict)
     node_exclusions: dict[str, dict[str, float]] = field(default_factory=dict)
     engines: tuple[DesiredEngine, ...] = ()
+    fabrics: dict[str, FabricRecord] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     unreadable_models: set[str] = field(default_factory=set)
 
@@ -182,6 +215,20 @@ class FleetStore:
                 if nodes:
                     self.records.node_exclusions[name] = dict(nodes)
 
+    async def put_fabric(self, record: FabricRecord) -> None:
+        """Write the record, unless it is unchanged."""
+        if self.records.fabrics.get(record.name) != record:
+            await self.commit({schema.fleet_fabric_key(record.name): FABRIC_CODEC.encode(record)})
+            self.records.fabrics[record.name] = record
+
+    async def delete_fabric(self, name: str) -> None:
+        await self.commit({schema.fleet_fabric_key(name): None})
+        self.records.fabrics.pop(name, None)
+
+    async def read_cards(self) -> tuple[CardRecord, ...]:
+        """Read the cards of the enabled hosts. They are not cached, because the hosts write them."""
+        return (await read_snapshot(self._client, seconds=_READ_SECONDS)).enabled_cards
+
     async def commit(self, changes: Changes) -> None:
         """Apply up to 100 changes in one transaction, retrying if its outcome is unknown."""
         operations = [
@@ -224,6 +271,8 @@ def _decode_into(loaded: FleetRecords, pair: pb.KeyValue) -> None:
             loaded.nodes[node] = NODE_CODEC.decode(pair.value, node_id=node)
         case "node_exclusions", replica:
             loaded.node_exclusions[replica] = EXCLUSIONS_CODEC.decode(pair.value, replica_id=replica).nodes
+        case "fabrics", name:
+            loaded.fabrics[name] = FABRIC_CODEC.decode(pair.value, name=name)
         case "engines", _:
             loaded.engines = ENGINES_CODEC.decode(pair.value).engines
 

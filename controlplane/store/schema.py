@@ -85,6 +85,11 @@ def fleet_node_exclusions_key(replica: str) -> bytes:
     return FLEET_PREFIX + b"node_exclusions/" + _encode_segment(replica, "replica")
 
 
+def fleet_fabric_key(name: str) -> bytes:
+    """`/fleet/fabrics/<name>`."""
+    return FLEET_PREFIX + b"fabrics/" + _encode_segment(name, "fabric")
+
+
 def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
     """Split a fleet key into kind and name. Returns None for any other key."""
     if key == FLEET_ENGINES_KEY:
@@ -95,7 +100,7 @@ def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
     kind = parts[2].decode("utf-8", "replace")
     return (
         (kind, _decode_segment(parts[3]))
-        if kind in {"models", "assignments", "nodes", "node_exclusions"}
+        if kind in {"models", "assignments", "nodes", "node_exclusions", "fabrics"}
         else None
     )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from controlplane.agent.state import AgentState
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
 from tests.support.pki import run_authority
+from tests.support.procs import Program, python_environment, python_module
 
 
 def key_paths(files: CredentialFiles) -> dict[str, str]:
@@ -38,7 +39,7 @@ def write_config(folder: Path, node_id: str, hosts: str, **keys: Any) -> Path:
         "heartbeat_ms": 200,
         **keys,
     }
-    if "cluster_cert" not in keys:
+    if not keys.keys() & {"cluster_cert", "cluster_security"}:
         document.update(key_paths(run_authority().once(Role.AGENT, node_id)))
     path = folder / "agent.yaml"
     path.write_text(yaml.safe_dump(document))
@@ -57,3 +58,14 @@ async def agent(path: Path) -> AsyncIterator[Agent]:
         finally:
             running.stop.set()
             await task
+
+
+def agent_process(
+    folder: Path, hosts: str, environment: Mapping[str, str] | None = None, **keys: Any
+) -> Program:
+    """Start akv-agent for a LocalCluster. The node is named after `folder`."""
+    path = write_config(
+        folder, folder.name, hosts, cluster_security="insecure-loopback", heartbeat_ms=1000, **keys
+    )
+    command = python_module("controlplane.apps.akv_agent", "--config", str(path))
+    return Program(command, name=folder.name, env=python_environment(environment))

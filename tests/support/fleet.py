@@ -59,6 +59,7 @@ class FleetHost:
             **fleet,
         )
         self.api = ""
+        self.events: list[tuple[str, ...]] = []
         self._server = grpc.aio.server(options=[("grpc.max_receive_message_length", MAX_MESSAGE)])
         self._task: asyncio.Task[None] | None = None
         self._client: EtcdClient | None = None
@@ -79,7 +80,9 @@ class FleetHost:
             port = self._server.add_insecure_port(f"{address}:0")
         self.api = f"{address}:{port}"
         await self._server.start()
-        self._task = asyncio.create_task(self.fleet.run(lambda: self.election))
+        self._task = asyncio.create_task(
+            self.fleet.run(lambda: self.election, lambda *event: self.events.append(event))
+        )
 
     async def lead(self, endpoint: str) -> None:
         """Win the election and wait for the term to start."""

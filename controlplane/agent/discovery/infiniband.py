@@ -1,16 +1,17 @@
-"""InfiniBand and RoCE discovery: ports from sysfs, subnet managers from sminfo, and a verbs access check."""
+"""InfiniBand and RoCE discovery: ports from sysfs, and queries through pyverbs."""
 
 from __future__ import annotations
 
 import importlib
 import re
-import shutil
-import subprocess
+import socket
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
+import psutil
 from akv.v1 import agent_pb2
 
 from controlplane.agent.discovery.sysfs import entries, read_number, read_text
@@ -21,12 +22,6 @@ _DWORD_COUNTERS = {"port_xmit_data", "port_rcv_data"}
 _RATE = re.compile(r"([0-9.]+) Gb/sec")
 _UNSET_GID = "0000:0000:0000:0000:0000:0000:0000:0000"
 
-SMINFO_SECONDS = 3.0
-_SMINFO_LINE = re.compile(
-    r"sm lid (?P<lid>\d+) sm guid 0x(?P<guid>[0-9a-f]+), activity count \d+ "
-    r"priority (?P<priority>\d+) state \d+ (?:SMINFO_)?(?P<state>\w+)"
-)
-
 
 def read_ports(sys_root: Path) -> list[agent_pb2.IbPort]:
     """Read all adapter ports, sorted by adapter name and port number."""
@@ -34,7 +29,16 @@ def read_ports(sys_root: Path) -> list[agent_pb2.IbPort]:
     for hca in entries(sys_root / "class" / "infiniband"):
         ports = [path for path in entries(hca / "ports") if path.name.isdecimal()]
         result += [_port(hca, path) for path in sorted(ports, key=lambda path: int(path.name))]
+    for port in result:
+        if port.link_layer == ETHERNET:
+            _add_network(port, sys_root)
     return result
+
+
+def port_state(sys_root: Path, hca: str, port: int) -> str:
+    """Read only a port's state, which is cheap enough to poll. An adapter that is gone is `MISSING`."""
+    path = sys_root / "class" / "infiniband" / hca / "ports" / str(port) / "state"
+    return _state_name(read_text(path)) or "MISSING"
 
 
 def _port(hca: Path, port: Path) -> agent_pb2.IbPort:
@@ -53,7 +57,6 @@ def _port(hca: Path, port: Path) -> agent_pb2.IbPort:
         port_guid=_hex(gid[20:]) if gid != _UNSET_GID else "",
         gid_prefix=_hex(gid[:19]) if gid != _UNSET_GID else "",
         sm_lid=read_number(port / "sm_lid"),
-        network=read_text(port / "gid_attrs" / "ndevs" / "0") if link_layer == ETHERNET else "",
     )
 
 
@@ -89,15 +92,44 @@ def roce_v2_gid(sys_root: Path, hca: str, port: int) -> int | None:
     return min(choices)[2] if choices else None
 
 
-def fabrics_of(
+def _add_network(port: agent_pb2.IbPort, sys_root: Path) -> None:
+    """Set a RoCE port's interface, MTU and subnet from its preferred GID, which may belong to a VLAN."""
+    base = sys_root / "class" / "infiniband" / port.hca / "ports" / str(port.port)
+    index = str(roce_v2_gid(sys_root, port.hca, port.port) or 0)
+    port.network = read_text(base / "gid_attrs" / "ndevs" / index)
+    port.mtu = read_number(sys_root / "class" / "net" / port.network / "mtu")
+    port.subnet = _subnet(port.network) or ""
+
+
+def _subnet(interface: str) -> str | None:
+    """Return the subnet of the interface's primary address, preferring IPv4 as `roce_v2_gid` does."""
+    addresses = psutil.net_if_addrs().get(interface, [])
+    for entry in sorted(addresses, key=lambda entry: entry.family):
+        if (
+            entry.family in {socket.AF_INET, socket.AF_INET6}
+            and entry.netmask
+            and not entry.address.startswith("fe80:")
+        ):
+            prefix_length = int(ip_address(entry.netmask)).bit_count()
+            return str(ip_network((entry.address, prefix_length), strict=False))
+    return None
+
+
+def _default_fabric(port: agent_pb2.IbPort) -> str:
+    if port.link_layer != ETHERNET:
+        return f"ib-{port.gid_prefix}"
+    return f"roce-{port.subnet}" if port.subnet else "roce"
+
+
+def assign_fabrics(
     ports: Iterable[agent_pb2.IbPort], named: Mapping[str, Sequence[str]]
 ) -> list[agent_pb2.FabricAttachment]:
-    """Group active ports into fabrics.
+    """Set each port's `fabric`, and group the active ports by it.
 
     Args:
         ports: The node's ports.
-        named: Adapter names by fabric, from the `fabrics` setting. Other adapters are grouped as `ib-<subnet
-            prefix>` or `roce`.
+        named: Adapter names by fabric, from the `fabrics` setting. Other adapters are on `ib-<subnet
+            prefix>`, on `roce-<IP subnet>` or, without an IP address, on `roce`.
 
     Returns:
         One attachment per fabric, with the rate of its slowest port.
@@ -105,9 +137,9 @@ def fabrics_of(
     owner = {hca: name for name, hcas in named.items() for hca in hcas}
     by_fabric: dict[str, list[agent_pb2.IbPort]] = {}
     for port in ports:
+        port.fabric = owner.get(port.hca, _default_fabric(port))
         if port.state == "ACTIVE":
-            default_name = "roce" if port.link_layer == ETHERNET else f"ib-{port.gid_prefix}"
-            by_fabric.setdefault(owner.get(port.hca, default_name), []).append(port)
+            by_fabric.setdefault(port.fabric, []).append(port)
     return [
         agent_pb2.FabricAttachment(
             fabric=name,
@@ -116,41 +148,6 @@ def fabrics_of(
         )
         for name, members in sorted(by_fabric.items())
     ]
-
-
-def add_subnet_manager(port: agent_pb2.IbPort) -> None:
-    """Fill in the `sm_*` fields of an active InfiniBand port. Blocks while sminfo runs."""
-    if port.link_layer == ETHERNET or port.state != "ACTIVE":
-        return
-    program = shutil.which("sminfo")
-    if program is None:
-        port.sm_error = "sminfo is not installed; install infiniband-diags"
-        return
-    try:
-        result = subprocess.run(
-            [program, "-C", port.hca, "-P", str(port.port)],
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=SMINFO_SECONDS,
-            check=False,
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        port.sm_error = f"sminfo: {error}"
-        return
-    parse_sminfo(port, result.stdout, result.stderr)
-
-
-def parse_sminfo(port: agent_pb2.IbPort, output: str, errors: str = "") -> None:
-    """Fill in the port's `sm_*` fields from sminfo's output, or set `sm_error`."""
-    match = _SMINFO_LINE.search(output)
-    if match is None:
-        port.sm_error = f"sminfo: {(errors or output).strip()[:200] or 'no output'}"
-        return
-    port.sm_lid = int(match["lid"])
-    port.sm_guid = match["guid"].rjust(16, "0")
-    port.sm_priority = int(match["priority"])
-    port.sm_state = match["state"].lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,3 +180,14 @@ def adapter_problems(verbs: Verbs | None, hcas: Iterable[str]) -> list[str]:
         except (verbs.error, OSError) as error:
             problems.append(f"adapter {hca} can't be opened: {error}")
     return problems
+
+
+def active_mtu(verbs: Verbs | None, port: agent_pb2.IbPort) -> int | None:
+    """Return a port's RDMA MTU in bytes, or None if it cannot be queried."""
+    if verbs is None:
+        return None
+    try:
+        with verbs.context(name=port.hca) as context:
+            return 128 << int(context.query_port(port.port).active_mtu)  # enum ibv_mtu: 1 is 256 bytes
+    except (verbs.error, OSError):
+        return None

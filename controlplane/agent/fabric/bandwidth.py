@@ -1,26 +1,31 @@
-"""Runs one side of a bandwidth test, with `ib_write_bw` or, if no adapter is named, over TCP."""
+"""Runs one side of a bandwidth test, with `ib_write_bw` or, if no adapter is named, with `iperf3`."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import socket
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NoReturn
 
 from akv.v1 import agent_pb2
 
-from controlplane.agent.discovery.infiniband import ETHERNET, read_ports, roce_v2_gid
-from controlplane.agent.fabric import tcp
+from controlplane.agent.discovery.infiniband import ETHERNET, port_state, read_ports, roce_v2_gid
 from controlplane.agent.procfs import is_listening
-from controlplane.agent.tasks import StepError, run_step
+from controlplane.agent.tasks import StepError, run_step, until_first
 from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.bounded_command import CommandError, bounded_process, last_output
 from controlplane.base.logging import get_logger
 
 PROGRAM = "ib_write_bw"
+IPERF = "iperf3"
+IPERF_MAX_BYTES = 1 << 20
+IPERF_CONNECT_MS = 10_000
+LINK_POLL = 0.5
 MAX_SECONDS = 600
 MAX_OUTPUT = 64 << 10
 MARGIN_SECONDS = 60.0
@@ -70,7 +75,7 @@ async def run_test(
         if not request.hca:
             return await _over_tcp(request, config.address, on_listening)
         return await _over_verbs(request, config, on_listening)
-    except (BandwidthTestError, tcp.TcpTestError, PerftestOutputError) as error:
+    except (BandwidthTestError, PerftestOutputError) as error:
         return agent_pb2.FabricTestResponse(request_id=request.request_id, error=str(error), gid_index=-1)
 
 
@@ -91,18 +96,37 @@ def _check(request: agent_pb2.FabricTestRequest) -> None:
 async def _over_tcp(
     request: agent_pb2.FabricTestRequest, address: str, on_listening: Listening
 ) -> agent_pb2.FabricTestResponse:
+    if shutil.which(IPERF) is None:
+        raise BandwidthTestError(f"{IPERF} is not installed on this node: install the package iperf3")
+    port = request.tcp_port or _free_port()
+    command = [IPERF, "--json", "--interval", "0", "--bind", address, "--port", str(port)]
     if request.side == _SERVER:
-        transfer = await tcp.serve(address, request.tcp_port, request.seconds, on_listening)
+        command += ["--server", "--one-off"]
     else:
-        size = request.message_bytes or DEFAULT_BYTES
-        transfer = await tcp.send(request.peer, request.tcp_port, request.seconds, size)
+        length = min(request.message_bytes or DEFAULT_BYTES, IPERF_MAX_BYTES)
+        command += ["--client", request.peer, "--time", str(request.seconds), "--length", str(length)]
+        command += ["--connect-timeout", str(IPERF_CONNECT_MS)]
+    output = await _run(command, request, port, on_listening)
+    gbps = parse_iperf(output)
     return agent_pb2.FabricTestResponse(
         request_id=request.request_id,
-        peak_gbps=transfer.gbps,
-        average_gbps=transfer.gbps,
+        peak_gbps=gbps,
+        average_gbps=gbps,
         gid_index=-1,
-        output=f"plain TCP, one connection: {transfer.count} bytes in {transfer.seconds:.3f} s",
+        output=output[-MAX_OUTPUT:],
     )
+
+
+def parse_iperf(output: str) -> float:
+    """Return the receiver's bandwidth in Gb/s from iperf3's JSON report, or raise BandwidthTestError."""
+    try:
+        # Warnings from stderr may surround the report.
+        report, _ = json.JSONDecoder().raw_decode(output, output.index("{"))
+        if "error" in report:  # some versions exit with 0 nevertheless
+            raise BandwidthTestError(f"{IPERF}: {report['error']}")
+        return float(report["end"]["sum_received"]["bits_per_second"]) / 1e9
+    except (ValueError, KeyError, TypeError):
+        raise BandwidthTestError(f"{IPERF} printed no result: {_output_tail(output)}") from None
 
 
 async def _over_verbs(
@@ -112,7 +136,9 @@ async def _over_verbs(
     program = await _find_perftest(config.install)
     port = request.tcp_port or _free_port()
     command = perftest_command(program, request, port, gid)
-    output = await _run(command, request, port, on_listening)
+    output = await until_first(
+        _watch_link(request, config.sys_root), _run(command, request, port, on_listening)
+    )
     bandwidth = parse_bandwidth(output)
     return agent_pb2.FabricTestResponse(
         request_id=request.request_id,
@@ -121,6 +147,16 @@ async def _over_verbs(
         gid_index=gid,
         output=output[-MAX_OUTPUT:],
     )
+
+
+async def _watch_link(request: agent_pb2.FabricTestRequest, sys_root: Path) -> NoReturn:
+    """Fail once the port goes down. perftest would hang, or report a low bandwidth without the cause."""
+    number = request.port or 1
+    while True:
+        state = port_state(sys_root, request.hca, number)
+        if state != "ACTIVE":
+            raise BandwidthTestError(f"{request.hca}/{number} went {state} during the test: check its link")
+        await asyncio.sleep(LINK_POLL)
 
 
 async def _find_perftest(install: Sequence[str]) -> str:
@@ -178,31 +214,42 @@ async def _run(
 ) -> str:
     # The server also waits while the client installs perftest.
     margin = MARGIN_SECONDS + (INSTALL_SECONDS if request.side == _SERVER else 0.0)
+    name = Path(command[0]).name
+    # A server must not keep listening after its agent is killed.
+    command = ["setpriv", "--pdeathsig", "KILL", *command]
     try:
-        async with bounded_process(command, request.seconds + margin, merged=True) as process:
-            if request.side == _SERVER:
-                await _wait_listening(port, process)
+        async with bounded_process(
+            command, request.seconds + margin, merged=True, display_name=name
+        ) as process:
+            if request.side == _SERVER and await _wait_listening(port, process):
                 on_listening(port)
             output = (await last_output(process, 4 * MAX_OUTPUT)).decode("utf-8", "replace")
             code = await process.wait()
     except CommandError as error:
         raise BandwidthTestError(str(error)) from error
+    if code < 0:
+        raise BandwidthTestError(f"{name} was killed by signal {-code}")
     if code != 0:
-        raise BandwidthTestError(f"{PROGRAM} exited with code {code}: {_output_tail(output)}")
+        raise BandwidthTestError(f"{name} exited with code {code}: {_output_tail(output)}")
     return output
 
 
-async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> None:
-    """Poll for the listening socket, because the server's output is buffered."""
+async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> bool:
+    """Poll for the listening socket, because the server's output is buffered. False if the server exits."""
     deadline = time.monotonic() + LISTEN_SECONDS
     while not is_listening(port):
-        if process.returncode is not None or time.monotonic() > deadline:
-            return
+        if process.returncode is not None:
+            return False
+        if time.monotonic() > deadline:
+            raise BandwidthTestError(f"the test server did not listen within {LISTEN_SECONDS:g} s")
         await asyncio.sleep(LISTEN_POLL)
+    return True
 
 
 def _output_tail(output: str) -> str:
-    return " | ".join(output.split("\n"))[-400:].strip(" |") or "no output"
+    """Return the last lines that have text, leaving out rulers and braces."""
+    lines = [" ".join(line.split()) for line in output.splitlines() if any(map(str.isalpha, line))]
+    return " | ".join(lines[-3:])[-400:] or "no output"
 
 
 def _free_port() -> int:

@@ -1,68 +1,120 @@
-"""Scans a fabric with `ibnetdiscover`, falling back to the local port's sysfs attributes."""
+"""Scans an InfiniBand fabric with `ibnetdiscover` and parses its topology file."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
 from pathlib import Path
 
-from akv.v1 import agent_pb2
+from akv.v1 import agent_pb2 as pb
 
 from controlplane.agent.discovery.infiniband import ETHERNET, read_ports
-from controlplane.agent.discovery.sysfs import entries, read_text
+from controlplane.agent.discovery.subnet_managers import query_subnet_managers
+from controlplane.agent.tasks import in_thread
 from controlplane.base.bounded_command import CommandError, run_bounded
 
 PROGRAM = "ibnetdiscover"
 TIMEOUT_SECONDS = 150.0
-# The leader accepts messages of up to 4 MiB.
+# The leader accepts messages of up to 4 MiB, and a parsed topology is smaller than its text.
 MAX_OUTPUT = 3 << 20
 MAX_ERROR = 400
-_UNSET_GID = "0000:0000:0000:0000:0000:0000:0000:0000"
+
+_KINDS = {"Switch": "switch", "Ca": "adapter", "Rt": "router"}
+# Nominal rate of one lane, as in the `rate` file of sysfs.
+_LANE_GBPS = {
+    "SDR": 2.5,
+    "DDR": 5,
+    "QDR": 10,
+    "FDR10": 10,
+    "FDR": 14,
+    "EDR": 25,
+    "HDR": 50,
+    "NDR": 100,
+    "XDR": 200,
+}
+# Names are printed unescaped, so a name extends to the last quote of its line.
+_DEVICE = re.compile(
+    r'(?P<kind>Switch|Ca|Rt)\s+(?P<ports>\d{1,3}) "\w-(?P<guid>[0-9a-f]{16})"\s+# "(?P<name>.*)"'
+)
+_LINK = re.compile(
+    r"\[(?P<port>\d{1,3})\](?:\((?P<port_guid>[0-9a-f]+)\))?\s+"
+    r'"\w-(?P<peer>[0-9a-f]{16})"\[(?P<peer_port>\d{1,3})\] ?(?:\((?P<peer_port_guid>[0-9a-f]+)\))?\s+'
+    r'# [^"]*"(?P<peer_name>.*)" lid \d+ (?P<mode>\S+)[^"]*$'
+)
 
 
-async def scan(request: agent_pb2.FabricScanRequest, sys_root: Path) -> agent_pb2.FabricScanResponse:
+class ScanError(Exception):
+    """The port cannot be scanned, or the output is not a topology."""
+
+
+async def scan(request: pb.FabricScanRequest, sys_root: Path) -> pb.FabricScanResponse:
     """Scan from the requested port. Failures are returned in the response's `error`."""
     started = time.monotonic()
-    response = agent_pb2.FabricScanResponse(request_id=request.request_id)
-    port_id = (request.hca, request.port or 1)
-    port = next((port for port in read_ports(sys_root) if (port.hca, port.port) == port_id), None)
-    if port is None:
-        response.error = f"this node has no adapter {request.hca[:40]!r} with a port {port_id[1]}"
-    elif port.link_layer == ETHERNET:
-        response.output = _describe_local_port(port, sys_root, "RoCE has no subnet manager to map it")
-    elif shutil.which(PROGRAM) is None:
-        response.output = _describe_local_port(
-            port, sys_root, f"{PROGRAM} is not installed (package infiniband-diags)"
-        )
-    else:
-        await _discover(port, response)
+    response = pb.FabricScanResponse(request_id=request.request_id)
+    try:
+        response.topology.CopyFrom(await _discover(request.hca, request.port or 1, sys_root))
+    except (ScanError, CommandError) as error:
+        response.error = str(error)
     response.duration_seconds = time.monotonic() - started
     return response
 
 
-async def _discover(port: agent_pb2.IbPort, response: agent_pb2.FabricScanResponse) -> None:
-    command = (PROGRAM, "-C", port.hca, "-P", str(port.port))
-    try:
-        result = await run_bounded(command, TIMEOUT_SECONDS, MAX_OUTPUT)
-    except CommandError as error:
-        response.error = str(error)
-        return
+async def _discover(hca: str, number: int, sys_root: Path) -> pb.Topology:
+    ports = await in_thread(lambda: read_ports(sys_root))
+    port = next((port for port in ports if (port.hca, port.port) == (hca, number)), None)
+    if port is None:
+        raise ScanError(f"this node has no adapter {hca[:40]!r} with a port {number}")
+    if port.link_layer == ETHERNET:
+        raise ScanError("RoCE has no topology to scan; see clustercli fabrics")
+    if shutil.which(PROGRAM) is None:
+        raise ScanError(f"{PROGRAM} is not installed; install infiniband-diags")
+    result = await run_bounded((PROGRAM, "-C", hca, "-P", str(number)), TIMEOUT_SECONDS, MAX_OUTPUT)
     if result.code != 0:
         output = (result.errors or result.output).decode("utf-8", "replace").strip()
-        response.error = f"{PROGRAM} exited with code {result.code}: {output[-MAX_ERROR:]}"
-        return
-    response.output = result.output.decode("utf-8", "replace").rstrip()
+        raise ScanError(f"{PROGRAM} exited with code {result.code}: {output[-MAX_ERROR:]}")
+    topology = parse_topology(result.output.decode("utf-8", "replace"))
+    managers = await in_thread(lambda: query_subnet_managers(port))
+    topology.subnet_managers.extend(managers.subnet_managers)
+    topology.subnet_managers_error = managers.subnet_managers_error
+    return topology
 
 
-def _describe_local_port(port: agent_pb2.IbPort, sys_root: Path, reason: str) -> str:
-    """Format the port's sysfs attributes as `name value` lines."""
-    lines = [f"# this node's view of {port.hca}/{port.port} only: {reason}"]
-    for name in ("state", "physical_state", "rate_gbps", "link_layer", "node_guid", "port_guid", "network"):
-        lines.append(f"{name} {getattr(port, name)}")
-    base = sys_root / "class" / "infiniband" / port.hca / "ports" / str(port.port)
-    for path in entries(base / "gids"):
-        gid = read_text(path)
-        if gid and gid != _UNSET_GID:
-            kind = read_text(base / "gid_attrs" / "types" / path.name)
-            lines.append(f"gid {path.name} {gid} {kind}".rstrip())
-    return "\n".join(lines)
+def parse_topology(text: str) -> pb.Topology:
+    """Parse the format of ibnetdiscover(8), which lists each link under both of its devices.
+
+    Raises:
+        ScanError: There is no link, or a record is malformed. Skipping it would report a link as lost.
+    """
+    devices: list[pb.FabricDevice] = []
+    links: dict[tuple[str, int], pb.FabricLink] = {}
+    for line in text.split("\n"):
+        if match := _DEVICE.match(line):
+            kind, ports = _KINDS[match["kind"]], int(match["ports"])
+            devices.append(pb.FabricDevice(guid=match["guid"], kind=kind, name=match["name"], ports=ports))
+        elif devices and (match := _LINK.match(line)):
+            link = _link(devices[-1], match)
+            # The two ends can disagree while a link retrains. The slower one limits it.
+            other = links.get((link.a.guid, link.a.port), link)
+            links[link.a.guid, link.a.port] = min(link, other, key=lambda one: one.rate_gbps)
+        elif line.startswith(("[", *_KINDS)):
+            raise ScanError(f"cannot parse this line from {PROGRAM}: {line[:MAX_ERROR]!r}")
+    if not links:
+        raise ScanError(f"{PROGRAM} found no link; check the port's cable")
+    devices.sort(key=lambda device: (device.name, device.guid))
+    return pb.Topology(devices=devices, links=[links[key] for key in sorted(links)])
+
+
+def _link(device: pb.FabricDevice, match: re.Match[str]) -> pb.FabricLink:
+    near = _end(device.guid, device.name, match["port"], match["port_guid"])
+    far = _end(match["peer"], match["peer_name"], match["peer_port"], match["peer_port_guid"])
+    a, b = sorted((near, far), key=lambda end: (end.guid, end.port))
+    lanes, _, speed = match["mode"].partition("x")
+    rate = int(lanes) * _LANE_GBPS.get(speed, 0) if lanes.isdecimal() else 0
+    return pb.FabricLink(a=a, b=b, mode=match["mode"], rate_gbps=rate)
+
+
+def _end(guid: str, name: str, port: str, port_guid: str | None) -> pb.LinkEnd:
+    return pb.LinkEnd(
+        guid=guid, name=name, port=int(port), port_guid=port_guid.zfill(16) if port_guid else ""
+    )

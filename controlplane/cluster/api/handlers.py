@@ -14,6 +14,7 @@ from controlplane.base.request_errors import PermissionDenied, RequestError
 from controlplane.base.security.tls import NoPeerError, peer_identity
 from controlplane.cluster.api.queries import WAIT_LIMIT_SECONDS, ClusterQueries
 from controlplane.cluster.cards.admin import CardsAdmin
+from controlplane.cluster.cards.usage import CardUsageReader
 from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import check_peer
 from controlplane.cluster.security.authorization import HOST_METADATA
@@ -136,12 +137,20 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
 class OperatorServicer(cluster_pb2_grpc.OperatorServiceServicer):
     """Handlers for cards, the slot plan, events and diagnostics."""
 
-    def __init__(self, host: str, cards: CardsAdmin, queries: ClusterQueries, doctor: HostDoctor) -> None:
+    def __init__(
+        self,
+        host: str,
+        cards: CardsAdmin,
+        queries: ClusterQueries,
+        doctor: HostDoctor,
+        usage: CardUsageReader,
+    ) -> None:
         self._host = host
         self._run = RpcRunner(host).run
         self._cards = cards
         self._queries = queries
         self._doctor = doctor
+        self._usage = usage
 
     def register(self, server: grpc.aio.Server) -> str:
         """Add the service to `server` and return its full name."""
@@ -174,6 +183,9 @@ class OperatorServicer(cluster_pb2_grpc.OperatorServiceServicer):
         return await self._run(
             context, CHECK_SECONDS, lambda _: self._doctor.check(request.via_host, request.token)
         )
+
+    async def GetCardUsage(self, request: Any, context: Any) -> cluster_pb2.GetCardUsageResponse:
+        return await self._run(context, READ_SECONDS, lambda _: self._usage.read())
 
     async def CheckPeer(self, request: Any, context: Any) -> cluster_pb2.CheckPeerResponse:
         return await self._run(context, READ_SECONDS, lambda _: check_peer(self._host, request))

@@ -1,4 +1,4 @@
-"""Request/response calls over agent streams: logs, fabric scans, bandwidth tests and weight removal.
+"""Request/response calls over agent streams: logs, fabric scans, bandwidth tests, checks and weight removal.
 
 Each request has an ID and a deadline, and fails immediately if its stream closes.
 """
@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from akv.v1 import agent_pb2 as pb
+from akv.v1 import plan_pb2
 
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (
@@ -28,6 +29,9 @@ LOGS_SECONDS = 10.0
 SCAN_SECONDS = 180.0
 TEST_EXTRA_SECONDS = 300.0
 REMOVE_SECONDS = 60.0
+DOCTOR_SECONDS = 75.0
+# After one side of a test fails, time for the other to report. Either may hold the cause.
+PEER_ERROR_SECONDS = 2.0
 MAX_LOG_LINES = 5000
 MAX_PATHS = 1000
 MAX_TEST_SECONDS = 600
@@ -42,6 +46,7 @@ FEATURE_SINCE = {
     "fabric-test": "0.1.0",
     "remove-weights": "0.1.0",
     "drain": "0.1.0",
+    "doctor": "0.1.0",
 }
 
 log = get_logger("fleet-requests")
@@ -166,8 +171,9 @@ class AgentRequests:
 
         with self.send(node_id, "fabric-scan", "fabric scans", build) as pending:
             response: pb.FabricScanResponse = await pending.next(SCAN_SECONDS)
-        if response.error:
-            raise RequestError(f"node {node_id} could not map the fabric of {hca}/{port}: {response.error}")
+        if response.error or not response.topology.links:
+            reason = response.error or "its agent sent no topology; upgrade it"
+            raise RequestError(f"node {node_id} could not map the fabric of {hca}/{port}: {reason}")
         return response
 
     async def test_fabric(
@@ -195,21 +201,35 @@ class AgentRequests:
             request.CopyFrom(client[1])
             request.tcp_port = listening.tcp_port
             with self._test(client[0], request) as client_call:
-                response: pb.FabricTestResponse = await client_call.next(limit)
-        if response.error:
-            raise RequestError(f"node {client[0]} could not run the test: {response.error}")
-        return response
+                return await _measurement(client_call, server_call, limit)
 
-    def _test(
-        self, node_id: str, template: pb.FabricTestRequest
-    ) -> contextlib.AbstractContextManager[PendingRequest]:
+    @contextlib.contextmanager
+    def _test(self, node_id: str, template: pb.FabricTestRequest) -> Iterator[PendingRequest]:
+        """Start one side of a test, and stop it on exit so that it never outlives its peer or the caller."""
+
         def build(request_id: str) -> pb.LeaderMessage:
             request = pb.FabricTestRequest()
             request.CopyFrom(template)
             request.request_id = request_id
             return pb.LeaderMessage(fabric_test_request=request)
 
-        return self.send(node_id, "fabric-test", "fabric tests", build)
+        with self.send(node_id, "fabric-test", "fabric tests", build) as pending:
+            try:
+                yield pending
+            finally:
+                cancel = pb.CancelFabricTest(request_id=pending.request_id)
+                with contextlib.suppress(RequestError):  # an agent that lost its stream stops by itself
+                    pending.connection.send(pb.LeaderMessage(cancel_fabric_test=cancel))
+
+    async def doctor(self, node_id: str, cards: Sequence[plan_pb2.CardTarget]) -> pb.DoctorResponse:
+        def build(request_id: str) -> pb.LeaderMessage:
+            return pb.LeaderMessage(doctor_request=pb.DoctorRequest(request_id=request_id, cards=cards))
+
+        with self.send(node_id, "doctor", "node checks", build) as pending:
+            response: pb.DoctorResponse = await pending.next(DOCTOR_SECONDS)
+        if response.error:
+            raise RequestError(f"node {node_id} could not run the checks: {response.error}")
+        return response
 
     async def remove_weights(self, node_id: str, paths: list[str]) -> pb.RemoveWeightsResponse:
         """Request the deletion of cached weights. The agent keeps any path that is unsafe to delete."""
@@ -224,3 +244,31 @@ class AgentRequests:
         if response.error:
             raise RequestError(f"node {node_id} removed nothing: {response.error}")
         return response
+
+
+async def _measurement(
+    client: PendingRequest, server: PendingRequest, seconds: float
+) -> pb.FabricTestResponse:
+    """Wait for the client's result. If a side fails first, raise the errors of both."""
+    sides = [asyncio.create_task(_test_result(side, seconds)) for side in (client, server)]
+    try:
+        for finished in asyncio.as_completed(sides):
+            await finished
+            if sides[0].done():
+                break
+        return sides[0].result()
+    except RequestError as first:
+        await asyncio.wait(sides, timeout=PEER_ERROR_SECONDS)
+        errors = [str(side.exception()) for side in sides if side.done() and side.exception()]
+        raise type(first)("; ".join(errors)) from None
+    finally:
+        for side in sides:
+            side.cancel()
+        await asyncio.gather(*sides, return_exceptions=True)
+
+
+async def _test_result(side: PendingRequest, seconds: float) -> pb.FabricTestResponse:
+    response: pb.FabricTestResponse = await side.next(seconds)
+    if response.error:
+        raise RequestError(f"node {side.node_id} could not run the test: {response.error}")
+    return response

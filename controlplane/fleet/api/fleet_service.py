@@ -191,9 +191,29 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
             "ScanFabric", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.fabric.scan(request)
         )
 
-    async def ListFabricMaps(self, request: Any, context: Any) -> pb.ListFabricMapsResponse:
+    async def RescanFabrics(self, request: Any, context: Any) -> pb.RescanFabricsResponse:
         return await self._run(
-            "ListFabricMaps", request, context, READ_SECONDS, lambda ops: ops.fabric.maps(request.fabric)
+            "RescanFabrics", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.fabric.rescan()
+        )
+
+    async def ListFabrics(self, request: Any, context: Any) -> pb.ListFabricsResponse:
+        return await self._run(
+            "ListFabrics", request, context, READ_SECONDS, lambda ops: ops.fabric.describe(request.name)
+        )
+
+    async def ForgetFabric(self, request: Any, context: Any) -> pb.ForgetFabricResponse:
+        log.info("forget fabric requested", fabric=request.name, peer=context.peer())
+        return await self._run(
+            "ForgetFabric",
+            request,
+            context,
+            AGENT_REQUEST_SECONDS,
+            lambda ops: ops.fabric.forget(request.name),
+        )
+
+    async def CheckNode(self, request: Any, context: Any) -> pb.CheckNodeResponse:
+        return await self._run(
+            "CheckNode", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.check_node(request.node_id)
         )
 
     async def PairRails(self, request: Any, context: Any) -> pb.PairRailsResponse:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from akv.v1 import agent_pb2
+from akv.v1 import agent_pb2, plan_pb2
 from akv.v1 import fleet_pb2 as pb
 
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError
-from controlplane.fleet.agents.requests import AgentRequests
 from controlplane.fleet.api import messages
 from controlplane.fleet.fabric.rails import (
     ACTIVE,
@@ -19,9 +18,10 @@ from controlplane.fleet.fabric.rails import (
     node_ports,
     pair_rails,
 )
-from controlplane.fleet.fabric.scanner import FabricScanner
+from controlplane.fleet.fabric.status import list_fabrics
+from controlplane.fleet.fabric.topology import grade_links, port_guids
 from controlplane.fleet.inventory.facts import NodeFacts
-from controlplane.fleet.inventory.nodes import Inventory, Node
+from controlplane.fleet.inventory.nodes import Node
 from controlplane.fleet.term import LeaderTerm
 from controlplane.model.catalogue import CatalogueError, ModelSpec, check_model, engine_problem
 from controlplane.store.fleet import DesiredEngine
@@ -37,7 +37,7 @@ class Operations:
     def __init__(self, term: LeaderTerm) -> None:
         self._term = term
         self._records = term.store.records
-        self.fabric = FabricOperations(term.inventory, term.requests, term.scanner)
+        self.fabric = FabricOperations(term)
 
     async def list_nodes(self, leader: str) -> pb.ListNodesResponse:
         nodes = sorted(self._term.inventory.nodes.items())
@@ -151,6 +151,22 @@ class Operations:
         self._term.wake.set()
         return pb.ForgetNodeResponse()
 
+    async def check_node(self, node_id: str) -> pb.CheckNodeResponse:
+        self._node(node_id)
+        cards = [
+            plan_pb2.CardTarget(
+                serial=card.xdp_serial,
+                nqn=card.nqn,
+                paths=[
+                    plan_pb2.CardPath(transport=path.transport, traddr=path.traddr, trsvcid=path.trsvcid)
+                    for path in card.paths
+                ],
+            )
+            for card in await self._term.store.read_cards()
+        ]
+        response = await self._term.requests.doctor(node_id, cards)
+        return pb.CheckNodeResponse(host=node_id, checks=response.checks)
+
     async def _save_model(self, spec: ModelSpec) -> pb.ApplyModelResponse:
         """Store the model under a new revision if it changed. The caller must hold the catalogue lock."""
         before = self._records.models.get(spec.name)
@@ -194,10 +210,11 @@ def _validate_engines(request: pb.SetEnginesRequest) -> tuple[DesiredEngine, ...
 class FabricOperations:
     """Fabric scans and bandwidth tests. Methods raise RequestError."""
 
-    def __init__(self, inventory: Inventory, requests: AgentRequests, scanner: FabricScanner) -> None:
-        self._inventory = inventory
-        self._requests = requests
-        self._scanner = scanner
+    def __init__(self, term: LeaderTerm) -> None:
+        self._inventory = term.inventory
+        self._requests = term.requests
+        self._scanner = term.scanner
+        self._clock = term.clock
 
     async def scan(self, request: pb.ScanFabricRequest) -> pb.ScanFabricResponse:
         facts = self._facts(request.node_id)
@@ -207,25 +224,40 @@ class FabricOperations:
             hca, port = chosen.hca, chosen.port
         response = await self._requests.scan_fabric(request.node_id, hca, port)
         return pb.ScanFabricResponse(
-            output=response.output, duration_seconds=response.duration_seconds, hca=hca, port=port
+            topology=grade_links(agent_pb2.Topology(), response.topology),
+            duration_seconds=response.duration_seconds,
+            hca=hca,
+            port=port,
         )
 
-    async def maps(self, fabric: str) -> pb.ListFabricMapsResponse:
-        """Return one fabric's last scan with its output, or all scans without output."""
-        response = pb.ListFabricMapsResponse(
-            maps=[fabric_map for _, fabric_map in sorted(self._scanner.maps.items())]
-        )
-        if not fabric:
-            for fabric_map in response.maps:
-                fabric_map.ClearField("output")  # all outputs together could exceed the message limit
-            return response
-        if fabric not in self._scanner.maps:
-            raise NotFound(f"there is no scan of fabric {fabric[:80]!r}: see clustercli fabric-scan")
-        return pb.ListFabricMapsResponse(maps=[self._scanner.maps[fabric]])
+    async def rescan(self) -> pb.RescanFabricsResponse:
+        await self._scanner.scan_all()
+        return pb.RescanFabricsResponse()
+
+    async def forget(self, name: str) -> pb.ForgetFabricResponse:
+        await self._scanner.forget(name)
+        return pb.ForgetFabricResponse()
+
+    async def describe(self, name: str) -> pb.ListFabricsResponse:
+        """Return one fabric in full, or a summary of each. All topologies could exceed the message limit."""
+        fabrics = list_fabrics(self._inventory.nodes.values(), self._scanner, self._clock())
+        if not name:
+            for fabric in fabrics:
+                fabric.ClearField("ports")
+                fabric.ClearField("topology")
+        elif not (fabrics := [fabric for fabric in fabrics if fabric.name == name]):
+            raise NotFound(f"there is no fabric {name[:80]!r}: see clustercli fabrics")
+        return pb.ListFabricsResponse(fabrics=fabrics)
 
     async def pair(self, request: pb.PairRailsRequest) -> pb.PairRailsResponse:
         client, server = self._pair(request.client_node, request.server_node)
-        rails = pair_rails(node_ports(client), node_ports(server), request.fabric)
+        scanned = self._scanner.fabrics.get(request.fabric)
+        members = port_guids(scanned.topology) if scanned is not None else frozenset()
+
+        def fabric_of(port: agent_pb2.IbPort) -> str:
+            return request.fabric if port.port_guid in members else port.fabric
+
+        rails = pair_rails(node_ports(client, fabric_of), node_ports(server, fabric_of), request.fabric)
         if not rails:
             raise RequestError(_no_shared_fabric_error(client, server, request.fabric))
         return pb.PairRailsResponse(rails=rails)
@@ -293,12 +325,10 @@ def _test_response(response: agent_pb2.FabricTestResponse, rate: int) -> pb.Test
 
 
 def _first_port(facts: NodeFacts) -> agent_pb2.IbPort:
-    """Return the first active port, preferring InfiniBand to RoCE."""
-    active = [port for port in node_ports(facts).ports if port.state == ACTIVE]
-    active.sort(key=lambda port: port.link_layer == ETHERNET)
-    if not active:
-        raise RequestError(f"node {facts.node_id} has no active InfiniBand or RoCE port")
-    return active[0]
+    for port in node_ports(facts).ports:
+        if port.state == ACTIVE and port.link_layer != ETHERNET:
+            return port
+    raise RequestError(f"node {facts.node_id} has no active InfiniBand port: see clustercli fabrics")
 
 
 def _no_shared_fabric_error(client: NodeFacts, server: NodeFacts, fabric: str) -> str:

@@ -7,8 +7,9 @@ usually cabled alike. The remaining ports are paired in natural sort order.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from akv.v1 import agent_pb2
 from akv.v1 import fleet_pb2 as pb
@@ -32,9 +33,9 @@ class NodePorts:
     fabrics: Mapping[tuple[str, int], str]
 
 
-def node_ports(facts: NodeFacts) -> NodePorts:
+def node_ports(facts: NodeFacts, fabric_of: Callable[[Port], str] = attrgetter("fabric")) -> NodePorts:
     ports = sorted(facts.ports, key=_natural_sort_key)
-    fabrics = {port_id(port): _fabric_of(port, facts.fabrics) for port in ports if port.state == ACTIVE}
+    fabrics = {port_id(port): fabric_of(port) for port in ports if port.state == ACTIVE}
     return NodePorts(facts.node_id, ports, fabrics)
 
 
@@ -117,15 +118,6 @@ def _unpaired_rail(fabric: str, port: Port, problem: str, on_client: bool) -> pb
 
 def _ports_on(side: NodePorts, fabric: str) -> dict[tuple[str, int], Port]:
     return {port_id(port): port for port in side.ports if side.fabrics.get(port_id(port)) == fabric}
-
-
-def _fabric_of(port: Port, attached: Sequence[agent_pb2.FabricAttachment]) -> str:
-    """Return an active port's fabric. An adapter with InfiniBand and RoCE ports can be on two."""
-    names = sorted(fabric.fabric for fabric in attached if port.hca in fabric.hcas)
-    default_name = "roce" if port.link_layer == ETHERNET else f"ib-{port.gid_prefix}"
-    if default_name in names:
-        return default_name
-    return names[0] if names else ""
 
 
 def _natural_sort_key(port: Port) -> tuple[list[tuple[int, str]], int]:

@@ -1,121 +1,180 @@
-"""Periodic topology scans of InfiniBand fabrics.
+"""Scans the InfiniBand fabrics periodically, and turns changes of any fabric into cluster events.
 
-A fabric looks the same from every port, so only its first node by name runs the scan.
+A fabric looks the same from every port, so a port is scanned only if no earlier scan of the round found it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 
-from akv.v1 import agent_pb2
-from akv.v1 import fleet_pb2 as pb
+from akv.v1 import agent_pb2 as pb
 
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
-from controlplane.base.request_errors import RequestError
+from controlplane.base.request_errors import NotFound, RequestError
 from controlplane.fleet.agents.connections import Connections
 from controlplane.fleet.agents.requests import AgentRequests
+from controlplane.fleet.fabric import topology
 from controlplane.fleet.fabric.rails import ACTIVE, ETHERNET
+from controlplane.fleet.fabric.topology import FabricState
+from controlplane.fleet.inventory.facts import FactChange
 from controlplane.fleet.inventory.nodes import Inventory, NodeState
+from controlplane.model.alarms import Alarm
+from controlplane.model.events import RecordEvent
+from controlplane.store.errors import StoreError
+from controlplane.store.fleet import FleetStore
 
-# Gives agents time to register with a new leader.
-INITIAL_DELAY_SECONDS = 30.0
+# Gives agents time to register with a new leader, and a changed fabric time to settle.
+SETTLE_SECONDS = 30.0
 INTERVAL_SECONDS = 300.0
 MAX_FABRICS = 64
+# Ports tried per round among those that appear to be on one fabric.
+MAX_FAILED_SCANS = 3
+# A failed switch must not push everything else out of the cluster's event log.
+EVENTS_PER_WINDOW, EVENT_WINDOW_SECONDS = 20, 60.0
 
 log = get_logger("fleet-scans")
 
 
-@dataclass(frozen=True, slots=True)
-class ScanTarget:
-    fabric: str
-    node_id: str
-    port: agent_pb2.IbPort
-
-
 class FabricScanner:
-    """Keeps the latest scan of each fabric in `maps`. `wall` returns Unix time. Delays are in seconds."""
+    """Tracks the InfiniBand fabrics during one leadership term.
+
+    Attributes:
+        fabrics: State by fabric name.
+        missed: Fabrics that the latest round did not reach.
+        errors: The latest round's failures, by the GUID of the port that was tried.
+    """
 
     def __init__(
         self,
         inventory: Inventory,
         connections: Connections,
         requests: AgentRequests,
-        wall: Clock,
-        *,
-        initial_delay: float = INITIAL_DELAY_SECONDS,
-        interval: float = INTERVAL_SECONDS,
+        store: FleetStore,
+        record_event: RecordEvent,
+        clock: Clock,
     ) -> None:
         self._inventory = inventory
         self._connections = connections
         self._requests = requests
-        self._wall = wall
-        self._initial_delay = initial_delay
-        self._interval = interval
-        self.maps: dict[str, pb.FabricMap] = {}
+        self._store = store
+        self._record_event = record_event
+        self._clock = clock
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._window_end, self._window_events = clock(), 0
+        self.fabrics: dict[str, FabricState] = {}
+        self.missed: set[str] = set()
+        self.errors: dict[str, str] = {}
+
+    def load(self) -> None:
+        """Take over the fabrics that earlier leaders recorded."""
+        self.fabrics = {
+            name: topology.from_record(record) for name, record in self._store.records.fabrics.items()
+        }
 
     async def run(self) -> None:
         """Scan until cancelled."""
-        await asyncio.sleep(self._initial_delay)
         while True:
+            await asyncio.sleep(SETTLE_SECONDS)
+            self._changed.clear()
             await self.scan_all()
-            await asyncio.sleep(self._interval)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(INTERVAL_SECONDS - SETTLE_SECONDS):
+                    await self._changed.wait()
+
+    def on_node_event(self, node_id: str, change: FactChange) -> None:
+        """Report a port's change, and bring the next scan forward if a fabric may have changed."""
+        if change.kind == "port":
+            self._report(node_id, f"port {change.subject} is {change.after} (was {change.before})")
+        if change.kind in {"port", "subnet-manager", "registered"}:
+            self._changed.set()
+
+    def alarms(self) -> Iterator[Alarm]:
+        """Yield one alarm for each fabric that has lost or degraded links."""
+        for name, state in self.fabrics.items():
+            links = Counter(link.state for link in state.topology.links)
+            if links[topology.UP] < links.total():
+                text = f"links lost: {links[topology.LOST]}, degraded: {links[topology.DEGRADED]}"
+                yield Alarm("warning", "fabric-links", name, text, f"see clustercli fabrics {name}")
 
     async def scan_all(self) -> None:
-        """Scan each fabric in turn, and drop the results for fabrics that no longer exist."""
-        targets = scan_targets(self._nodes_with_ports())
-        self.maps = {
-            target.fabric: self.maps[target.fabric] for target in targets if target.fabric in self.maps
-        }
-        for target in targets:
-            self.maps[target.fabric] = await self._scan(target)
+        """Scan every fabric. One that cannot be scanned keeps its last state."""
+        async with self._lock:
+            scans, self.errors = await self._collect()
+            self.missed = self.fabrics.keys() - scans.keys()
+            for name, parts in scans.items():
+                if name in self.fabrics or len(self.fabrics) < MAX_FABRICS:
+                    await self._update(name, topology.merge(parts))
 
-    async def _scan(self, target: ScanTarget) -> pb.FabricMap:
-        hca, number = target.port.hca, target.port.port
-        fabric_map = pb.FabricMap(
-            fabric=target.fabric, node_id=target.node_id, hca=hca, port=number, at=self._wall()
-        )
+    async def forget(self, name: str) -> None:
+        """Discard a fabric's history. Raises NotFound or StoreError."""
+        async with self._lock:
+            if name not in self.fabrics:
+                raise NotFound(f"there is no scanned InfiniBand fabric {name[:80]!r}: see clustercli fabrics")
+            await self._store.delete_fabric(name)
+            del self.fabrics[name]
+        self._report(name, "was forgotten by an administrator")
+        self._changed.set()
+
+    async def _collect(self) -> tuple[dict[str, list[pb.Topology]], dict[str, str]]:
+        """Return the scans by fabric name, and the errors by port GUID."""
+        scans: dict[str, list[pb.Topology]] = defaultdict(list)
+        errors: dict[str, str] = {}
+        found: set[str] = set()
+        failures: Counter[str] = Counter()
+        for node_id, port in list(self._active_ports()):
+            group = port.sm_guid or port.fabric
+            if port.port_guid in found or failures[group] >= MAX_FAILED_SCANS:
+                continue
+            try:
+                scan = (await self._requests.scan_fabric(node_id, port.hca, port.port)).topology
+            except RequestError as error:
+                log.warning("could not map a fabric", fabric=port.fabric, node=node_id, reason=str(error))
+                errors[port.port_guid] = str(error)
+                failures[group] += 1
+                continue
+            scans[topology.fabric_name(scan, self.fabrics)].append(scan)
+            found |= topology.port_guids(scan)
+            if port.port_guid not in found:  # scans do not list virtual functions
+                failures[group] += 1
+        return scans, errors
+
+    async def _update(self, name: str, scan: pb.Topology) -> None:
+        before = self.fabrics[name].topology if name in self.fabrics else pb.Topology()
+        after = topology.grade_links(before, scan)
+        state = self.fabrics[name] = FabricState(topology.identifying_guids(after), after, self._clock())
+        for text in topology.changes(before, after):
+            log.warning("fabric changed", fabric=name, change=text)
+            self._report(name, text)
         try:
-            response = await self._requests.scan_fabric(target.node_id, hca, number)
-        except RequestError as error:
-            fabric_map.error = str(error)
+            await self._store.put_fabric(topology.to_record(name, state))
+        except StoreError as error:
             log.warning(
-                "could not map a fabric", fabric=target.fabric, node=target.node_id, reason=fabric_map.error
+                "cannot record a fabric; retrying after the next scan", fabric=name, reason=str(error)
             )
-        else:
-            fabric_map.output, fabric_map.duration_seconds = response.output, response.duration_seconds
-            _count_devices(fabric_map)
-        return fabric_map
 
-    def _nodes_with_ports(self) -> Iterator[tuple[str, Iterable[agent_pb2.IbPort]]]:
-        """Yield the ready nodes that support scans, sorted by name."""
+    def _report(self, subject: str, text: str) -> None:
+        now = self._clock()
+        if now >= self._window_end:
+            self._window_end, self._window_events = now + EVENT_WINDOW_SECONDS, 0
+        self._window_events += 1
+        if self._window_events == EVENTS_PER_WINDOW:
+            text += "; further fabric events of this minute are omitted, see clustercli fabrics"
+        if self._window_events <= EVENTS_PER_WINDOW:
+            self._record_event("fabric", subject, text)
+
+    def _active_ports(self) -> Iterator[tuple[str, pb.IbPort]]:
+        """Yield the active InfiniBand ports of the ready nodes that support scans, sorted by node."""
         for name, node in sorted(self._inventory.nodes.items()):
             if node.state is not NodeState.READY or node.facts is None or not self._connections.is_open(name):
                 continue
             if "fabric-scan" in self._connections.get(name).features:
-                yield name, node.facts.ports
-
-
-def scan_targets(nodes: Iterable[tuple[str, Iterable[agent_pb2.IbPort]]]) -> list[ScanTarget]:
-    """Choose the first active InfiniBand port on each fabric."""
-    targets: dict[str, ScanTarget] = {}
-    for name, ports in nodes:
-        for port in ports:
-            fabric = fabric_key(port)
-            if port.link_layer != ETHERNET and port.state == ACTIVE and fabric not in targets:
-                targets[fabric] = ScanTarget(fabric, name, port)
-    return [targets[fabric] for fabric in sorted(targets)][:MAX_FABRICS]
-
-
-def _count_devices(fabric_map: pb.FabricMap) -> None:
-    """Count devices by type. Each ibnetdiscover record starts with its device type."""
-    kinds = Counter(line.split(None, 1)[0] for line in fabric_map.output.splitlines() if line.strip())
-    fabric_map.switches, fabric_map.adapters, fabric_map.routers = kinds["Switch"], kinds["Ca"], kinds["Rt"]
-
-
-def fabric_key(port: agent_pb2.IbPort) -> str:
-    """Identify a fabric by its master subnet manager, because subnet prefixes are often identical."""
-    return port.sm_guid or f"ib-{port.gid_prefix}"
+                yield from (
+                    (name, port)
+                    for port in node.facts.ports
+                    if port.state == ACTIVE and port.link_layer != ETHERNET
+                )

@@ -289,8 +289,26 @@ def _apply_load(facts: NodeFacts, heartbeat: pb.Heartbeat, _now: float) -> FactU
 def _apply_ports(facts: NodeFacts, heartbeat: pb.Heartbeat, now: float) -> FactUpdate:
     ports = tuple(heartbeat.ib_ports.ports)
     rates = port_rates(facts.ports, ports, now - facts.ports_read_at)
-    changes = _master_changes(facts.ports, ports)
+    changes = _master_changes(facts.ports, ports) + link_changes(facts.ports, ports)
     return replace(facts, ports=ports, ports_read_at=now, rates=rates), changes
+
+
+def link_changes(before: Sequence[pb.IbPort], now: Sequence[pb.IbPort]) -> tuple[FactChange, ...]:
+    """Detect ports that went down, came back, changed their rate or disappeared."""
+    current = {port_id(port): port for port in now}
+    changes = []
+    for old in before:
+        new = current.get(port_id(old), pb.IbPort(state="MISSING"))
+        if _link_text(old) != _link_text(new):
+            worse = new.state != "ACTIVE" or new.rate_gbps < old.rate_gbps
+            changes.append(
+                FactChange("port", f"{old.hca}/{old.port}", _link_text(old), _link_text(new), worse)
+            )
+    return tuple(changes)
+
+
+def _link_text(port: pb.IbPort) -> str:
+    return f"ACTIVE at {port.rate_gbps} Gb/s" if port.state == "ACTIVE" else port.state
 
 
 def _master_changes(before: Sequence[pb.IbPort], now: Sequence[pb.IbPort]) -> tuple[FactChange, ...]:

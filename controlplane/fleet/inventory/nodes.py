@@ -12,7 +12,13 @@ from akv.v1 import agent_pb2 as pb
 
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
-from controlplane.fleet.inventory.facts import FactChange, NodeFacts, apply_heartbeat, from_register
+from controlplane.fleet.inventory.facts import (
+    FactChange,
+    NodeFacts,
+    apply_heartbeat,
+    from_register,
+    link_changes,
+)
 from controlplane.model.catalogue import NodeRecord
 
 MAX_EVENTS = 100
@@ -121,6 +127,7 @@ class Inventory:
     Args:
         timeouts: Liveness timeouts.
         on_change: Called after any change that affects scheduling.
+        on_event: Called with the node ID and the change, for every node event.
         clock: Monotonic time in seconds.
         wall: Unix time in seconds.
     """
@@ -130,11 +137,13 @@ class Inventory:
         timeouts: FleetTimeouts,
         *,
         on_change: Callable[[], None] = lambda: None,
+        on_event: Callable[[str, FactChange], None] = lambda node_id, change: None,
         clock: Clock = time.monotonic,
         wall: Clock = time.time,
     ) -> None:
         self.timeouts = timeouts
         self._on_change = on_change
+        self._on_event = on_event
         self._clock = clock
         self._wall = wall
         self._term_start = clock()
@@ -156,6 +165,8 @@ class Inventory:
         if verdict is not Admission.ADMITTED:
             return verdict
         self.nodes[register.node_id] = node
+        for change in link_changes(node.facts.ports if node.facts else (), register.ib_ports.ports):
+            self._record_event(node, change)
         node.facts = from_register(register, self._clock())
         self.touch(node)
         self._record_event(
@@ -208,6 +219,7 @@ class Inventory:
 
     def _record_event(self, node: Node, change: FactChange) -> None:
         node.events.append(NodeEvent(self._wall(), change))
+        self._on_event(node.node_id, change)
         (log.warning if change.warn else log.info)(
             "node " + change.kind,
             node=node.node_id,

@@ -49,6 +49,10 @@ fabric::Command IdentifySequence::command() {
     case Step::descriptors:
       command.sqe = identify(Cns::namespace_descriptors, info_.namespaces[index_].nsid);
       break;
+    case Step::kv_namespace:
+      command.sqe = nvme::make_identify(static_cast<std::uint8_t>(Cns::namespace_command_set),
+                                        info_.namespaces[index_].nsid, nvme::kCsiKeyValue);
+      break;
   }
   buffer_.fill(std::byte{0});
   vector_[0] = {buffer_.data(), buffer_.size()};
@@ -62,7 +66,7 @@ Next IdentifySequence::on_response(const fabric::Response& response) {
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) {
     if (step_ == Step::namespaces) return Next::done;  // the namespace list is optional
-    if (step_ == Step::descriptors) return next_descriptors();
+    if (step_ == Step::descriptors || step_ == Step::kv_namespace) return next_descriptors();
     return fail("Identify Controller failed: " + nvme::describe_status(status));
   }
   if (response.received && *response.received != nvme::kIdentifyBytes) {
@@ -73,6 +77,8 @@ Next IdentifySequence::on_response(const fabric::Response& response) {
       return on_namespaces();
     case Step::descriptors:
       return on_descriptors();
+    case Step::kv_namespace:
+      return on_kv_namespace();
     default:
       return on_controller();
   }
@@ -115,11 +121,19 @@ Next IdentifySequence::on_namespaces() {
 
 Next IdentifySequence::on_descriptors() {
   info_.namespaces[index_].identifiers = nvme::parse_descriptors(buffer_);
+  if (info_.namespaces[index_].identifiers.csi == nvme::kCsiKeyValue) return advance_to(Step::kv_namespace);
+  return next_descriptors();
+}
+
+Next IdentifySequence::on_kv_namespace() {
+  const auto id = nvme::read_wire<nvme::IdentifyKvNamespace>(std::span<const std::byte>(buffer_));
+  info_.namespaces[index_].capacity_bytes = id.nsze;
+  info_.namespaces[index_].used_bytes = id.nuse;
   return next_descriptors();
 }
 
 Next IdentifySequence::next_descriptors() {
-  return ++index_ < info_.namespaces.size() ? Next::send : Next::done;
+  return ++index_ < info_.namespaces.size() ? advance_to(Step::descriptors) : Next::done;
 }
 
 namespace {

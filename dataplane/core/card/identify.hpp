@@ -19,6 +19,8 @@ namespace akv::card {
 struct NamespaceInfo {
   std::uint32_t nsid{0};
   nvme::NamespaceIdentifiers identifiers;
+  std::uint64_t capacity_bytes{0};  // NSZE and NUSE of a KV namespace; 0 for any other
+  std::uint64_t used_bytes{0};
 };
 
 // Identify data of a subsystem. Non-printable bytes in strings are replaced with '?'.
@@ -67,12 +69,13 @@ class IdentifySequence {
   [[nodiscard]] const std::string& reason() const noexcept { return reason_; }  // valid after Next::failed
 
  private:
-  enum class Step : std::uint8_t { start, controller, namespaces, descriptors };
+  enum class Step : std::uint8_t { start, controller, namespaces, descriptors, kv_namespace };
 
   Next on_enable_response(const fabric::Response& response);
   Next on_controller();
   Next on_namespaces();
   Next on_descriptors();
+  Next on_kv_namespace();
   Next next_descriptors();
   Next fail(std::string reason);
   Next advance_to(Step step) noexcept;

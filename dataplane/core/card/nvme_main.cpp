@@ -92,6 +92,8 @@ Json to_json(const akv::card::SubsystemInfo& info) {
   for (const auto& entry : info.namespaces) {
     const auto& ids = entry.identifiers;
     namespaces.push_back({{"nsid", entry.nsid},
+                          {"capacity_bytes", entry.capacity_bytes},
+                          {"used_bytes", entry.used_bytes},
                           {"csi", ids.csi ? Json(*ids.csi) : Json()},
                           {"uuid", ids.uuid ? Json(akv::nvme::format_uuid(*ids.uuid)) : Json()},
                           {"nguid", ids.nguid ? Json(hex(*ids.nguid)) : Json()}});

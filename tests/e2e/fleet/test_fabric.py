@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import pytest_asyncio
 import structlog
-from akv.v1 import agent_pb2 as pb
 
 from controlplane.base.security.pki import Role
 from tests.support import perftest
@@ -24,7 +26,7 @@ from tests.support.agents import agent, write_config
 from tests.support.cli import Outcome, run_cli
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import FAST, FleetHost, leading
-from tests.support.sysfs import infiniband
+from tests.support.sysfs import infiniband, write_tree
 from tests.support.waiting import eventually
 
 
@@ -161,36 +163,70 @@ async def test_agent_without_fabric_test_feature_is_rejected(fleet: FleetFixture
         assert "node gpu-2 runs agent 0.1.0, which does not support fabric tests" in outcome.stderr
 
 
-async def test_on_demand_and_periodic_scans(fleet: FleetFixture) -> None:
+async def test_failed_scan_is_a_problem(fleet: FleetFixture) -> None:
     tool = fleet.tools / "ibnetdiscover"
-    tool.write_text('#!/bin/sh\necho "Switch 36 \\"S-1\\" # $*"\necho "Ca 2 \\"H-1\\""\n')
+    tool.write_text("#!/bin/sh\necho no permission; exit 3\n")
     tool.chmod(0o755)
     await fleet.node("gpu-1", 1, two_rails)
-    await fleet.node("gpu-2", 2, two_rails)
-    document, outcome = await fleet.document("fabric-scan", "gpu-2")
-    assert outcome.returncode == 0, outcome.stderr
-    assert (document["hca"], document["port"]) == ("mlx5_0", 1)
-    assert document["output"].splitlines()[0] == 'Switch 36 "S-1" # -C mlx5_0 -P 1'
-    text_result = await fleet.cli("fabric-scan", "gpu-2", "mlx5_1/1")
-    assert "seen from gpu-2 mlx5_1/1" in text_result.stdout
-    wrong = await fleet.cli("fabric-scan", "gpu-2", "mlx5_9")
-    assert (wrong.returncode, "no adapter 'mlx5_9'" in wrong.stderr) == (1, True)
-    assert (await fleet.cli("fabric-scan", "gpu-2", "mlx5_1/x")).returncode == 2
-
-    await fleet.host.term.scanner.scan_all()
-    [found] = (await fleet.document("fabric-scan"))[0]["maps"]
-    assert (found["fabric"], found["node_id"], found["hca"]) == ("ib-fe80000000000000", "gpu-1", "mlx5_0")
-    assert found["output"] == ""
-    assert "1 switches, 1 adapters, 0 routers" in (await fleet.cli("fabric-scan")).stdout
-    full_scan = await fleet.cli("fabric-scan", "--fabric", found["fabric"])
-    assert 'Ca 2 "H-1"\n\nseen from gpu-1 mlx5_0/1 in' in full_scan.stdout
-    unknown = await fleet.cli("fabric-scan", "--fabric", "x")
-    assert (unknown.returncode, "no scan of fabric 'x'" in unknown.stderr) == (1, True)
-    tool.write_text("#!/bin/sh\necho no permission; exit 3\n")
-    await fleet.host.term.scanner.scan_all()
     failed = await fleet.cli("fabric-scan")
-    assert failed.returncode == 1
-    assert "exited with code 3: no permission" in failed.stdout
+    assert (failed.returncode, "exited with code 3: no permission" in failed.stdout) == (1, True)
+    wrong = await fleet.cli("fabric-scan", "gpu-1", "mlx5_9")
+    assert (wrong.returncode, "no adapter 'mlx5_9'" in wrong.stderr) == (1, True)
+    assert (await fleet.cli("fabric-scan", "gpu-1", "mlx5_1/x")).returncode == 2
+    assert "there is no fabric 'x'" in (await fleet.cli("fabrics", "x")).stderr
+
+
+async def test_matrix_continues_past_a_node_that_cannot_be_tested(fleet: FleetFixture) -> None:
+    (fleet.tools / "ib_write_bw").symlink_to(perftest.__file__)
+    await fleet.node("a", 1, lambda root: None)
+    await fleet.node("b", 2, two_rails, fabrics={"fast": ["mlx5_0"]})
+    await fleet.node("c", 3, two_rails, fabrics={"fast": ["mlx5_0"]})
+    outcome = await fleet.cli("fabric-test", "--all")
+    assert outcome.returncode == 1
+    rows = {" ".join(line.split()) for line in outcome.stdout.splitlines()}
+    assert {"a - failed failed", "b failed - 251.7 bad", "c failed 251.7 bad -"} <= rows
+    assert "b to c: mlx5_1/1 → mlx5_1/1" in outcome.stdout
+    document, outcome = await fleet.document("fabric-test", "--all", "--fabric", "fast")
+    assert (outcome.returncode, document["nodes"], len(document["pairs"])) == (0, ["b", "c"], 2)
+    for arguments in (("--all", "a"), ("a",), ()):
+        assert (await fleet.cli("fabric-test", *arguments)).returncode == 2
+
+
+def iperf_processes() -> list[psutil.Process]:
+    processes = psutil.process_iter(["name", "ppid"])
+    return [one for one in processes if one.info == {"name": "iperf3", "ppid": os.getpid()}]
+
+
+@pytest.mark.parametrize("victim", ["--client", "--server"])
+async def test_killing_one_side_stops_the_other(fleet: FleetFixture, victim: str) -> None:
+    for number, name in enumerate(("a", "b"), start=1):
+        await fleet.node(name, number, lambda root: None)
+    test = asyncio.create_task(fleet.cli("fabric-test", "a", "b", "--tcp", "--seconds", "600"))
+    await eventually(lambda: len(iperf_processes()) == 2, "both sides run")
+    survivor, killed = sorted(iperf_processes(), key=lambda process: victim in process.cmdline())
+    survivor.suspend()  # so that it cannot exit by itself
+    killed.kill()
+    outcome = await test
+    assert (outcome.returncode, "iperf3 was killed by signal 9" in outcome.stdout) == (1, True)
+    await eventually(lambda: not iperf_processes(), "the other side is stopped")
+
+
+async def test_roce_port_changes_are_events_and_problems(fleet: FleetFixture) -> None:
+    def roce(mtu: int, sys_root: Path) -> None:
+        infiniband(sys_root, "mlx5_0", link_layer="Ethernet")
+        write_tree(sys_root, {f"{port}/gid_attrs/ndevs/0": "lo", "class/net/lo/mtu": str(mtu)})
+
+    port = "class/infiniband/mlx5_0/ports/1"
+    await fleet.node("a", 1, partial(roce, 9000))
+    await fleet.node("b", 2, partial(roce, 1500))
+    for name, text, event in (("rate", "100 Gb/sec (1X NDR)", "ACTIVE at 100"), ("state", "1: DOWN", "DOWN")):
+        fleet.host.events.clear()
+        write_tree(fleet.folder, {name: text}).joinpath(name).replace(fleet.folder / "a/sys" / port / name)
+        await eventually(lambda: bool(fleet.host.events), "the change is reported")
+        assert " ".join(fleet.host.events[0]).startswith(f"fabric a port mlx5_0/1 is {event}")
+    [fabric] = (await fleet.document("fabrics"))[0]["fabrics"]
+    assert (fabric["name"], fabric["node_ids"]) == ("roce-127.0.0.0/8", ["a", "b"])
+    assert fabric["problems"] == ["a mlx5_0/1 is DOWN", "b mlx5_0/1 has MTU 1500, while others have 9000"]
 
 
 async def test_port_rate_drops_to_zero_when_idle(fleet: FleetFixture) -> None:
@@ -233,29 +269,3 @@ async def test_weights_and_forget_node_commands(fleet: FleetFixture) -> None:
     await eventually(lambda: not connections.is_open("gpu-1"), "the agent disconnects", 30)
     assert "Node gpu-1 is forgotten" in (await fleet.cli("forget-node", "gpu-1")).stdout
     assert fleet.host.term.inventory.nodes == {}
-
-
-async def test_scan_of_vanished_fabric_is_dropped(fleet: FleetFixture) -> None:
-    port = pb.IbPort(hca="m", port=1, state="ACTIVE", link_layer="InfiniBand", sm_guid="aa")
-    async with fleet.host.agent() as agent:
-
-        async def respond(message: pb.LeaderMessage) -> None:
-            if message.HasField("fabric_scan_request"):
-                scan = pb.FabricScanResponse(
-                    request_id=message.fabric_scan_request.request_id, output="Switch"
-                )
-                await agent.send(fabric_scan_response=scan)
-
-        agent.on_message = respond
-        await agent.connect(ib_ports=pb.IbPortsReport(ports=[port]))
-        await agent.receive("ack")
-        await fleet.host.term.scanner.scan_all()
-        assert list(fleet.host.term.scanner.maps) == ["aa"]
-        port.state = "DOWN"
-        await agent.send(heartbeat=pb.Heartbeat(ib_ports=pb.IbPortsReport(ports=[port])))
-        node = fleet.host.term.inventory.nodes["gpu-1"]
-        await eventually(
-            lambda: node.facts is not None and node.facts.ports[0].state == "DOWN", "the port is down"
-        )
-        await fleet.host.term.scanner.scan_all()
-        assert fleet.host.term.scanner.maps == {}

@@ -10,7 +10,7 @@ import pynvml
 import pytest
 from akv.v1 import agent_pb2 as pb
 
-from controlplane.agent.discovery import infiniband as infiniband_module
+from controlplane.agent.discovery import subnet_managers
 from controlplane.agent.discovery.gpus import GpuReader, fabric_of, pci_gpus, read_imex
 from controlplane.agent.discovery.host import (
     memory_total,
@@ -24,9 +24,7 @@ from controlplane.agent.discovery.host import (
 from controlplane.agent.discovery.infiniband import (
     Verbs,
     adapter_problems,
-    add_subnet_manager,
-    fabrics_of,
-    parse_sminfo,
+    assign_fabrics,
     read_ports,
     roce_v2_gid,
 )
@@ -52,7 +50,7 @@ def test_soft_roce_as_recorded(rxe: Path) -> None:
     assert port.node_guid == "3c1249fffe1ab59a"
     assert port.counters["link_downed"] == 0
     assert roce_v2_gid(rxe, "rxe0", 1) == 1
-    assert [(f.fabric, list(f.hcas)) for f in fabrics_of([port], {})] == [("roce", ["rxe0"])]
+    assert [(f.fabric, list(f.hcas)) for f in assign_fabrics([port], {})] == [("roce", ["rxe0"])]
 
 
 def test_infiniband_ports(tmp_path: Path) -> None:
@@ -66,10 +64,10 @@ def test_infiniband_ports(tmp_path: Path) -> None:
     assert first.port_guid == "b8cef60300d56e2a"
     assert first.counters["port_xmit_data"] == 4000
     assert first.counters["symbol_error"] == 3
-    [usual] = fabrics_of(ports, {})
+    [usual] = assign_fabrics(ports, {})
     expected = ("ib-fe80000000000000", ["mlx5_0", "mlx5_2"], 200)
     assert (usual.fabric, list(usual.hcas), usual.rate_gbps) == expected
-    named = fabrics_of(ports, {"storage": ["mlx5_2", "mlx5_1"]})
+    named = assign_fabrics(ports, {"storage": ["mlx5_2", "mlx5_1"]})
     assert [(f.fabric, list(f.hcas)) for f in named] == [
         ("ib-fe80000000000000", ["mlx5_0"]),
         ("storage", ["mlx5_2"]),
@@ -106,36 +104,28 @@ def test_roce_v2_prefers_routable_gid(tmp_path: Path) -> None:
     assert roce_v2_gid(tmp_path, "m", 1) == 11
 
 
-def test_parses_sminfo() -> None:
-    port = pb.IbPort(hca="mlx5_0", port=1, state="ACTIVE", link_layer="InfiniBand")
-    parse_sminfo(
-        port,
-        "sminfo: sm lid 1 sm guid 0x248a0703008a2d5e, activity count 36 priority 14 state 3 SMINFO_MASTER\n",
-    )
-    assert (port.sm_guid, port.sm_lid, port.sm_priority, port.sm_state) == (
-        "248a0703008a2d5e",
-        1,
-        14,
-        "master",
-    )
-    parse_sminfo(port, "", "sminfo: iberror: failed: query\n")
-    assert port.sm_error == "sminfo: sminfo: iberror: failed: query"
+def test_roce_ports_group_by_the_subnet_of_their_gid(rxe: Path) -> None:
+    write_tree(rxe, {"class/infiniband/rxe0/ports/1/gid_attrs/ndevs/1": "lo", "class/net/lo/mtu": "9000"})
+    [port] = read_ports(rxe)
+    assert (port.network, port.subnet, port.mtu) == ("lo", "127.0.0.0/8", 9000)
+    other = pb.IbPort(hca="rxe1", state="ACTIVE", link_layer="Ethernet", subnet="10.1.0.0/24")
+    assert [one.fabric for one in assign_fabrics([port, other], {})] == [
+        "roce-10.1.0.0/24",
+        "roce-127.0.0.0/8",
+    ]
 
 
-def test_sminfo_runs_only_for_infiniband(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    program = tmp_path / "sminfo"
-    program.write_text("#!/bin/sh\nexec sleep 60\n")
-    program.chmod(0o755)
+def test_subnet_manager_query_failures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
     roce = pb.IbPort(hca="rxe0", port=1, state="ACTIVE", link_layer="Ethernet")
-    real = pb.IbPort(hca="mlx5_0", port=1, state="ACTIVE", link_layer="InfiniBand")
-    monkeypatch.setattr("shutil.which", lambda name: None)
-    for port in (roce, real):
-        add_subnet_manager(port)
-    assert (roce.sm_error, real.sm_error) == ("", "sminfo is not installed; install infiniband-diags")
-    monkeypatch.setattr("shutil.which", lambda name: str(program))
-    monkeypatch.setattr(infiniband_module, "SMINFO_SECONDS", 0.2)
-    add_subnet_manager(real)
-    assert "timed out" in real.sm_error
+    port = pb.IbPort(hca="mlx5_0", port=1, state="ACTIVE", link_layer="InfiniBand")
+    assert subnet_managers.query_subnet_managers(roce) == pb.IbPort()
+    assert "install infiniband-diags" in subnet_managers.query_subnet_managers(port).sm_error
+    program = tmp_path / "sminfo"
+    program.write_text("#!/bin/sh\nexec /bin/sleep 60\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(subnet_managers, "QUERY_SECONDS", 0.2)
+    assert "timed out" in subnet_managers.query_subnet_managers(port).sm_error
 
 
 def test_inaccessible_adapter_is_reported() -> None:

@@ -105,6 +105,14 @@ def test_root_installs_only_missing_packages(clone: Clone) -> None:
     assert install.endswith("--no-install-recommends libone-dev")
 
 
+def test_services_are_masked_before_they_are_installed(clone: Clone) -> None:
+    (clone.root / "tools/apt-packages.txt").write_text("opensm test\niperf3 test\n")
+    (clone.root / "installed").write_text("iperf3\n")
+    clone.program("systemctl", 'echo "systemctl $*" >>"$ROOT/apt.log"')
+    clone.setup(uid=0)
+    assert clone.apt_calls().splitlines()[:2] == ["systemctl mask opensm.service", "dpkg --configure -a"]
+
+
 def test_package_still_missing_after_apt_is_an_error(clone: Clone) -> None:
     result = clone.setup(uid=0, installs="libone-dev")
     assert result.returncode == 1

@@ -210,13 +210,15 @@ async def test_fabric_scan(host: FleetHost) -> None:
             "fabric_scan_request",
             lambda r: {
                 "fabric_scan_response": pb.FabricScanResponse(
-                    request_id=r.request_id, output=f"{r.hca}/{r.port}", duration_seconds=2
+                    request_id=r.request_id,
+                    topology=pb.Topology(links=[pb.FabricLink(mode="4xNDR")]),
+                    duration_seconds=2,
                 )
             },
         )
         request = fleet_pb2.ScanFabricRequest(node_id="gpu-1", hca="mlx5_0", port=1)
         response = await stub.ScanFabric(request, timeout=SECONDS)
-        assert (response.output, response.duration_seconds) == ("mlx5_0/1", 2.0)
+        assert (response.topology.links[0].mode, response.duration_seconds) == ("4xNDR", 2.0)
 
 
 async def test_fabric_test_starts_client_after_server(host: FleetHost) -> None:

@@ -95,12 +95,13 @@ def test_only_mutating_calls_are_audited() -> None:
         *("CreateCluster", "AddNode", "RemoveNode", "ForgetCard"),
         *("IssueCertificate", "RenewCertificate", "RevokeName", "CreateToken"),
         *("ApplyModel", "DeleteModel", "ScaleModel", "DrainNode", "SetEngines", "RemoveNodeWeights"),
-        *("ForgetNode", "ScanFabric", "TestRail"),
+        *("ForgetNode", "ScanFabric", "RescanFabrics", "ForgetFabric", "TestRail"),
     }
     assert {method.rpartition("/")[2] for method in METHODS} - recorded == {
         *("GetMembers", "GetCluster", "JoinCluster", "ListCards", "ShowPlan", "ListEvents"),
         *("CheckHost", "ListAlarms", "CheckPeer", "GetPki", "Connect"),
-        *("ListNodes", "GetNode", "GetLogs", "ListShards", "GetModels", "ListFabricMaps", "PairRails"),
+        *("ListNodes", "GetNode", "GetLogs", "ListShards", "GetModels", "ListFabrics", "PairRails"),
+        *("CheckNode", "GetCardUsage"),
     }
     assert not is_audited("/grpc.health.v1.Health/Check")
 

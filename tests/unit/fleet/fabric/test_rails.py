@@ -1,4 +1,4 @@
-"""Rail pairing, bandwidth grades and the choice of scan targets."""
+"""Rail pairing and bandwidth grades."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from akv.v1 import fleet_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controlplane.agent.discovery.infiniband import assign_fabrics
 from controlplane.fleet.fabric.rails import NodePorts, grade, node_ports, pair_rails
-from controlplane.fleet.fabric.scanner import scan_targets
 from controlplane.fleet.inventory.facts import from_register
 
 
@@ -19,13 +19,8 @@ def port(hca: str, number: int = 1, **fields: object) -> pb.IbPort:
 
 
 def node(name: str, ports: list[pb.IbPort], **fabrics: list[str]) -> NodePorts:
-    named = fabrics or {"ib-fe80": sorted({p.hca for p in ports if p.state == "ACTIVE"})}
-    attached = [pb.FabricAttachment(fabric=fabric, hcas=hcas) for fabric, hcas in named.items()]
-    register = pb.Register(
-        node_id=name,
-        ib_ports=pb.IbPortsReport(ports=ports),
-        fabrics=pb.FabricsReport(fabrics=attached),
-    )
+    assign_fabrics(ports, fabrics)
+    register = pb.Register(node_id=name, ib_ports=pb.IbPortsReport(ports=ports))
     return node_ports(from_register(register, 0.0))
 
 
@@ -63,8 +58,7 @@ def test_mixed_link_layers_are_a_problem() -> None:
 
 
 def test_an_adapter_with_two_kinds_of_ports_is_on_two_fabrics() -> None:
-    ports = [port("m0", 1), port("m0", 2, link_layer="Ethernet")]
-    side = node("a", ports, **{"ib-fe80": ["m0"], "roce": ["m0"]})
+    side = node("a", [port("m0", 1), port("m0", 2, link_layer="Ethernet")])
     assert side.fabrics == {("m0", 1): "ib-fe80", ("m0", 2): "roce"}
 
 
@@ -97,19 +91,3 @@ def test_every_port_is_in_exactly_one_rail(ours: list[str], theirs: list[str]) -
 )
 def test_grades(average: float, rate: int, word: str) -> None:
     assert fleet_pb2.RailGrade.Name(grade(average, rate)[1]) == f"RAIL_GRADE_{word}"
-
-
-def test_scan_uses_first_active_port_of_each_fabric() -> None:
-    nodes = [
-        (
-            "a",
-            [
-                port("m0", state="DOWN", sm_guid="x"),
-                port("m1", link_layer="Ethernet"),
-                port("m2", sm_guid="x"),
-            ],
-        ),
-        ("b", [port("m0", sm_guid="x"), port("m1", sm_guid="y"), port("m3")]),
-    ]
-    found = [(view.fabric, view.node_id, view.port.hca) for view in scan_targets(nodes)]
-    assert found == [("ib-fe80", "b", "m3"), ("x", "a", "m2"), ("y", "b", "m1")]
