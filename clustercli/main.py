@@ -14,7 +14,18 @@ from typing import Annotated
 import typer
 
 from clustercli.call import EXIT_USAGE, CallError
-from clustercli.commands import cards, cluster, diagnostics, engines, fabric, models, namespaces, nodes, pki
+from clustercli.commands import (
+    cards,
+    cluster,
+    dashboard,
+    diagnostics,
+    engines,
+    fabric,
+    models,
+    namespaces,
+    nodes,
+    pki,
+)
 from clustercli.output import escape_controls
 from clustercli.session import Output, Session
 from clustercli.target import TargetError, read_target
@@ -22,7 +33,7 @@ from controlplane.base.version import program_version
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # In the order in which --help lists them.
-COMMAND_MODULES = (cluster, cards, namespaces, diagnostics, pki, nodes, engines, models, fabric)
+COMMAND_MODULES = (cluster, cards, namespaces, diagnostics, dashboard, pki, nodes, engines, models, fabric)
 
 app = typer.Typer(
     help=__doc__,

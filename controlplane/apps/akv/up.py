@@ -80,6 +80,7 @@ def _instructions(cluster: LocalCluster) -> str:
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"socket": str(cluster.gateway.socket)},
     }
+    clustercli = shlex.join([find_program("clustercli"), "--host", cluster.hosts[0].endpoint])
     return f"""
 Gateway: {cluster.gateway.socket}
 Cards:   {", ".join(f"{card.serial} (pid {card.pid})" for card in cluster.cards)}
@@ -90,7 +91,10 @@ Serve a model (with akv-client installed next to vLLM):
   vllm serve MODEL --kv-transfer-config {shlex.quote(json.dumps(transfer_config))}
 
 Inspect the cluster:
-  {shlex.quote(find_program("clustercli"))} --host {cluster.hosts[0].endpoint} get_cluster
+  {clustercli} get_cluster
+
+Watch it in a browser (this prints the URL):
+  {clustercli} dashboard
 
 Ready. Press Ctrl-C to stop."""
 

@@ -1,0 +1,100 @@
+"""Fetches what the dashboard shows, only while a page asks for it.
+
+Each source is fetched on its own, because some calls hang during an outage while others still work. A source
+that fails keeps its last result, which the page marks with its age.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from akv.v1 import cluster_pb2, fleet_pb2
+from google.protobuf.message import Message
+
+from clustercli.call import CallError
+from clustercli.dashboard.graph import fabric_graph
+from clustercli.output import escape_document, to_document
+from clustercli.session import Session
+
+REFRESH_SECONDS = 1.5
+SLOW_REFRESH_SECONDS = 5.0
+# Time a request waits for calls in progress, before it returns their previous results.
+WAIT_SECONDS = 1.0
+STALE_SECONDS = 10.0
+EVENTS = 30
+
+Document = dict[str, Any]
+
+
+@dataclass(slots=True)
+class _Source:
+    """The cached result of `fetch`. Times are monotonic seconds."""
+
+    fetch: Callable[[], Document]
+    interval: float = REFRESH_SECONDS
+    data: Document | None = None
+    error: str | None = None
+    fetched_at: float = 0.0
+    due_at: float = 0.0
+    task: asyncio.Task[None] | None = None
+
+    async def refresh(self, pool: ThreadPoolExecutor) -> None:
+        try:
+            self.data = await asyncio.get_running_loop().run_in_executor(pool, self.fetch)
+            self.error, self.fetched_at = None, time.monotonic()
+        except CallError as error:
+            self.error = str(error).removeprefix("dashboard").lstrip(": ")
+        finally:
+            self.due_at = time.monotonic() + (SLOW_REFRESH_SECONDS if self.error else self.interval)
+            self.task = None
+
+    def document(self) -> Document:
+        age = None if self.data is None else time.monotonic() - self.fetched_at
+        stale = self.error is not None or (age or 0) > STALE_SECONDS
+        return {"data": self.data, "error": self.error, "age_seconds": age, "stale": stale}
+
+
+class DashboardState:
+    """Makes read-only calls with the operator's session. All open pages share the results."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        requests = {
+            "status": cluster_pb2.ListAlarmsRequest(),
+            "members": cluster_pb2.GetMembersRequest(probe=True),
+            "cluster": cluster_pb2.GetClusterRequest(),
+            "cards": cluster_pb2.ListCardsRequest(),
+            "usage": cluster_pb2.GetCardUsageRequest(),
+            "events": cluster_pb2.ListEventsRequest(limit=EVENTS),
+            "nodes": fleet_pb2.ListNodesRequest(),
+            "shards": fleet_pb2.ListShardsRequest(),
+        }
+        self._sources = {name: _Source(partial(self._call, request)) for name, request in requests.items()}
+        self._sources["fabrics"] = _Source(self._fabrics, SLOW_REFRESH_SECONDS)
+        self._pool = ThreadPoolExecutor(len(self._sources))
+
+    async def read(self) -> Document:
+        """Refresh the sources that are due, and return all of them by name."""
+        for source in self._sources.values():
+            if source.task is None and time.monotonic() >= source.due_at:
+                source.task = asyncio.create_task(source.refresh(self._pool))
+        if running := [source.task for source in self._sources.values() if source.task is not None]:
+            await asyncio.wait(running, timeout=WAIT_SECONDS)
+        # Bidirectional overrides can disguise a name in a browser, as they can in a terminal.
+        return {name: escape_document(source.document()) for name, source in self._sources.items()}
+
+    def _call(self, request: Message) -> Document:
+        return to_document(self._session.call("dashboard", request))
+
+    def _fabrics(self) -> Document:
+        document = self._call(fleet_pb2.ListFabricsRequest())
+        for fabric in document["fabrics"]:
+            details = self._session.call("dashboard", fleet_pb2.ListFabricsRequest(name=fabric["name"]))
+            fabric["graph"] = fabric_graph(details.fabrics[0])
+        return document

@@ -1,0 +1,319 @@
+// Polls state.json and renders it. Names from the cluster are untrusted, so they only ever become text nodes.
+
+const POLL_MS = 2000;
+const TIMEOUT_MS = 5000;
+const HEALTH = ["healthy", "sick", "unknown"];
+const TONES = {
+  good: ["healthy", "started", "ready", "running", "live"],
+  bad: ["sick", "critical", "lost", "failed", "unreachable", "foreign", "mismatch", "duplicate", "missing"],
+  info: ["draining", "starting", "pending"],
+  muted: ["stopped", "disabled"],
+};
+const BOX = { width: 116, height: 34, gap: 10, rowPitch: 84, characters: 16 };
+
+// --- Elements ---
+
+function html(tag, className, ...children) {
+  const element = document.createElement(tag);
+  if (className) element.className = className;
+  element.append(...children.flat(Infinity).filter((child) => child || child === 0));
+  return element;
+}
+
+function svg(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
+const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "warn";
+const badge = (state) => html("span", `badge ${toneOf(state)}`, state);
+const bold = (text) => html("b", "", text);
+const small = (text) => text && html("small", "", text);
+const empty = (text) => html("p", "empty", text);
+const notice = (tone, ...children) => html("p", `notice ${tone}`, children);
+
+function table(headings, rows, whenEmpty) {
+  if (!rows.length) return empty(whenEmpty);
+  const row = (tag, cells) => html("tr", "", cells.map((cell) => html(tag, "", cell)));
+  return html("table", "", row("th", headings), rows.map((cells) => row("td", cells)));
+}
+
+// Updates only the nodes that differ, which preserves scroll positions and selected text.
+function patch(parent, children) {
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
+    if (!old) parent.append(child);
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) patch(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
+// --- Text ---
+
+const count = (number, noun, plural = `${noun}s`) => `${number} ${number === 1 ? noun : plural}`;
+const percent = (used, total) => `${Math.round((100 * used) / total)}%`;
+const utc = (seconds) => `${new Date(seconds * 1000).toLocaleString("sv", { timeZone: "UTC" })}Z`;
+
+function duration(seconds) {
+  if (seconds < 120) return `${Math.round(seconds)} s`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
+}
+
+function bytes(value) {
+  const power = Math.floor(Math.log2(value || 1) / 10);
+  return `${Number((value / 1024 ** power).toFixed(1))} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power]}`;
+}
+
+// --- Panels ---
+
+function alarms({ alarms }) {
+  if (!alarms.length) return empty("No standing alarms.");
+  return alarms.map(({ severity, name, subject, text, remedy }) =>
+    notice(toneOf(severity), badge(severity), " ", bold(subject), `: ${text}`, small(`${name} · ${remedy}`)),
+  );
+}
+
+function quorum({ members, leader, current }) {
+  const rows = members.map((member) => [
+    bold(member.host),
+    (member.learner ? "learner" : "voter") + (current && member.host === leader ? ", leader" : ""),
+    badge(member.state || "unknown"),
+  ]);
+  return table(["Host", "Role", "etcd"], rows, "No members.");
+}
+
+// A host reports a stopped card before the leader marks it sick, so it must not count as healthy meanwhile.
+function cardStates(place) {
+  if (!place) return ["missing"];
+  if (!place.in_use) return [place.check];
+  const health = HEALTH[place.health_xdp];
+  if (place.state === "running") return [health];
+  return health === "sick" ? [health, place.state] : [place.state];
+}
+
+function fill(serial, source) {
+  const usage = source.data?.cards.find((card) => card.xdp_serial === serial);
+  if (!usage?.capacity_bytes || source.stale) {
+    return Object.assign(small("unknown"), { title: source.error ?? usage?.error ?? "" });
+  }
+  const share = percent(usage.used_bytes, usage.capacity_bytes);
+  const bar = svg("svg", { class: "fill", width: 130 }, svg("rect", { width: share, height: 6 }));
+  return [bar, small(`${share} of ${bytes(usage.capacity_bytes)}`)];
+}
+
+function cards({ cards }, state) {
+  const rows = cards.flatMap((card) =>
+    (card.places.length ? card.places : [null]).map((place) => {
+      const states = cardStates(place);
+      const reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
+      return [
+        bold(card.xdp_serial),
+        card.slot < 0 ? "none" : card.slot,
+        place && `${place.host} ${place.device}`,
+        [states.map(badge), card.draining && badge("draining"), states[0] !== "healthy" && small(reason)],
+        fill(card.xdp_serial, state.usage),
+      ];
+    }),
+  );
+  return table(["Serial", "Slot", "Host", "Health", "Fill"], rows, "No host reports a card.");
+}
+
+const nodeState = (node) => (node.state === "ready" && !node.connected ? "disconnected" : node.state);
+
+function nodes({ nodes }) {
+  const rows = nodes.map((node) => [
+    bold(node.node_id),
+    [badge(nodeState(node)), node.draining && badge("draining"), node.problems.map(small)],
+    node.gpus ? `${node.gpus_free} of ${node.gpus} free` : "none",
+    bytes(node.memory_total_bytes),
+    node.shards,
+  ]);
+  return table(["Node", "State", "GPUs", "Memory", "Shards"], rows, "No GPU host runs akv-agent.");
+}
+
+function shards({ shards, unplaced, waiting }) {
+  const rows = [
+    ...unplaced.map((replica) => [bold(replica.replica_id), [badge("unplaced"), small(replica.reason)], "", ""]),
+    ...shards.map((shard) => [
+      bold(shard.shard_id),
+      [badge(shard.state === "unspecified" ? "pending" : shard.state), small(shard.reason)],
+      shard.node_id,
+      shard.address,
+    ]),
+  ];
+  const list = table(["Shard", "State", "Node", "Address"], rows, "No model is scheduled.");
+  return [waiting && notice("warn", waiting), list];
+}
+
+function events({ events }) {
+  if (!events.length) return empty("No events yet.");
+  return events.toReversed().map(({ time, kind, subject, text }) =>
+    html("p", "event", small(`${utc(time)} · ${kind}`), bold(subject), ` ${text}`),
+  );
+}
+
+function fabrics({ fabrics }) {
+  if (!fabrics.length) return empty("No node reports an InfiniBand or RoCE port.");
+  return fabrics.map((fabric) => {
+    const facts = [fabric.kind, count(fabric.adapters, "adapter")];
+    if (fabric.scan_age_seconds !== null) {
+      facts.push(count(fabric.switches, "switch", "switches"), count(fabric.links, "link"));
+      facts.push(`scanned ${duration(fabric.scan_age_seconds)} ago`);
+    }
+    const problems = fabric.problems.map((text) => notice(text.startsWith("link lost") ? "bad" : "warn", text));
+    return html("article", "", html("h3", "", fabric.name), small(facts.join(" · ")), graph(fabric.graph), problems);
+  });
+}
+
+function graph({ rows, edges }) {
+  const width = Math.max(...rows.map((row) => row.length)) * (BOX.width + BOX.gap);
+  const height = (rows.length - 1) * BOX.rowPitch + 2 * BOX.height;
+  const centres = new Map();
+  rows.forEach((row, level) =>
+    row.forEach((box, index) =>
+      centres.set(box.id, { x: ((index + 0.5) * width) / row.length, y: BOX.height + level * BOX.rowPitch }),
+    ),
+  );
+  const lines = edges.map((edge) => graphEdge(edge, centres.get(edge.a), centres.get(edge.b)));
+  const boxes = rows.flat().map((box) => graphBox(box, centres.get(box.id)));
+  return html("div", "graph", svg("svg", { width, height, "aria-label": "Topology" }, ...lines, ...boxes));
+}
+
+function graphEdge(edge, ...ends) {
+  const [a, b] = ends.sort((one, other) => one.y - other.y);
+  const half = BOX.height / 2;
+  // A link within a row arches over the boxes in between.
+  const start = a.y === b.y ? `${a.y - half} Q ${(a.x + b.x) / 2} ${a.y - 2.8 * half}` : `${a.y + half} L`;
+  return svg("path", { class: edge.state, d: `M ${a.x} ${start} ${b.x} ${b.y - half}` }, svg("title", {}, edge.text));
+}
+
+function graphBox(box, { x, y }) {
+  const { width, height, characters } = BOX;
+  const label = box.name.length > characters ? `${box.name.slice(0, characters - 2)}…` : box.name;
+  return svg(
+    "g",
+    { class: box.switch ? "switch" : "adapter", transform: `translate(${x} ${y})` },
+    svg("title", {}, box.name),
+    svg("rect", { x: -width / 2, y: -height / 2, width, height, rx: 5 }),
+    svg("text", { y: box.note ? -6 : 0 }, label),
+    svg("text", { y: 8, class: "note" }, box.note),
+  );
+}
+
+// --- Summary tiles: each returns a value, a caption and a tone ---
+
+function ratio(items, isGood, caption) {
+  const good = items.filter(isGood).length;
+  if (!items.length) return ["none", "", "muted"];
+  return [`${good} of ${items.length}`, caption, good === items.length ? "good" : good ? "warn" : "bad"];
+}
+
+function alarmsTile({ alarms }) {
+  const critical = alarms.filter((alarm) => alarm.severity === "critical").length;
+  return alarms.length ? [alarms.length, `${critical} critical`, critical ? "bad" : "warn"] : ["none", "", "good"];
+}
+
+function quorumTile({ members, current }, { cluster }) {
+  if (!current) return ["lost", "etcd is unavailable", "bad"];
+  const spare = cluster.stale ? undefined : cluster.data?.etcd_quorum.tolerated_failures;
+  const caption = spare === undefined ? "voters" : `tolerates ${count(spare, "failure")}`;
+  return ratio(members.filter((member) => !member.learner), (member) => member.state === "started", caption);
+}
+
+function cardsTile({ cards }) {
+  return ratio(cards, (card) => card.places.some((place) => cardStates(place)[0] === "healthy"), "healthy");
+}
+
+function fillTile({ cards }) {
+  const sum = (key) => cards.reduce((total, card) => total + card[key], 0);
+  const [used, total] = [sum("used_bytes"), sum("capacity_bytes")];
+  return total ? [percent(used, total), `${bytes(used)} of ${bytes(total)}`, ""] : ["unknown", "", "muted"];
+}
+
+const nodesTile = ({ nodes }) => ratio(nodes, (node) => nodeState(node) === "ready", "ready");
+const shardsTile = (data) => ratio([...data.shards, ...data.unplaced], (one) => one.state === "running", "running");
+
+// --- Page ---
+
+// Title, source in state.json, and renderer.
+const TILES = [
+  ["Alarms", "status", alarmsTile],
+  ["Quorum", "members", quorumTile],
+  ["Cards", "cards", cardsTile],
+  ["Cache fill", "usage", fillTile],
+  ["Nodes", "nodes", nodesTile],
+  ["Shards", "shards", shardsTile],
+];
+const PANELS = {
+  alarms: ["Alarms", "status", alarms],
+  cards: ["Cards", "cards", cards],
+  quorum: ["Quorum", "members", quorum],
+  fabrics: ["Fabrics", "fabrics", fabrics],
+  events: ["Recent events", "events", events],
+  nodes: ["Nodes", "nodes", nodes],
+  shards: ["Shards", "shards", shards],
+};
+
+const ageText = (seconds) => (seconds === null ? "age unknown" : `${duration(seconds)} old`);
+
+// Marks what is older than its own source knows. `offlineSeconds` is the age of the whole state, or 0.
+function withStaleness(received, offlineSeconds) {
+  const state = structuredClone(received);
+  const status = state.status.data;
+  // etcd can still be readable while the leader is unable to write to it.
+  for (const source of status?.stale ? [state.cards, state.events] : []) {
+    if (source.stale) continue;
+    Object.assign(source, { stale: true, age_seconds: status.age_seconds, error: "no leader is updating it" });
+  }
+  for (const source of offlineSeconds ? Object.values(state) : []) {
+    source.stale = true;
+    if (source.age_seconds !== null) source.age_seconds += offlineSeconds;
+  }
+  return state;
+}
+
+function renderTile([title, name, render], state) {
+  const { data, stale, age_seconds } = state[name];
+  const [value, caption, tone] = data ? render(data, state) : ["unknown", "", "muted"];
+  const note = data && stale ? `stale, ${ageText(age_seconds)}` : caption;
+  return html("div", `tile ${tone} ${stale ? "stale" : ""}`, small(title), html("strong", "", value), small(note));
+}
+
+function renderPanel(section, [title, name, render], state) {
+  const { data, stale, age_seconds, error } = state[name];
+  const warning = stale && notice("warn", bold(data ? `Stale, ${ageText(age_seconds)}` : "Unavailable"), small(error));
+  const content = data ? render(data, state) : !stale && empty("Loading");
+  section.classList.toggle("stale", stale);
+  patch(section, [html("h2", "", title), html("div", "", warning), html("div", "content", content)]);
+}
+
+function renderPage(state, offline) {
+  const name = state.members.data?.cluster_name ?? "";
+  const standing = state.status.data?.alarms.length;
+  const stale = Object.values(state).some((source) => source.stale);
+  const connection = offline ? "no response from clustercli dashboard" : stale ? "stale data" : "live";
+  document.title = `${standing ? `(${standing}) ` : ""}akv ${name}`;
+  document.getElementById("name").textContent = name;
+  patch(document.getElementById("connection"), [badge(connection)]);
+  patch(document.getElementById("summary"), TILES.map((tile) => renderTile(tile, state)));
+  for (const [id, panel] of Object.entries(PANELS)) renderPanel(document.getElementById(id), panel, state);
+}
+
+let last = null;
+
+async function poll() {
+  let offline = false;
+  try {
+    const response = await fetch("state.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    last = { state: await response.json(), at: Date.now() };
+  } catch {
+    offline = true;
+  }
+  setTimeout(poll, POLL_MS);
+  if (last) renderPage(withStaleness(last.state, offline ? (Date.now() - last.at) / 1000 : 0), offline);
+}
+
+poll();

@@ -1,0 +1,161 @@
+"""`clustercli dashboard` in headless Chromium, on a real cluster whose names are hostile."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import psutil
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from controlplane.local import LocalCluster
+from tests.support.cli import Outcome, run_cli
+from tests.support.ibsim import simulated_fabric
+from tests.support.procs import Program, python_module, suspend, wait_until
+
+HOSTILE_SERIAL = "\"'><img><script>&lt;"
+HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
+HOSTILE_FABRIC = "<script>alert(1)</script>"
+
+expect.set_options(timeout=90_000)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(cards=1, capacity=64 << 20, hosts=1) as cluster:
+        with cluster.gateway.connect() as client:
+            for number in range(16):
+                client.put([b"key-%d" % number], [bytes(1 << 20)])
+        cluster.add_card(serial=HOSTILE_SERIAL)
+        yield cluster
+
+
+@pytest.fixture
+def dashboard(cluster: LocalCluster) -> Iterator[Program]:
+    with Program(
+        python_module("clustercli.main", "--host", cluster.hosts[0].endpoint, "dashboard")
+    ) as program:
+        yield program
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    chromium = shutil.which("chromium")
+    assert chromium, "chromium is not installed; run make setup"
+    flags = ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    with (
+        sync_playwright() as playwright,
+        closing(playwright.chromium.launch(executable_path=chromium, args=flags)) as browser,
+    ):
+        yield browser
+
+
+@pytest.fixture
+def page(browser: Browser, dashboard: Program, tmp_path: Path) -> Iterator[Page]:
+    """The open dashboard. Fails on script errors, policy violations, dialogs and requests to other URLs."""
+    url = dashboard.wait_line("http://").strip()
+    incidents: list[str] = []
+    requests: list[str] = []
+    with closing(browser.new_page()) as page:
+        page.on("pageerror", lambda error: incidents.append(error.message))
+        page.on("console", lambda message: incidents.append(message.text))
+        page.on("dialog", lambda dialog: incidents.append(dialog.message))
+        page.on("request", lambda request: requests.append(request.url))
+        page.goto(url)
+        yield page
+        page.screenshot(path=tmp_path / "dashboard.png", full_page=True)
+    assert [text for text in incidents if "net::ERR_" not in text] == []
+    assert all(request.startswith(url) for request in requests)
+
+
+def cli(cluster: LocalCluster, *arguments: str) -> Outcome:
+    return run_cli("--host", cluster.hosts[0].endpoint, *arguments)
+
+
+def test_only_reads_with_the_token_and_a_local_host_are_served(dashboard: Program) -> None:
+    url = urlsplit(dashboard.wait_line("http://").strip())
+
+    def status(path: str, method: str = "GET", host: str = url.netloc) -> int:
+        with closing(HTTPConnection(url.netloc, timeout=60)) as connection:
+            connection.request(method, path, headers={"Host": host})
+            response = connection.getresponse()
+            assert "default-src 'none'" in response.headers["Content-Security-Policy"]
+            return response.status
+
+    state = f"{url.path}state.json"
+    assert status(state) == status(url.path, host="localhost:9999") == 200
+    assert status(url.path[:-1]) == 308
+    assert {status(path) for path in ("/", "/state.json", "/%ff%c3%a9/", f"{url.path[:-2]}/state.json")} == {
+        403
+    }
+    assert {status(state, host=host) for host in ("example.com", "localhost.example.com", "")} == {403}
+    assert {status(state, method) for method in ("POST", "PUT", "DELETE", "OPTIONS")} == {405}
+    assert status(f"{url.path}../server.py") == 404
+    sockets = psutil.Process(dashboard.pid).net_connections()
+    assert [one.laddr for one in sockets if one.status == psutil.CONN_LISTEN] == [("127.0.0.1", url.port)]
+    assert "choose another --port" in run_cli("dashboard", "--port", str(url.port)).stderr
+
+
+def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: Page) -> None:
+    filled, victim = (page.locator("#cards tr", has_text=card.serial) for card in cluster.cards)
+    expect(filled).to_contain_text("25% of 64 MiB")
+    expect(victim).to_contain_text("healthy")
+    expect(page.locator("#quorum")).to_contain_text("started")
+    assert cli(cluster, "cards", "drain", HOSTILE_SERIAL).returncode == 0
+    expect(victim).to_contain_text("draining")
+    cluster.cards[1].kill()
+    expect(victim).to_contain_text("sick")
+    expect(page.locator(".tile", has_text="Cards")).to_contain_text("1 of 2")
+    for panel in ("#alarms", "#events"):
+        expect(page.locator(panel)).to_contain_text(HOSTILE_SERIAL)
+    expect(page.locator("body img, body script")).to_have_count(0)
+
+
+def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Path) -> None:
+    cables = [
+        (HOSTILE_SWITCH, port, host, 1) for port, host in enumerate(("gpu-1", "sm", "__proto__"), start=1)
+    ]
+    with simulated_fabric(tmp_path, cables) as fabric:
+        fabric.start_manager("sm", 1)
+        fabric.start_agent("gpu-1", cluster.hosts[0].endpoint)
+        expect(page.locator("#nodes tr", has_text="gpu-1")).to_contain_text("ready")
+        wait_until(lambda: cli(cluster, "fabric-scan").returncode == 0, "the fabric is scanned", every=0.5)
+        fabric.console('Unlink "__proto__"')
+        cli(cluster, "fabric-scan")
+        profile = {"name": "p", "engine": "process", "arguments": ["true"], "fabric": HOSTILE_FABRIC}
+        (tmp_path / "model.yaml").write_text(
+            json.dumps({"name": "chat", "replicas": 1, "profiles": [profile]})
+        )
+        assert cli(cluster, "models", "apply", str(tmp_path / "model.yaml")).returncode == 0
+
+        expect(page.locator(".graph path.lost")).to_have_count(1)
+        expect(page.locator(".graph .adapter")).to_contain_text(["__proto__", "gpu-1", "master SM"])
+        expect(page.locator(".graph .switch title")).to_have_text(HOSTILE_SWITCH)
+        expect(page.locator("#shards")).to_contain_text(HOSTILE_FABRIC)
+        expect(page.locator("body img, body script")).to_have_count(0)
+
+
+def test_old_data_is_marked_with_its_age(cluster: LocalCluster, dashboard: Program, page: Page) -> None:
+    cards, stale = page.locator("#cards"), re.compile(r"Stale, \d+ s old.*L0P0")
+    expect(cards).to_contain_text("L0P0")
+    etcd = cluster.hosts[0].etcd_pid()
+    suspend(etcd)
+    try:
+        expect(cards).to_contain_text(stale)
+        expect(page.locator("#alarms")).to_contain_text("critical")
+        expect(page.locator(".tile", has_text="Quorum")).to_contain_text("lost")
+    finally:
+        os.kill(etcd, signal.SIGCONT)
+    expect(page.locator("#connection")).to_have_text("live")
+    assert dashboard.stop() == 0
+    expect(page.locator("#connection")).to_contain_text("no response")
+    expect(cards).to_contain_text(stale)
