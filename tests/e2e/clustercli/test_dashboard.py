@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import psutil
@@ -22,7 +23,7 @@ from tests.support.cli import Outcome, run_cli
 from tests.support.ibsim import simulated_fabric
 from tests.support.procs import Program, python_module, suspend, wait_until
 
-HOSTILE_SERIAL = "\"'><img><script>&lt;"
+HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
 HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
 HOSTILE_FABRIC = "<script>alert(1)</script>"
 
@@ -35,7 +36,7 @@ def cluster() -> Iterator[LocalCluster]:
         with cluster.gateway.connect() as client:
             for number in range(16):
                 client.put([b"key-%d" % number], [bytes(1 << 20)])
-        cluster.add_card(serial=HOSTILE_SERIAL)
+        cluster.add_card()
         yield cluster
 
 
@@ -81,6 +82,15 @@ def cli(cluster: LocalCluster, *arguments: str) -> Outcome:
     return run_cli("--host", cluster.hosts[0].endpoint, *arguments)
 
 
+def hostile(value: Any) -> Any:
+    """Append markup to every string of a document."""
+    if isinstance(value, dict):
+        return {key: hostile(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [hostile(inner) for inner in value]
+    return value + HOSTILE_SUFFIX if isinstance(value, str) else value
+
+
 def test_only_reads_with_the_token_and_a_local_host_are_served(dashboard: Program) -> None:
     url = urlsplit(dashboard.wait_line("http://").strip())
 
@@ -110,14 +120,13 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
     expect(filled).to_contain_text("25% of 64 MiB")
     expect(victim).to_contain_text("healthy")
     expect(page.locator("#quorum")).to_contain_text("started")
-    assert cli(cluster, "cards", "drain", HOSTILE_SERIAL).returncode == 0
+    assert cli(cluster, "cards", "drain", "L0P1").returncode == 0
     expect(victim).to_contain_text("draining")
     cluster.cards[1].kill()
     expect(victim).to_contain_text("sick")
     expect(page.locator(".tile", has_text="Cards")).to_contain_text("1 of 2")
     for panel in ("#alarms", "#events"):
-        expect(page.locator(panel)).to_contain_text(HOSTILE_SERIAL)
-    expect(page.locator("body img, body script")).to_have_count(0)
+        expect(page.locator(panel)).to_contain_text("L0P1")
 
 
 def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Path) -> None:
@@ -141,6 +150,13 @@ def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Pa
         expect(page.locator(".graph .adapter")).to_contain_text(["__proto__", "gpu-1", "master SM"])
         expect(page.locator(".graph .switch title")).to_have_text(HOSTILE_SWITCH)
         expect(page.locator("#shards")).to_contain_text(HOSTILE_FABRIC)
+
+        # The cluster validates most other names, but the page must not depend on that.
+        expect(page.locator("#alarms")).to_contain_text("fabric-links")
+        state = page.request.get(f"{page.url}state.json").json()
+        page.route("**/state.json", lambda route: route.fulfill(json=hostile(state)))
+        for panel in page.locator("h1, section").all():
+            expect(panel).to_contain_text(HOSTILE_SUFFIX)
         expect(page.locator("body img, body script")).to_have_count(0)
 
 
