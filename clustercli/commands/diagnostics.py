@@ -122,6 +122,8 @@ def doctor(
     )
     response = session.call("doctor", request, CHECK_SECONDS)
     document = render_cluster.doctor_document(response)
+    if node:  # a host's checks already include the alarms
+        session.print_banner(session.status())
     session.show(document, render_cluster.doctor_table)
     if document["failed"]:
         raise typer.Exit(EXIT_FAILED)

@@ -19,8 +19,8 @@ from tests.support.sysfs import infiniband
 # Device, port, device, port. A device with more than one cable is a switch.
 Cable = tuple[str, int, str, int]
 
-# Fail over quickly, and do not undo a link width that a test has set.
-_OPENSM_CONFIG = "sminfo_polling_timeout 1000\npolling_retry_number 3\nsweep_interval 2\nforce_link_width 0\n"
+# Fail over quickly.
+_OPENSM_CONFIG = "sminfo_polling_timeout 1000\npolling_retry_number 3\nsweep_interval 2\n"
 
 
 class SimulatedFabric:

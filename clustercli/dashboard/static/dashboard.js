@@ -9,7 +9,7 @@ const TONES = {
   info: ["draining", "starting", "pending"],
   muted: ["stopped", "disabled"],
 };
-const BOX = { width: 116, height: 34, gap: 10, rowPitch: 84, characters: 16 };
+const BOX = { width: 116, height: 34, gap: 10, rowPitch: 92, characters: 16 };
 
 // --- Elements ---
 
@@ -36,8 +36,18 @@ const notice = (tone, ...children) => html("p", `notice ${tone}`, children);
 
 function table(headings, rows, whenEmpty) {
   if (!rows.length) return empty(whenEmpty);
-  const row = (tag, cells) => html("tr", "", cells.map((cell) => html(tag, "", cell)));
-  return html("table", "", row("th", headings), rows.map((cells) => row("td", cells)));
+  const row = (tag, cells) =>
+    html(
+      "tr",
+      "",
+      cells.map((cell) => html(tag, "", cell)),
+    );
+  return html(
+    "table",
+    "",
+    row("th", headings),
+    rows.map((cells) => row("td", cells)),
+  );
 }
 
 // Updates only the nodes that differ, which preserves scroll positions and selected text.
@@ -127,8 +137,8 @@ function nodes({ nodes }) {
   const rows = nodes.map((node) => [
     bold(node.node_id),
     [badge(nodeState(node)), node.draining && badge("draining"), node.problems.map(small)],
-    node.gpus ? `${node.gpus_free} of ${node.gpus} free` : "none",
-    bytes(node.memory_total_bytes),
+    node.gpus ? `${node.gpus_free} of ${node.gpus} free` : "–",
+    node.memory_total_bytes ? bytes(node.memory_total_bytes) : "–",
     node.shards,
   ]);
   return table(["Node", "State", "GPUs", "Memory", "Shards"], rows, "No GPU host runs akv-agent.");
@@ -136,7 +146,12 @@ function nodes({ nodes }) {
 
 function shards({ shards, unplaced, waiting }) {
   const rows = [
-    ...unplaced.map((replica) => [bold(replica.replica_id), [badge("unplaced"), small(replica.reason)], "", ""]),
+    ...unplaced.map((replica) => [
+      bold(replica.replica_id),
+      [badge("unplaced"), small(replica.reason)],
+      "",
+      "",
+    ]),
     ...shards.map((shard) => [
       bold(shard.shard_id),
       [badge(shard.state === "unspecified" ? "pending" : shard.state), small(shard.reason)],
@@ -150,25 +165,37 @@ function shards({ shards, unplaced, waiting }) {
 
 function events({ events }) {
   if (!events.length) return empty("No events yet.");
-  return events.toReversed().map(({ time, kind, subject, text }) =>
-    html("p", "event", small(`${utc(time)} · ${kind}`), bold(subject), ` ${text}`),
-  );
+  return events
+    .toReversed()
+    .map(({ time, kind, subject, text }) =>
+      html("p", "event", small(`${utc(time)} · ${kind}`), bold(subject), ` ${text}`),
+    );
 }
 
 function fabrics({ fabrics }) {
   if (!fabrics.length) return empty("No node reports an InfiniBand or RoCE port.");
   return fabrics.map((fabric) => {
-    const facts = [fabric.kind, count(fabric.adapters, "adapter")];
+    const facts = [fabric.kind, count(fabric.node_ids.length, "node")];
     if (fabric.scan_age_seconds !== null) {
       facts.push(count(fabric.switches, "switch", "switches"), count(fabric.links, "link"));
       facts.push(`scanned ${duration(fabric.scan_age_seconds)} ago`);
     }
-    const problems = fabric.problems.map((text) => notice(text.startsWith("link lost") ? "bad" : "warn", text));
-    return html("article", "", html("h3", "", fabric.name), small(facts.join(" · ")), graph(fabric.graph), problems);
+    const problems = fabric.problems.map((text) =>
+      notice(text.startsWith("link lost") ? "bad" : "warn", text),
+    );
+    return html(
+      "article",
+      "",
+      html("h3", "", fabric.name),
+      small(facts.join(" · ")),
+      graph(fabric.graph),
+      problems,
+    );
   });
 }
 
 function graph({ rows, edges }) {
+  if (!edges.length) return null;
   const width = Math.max(...rows.map((row) => row.length)) * (BOX.width + BOX.gap);
   const height = (rows.length - 1) * BOX.rowPitch + 2 * BOX.height;
   const centres = new Map();
@@ -179,7 +206,14 @@ function graph({ rows, edges }) {
   );
   const lines = edges.map((edge) => graphEdge(edge, centres.get(edge.a), centres.get(edge.b)));
   const boxes = rows.flat().map((box) => graphBox(box, centres.get(box.id)));
-  return html("div", "graph", svg("svg", { width, height, "aria-label": "Topology" }, ...lines, ...boxes));
+  const image = svg(
+    "svg",
+    { width, viewBox: `0 0 ${width} ${height}`, "aria-label": "Topology" },
+    ...lines,
+    ...boxes,
+  );
+  image.style.minWidth = `${0.75 * width}px`; // shrink to fit while it stays legible, then scroll
+  return html("div", "graph", image);
 }
 
 function graphEdge(edge, ...ends) {
@@ -187,7 +221,11 @@ function graphEdge(edge, ...ends) {
   const half = BOX.height / 2;
   // A link within a row arches over the boxes in between.
   const start = a.y === b.y ? `${a.y - half} Q ${(a.x + b.x) / 2} ${a.y - 2.8 * half}` : `${a.y + half} L`;
-  return svg("path", { class: edge.state, d: `M ${a.x} ${start} ${b.x} ${b.y - half}` }, svg("title", {}, edge.text));
+  return svg(
+    "path",
+    { class: edge.state, d: `M ${a.x} ${start} ${b.x} ${b.y - half}` },
+    svg("title", {}, edge.text),
+  );
 }
 
 function graphBox(box, { x, y }) {
@@ -213,14 +251,20 @@ function ratio(items, isGood, caption) {
 
 function alarmsTile({ alarms }) {
   const critical = alarms.filter((alarm) => alarm.severity === "critical").length;
-  return alarms.length ? [alarms.length, `${critical} critical`, critical ? "bad" : "warn"] : ["none", "", "good"];
+  return alarms.length
+    ? [alarms.length, `${critical} critical`, critical ? "bad" : "warn"]
+    : ["none", "", "good"];
 }
 
 function quorumTile({ members, current }, { cluster }) {
   if (!current) return ["lost", "etcd is unavailable", "bad"];
   const spare = cluster.stale ? undefined : cluster.data?.etcd_quorum.tolerated_failures;
   const caption = spare === undefined ? "voters" : `tolerates ${count(spare, "failure")}`;
-  return ratio(members.filter((member) => !member.learner), (member) => member.state === "started", caption);
+  return ratio(
+    members.filter((member) => !member.learner),
+    (member) => member.state === "started",
+    caption,
+  );
 }
 
 function cardsTile({ cards }) {
@@ -234,7 +278,8 @@ function fillTile({ cards }) {
 }
 
 const nodesTile = ({ nodes }) => ratio(nodes, (node) => nodeState(node) === "ready", "ready");
-const shardsTile = (data) => ratio([...data.shards, ...data.unplaced], (one) => one.state === "running", "running");
+const shardsTile = (data) =>
+  ratio([...data.shards, ...data.unplaced], (one) => one.state === "running", "running");
 
 // --- Page ---
 
@@ -266,7 +311,11 @@ function withStaleness(received, offlineSeconds) {
   // etcd can still be readable while the leader is unable to write to it.
   for (const source of status?.stale ? [state.cards, state.events] : []) {
     if (source.stale) continue;
-    Object.assign(source, { stale: true, age_seconds: status.age_seconds, error: "no leader is updating it" });
+    Object.assign(source, {
+      stale: true,
+      age_seconds: status.age_seconds,
+      error: "no leader is updating it",
+    });
   }
   for (const source of offlineSeconds ? Object.values(state) : []) {
     source.stale = true;
@@ -279,12 +328,19 @@ function renderTile([title, name, render], state) {
   const { data, stale, age_seconds } = state[name];
   const [value, caption, tone] = data ? render(data, state) : ["unknown", "", "muted"];
   const note = data && stale ? `stale, ${ageText(age_seconds)}` : caption;
-  return html("div", `tile ${tone} ${stale ? "stale" : ""}`, small(title), html("strong", "", value), small(note));
+  return html(
+    "div",
+    `tile ${tone} ${stale ? "stale" : ""}`,
+    small(title),
+    html("strong", "", value),
+    small(note),
+  );
 }
 
 function renderPanel(section, [title, name, render], state) {
   const { data, stale, age_seconds, error } = state[name];
-  const warning = stale && notice("warn", bold(data ? `Stale, ${ageText(age_seconds)}` : "Unavailable"), small(error));
+  const warning =
+    stale && notice("warn", bold(data ? `Stale, ${ageText(age_seconds)}` : "Unavailable"), small(error));
   const content = data ? render(data, state) : !stale && empty("Loading");
   section.classList.toggle("stale", stale);
   patch(section, [html("h2", "", title), html("div", "", warning), html("div", "content", content)]);
@@ -298,7 +354,10 @@ function renderPage(state, offline) {
   document.title = `${standing ? `(${standing}) ` : ""}akv ${name}`;
   document.getElementById("name").textContent = name;
   patch(document.getElementById("connection"), [badge(connection)]);
-  patch(document.getElementById("summary"), TILES.map((tile) => renderTile(tile, state)));
+  patch(
+    document.getElementById("summary"),
+    TILES.map((tile) => renderTile(tile, state)),
+  );
   for (const [id, panel] of Object.entries(PANELS)) renderPanel(document.getElementById(id), panel, state);
 }
 

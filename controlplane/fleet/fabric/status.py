@@ -25,11 +25,13 @@ def list_fabrics(nodes: Iterable[Node], scanner: FabricScanner, now: float) -> l
     for name in scanner.fabrics.keys() - scanner.missed:
         links = (link for link in fabrics[name].topology.links if link.state != LOST)
         owners |= dict.fromkeys(port_guids(agent_pb2.Topology(links=links)), name)
+        owners |= {manager.guid: name for manager in fabrics[name].subnet_managers}
     for node in sorted(nodes, key=lambda node: node.node_id):
         for port in node.facts.ports if node.facts is not None else ():
-            if port.state != ACTIVE and not port.subnet and port.port_guid not in owners:
+            if port.state == "DOWN" and not port.subnet and port.port_guid not in owners:
                 continue  # not in use
-            name = owners.get(port.port_guid, port.fabric)
+            # New ports and virtual functions are not in the scan, but their subnet manager is.
+            name = owners.get(port.port_guid) or owners.get(port.sm_guid) or port.fabric
             kind = ROCE if port.link_layer == ETHERNET else INFINIBAND
             _add_port(fabrics.setdefault(name, pb.Fabric(name=name, kind=kind)), node, port)
     for fabric in fabrics.values():

@@ -96,11 +96,16 @@ def test_scan_lists_devices_links_and_all_managers(site: Site) -> None:
 
 
 def test_degraded_link(site: Site) -> None:
-    site.fabric.run("gpu-1", "ibportstate", "-D", "0,1", "7", "width", "1")
-    site.wait_problems("link degraded to 1xEDR, 25 of 100 Gb/s: leaf-1")
-    site.wait_event("link degraded")
-    wait_until(lambda: "fabric-links" in site.cli("alarms").stdout, "the alarm is raised", every=0.3)
-    assert site.cli("fabrics").returncode == 1
+    def reported() -> bool:
+        # Repeated, because a heavy sweep by opensm resets the width.
+        site.fabric.run("gpu-1", "ibportstate", "-D", "0,1", "7", "width", "1")
+        outcome = site.cli("fabric-scan")
+        return (
+            outcome.returncode == 1 and "link degraded" in outcome.stdout and "fabric-links" in outcome.stderr
+        )
+
+    wait_until(reported, "the link is a problem and an alarm", every=0.5)
+    site.wait_event("link degraded to 1xEDR, 25 of 100 Gb/s: leaf-1")
     site.fabric.run("gpu-1", "ibportstate", "-D", "0,1", "7", "width", "3")
     site.wait_problems()
     site.wait_event("link restored to 4xEDR")
