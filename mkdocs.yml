@@ -42,6 +42,7 @@ nav:
   - Operate:
       - operate/operations.md
       - operate/clustercli.md
+      - operate/dashboard.md
       - operate/cluster.md
       - operate/health.md
       - operate/gateway.md
@@ -50,6 +51,8 @@ nav:
       - operate/monitoring.md
       - operate/fleet.md
       - operate/agent.md
+      - operate/fabrics.md
+      - runbooks/fabric.md
       - operate/tuning.md
   - Troubleshoot:
       - troubleshoot/alerts.md
