@@ -15,7 +15,7 @@ import pytest
 from controlplane.replay.replayer import Replayer, unlimited_cache_hits
 from controlplane.replay.synthetic import load_prompts
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
-from tests.support.procs import wait_until
+from tests.support.procs import Program, wait_until
 
 PROMPTS = load_prompts(None, 20)
 
@@ -25,6 +25,8 @@ def test_cluster_serves_and_keeps_its_data_across_a_restart(
 ) -> None:
     with start_akv("up", "--dir", short_path, "--cards", 2, "--capacity", "32M") as up:
         up.wait_line("Ready", START_TIMEOUT)
+        with Program(shlex.split(up.wait_line(" dashboard"))) as dashboard:
+            dashboard.wait_line("http://127.0.0.1:")
         transfer_config = json.loads(shlex.split(up.wait_line("vllm serve"))[-1])
         socket = transfer_config["kv_connector_extra_config"]["socket"]
         assert socket == str(short_path / "gateway.sock")

@@ -19,7 +19,7 @@ PAGE = REPO_ROOT / "docs/operate/clustercli.md"
 VALUES = frozenset(
     {
         *("running", "stopped", "mismatch", "duplicate", "ok", "warning", "failed", "skipped"),
-        *("leader", "health", "membership", "host", "card", "namespace", "alarm"),
+        *("leader", "health", "membership", "host", "card", "namespace", "fabric", "alarm"),
     }
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
