@@ -48,6 +48,17 @@ class CardView:
     @property
     def errors(self) -> int: ...
     @property
+    def strikes(self) -> int: ...
+    @property
+    def capacity_bytes(self) -> int: ...
+    @property
+    def used_bytes(self) -> int: ...
+    @property
+    def bounce_copies(self) -> int: ...
+    @property
+    def needs_erase(self) -> bool:
+        """`start_clean` keeps the card out of service until `Engine.erase_some` returns 0."""
+    @property
     def inflight(self) -> int: ...
 
 class LatencySnapshot:
@@ -118,6 +129,7 @@ class Engine:
         host_nqn: str,
         host_uuid: str,
         busy_poll: bool,
+        start_clean: bool,
         lookup_timeout_ms: int,
     ) -> None:
         """Bind the sockets.
@@ -156,6 +168,13 @@ class Engine:
 
         Raises:
             RuntimeError: A worker did not respond in time.
+        """
+
+    def erase_some(self, serial: str) -> int:
+        """Delete some of a card's keys and return their number. If there are none, put it into service.
+
+        Raises:
+            RuntimeError: The card is not connected, or a command failed.
         """
 
     def heartbeat(self) -> float:

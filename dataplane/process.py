@@ -30,6 +30,7 @@ from dataplane.host import (
     raise_descriptor_limit,
 )
 from dataplane.servicer import DataplaneServicer
+from dataplane.start_clean import erase_cards
 
 STALL_SECONDS = 5.0
 # Time to disconnect from the cards after the drain.
@@ -78,6 +79,7 @@ def make_engine(config: GatewayConfig) -> Engine:
         host_nqn=_HOST_NQN + host,
         host_uuid=host,
         busy_poll=config.busy_poll,
+        start_clean=bool(config.start_clean),
     )
     policies = {
         name: NamespacePolicy(settings.encrypt, settings.max_write_rate or 0)
@@ -129,7 +131,10 @@ async def serve(source: ConfigSource, engine: Engine) -> None:
                 workers=config.thread_pool_size,
                 pinned_cores=cores,
             )
-            await run_until(stop, [source.watch(partial(_reload_secrets, engine))])
+            work = [source.watch(partial(_reload_secrets, engine))]
+            if config.start_clean:
+                work.append(erase_cards(engine))
+            await run_until(stop, work)
             log.info("Dataplane stopping")
 
 

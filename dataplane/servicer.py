@@ -205,6 +205,10 @@ def _card_status(card: CardView) -> dataplane_pb2.CardStatus:
         bytes_read=card.bytes_read,
         bytes_written=card.bytes_written,
         errors=card.errors,
+        strikes=card.strikes,
+        capacity_bytes=card.capacity_bytes,
+        used_bytes=card.used_bytes,
+        bounce_copies=card.bounce_copies,
     )
 
 

@@ -242,7 +242,9 @@ class GatewayConfig(_Strict):
     )
     shared_storage: bool = Field(default=True, description="True if other gateways use the same cards.")
     start_clean: Annotated[int, BeforeValidator(_flag), Field(ge=0, le=1)] = Field(
-        default=0, description="Keep at 0: this build never erases cards at startup."
+        default=0,
+        description="1 deletes every key on the cards each time `akv-dataplane` starts. Needs "
+        "`storage_devices` and `shared_storage: false`.",
     )
     num_dbs: int = Field(
         default=128,
@@ -474,6 +476,8 @@ def _size_problems(config: GatewayConfig) -> list[str]:
         problems.append(
             "start_clean: 1 with shared_storage: true would clean a shared cache; set start_clean: 0"
         )
+    elif config.start_clean and config.cluster_hostname:
+        problems.append("start_clean: 1 would erase every card of the cluster; set start_clean: 0")
     return problems
 
 

@@ -34,8 +34,6 @@ def check_backend(config: GatewayConfig) -> list[str]:
             f"storage_devices: transport 'rdma' of {rdma[0]} is not in this build; write transport: tcp, and "
             "the card's TCP listener"
         ]
-    if config.start_clean and config.storage_backend != "kv-memory":
-        return ["start_clean: 1 is not supported by this build, which never cleans cards; set start_clean: 0"]
     return []
 
 

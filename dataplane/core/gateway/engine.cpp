@@ -10,6 +10,7 @@
 
 #include "base/events.hpp"
 #include "base/wait_group.hpp"
+#include "gateway/card_eraser.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway {
@@ -81,11 +82,15 @@ Engine::~Engine() {
   if (!threads_.empty()) stop(std::chrono::milliseconds(0));
 }
 
-std::unique_ptr<card::CardSet> Engine::make_cards() {
-  std::vector<Reactor*> reactors;
+std::vector<Reactor*> Engine::reactors() const {
+  std::vector<Reactor*> all;
   for (const auto& worker : workers_)
-    reactors.push_back(&worker->reactor());
-  if (config_.backend == "kv-memory") return card::make_memory_card_set(std::move(reactors));
+    all.push_back(&worker->reactor());
+  return all;
+}
+
+std::unique_ptr<card::CardSet> Engine::make_cards() {
+  if (config_.backend == "kv-memory") return card::make_memory_card_set(reactors());
   card::NvmeCardConfig cards;
   cards.host_nqn = config_.host_nqn;
   cards.host_uuid = config_.host_uuid;
@@ -97,7 +102,7 @@ std::unique_ptr<card::CardSet> Engine::make_cards() {
   cards.max_inflight_bytes = 2 * config_.limits.card_bytes;
   cards.header_digest = config_.digests;
   cards.data_digest = config_.digests;
-  return card::make_nvme_card_set(std::move(reactors), std::move(cards));
+  return card::make_nvme_card_set(reactors(), std::move(cards));
 }
 
 void Engine::start() {
@@ -147,13 +152,34 @@ bool Engine::apply_plan(Plan plan) {
   check_fingerprint(plan);
   const std::lock_guard lock(plan_mutex_);
   if (plan_applied_ && plan_ == plan) return false;
-  const auto routing = std::make_shared<const Routing>(routing_of(plan));
   plan_applied_ = false;
   plan_ = std::move(plan);
   cards_->apply(specs_of(*plan_));
-  run_on_all_workers([routing](Worker& worker) { worker.set_routing(routing); }, kPlanTimeout);
+  publish_routing(*plan_);
   plan_applied_ = true;
   return true;
+}
+
+bool Engine::needs_erase(const std::string& serial) const {
+  return config_.start_clean && !erased_.contains(serial);
+}
+
+void Engine::publish_routing(Plan plan) {
+  for (SlotAssignment& entry : plan.slots) {
+    if (needs_erase(entry.card.serial)) entry.routable = false;
+  }
+  const auto routing = std::make_shared<const Routing>(routing_of(plan));
+  run_on_all_workers([routing](Worker& worker) { worker.set_routing(routing); }, kPlanTimeout);
+}
+
+std::size_t Engine::erase_some(const std::string& serial) {
+  const std::size_t deleted = erase_some_keys(
+      {.cards = *cards_, .workers = reactors(), .serial = serial, .io_timeout = config_.limits.io_timeout});
+  if (deleted != 0) return deleted;
+  const std::lock_guard lock(plan_mutex_);
+  erased_.insert(serial);
+  if (plan_) publish_routing(*plan_);
+  return 0;
 }
 
 std::optional<Plan> Engine::plan() const {
@@ -162,18 +188,19 @@ std::optional<Plan> Engine::plan() const {
 }
 
 std::vector<CardView> Engine::status() const {
-  const auto served = plan();
+  const std::lock_guard lock(plan_mutex_);
   std::vector<CardView> views;
-  if (!served) return views;
+  if (!plan_) return views;
   const auto cards = cards_->status();
-  for (const SlotAssignment& entry : served->slots) {
+  for (const SlotAssignment& entry : plan_->slots) {
     CardView view{.card = {}, .slot = entry.slot, .active = false};
     view.card.serial = entry.card.serial;
     view.card.state = card::CardState::stopped;
     for (const auto& snapshot : cards) {
       if (snapshot.serial == entry.card.serial) view.card = snapshot;
     }
-    view.active = entry.routable && view.card.state == card::CardState::live;
+    view.needs_erase = needs_erase(entry.card.serial);
+    view.active = entry.routable && !view.needs_erase && view.card.state == card::CardState::live;
     views.push_back(std::move(view));
   }
   return views;

@@ -8,6 +8,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <string_view>
 #include <thread>
@@ -41,6 +42,7 @@ struct EngineConfig {
   std::string host_nqn;   // kv-nvme
   std::string host_uuid;  // kv-nvme
   bool busy_poll{false};
+  bool start_clean{false};  // no card is used until erase_some() has emptied it
   Limits limits{};
   // As in card::NvmeCardConfig.
   std::string dhchap_secret{};
@@ -52,6 +54,7 @@ struct CardView {
   card::CardSnapshot card;
   std::uint8_t slot{0};
   bool active{false};  // routable and live
+  bool needs_erase{false};
 };
 
 // Call start() and stop() once each, and heartbeat() from one thread. The other methods are thread-safe.
@@ -76,6 +79,9 @@ class Engine {
   [[nodiscard]] std::map<std::string, CounterValues> namespace_metrics() const {
     return shared_.namespace_metrics.snapshot();
   }
+  // Deletes some of a card's keys and returns their number. If there are none, puts the card into service.
+  // Throws std::runtime_error if the card or a worker fails.
+  std::size_t erase_some(const std::string& serial);
   // Ends the sessions whose secret was changed or removed. Throws std::runtime_error if a worker does not
   // respond.
   void set_secrets(Secrets secrets);
@@ -90,10 +96,14 @@ class Engine {
 
  private:
   [[nodiscard]] std::unique_ptr<card::CardSet> make_cards();
+  [[nodiscard]] std::vector<Reactor*> reactors() const;
   void accept(UniqueFd socket, bool local);
   void run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout);
   void wait_no_sessions(std::chrono::milliseconds timeout) const;
   void join();
+  // These two need plan_mutex_.
+  [[nodiscard]] bool needs_erase(const std::string& serial) const;
+  void publish_routing(Plan plan);
 
   EngineConfig config_;
   SharedState shared_;
@@ -108,7 +118,8 @@ class Engine {
   std::atomic<std::size_t> heartbeats_pending_{0};
   mutable std::mutex plan_mutex_;
   std::optional<Plan> plan_;
-  bool plan_applied_{true};  // every worker and card has plan_
+  std::set<std::string> erased_;  // serials
+  bool plan_applied_{true};       // every worker and card has plan_
 };
 
 }  // namespace akv::gateway

@@ -60,7 +60,7 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
                  std::uint32_t io_timeout_strikes, const std::string& digests,
                  const std::optional<std::string>& dhchap_secret,
                  const std::optional<std::string>& dhchap_ctrl_secret, const nb::dict& secrets,
-                 const std::string& host_nqn, const std::string& host_uuid, bool busy_poll,
+                 const std::string& host_nqn, const std::string& host_uuid, bool busy_poll, bool start_clean,
                  std::uint32_t lookup_timeout_ms) {
   EngineConfig config;
   config.backend = backend;
@@ -87,6 +87,7 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
   config.host_nqn = host_nqn;
   config.host_uuid = host_uuid;
   config.busy_poll = busy_poll;
+  config.start_clean = start_clean;
   config.limits.lookup_timeout = std::chrono::milliseconds(lookup_timeout_ms);
   new (self) Engine(std::move(config));
 }
@@ -216,6 +217,11 @@ void bind_card(nb::module_& module) {
       .def_prop_ro("bytes_read", card_field(&card::CardSnapshot::bytes_in))
       .def_prop_ro("bytes_written", card_field(&card::CardSnapshot::bytes_out))
       .def_prop_ro("errors", card_field(&card::CardSnapshot::errors))
+      .def_prop_ro("strikes", card_field(&card::CardSnapshot::strikes))
+      .def_prop_ro("capacity_bytes", card_field(&card::CardSnapshot::capacity_bytes))
+      .def_prop_ro("used_bytes", card_field(&card::CardSnapshot::used_bytes))
+      .def_prop_ro("bounce_copies", card_field(&card::CardSnapshot::bounce_copies))
+      .def_ro("needs_erase", &CardView::needs_erase)
       .def_prop_ro("inflight", card_field(&card::CardSnapshot::inflight));
 }
 
@@ -237,7 +243,7 @@ void bind_engine(nb::module_& module) {
            "read_cache_size"_a, "read_cache_ttl_ms"_a, "max_value_size"_a, "client_regions"_a,
            "client_regions_size"_a, "cores"_a, "workers"_a, "io_timeout_ms"_a, "io_timeout_strikes"_a,
            "digests"_a, "dhchap_secret"_a.none(), "dhchap_ctrl_secret"_a.none(), "secrets"_a, "host_nqn"_a,
-           "host_uuid"_a, "busy_poll"_a, "lookup_timeout_ms"_a)
+           "host_uuid"_a, "busy_poll"_a, "start_clean"_a, "lookup_timeout_ms"_a)
       .def("start", &Engine::start, nb::call_guard<nb::gil_scoped_release>())
       .def("apply_plan", &apply_plan, nb::kw_only(), "cluster_uuid"_a, "sequence"_a, "num_dbs"_a,
            "fingerprint"_a, "slots"_a)
@@ -247,6 +253,7 @@ void bind_engine(nb::module_& module) {
       .def("latency", &Engine::latency)
       .def("namespace_metrics", &namespace_metrics)
       .def("set_secrets", &set_secrets, "secrets"_a)
+      .def("erase_some", &Engine::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)
       .def("stop", &stop, "timeout_ms"_a);
 }

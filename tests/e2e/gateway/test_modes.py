@@ -1,4 +1,4 @@
-"""Runs the example file of each mode. Only addresses, paths and a timeout are overridden."""
+"""Runs the example file of each mode. Only machine-specific settings are overridden."""
 
 from __future__ import annotations
 
@@ -95,6 +95,31 @@ def mount_certificate(host: ClusterHost, name: str, days: int, secret: Path) -> 
     options = ("--role", "gateway", "--name", name, "--days", str(days), "--out", str(out))
     assert run_cli("--host", host.cli_target, "pki", "issue", *options).returncode == 0
     mount_secret(secret, {file.name: file.read_bytes() for file in out.glob("*.pem")})
+
+
+def test_one_card_starts_clean(short_path: Path) -> None:
+    with example_cards("one-card", short_path) as [card]:
+        with run_gateway("one-card", short_path, storage_devices=device_list([card])) as gateway:
+            gateway.wait_cards(1)
+            old = store_blocks(gateway.client, 500, 100)
+        with card.host() as host:
+            assert host.queue().store(b"short", b"from another program").code == 0
+
+        card.fault("list", "hang")
+        settings = {"storage_devices": device_list([card]), "io_timeout_ms": "2000", "thread_pool_size": "2"}
+        with run_gateway("one-card", short_path, **settings) as gateway:
+            gateway.dataplane.wait_event("Card not erased yet")
+            assert gateway.client.match_prefix(list(old)) == 0
+            assert not gateway.monitor.active_cards()
+            card.fault("clear")
+            assert gateway.dataplane.wait_event("Card erased")["keys"] == 501
+            assert card.stats()["keys"] == 0
+
+            new = store_blocks(gateway.client, 1)
+            card.fault("retrieve", "reset", "count=1")
+            count_hits(gateway.client, new)
+            wait_until(lambda: gateway.monitor.status().cards[0].reconnects, "the card reconnects")
+            wait_until(lambda: count_hits(gateway.client, new), "the block outlasts the reconnection")
 
 
 def test_shared_cache(short_path: Path) -> None:

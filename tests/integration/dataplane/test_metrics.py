@@ -52,6 +52,19 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     assert "gets" not in status.gauge_names
 
 
+def test_hung_command_shows_as_queue_depth_and_a_strike(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    with (
+        Card(tmp_path / "card", loopback_net.host(2)) as card,
+        Dataplane(tmp_path, storage_backend="kv-nvme", io_timeout_ms=1000) as dataplane,
+        dataplane.client(strict=False) as client,
+    ):
+        dataplane.apply([TestCard.of(card)])
+        card.fault("store", "hang")
+        client.put(["key"], [b"value"])
+        wait_until(lambda: dataplane.card(card.serial).strikes == 1, "a strike")
+        assert dataplane.card(card.serial).inflight == 1
+
+
 def test_number_of_namespaces_is_bounded(tmp_path: Path) -> None:
     with Dataplane(tmp_path) as dataplane:
         for number in (*range(70), 0):

@@ -75,7 +75,6 @@ MACHINE_PROBLEMS = [
         "No such file or directory; write the file or remove namespace_secrets",
     ),
     ({"metrics": "192.0.2.77:9000"}, "metrics: '192.0.2.77:9000' can't be listened on: "),
-    ({"start_clean": 1, "shared_storage": False}, "start_clean: 1 is not supported by this build"),
     ({"bind_address": "192.0.2.77"}, "is not an address of this host"),
 ]
 

@@ -1,0 +1,44 @@
+"""`start_clean`: erases each card before its first use by this process."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+
+from controlplane.base.backoff import Backoff
+from controlplane.base.logging import get_logger
+from dataplane._native import Engine
+
+POLL_SECONDS = 1.0
+PROGRESS_SECONDS = 10.0
+
+log = get_logger("dataplane")
+
+
+async def erase_cards(engine: Engine) -> None:
+    """Erase cards as they connect, until cancelled. The engine routes nothing to a card before that."""
+    backoff = Backoff(POLL_SECONDS, 30.0)
+    deleted: Counter[str] = Counter()
+    while True:
+        cards = await asyncio.to_thread(engine.status)
+        pending = [card.serial for card in cards if card.needs_erase and card.state == "live"]
+        if all([await _erase(engine, serial, deleted) for serial in pending]):
+            backoff.reset()
+        await asyncio.sleep(backoff.next())
+
+
+async def _erase(engine: Engine, serial: str, deleted: Counter[str]) -> bool:
+    """Return True once the card is empty, or False after a failure."""
+    next_report = time.monotonic()
+    try:
+        while count := await asyncio.to_thread(engine.erase_some, serial):
+            deleted[serial] += count
+            if time.monotonic() >= next_report:
+                next_report = time.monotonic() + PROGRESS_SECONDS
+                log.info("Erasing card", serial=serial, keys=deleted[serial])
+    except RuntimeError as error:
+        log.warning("Card not erased yet", serial=serial, error=str(error))
+        return False
+    log.info("Card erased", serial=serial, keys=deleted[serial])
+    return True
