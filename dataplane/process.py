@@ -150,7 +150,7 @@ async def _reload_secrets(engine: Engine, config: GatewayConfig) -> None:
     try:
         await asyncio.to_thread(engine.set_secrets, secrets)
     except RuntimeError as error:
-        raise ConfigError("namespace_secrets", [f"{error}; send SIGHUP to try again"]) from error
+        raise ConfigError("namespace_secrets", [str(error)]) from error
 
 
 @asynccontextmanager

@@ -499,6 +499,9 @@ def _path_problems(config: GatewayConfig) -> list[str]:
             for name, settings in config.namespaces.items()
             if settings.encrypt
         ]
+    if "," in config.dataplane_socket:
+        # gRPC splits an address at commas after removing its escapes.
+        problems.append(f"dataplane_socket: {config.dataplane_socket!r} has a comma; choose another path")
     if config.metrics is not None and config.metrics == config.dataplane_probes:
         problems.append(f"dataplane_probes: {config.metrics!r} is also used as metrics; choose another port")
     if config.accept_cluster_uuid and not config.cluster_hostname:

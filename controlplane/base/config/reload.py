@@ -57,14 +57,16 @@ class ConfigSource:
         while True:
             requested = await take_event(self._requested, WATCH_SECONDS)
             versions = {path: file_version(path) for path in self._versions}
-            if not requested and versions == self._versions:
+            triggered, self._versions = requested or versions != self._versions, versions
+            # A failure is retried because it may be temporary, as with a certificate that is not valid yet.
+            if not triggered and not self.reload_failed:
                 continue
-            self._versions = versions
             try:
                 await self._reload(apply)
             except ConfigError as error:
                 self.reload_failed = True
-                log.error("Reload failed", problems=error.problems)  # noqa: TRY400 - an expected error
+                if triggered:
+                    log.error("Reload failed", problems=error.problems)  # noqa: TRY400 - an expected error
 
     async def _reload(self, apply: Apply) -> None:
         loaded = load_gateway_config(self.path)

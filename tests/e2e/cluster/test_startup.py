@@ -12,7 +12,7 @@ from controlplane.apps.awide_cluster import main
 from controlplane.cluster.etcd.member_file import Membership, MembershipFile
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli, run_main
-from tests.support.cluster_hosts import API_PORT, ClusterHost
+from tests.support.cluster_hosts import API_PORT, ClusterHost, cluster_hosts
 from tests.support.procs import Program, python_module
 
 
@@ -142,3 +142,10 @@ def test_missing_or_old_etcd_fails_at_startup(
     assert code == 2
     assert expected in text
     assert "install-etcd.sh" in text
+
+
+def test_admin_socket_path_may_contain_uri_syntax(short_path: Path, loopback_net: LoopbackNet) -> None:
+    path = short_path / "a#b?c%41.sock"
+    with cluster_hosts(short_path, loopback_net, 1, secure=True, AWC_ADMIN_SOCKET=str(path)):
+        assert path.is_socket()
+        assert run_cli("--host", f"unix:{path}", "create_cluster", "--name", "test").returncode == 0

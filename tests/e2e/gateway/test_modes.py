@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import akv_client
 import yaml
 
-from controlplane.base.security.pki import Role, utc_now
+from controlplane.base.security.pki import Role, create_authority, utc_now
 from controlplane.local.gateway import GatewayMonitor
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks
@@ -116,7 +117,7 @@ def test_one_card_starts_clean(short_path: Path) -> None:
             assert card.stats()["keys"] == 0
 
             new = store_blocks(gateway.client, 1)
-            card.fault("retrieve", "reset", "count=1")
+            card.fault("retrieve", "drop", "count=1")
             count_hits(gateway.client, new)
             wait_until(lambda: gateway.monitor.status().cards[0].reconnects, "the card reconnects")
             wait_until(lambda: count_hits(gateway.client, new), "the block outlasts the reconnection")
@@ -126,7 +127,7 @@ def test_shared_cache(short_path: Path) -> None:
     with (
         example_cards("shared-cache", short_path) as cards,
         run_gateway("shared-cache", short_path / "a", storage_devices=device_list(cards)) as first,
-        run_gateway("shared-cache", short_path / "b#?%41,", storage_devices=device_list(cards)) as second,
+        run_gateway("shared-cache", short_path / "b#?%41", storage_devices=device_list(cards)) as second,
     ):
         first.wait_cards(2)
         second.wait_cards(2)
@@ -181,7 +182,9 @@ def test_card_cluster_with_a_shared_secret_that_is_replaced(
 
 
 def test_expired_certificate_does_not_stop_the_pod(tmp_path: Path, loopback_net: LoopbackNet) -> None:
-    files = TestAuthority(tmp_path).issue(Role.GATEWAY, "pod", now=utc_now() - timedelta(days=2), days=1)
+    past = utc_now() - timedelta(days=2)
+    authority = TestAuthority(tmp_path, create_authority("test", str(uuid4()), past))
+    files = authority.issue(Role.GATEWAY, "pod", now=past, days=1)
     address = f"{loopback_net.host(2)}:9557"
     pod = Pod(tmp_path / "pod", [loopback_net.host(1)], cluster_security="mtls", metrics=address)
     with pod.start(**certificate_paths(files.ca.parent)):

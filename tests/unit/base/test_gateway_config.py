@@ -127,6 +127,7 @@ INVALID_SETTINGS = [
         "start_clean: 1 with shared_storage: true would clean a shared cache; set start_clean: 0",
     ),
     ({"start_clean": 1, "shared_storage": False}, "start_clean: 1 would erase every card of the cluster"),
+    ({"dataplane_socket": "/a,b"}, "dataplane_socket: '/a,b' has a comma"),
     ({"start_clean": 2}, "start_clean: 2 is out of range; write at most 1"),
     ({"status_file": "status.prom"}, "status_file: 'status.prom' is not an absolute path; begin it with /"),
     ({"client_socket": "/" + "x" * 120}, "has 121 bytes; a Unix socket's path has at most 107"),
