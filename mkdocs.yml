@@ -54,6 +54,14 @@ nav:
       - operate/fabrics.md
       - runbooks/fabric.md
       - operate/tuning.md
+  - Runbooks:
+      - runbooks/alarms.md
+      - runbooks/lost-quorum.md
+      - runbooks/backup-restore.md
+      - runbooks/certificates.md
+      - runbooks/etcd-nospace.md
+      - runbooks/peer-connectivity.md
+      - runbooks/identity-conflict.md
   - Troubleshoot:
       - troubleshoot/alerts.md
       - troubleshoot/cluster.md

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import grpc
@@ -56,9 +57,16 @@ def call_cluster(
     Raises:
         CallError: The host was unreachable or returned an error.
     """
+    with connect(target, timeout, action) as channel:
+        return method(service(channel))(request, timeout=timeout)
+
+
+@contextmanager
+def connect(target: Target, timeout: float, action: str) -> Iterator[grpc.Channel]:
+    """Open a channel, and turn the gRPC errors of the block into CallError. See `call_cluster`."""
     with target.channel() as channel:
         try:
-            return method(service(channel))(request, timeout=timeout)
+            yield channel
         except grpc.RpcError as error:
             raise _to_call_error(error, target, timeout, action) from None
 

@@ -25,6 +25,7 @@ from clustercli.commands import (
     namespaces,
     nodes,
     pki,
+    recovery,
 )
 from clustercli.output import escape_controls
 from clustercli.session import Output, Session
@@ -33,7 +34,19 @@ from controlplane.base.version import program_version
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # In the order in which --help lists them.
-COMMAND_MODULES = (cluster, cards, namespaces, diagnostics, dashboard, pki, nodes, engines, models, fabric)
+COMMAND_MODULES = (
+    cluster,
+    cards,
+    namespaces,
+    diagnostics,
+    dashboard,
+    recovery,
+    pki,
+    nodes,
+    engines,
+    models,
+    fabric,
+)
 
 app = typer.Typer(
     help=__doc__,

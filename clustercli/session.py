@@ -23,6 +23,8 @@ from akv.v1 import (
     fleet_pb2_grpc,
     pki_pb2,
     pki_pb2_grpc,
+    recovery_pb2,
+    recovery_pb2_grpc,
 )
 from google.protobuf.message import Message
 from rich.console import Console, RenderableType
@@ -44,6 +46,7 @@ _RPC_BY_REQUEST = {
         (cluster_pb2, cluster_pb2_grpc),
         (fleet_pb2, fleet_pb2_grpc),
         (pki_pb2, pki_pb2_grpc),
+        (recovery_pb2, recovery_pb2_grpc),
     )
     for service in messages.DESCRIPTOR.services_by_name.values()
     for method in service.methods

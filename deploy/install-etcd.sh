@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Usage: install-etcd.sh [--check] BIN_DIR
 #
-# Provides etcd and etcdctl for awide-cluster. BIN_DIR is the directory of the Python interpreter that runs
+# Provides etcd, etcdctl and etcdutl. BIN_DIR is the directory of the Python interpreter that runs
 # awide-cluster, such as .venv/bin.
 #
 # Does nothing if BIN_DIR already has a supported etcd. Otherwise copies a supported etcd from PATH or, failing
@@ -16,12 +16,13 @@ readonly suites=(forky trixie)
 readonly keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
 fail() {
-  echo "install-etcd.sh: $1. To install by hand, copy etcd and etcdctl $min_version or newer to $bin_dir." >&2
+  echo "install-etcd.sh: $1. To install by hand, copy etcd, etcdctl and etcdutl $min_version or newer to $bin_dir." >&2
   exit 1
 }
 
 is_supported() {
   local version
+  [ -x "${1}ctl" ] && [ -x "${1}utl" ] || return 1
   version=$(timeout 20 "$1" --version 2>/dev/null | sed -n 's/^etcd Version: *//p') || return 1
   [ -n "$version" ] && printf '%s\n' "$min_version" "$version" | sort --version-sort --check=quiet
 }
@@ -54,7 +55,7 @@ if is_supported "$bin_dir/etcd"; then exit 0; fi
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-if on_path=$(command -v etcd) && is_supported "$on_path" && [ -x "${on_path}ctl" ]; then
+if on_path=$(command -v etcd) && is_supported "$on_path"; then
   source_dir=$(dirname "$on_path")
 else
   extract_packages
@@ -63,8 +64,8 @@ else
 fi
 
 # etcd is renamed into place last, so an interrupted run is repeated in full.
-for name in etcdctl etcd; do
+for name in etcdctl etcdutl etcd; do
   install -D -m 0755 "$source_dir/$name" "$bin_dir/$name.$$"
   mv -f "$bin_dir/$name.$$" "$bin_dir/$name"
 done
-echo "installed etcd and etcdctl in $bin_dir"
+echo "installed etcd, etcdctl and etcdutl in $bin_dir"

@@ -79,6 +79,10 @@ class NetHost:
         guard = [sys.executable, "-I", "-S", str(child_guard.__file__), str(os.getpid())]
         return [*guard, _find_tool("ip"), "netns", "exec", self.namespace, program, *rest]
 
+    def nft(self, script: str) -> None:
+        """Change this host's firewall."""
+        _nft(self, script)
+
 
 @dataclass
 class HostNetwork:

@@ -13,8 +13,14 @@ from rich.console import Group, RenderableType
 from clustercli.call import EXIT_FAILED, EXIT_USAGE, CallError
 from clustercli.output import to_document
 from clustercli.render.common import new_table
-from clustercli.session import session_of
-from controlplane.base.security.credentials import CredentialFiles, CredentialsError, write_credentials
+from clustercli.session import Session, session_of
+from controlplane.base.security.credentials import (
+    CredentialFiles,
+    Credentials,
+    CredentialsError,
+    replace_certificate,
+    write_credentials,
+)
 from controlplane.base.security.pki import (
     Identity,
     PkiError,
@@ -41,7 +47,9 @@ def issue(
     role: Annotated[Role, typer.Option(help="admin, gateway or agent.")],
     name: Annotated[str, typer.Option(help="Unique name of the pod, node or person.")],
     out: Annotated[Path, typer.Option(help="Directory for ca.pem, cert.pem and key.pem.")],
-    days: Annotated[int, typer.Option(min=1, max=825, help="Validity in days.")] = 365,
+    days: Annotated[
+        int | None, typer.Option(min=1, max=825, help="Validity in days. Default: AWC_CERTIFICATE_SECONDS.")
+    ] = None,
 ) -> None:
     """Generate a private key locally and have the cluster CA sign a certificate for it."""
     session = session_of(context)
@@ -61,17 +69,52 @@ def issue(
 
 
 @app.command("renew")
-def renew(context: typer.Context) -> None:
-    """Renew the certificate given by --ca, --cert and --key, replacing those files."""
+def renew(
+    context: typer.Context,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--dir", help="As an administrator, renew the cert.pem in DIR, even if it has expired."),
+    ] = None,
+) -> None:
+    """Renew a certificate in place: the one in --dir, or else the caller's own, along with its key."""
     session = session_of(context)
+    document = _renew_own(session) if directory is None else _renew_in(session, directory)
+    session.show(document, lambda d: f"{d['role']} {d['name']} is valid until {_expiry_text(d['expires'])}")
+
+
+def _renew_own(session: Session) -> dict[str, Any]:
     credentials, files = session.target.credentials, session.target.files
     if credentials is None or files is None:
-        raise CallError("pki renew: pass the current files as --ca, --cert and --key", EXIT_USAGE)
+        raise CallError(
+            "pki renew: pass --dir, or pass the current files as --ca, --cert and --key", EXIT_USAGE
+        )
     key = new_key()
     request = pki_pb2.RenewCertificateRequest(request_pem=make_request(key, credentials.identity).decode())
-    response = session.call("pki renew", request)
-    document = _save_credentials(files, response, key_pem(key), credentials.identity)
-    session.show(document, lambda d: f"{d['role']} {d['name']} is valid until {_expiry_text(d['expires'])}")
+    return _save_credentials(files, session.call("pki renew", request), key_pem(key), credentials.identity)
+
+
+def _renew_in(session: Session, directory: Path) -> dict[str, Any]:
+    files = CredentialFiles.in_directory(directory)
+    try:
+        current = files.load(allow_expired=True)
+        _check_renewable(session, current)
+        request = pki_pb2.IssueCertificateRequest(
+            role=current.identity.role.value,
+            name=current.identity.name,
+            request_pem=current.signing_request(),
+        )
+        replace_certificate(files, current, session.call("pki renew", request).certificate_pem.encode())
+        return _credentials_document(files, files.load())
+    except (OSError, CredentialsError) as error:
+        raise CallError(f"pki renew: {error}", EXIT_FAILED) from None
+
+
+def _check_renewable(session: Session, current: Credentials) -> None:
+    # Otherwise the directory's owner could choose any role and name with a CA of their own.
+    if current.ca_pem.decode() != session.call("pki renew", pki_pb2.GetPkiRequest()).ca_pem:
+        raise CredentialsError("the certificate is not from this cluster's CA: check --dir and --host")
+    if current.identity.role is Role.HOST:
+        raise CredentialsError("awide-cluster renews its own certificate, even an expired one: start it")
 
 
 @app.command("revoke")
@@ -142,7 +185,10 @@ def _identity(role: Role, name: str) -> Identity:
 def _refuse_existing(files: CredentialFiles) -> None:
     for path in (files.certificate, files.key):
         if path.exists():
-            raise CallError(f"pki issue: {path} exists: choose another --out, or use pki renew", EXIT_FAILED)
+            raise CallError(
+                f"pki issue: {path} exists: choose another --out, or use pki renew --dir {path.parent}",
+                EXIT_FAILED,
+            )
 
 
 def _save_credentials(
@@ -154,6 +200,10 @@ def _save_credentials(
         loaded = files.load()
     except (OSError, CredentialsError) as error:
         raise CallError(f"the certificate of {identity} was not stored: {error}", EXIT_FAILED) from None
+    return _credentials_document(files, loaded)
+
+
+def _credentials_document(files: CredentialFiles, loaded: Credentials) -> dict[str, Any]:
     return {
         "role": loaded.identity.role.value,
         "name": loaded.identity.name,

@@ -28,6 +28,7 @@ from controlplane.agent.tasks import in_thread, until_first
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
+from controlplane.renewal import CertificateRenewer
 
 FIRST_SAMPLE_SECONDS = 10.0
 
@@ -136,7 +137,9 @@ class Agent:
 
     async def _connect(self) -> None:
         await self._sampler.wait_first_samples(FIRST_SAMPLE_SECONDS)
-        await self._connection.run()
+        files = self._config.credentials()
+        renewal = [CertificateRenewer(files, self._config.hosts()).run()] if files is not None else []
+        await until_first(self._connection.run(), *renewal)
 
     def _full_register(self) -> agent_pb2.Register:
         register = agent_pb2.Register()

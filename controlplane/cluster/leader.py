@@ -109,8 +109,10 @@ class Leader:
         if membership is None or not membership.has_run:
             await self.resign()
             return "not leading: this host has no etcd member"
-        if membership.phase == "creating":
-            return "not leading: the cluster is being created"
+        if self._leadership is not None and self._leadership.term < membership.epoch:
+            await self.resign()  # a restored snapshot keeps the lease alive, but not the leader key
+        if membership.bootstrapping:
+            return "not leading: the cluster is being created or restored"
         snapshot = await self._connection.snapshot(membership)
         self._apis = {record.host: record.addresses.get("api", "") for record in snapshot.hosts}
         if self._settings.host not in {record.host for record in snapshot.hosts if record.enabled}:

@@ -14,7 +14,7 @@ log = get_logger("cycle")
 
 async def run_periodically(
     name: str,
-    work: Callable[[], Awaitable[None]],
+    work: Callable[[], Awaitable[object]],
     interval: Callable[[], float],
     wake: asyncio.Event,
     clock: Clock = time.monotonic,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from controlplane.base.security.http_tls import HttpTls
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
 from controlplane.cluster.api.queries import ClusterQueries
+from controlplane.cluster.api.recovery_service import RecoveryServicer
 from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
@@ -45,6 +46,8 @@ from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.monitoring.metric_sources import ExporterSource, MetricSource, PrometheusSource
 from controlplane.cluster.monitoring.scrape_config import ScrapeConfigWriter
 from controlplane.cluster.periodic import run_periodically
+from controlplane.cluster.recovery.admin import RecoveryAdmin
+from controlplane.cluster.recovery.fencing import EXCHANGE_SECONDS, EpochFence
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer
 from controlplane.cluster.security.host_credentials import HostCredentials
@@ -165,7 +168,9 @@ class ClusterService:
         self._discovery = CardDiscovery(
             settings, self._supervisor, self._connection, cli, self._checker, self._events
         )
-        self._joiner = ClusterJoiner(settings, self._supervisor, self._credentials, self._issuer)
+        self._joiner = ClusterJoiner(
+            settings, self._supervisor, self._credentials, self._issuer, self._connection
+        )
         monitor = QuorumMonitor(self._connection)
         queries = ClusterQueries(self._supervisor, self._connection, monitor)
         hosts = HostsAdmin(self._supervisor, self._connection, self._events, secure=self._credentials.secure)
@@ -181,7 +186,12 @@ class ClusterService:
             HostDoctor(settings, self._supervisor, cli, self._credentials, queries.list_alarms),
             CardUsageReader(self._supervisor, self._connection, identifier),
         )
+        self._fence = EpochFence(settings, self._supervisor, self._credentials)
+        recovery = RecoveryAdmin(
+            settings, self._supervisor, self._credentials, monitor, self._fence, self._events
+        )
         self._registrations = (
+            RecoveryServicer(settings.host, recovery, self._fence).register,
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
             CacheServicer(settings.host, self._supervisor, self._connection, self._events).register,
@@ -231,16 +241,18 @@ class ClusterService:
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         cycle = self._settings.cycle_seconds
-        cycles = {
+        cycles: dict[str, tuple[Callable[[], Awaitable[object]], Callable[[], float]]] = {
             "bootstrap": (self._bootstrapper.cycle, lambda: min(cycle, BOOTSTRAP_SECONDS)),
             "nospace": (self._nospace.cycle, lambda: cycle),
             "leader": (self._leader.cycle, lambda: self._leader.interval),
             "discovery": (self._discovery.cycle, lambda: cycle),
             "monitoring": (self._monitoring.cycle, lambda: cycle),
+            "fencing": (self._fence.exchange, lambda: EXCHANGE_SECONDS),
+            "certificate": (self._issuer.record_host_certificate, lambda: max(cycle, REPORT_SECONDS)),
             "report": (self._reporter.cycle, lambda: min(2 * cycle, REPORT_SECONDS)),
         }
         tasks = [
-            asyncio.create_task(self._supervisor.run(), name="supervisor"),
+            asyncio.create_task(self._supervise(), name="supervisor"),
             asyncio.create_task(
                 run_periodically("events", self._events.cycle, lambda: EVENTS_SECONDS, self._events.wake),
                 name="events",
@@ -263,6 +275,10 @@ class ClusterService:
         )
         tasks.append(asyncio.create_task(listening, name="listeners"))
         return tasks
+
+    async def _supervise(self) -> None:
+        await self._fence.exchange()  # the cluster may have been recovered while this host was down
+        await self._supervisor.run()
 
     def _election_state(self) -> ElectionState:
         return replace(self._leader.election_state, revoked=self._revocations.names)

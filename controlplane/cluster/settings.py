@@ -20,9 +20,10 @@ from controlplane.base.addresses import (
     parse_host_port,
 )
 from controlplane.base.files import NotReadableError, read_bounded
-from controlplane.base.security.pki import PkiError, checked_name
+from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
 MAX_FILE_BYTES = 1 << 16
+DAY_SECONDS = 86400
 
 _KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
@@ -311,6 +312,16 @@ class ClusterSettings(BaseModel):
         "/run/awide-cluster/admin.sock", "Unix socket for local administration under mTLS."
     )
     enroll_port: _Port = _setting(5001, "Port where new hosts exchange a join token for a certificate.")
+    certificate_seconds: int = _setting(
+        CERTIFICATE_DAYS * DAY_SECONDS,
+        "Lifetime of the certificates that this host issues or renews. Use the same value on every host.",
+        ge=20,
+        le=MAX_DAYS * DAY_SECONDS,
+    )
+
+    @property
+    def certificate_days(self) -> float:
+        return self.certificate_seconds / DAY_SECONDS
 
     @property
     def api_endpoint(self) -> str:

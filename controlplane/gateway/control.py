@@ -33,6 +33,7 @@ from controlplane.gateway.status import IDLE_SECONDS, StatusWriter
 from controlplane.model.debounce import PollLimits
 from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan
 from controlplane.model.view import Decision, GatewayView
+from controlplane.renewal import CertificateRenewer
 
 log = get_logger("gateway")
 
@@ -155,6 +156,7 @@ class ControlProcess:
             reader.run_member_refresh(config.cluster_poll_ms / 1000),
             self._reporter.run(source),
             watch_clears(self._dataplane, self._status.touch),
+            *([CertificateRenewer(files, config.cluster_hosts()).run()] if files is not None else []),
         ]
 
     async def _poll(self, reader: ClusterReader) -> None:

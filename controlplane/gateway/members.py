@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -37,11 +39,12 @@ class MembersError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """One host's response: its cluster UUID and the etcd client endpoints (`host:port`)."""
+    """One host's response: its cluster UUID, the etcd client endpoints (`host:port`) and its epoch."""
 
     host: HostPort
     cluster_uuid: str
     endpoints: tuple[str, ...]
+    epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,8 @@ class MemberSource:
         self._current: HostPort | None = None
         self._failures: dict[HostPort, str] = {}
         self._deprioritized: set[HostPort] = set()
+        self._epoch = 0
+        self._survey_order = itertools.cycle(self._hosts)
 
     def __len__(self) -> int:
         return len(self._hosts)
@@ -91,7 +96,7 @@ class MemberSource:
             except MembersError as error:
                 self._record_failure(host, str(error))
                 continue
-            reason = check_uuid(members.cluster_uuid)
+            reason = check_uuid(members.cluster_uuid) or self._check_epoch(members)
             if reason is None:
                 self._record_success(host)
                 return DiscoveryResult(members, tuple(refused))
@@ -108,6 +113,22 @@ class MemberSource:
         if self._current is None:
             raise MembersError("no cluster host has answered yet")
         return await _call(self._current, self._seconds, self.credentials, rpc)
+
+    async def survey(self, cluster_uuid: str | None) -> None:
+        """Ask the next host in turn for its epoch, so that `find` leaves hosts that missed a recovery."""
+        host = next(self._survey_order)
+        if host == self._current:
+            return
+        with suppress(MembersError):
+            members = await fetch_members(host, self._seconds, self.credentials)
+            if members.cluster_uuid == cluster_uuid:
+                self._epoch = max(self._epoch, members.epoch)
+
+    def _check_epoch(self, members: Members) -> str | None:
+        if members.epoch < self._epoch:
+            return "it has missed a recovery or restore of the cluster"
+        self._epoch = members.epoch
+        return None
 
     def _order(self) -> list[HostPort]:
         return sorted(self._hosts, key=lambda host: (host in self._deprioritized, host != self._current))
@@ -141,7 +162,9 @@ async def fetch_members(
         return await stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=seconds)
 
     response = await _call(host, seconds, credentials, get_members)
-    return Members(host, response.cluster_uuid, _endpoints(response, secure=credentials is not None))
+    return Members(
+        host, response.cluster_uuid, _endpoints(response, secure=credentials is not None), response.epoch
+    )
 
 
 async def _call(

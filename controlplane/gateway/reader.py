@@ -151,6 +151,7 @@ class ClusterReader:
                 async with asyncio.timeout(REFRESH_SECONDS):
                     await self._refresh.wait()
             self._refresh.clear()
+            await self._source.survey(self._view.cluster_uuid)
             await self.refresh_members()
 
     async def refresh_members(self) -> None:

@@ -23,10 +23,10 @@ from controlplane.model.slots import moved_slots, plan_slots
 
 
 class ClusterIdentity:
-    """Rejects snapshots from a wiped, restored or different cluster, which would otherwise remove cards.
+    """Rejects snapshots from a wiped, outdated or different cluster, which would otherwise remove cards.
 
-    The first valid snapshot pins the UUID. The latest revision is kept only in memory, so restarting the
-    process makes it accept an etcd that was restored from backup.
+    The first valid snapshot pins the UUID. A restore or recovery moves the revision forward, so its result
+    is accepted and the members that missed it are rejected from then on.
     """
 
     def __init__(self, uuid: str | None) -> None:

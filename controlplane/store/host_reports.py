@@ -1,4 +1,4 @@
-"""What each host observes locally, stored at `/reports/<host>`. Gateways do not read it.
+"""What each host observes locally, stored at `/host_reports/<host>`. Gateways do not read it.
 
 Functions raise `StoreError` if etcd fails.
 """
@@ -14,7 +14,7 @@ from controlplane.store import codec, kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.writes import put_if_changed
 
-REPORTS_PREFIX = b"/reports/"
+REPORTS_PREFIX = b"/host_reports/"
 
 
 @dataclass(frozen=True, slots=True)

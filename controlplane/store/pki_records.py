@@ -36,6 +36,7 @@ class NameRecord:
         serial: Certificate serial number in hexadecimal.
         expires: Expiry in Unix seconds.
         revoked: All certificates with this name are rejected, and the name is never issued again.
+        issued: Time of issue in Unix seconds, if known.
     """
 
     name: NonEmptyStr
@@ -44,6 +45,7 @@ class NameRecord:
     expires: FiniteFloat
     issued_by: NonEmptyStr
     revoked: bool = False
+    issued: FiniteFloat | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +70,8 @@ def hash_of(secret: bytes) -> str:
     return hashlib.sha256(secret).hexdigest()
 
 
-async def read_names(client: EtcdClient) -> tuple[NameRecord, ...]:
-    response = await client.range(NAMES_PREFIX, kv.prefix_end(NAMES_PREFIX))
+async def read_names(client: EtcdClient, *, seconds: float | None = None) -> tuple[NameRecord, ...]:
+    response = await client.range(NAMES_PREFIX, kv.prefix_end(NAMES_PREFIX), seconds=seconds)
     return tuple(_decode_name(pair) for pair in response.kvs)
 
 

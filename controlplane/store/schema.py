@@ -57,7 +57,12 @@ def card_key(host: str, device: str) -> bytes:
 
 def health_key(host: str, device: str) -> bytes:
     """`/targets/<host>/health/<device>`."""
-    return host_prefix(host) + b"health/" + _encode_segment(device, "device")
+    return health_prefix(host) + _encode_segment(device, "device")
+
+
+def health_prefix(host: str) -> bytes:
+    """`/targets/<host>/health/`."""
+    return host_prefix(host) + b"health/"
 
 
 def host_prefix(host: str) -> bytes:

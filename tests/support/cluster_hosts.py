@@ -233,6 +233,13 @@ def get_events(host: ClusterHost) -> dict[str, Any]:
     return to_document(response)
 
 
+def get_alarms(host: ClusterHost) -> set[tuple[str, str]]:
+    """Return the name and subject of each standing alarm. Raises CallError."""
+    request = cluster_pb2.ListAlarmsRequest()
+    response = _call(host, "alarms", lambda stub: stub.ListAlarms, request, OperatorServiceStub)
+    return {(alarm.name, alarm.subject) for alarm in response.alarms}
+
+
 def get_members(host: ClusterHost) -> dict[str, Any]:
     """Like `get_cluster`, for `clustercli get_members`."""
     response = _call(host, "get_members", lambda stub: stub.GetMembers, cluster_pb2.GetMembersRequest())

@@ -22,6 +22,7 @@ class ClusterHost(cluster_pb2_grpc.ClusterServiceServicer):
         self.uuid = uuid
         self.endpoints = list(endpoints)
         self.calls = 0
+        self.epoch = 0
         self._server = grpc.server(futures.ThreadPoolExecutor(2))
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self, self._server)
         self.port = self._server.add_insecure_port(f"{address}:0")
@@ -49,7 +50,9 @@ class ClusterHost(cluster_pb2_grpc.ClusterServiceServicer):
             cluster_pb2.Member(host="h", client_urls=[f"http://{endpoint}"], started=True)
             for endpoint in self.endpoints
         ]
-        return cluster_pb2.GetMembersResponse(cluster_uuid=self.uuid, cluster_name="test", members=members)
+        return cluster_pb2.GetMembersResponse(
+            epoch=self.epoch, cluster_uuid=self.uuid, cluster_name="test", members=members
+        )
 
     def stop(self) -> None:
         self._server.stop(None).wait(5)

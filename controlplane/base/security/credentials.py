@@ -13,7 +13,7 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
-from controlplane.base.files import NotReadableError, permission_problem, read_bounded
+from controlplane.base.files import NotReadableError, permission_problem, read_bounded, write_atomically
 from controlplane.base.security.pki import (
     CertificateValidityError,
     Identity,
@@ -24,6 +24,7 @@ from controlplane.base.security.pki import (
     load_authority_certificate,
     load_certificate,
     load_key,
+    make_request,
     needs_renewal,
     to_pem,
     utc_now,
@@ -53,6 +54,10 @@ class Credentials:
     ca_pem: bytes
     certificate_pem: bytes
     key_pem: bytes
+
+    def signing_request(self) -> str:
+        """Return a PEM request for a new certificate with the same identity and key."""
+        return make_request(load_key(self.key_pem), self.identity).decode()
 
     def renewal_due(self, now: datetime) -> bool:
         """Return True in the last third of the certificate's lifetime."""
@@ -142,6 +147,23 @@ def write_credentials(files: CredentialFiles, ca_pem: bytes, certificate_pem: by
     write_file(files.ca, ca_pem, private=False)
     write_file(files.key, key, private=True)
     write_file(files.certificate, certificate_pem, private=False)
+
+
+def replace_certificate(files: CredentialFiles, current: Credentials, certificate_pem: bytes) -> None:
+    """Store a renewed certificate. The key stays, so readers never see a mismatched pair.
+
+    Raises:
+        CredentialsError: It is not valid now for the same identity, key and CA.
+        OSError: The file cannot be written.
+    """
+    path = files.certificate
+    renewed = _checked(path, lambda: load_certificate(certificate_pem))
+    identity = _checked(path, lambda: identity_of(certificate_pem))
+    _checked(path, lambda: check_validity(renewed, utc_now()))
+    _check_issuer(path, renewed, files.ca, load_certificate(current.ca_pem))
+    if identity != current.identity or renewed.public_key() != current.certificate.public_key():
+        raise CredentialsError(f"{path}: the renewed certificate is for another identity or key")
+    write_atomically(path, to_pem(renewed).decode(), 0o644, durable=True, writer=f"{renewed.serial_number:x}")
 
 
 def _read(path: Path) -> bytes:

@@ -146,6 +146,11 @@ def load_authority_certificate(pem: bytes, now: datetime) -> x509.Certificate:
             f"the certificate of {certificate.subject.rfc4514_string()!r} is not a CA certificate: use the "
             "cluster's CA (ca.pem), not the certificate of one of its hosts"
         )
+    if now > certificate.not_valid_after_utc:
+        raise CertificateValidityError(
+            f"the CA expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M:%SZ}: check the clock, or "
+            "create a new cluster"
+        )
     check_validity(certificate, now)
     return certificate
 
@@ -164,7 +169,7 @@ def check_validity(certificate: x509.Certificate, now: datetime) -> None:
     end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
     if now > end:
         raise CertificateValidityError(
-            f"expired at {end:%Y-%m-%d %H:%M:%SZ}: issue a new one (clustercli pki issue)"
+            f"expired at {end:%Y-%m-%d %H:%M:%SZ}: as an admin, run clustercli pki renew --dir DIR"
         )
     if now < begin:
         raise CertificateValidityError(
@@ -229,7 +234,7 @@ def issue(
     key: ec.EllipticCurvePublicKey,
     identity: Identity,
     now: datetime,
-    days: int = CERTIFICATE_DAYS,
+    days: float = CERTIFICATE_DAYS,
     addresses: Sequence[str] = (),
 ) -> x509.Certificate:
     """Issue a certificate.
@@ -239,11 +244,11 @@ def issue(
         key: Public key of the holder.
         identity: Role and name of the holder.
         now: Time of issue.
-        days: Lifetime from 1 to `MAX_DAYS`, cut off at the CA's expiry.
+        days: Lifetime of up to `MAX_DAYS`, cut off at the CA's expiry.
         addresses: IP SANs, which etcd peers verify. Allowed only for hosts.
     """
     checked_name(identity.name)
-    if not 1 <= days <= MAX_DAYS:
+    if not 0 < days <= MAX_DAYS:
         raise PkiError(f"a certificate for {days} days: choose 1 to {MAX_DAYS}")
     check_validity(authority.certificate, now)
     end = min(now + timedelta(days=days), authority.certificate.not_valid_after_utc)
@@ -289,6 +294,10 @@ def identity_of(pem: bytes) -> Identity:
 def needs_renewal(certificate: x509.Certificate, now: datetime) -> bool:
     """Return True in the last third of the certificate's lifetime."""
     end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
+    if end - begin > CLOCK_SKEW:
+        begin += (
+            CLOCK_SKEW  # counting the backdating would make a short certificate due as soon as it is issued
+        )
     return now > end - (end - begin) / 3
 
 

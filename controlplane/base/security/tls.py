@@ -13,7 +13,7 @@ import grpc
 from controlplane.base.files import file_version
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
-from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role, identity_of, utc_now
+from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role, identity_of
 
 # Required on every channel that uses `channel_credentials`.
 TLS_OPTIONS: tuple[tuple[str, str], ...] = (("grpc.ssl_target_name_override", HOST_DNS_NAME),)
@@ -56,26 +56,17 @@ class ReloadingCredentials:
         self._last_warning = ""
 
     def __call__(self) -> grpc.ChannelCredentials:
-        """Return the latest valid credentials, logging each load error or expiry warning once."""
+        """Return the latest valid credentials, logging each load error once."""
         try:
             loaded = self._files.load()
         except CredentialsError as error:
-            self._warn_once("cannot load credentials", str(error))
+            if str(error) != self._last_warning:
+                self._last_warning = str(error)
+                log.warning("cannot load credentials", reason=str(error))
             return self._last
         self._last = channel_credentials(loaded)
-        if loaded.renewal_due(utc_now()):
-            expiry = loaded.certificate.not_valid_after_utc
-            self._warn_once(
-                "certificate expires soon", f"{self._files.certificate} expires {expiry:%Y-%m-%d %H:%M:%SZ}"
-            )
-        else:
-            self._last_warning = ""
+        self._last_warning = ""
         return self._last
-
-    def _warn_once(self, event: str, reason: str) -> None:
-        if reason != self._last_warning:
-            self._last_warning = reason
-            log.warning(event, reason=reason)
 
 
 def server_credentials(files: CredentialFiles) -> grpc.ServerCredentials:

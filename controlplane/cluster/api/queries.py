@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable
 from dataclasses import asdict, replace
 
@@ -15,7 +16,7 @@ from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.supervisor import MemberSupervisor
-from controlplane.cluster.status.alarms import card_alarms, quorum_alarms
+from controlplane.cluster.status.alarms import card_alarms, certificate_alarms, quorum_alarms
 from controlplane.cluster.status.quorum import QuorumMonitor, QuorumState
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
@@ -23,10 +24,12 @@ from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_checks
+from controlplane.store.codec import RecordError
 from controlplane.store.election import read_leader
 from controlplane.store.errors import StoreError
 from controlplane.store.events import read_events
 from controlplane.store.membership import Member, list_members
+from controlplane.store.pki_records import read_names
 
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
@@ -56,9 +59,10 @@ class ClusterQueries:
             response = await self._read_members(membership)
             response.current = True
         except (StoreError, Unavailable):
-            if self._cached_members is None or self._cached_members.cluster_uuid != membership.cluster_uuid:
-                self._cached_members = await self._local_members(membership)
-            return self._cached_members
+            cached, identity = self._cached_members, (membership.cluster_uuid, membership.announced_epoch)
+            if cached is None or (cached.cluster_uuid, cached.epoch) != identity:
+                cached = self._cached_members = await self._local_members(membership)
+            return cached
         self._cached_members = cluster_pb2.GetMembersResponse()
         self._cached_members.CopyFrom(response)
         self._cached_members.current = False
@@ -87,6 +91,11 @@ class ClusterQueries:
             client = self._connection.client
             try:
                 alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))
+                alarms += certificate_alarms(await read_names(client, seconds=READ_SECONDS), time.time())
+            except RecordError as error:
+                alarms.append(
+                    Alarm("warning", "invalid-record", "/pki/names/", str(error), "correct it with etcdctl")
+                )
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         alarms += quorum_alarms(state)
@@ -174,6 +183,7 @@ def members_response(
         cluster_name=membership.cluster_name,
         members=listed,
         leader=leader,
+        epoch=membership.announced_epoch,
     )
 
 

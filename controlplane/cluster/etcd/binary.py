@@ -60,6 +60,19 @@ def find_etcd(configured: Path | None = None) -> EtcdBinary:
     return EtcdBinary(Path(path), check_version(str(path), result.stdout))
 
 
+def find_tool(name: str, etcd_binary: Path | None) -> str:
+    """Find etcdctl or etcdutl next to AWC_ETCD_BINARY, next to the Python interpreter, or on PATH.
+
+    Raises:
+        EtcdBinaryError: It is in none of these places.
+    """
+    neighbours = [path.parent for path in (etcd_binary, Path(sys.executable)) if path is not None]
+    for directory in (*neighbours, None):
+        if found := shutil.which(name, path=directory):
+            return found
+    raise EtcdBinaryError(f"{name} not found: {install_hint()}")
+
+
 def install_hint() -> str:
     """Return the fix for an error from `find_etcd`."""
     bin_dir = Path(sys.executable).parent

@@ -20,7 +20,8 @@ NO_CLUSTER = (
     "this host is not in a cluster: run clustercli create_cluster on the first host, add_node on the others"
 )
 NO_QUORUM_REMEDY = (
-    "start the missing hosts or repair the network; if a majority is lost for good, run clustercli recover"
+    "start the missing hosts or repair the network; if a majority is lost for good, run clustercli recover "
+    "on a survivor, or clustercli restore if no host has its data"
 )
 
 
@@ -33,6 +34,7 @@ class EtcdConnection:
         self._client: EtcdClient | None = None
         self._local_client: EtcdClient | None = None
         self._uuid = ""
+        self._epoch = 0
 
     @property
     def client(self) -> EtcdClient:
@@ -42,17 +44,17 @@ class EtcdConnection:
         return self._client
 
     async def sync_membership(self, membership: Membership | None) -> None:
-        """Reconnect if the host's cluster has changed. None disconnects."""
-        uuid = membership.cluster_uuid if membership is not None else ""
-        if uuid == self._uuid:
+        """Reconnect if the host's cluster or epoch has changed. None disconnects."""
+        if membership is None or membership.cluster_uuid != self._uuid:
+            await self._disconnect()
+        if membership is None:
             return
-        await self._disconnect()
-        if membership is not None:
-            peers = [peer.client_url for peer in membership.peers if peer.client_url]
-            self._client = EtcdClient(
-                [self._local_url, *peers], call_seconds=CALL_SECONDS, credentials=self._credentials
-            )
-        self._uuid = uuid
+        urls = [self._local_url, *(peer.client_url for peer in membership.peers if peer.client_url)]
+        if self._client is None:
+            self._client = EtcdClient(urls, call_seconds=CALL_SECONDS, credentials=self._credentials)
+        elif membership.epoch != self._epoch or membership.bootstrapping:
+            self._client.set_endpoints(urls)
+        self._uuid, self._epoch = membership.cluster_uuid, membership.epoch
 
     def update_endpoints(self, members: Iterable[Member]) -> None:
         """Replace the client's endpoints with those of `members` and the local member."""
@@ -65,7 +67,7 @@ class EtcdConnection:
         """Read the cluster's records at one revision.
 
         Raises:
-            Unavailable: etcd holds no cluster, or a different one from `membership`.
+            Unavailable: etcd holds no cluster, a different one from `membership`, or an older epoch of it.
             StoreError: The read failed.
         """
         snapshot = await read_snapshot(self.client, seconds=seconds)
@@ -75,6 +77,9 @@ class EtcdConnection:
             raise Unavailable(
                 f"etcd holds {found} instead of cluster {membership.cluster_uuid}; refusing to write to it"
             )
+        if snapshot.revision < membership.epoch:
+            self.client.avoid_current()
+            raise Unavailable("an etcd member responded with data from before the latest recovery")
         return snapshot
 
     async def local_status(self) -> MemberStatus | None:

@@ -16,7 +16,7 @@ from typing import Any, Literal
 FILE_NAME = "member.json"
 VERSION = 2
 
-Phase = Literal["creating", "joining", "member"]
+Phase = Literal["creating", "restoring", "joining", "member"]
 
 
 class MembershipFileError(Exception):
@@ -37,8 +37,8 @@ class Membership:
     """This host's membership in a cluster.
 
     Attributes:
-        phase: `creating` until a new cluster's initial records are written, `joining` until an added member
-            first responds, then `member`.
+        phase: `creating` until a new cluster's initial records are written, `restoring` until restored
+            data is in service, `joining` until an added member first responds, then `member`.
         host: Name of the etcd member.
         peer_url: Peer URL under which etcd knows the member.
         initial_cluster: Value of etcd's --initial-cluster.
@@ -46,6 +46,7 @@ class Membership:
         etcd_cluster_id: etcd's cluster ID, or 0 if not yet known.
         peers: Hosts to contact if the member must be replaced.
         fresh: The data directory predates this membership and must be archived before etcd starts.
+        epoch: The etcd revision at which the latest recovery or restore began, or 0. See `recovery.fencing`.
     """
 
     phase: Phase
@@ -58,6 +59,17 @@ class Membership:
     etcd_cluster_id: int = 0
     peers: tuple[PeerHost, ...] = ()
     fresh: bool = False
+    epoch: int = 0
+
+    @property
+    def bootstrapping(self) -> bool:
+        """True while this host sets up a new etcd cluster on its own."""
+        return self.phase in {"creating", "restoring"}
+
+    @property
+    def announced_epoch(self) -> int:
+        """The epoch to tell others. A restore that has not succeeded yet must not fence them."""
+        return 0 if self.bootstrapping else self.epoch
 
     @property
     def has_run(self) -> bool:
@@ -66,7 +78,7 @@ class Membership:
 
     def with_ids(self, member_id: int, etcd_cluster_id: int) -> Membership:
         """Return a copy with the IDs that the running member reported."""
-        phase: Phase = "creating" if self.phase == "creating" else "member"
+        phase: Phase = self.phase if self.bootstrapping else "member"
         return replace(self, phase=phase, member_id=member_id, etcd_cluster_id=etcd_cluster_id)
 
 

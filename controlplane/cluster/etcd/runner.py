@@ -23,6 +23,8 @@ from controlplane.base.logging import get_logger
 LOG_FILE, OUTPUT_FILE = "etcd.log", "etcd.out"
 # By default etcd keeps every rotated log file.
 LOG_MEGABYTES, LOG_BACKUPS = 16, 4
+# Restored data waits under this name in the data directory until etcd has stopped.
+RESTORED_DIR = "member.restored"
 STOP_SECONDS = 3.0
 # Room for a new member's two preallocated WAL files, plus a margin.
 ARCHIVE_MIN_FREE_BYTES = 256 << 20

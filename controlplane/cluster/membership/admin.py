@@ -22,7 +22,12 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
-from controlplane.cluster.etcd.connection import EtcdConnection, probe_member, require_cluster
+from controlplane.cluster.etcd.connection import (
+    NO_QUORUM_REMEDY,
+    EtcdConnection,
+    probe_member,
+    require_cluster,
+)
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.connectivity import Reports, link_problem
@@ -114,6 +119,8 @@ class HostsAdmin:
                 f"peer belongs to cluster {membership.cluster_name} ({membership.cluster_uuid}), not "
                 f"{request.cluster_uuid}, and cannot replace the member"
             )
+        if request.epoch > membership.epoch or membership.bootstrapping:
+            raise Unavailable(f"{membership.host} is not yet running the current etcd cluster")
         client = self._connection.client
         snapshot = await self._connection.snapshot(membership)
         members = await list_members(client)
@@ -126,6 +133,7 @@ class HostsAdmin:
             cluster_uuid=membership.cluster_uuid,
             cluster_name=membership.cluster_name,
             etcd_cluster_token=membership.cluster_uuid,
+            epoch=membership.epoch,
         )
         if own is not None and not own.started:
             response.accepted = True
@@ -190,7 +198,9 @@ class HostsAdmin:
                 return await self._try_disable(membership, host, forgotten)
             except (StoreUnavailable, OutcomeUnknown) as error:
                 if deadline.expired:
-                    raise Unavailable(f"cannot remove {host}: etcd: {error}; repeat remove_node") from error
+                    raise Unavailable(
+                        f"cannot remove {host}: etcd: {error}; without a quorum, {NO_QUORUM_REMEDY}"
+                    ) from error
             except (StoreError, RecordError) as error:
                 raise Unavailable(f"cannot remove {host}: etcd: {error}") from error
             await asyncio.sleep(POLL_SECONDS)

@@ -15,7 +15,7 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
-from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.replacement import membership_from_join
@@ -27,14 +27,20 @@ from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterConfig, HostRecord
+from controlplane.store import kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import update_host
 from controlplane.store.codec import RecordError
 from controlplane.store.errors import StoreError
+from controlplane.store.host_reports import REPORTS_PREFIX
+from controlplane.store.membership_records import JOINS_PREFIX
 from controlplane.store.writes import create_cluster
 
 JOIN_SECONDS = 240.0
 JOIN_POLL_SECONDS = 0.5
+QUORUM_SECONDS = 5.0
+# Reserved from add_node's deadline, so that the caller learns why the join is waiting.
+REPLY_SECONDS = 1.0
 
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62})", re.ASCII)
 log = get_logger("administration")
@@ -49,7 +55,9 @@ class ClusterJoiner:
         supervisor: MemberSupervisor,
         host_credentials: HostCredentials,
         issuer: Issuer,
+        connection: EtcdConnection,
     ) -> None:
+        self._connection = connection
         self._settings = settings
         self._supervisor = supervisor
         self._credentials = host_credentials
@@ -68,7 +76,8 @@ class ClusterJoiner:
             The cluster's UUID and, under mTLS on the first call, a join token.
 
         Raises:
-            RequestError: The name is invalid, the host is in another cluster, or the wait timed out.
+            RequestError: The name is invalid, the host is in another cluster, the existing cluster has no
+                quorum, or the wait timed out.
         """
         if not _NAME.fullmatch(name):
             raise InvalidRequest(
@@ -88,6 +97,7 @@ class ClusterJoiner:
                 self._credentials.create_authority(name, initial.cluster_uuid)
             self._start_member(initial)
         membership = await self._wait_for_member(seconds)
+        await self._require_quorum(membership)
         response = cluster_pb2.CreateClusterResponse(cluster_uuid=membership.cluster_uuid)
         if current is None and self._credentials.secure:
             response.join_token = (await self._issuer.create_token(0)).token
@@ -110,7 +120,7 @@ class ClusterJoiner:
             self._joining = asyncio.create_task(self._enroll_and_join(via, join_token), name="add-node")
             self._joining.add_done_callback(self._on_join_done)
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(max(seconds / 2, seconds - REPLY_SECONDS)):
                 return await asyncio.shield(self._joining)
         except TimeoutError:
             raise DeadlineExceeded(
@@ -123,6 +133,14 @@ class ClusterJoiner:
         if self._joining is not None:
             self._joining.cancel()
             await asyncio.gather(self._joining, return_exceptions=True)
+
+    async def _require_quorum(self, membership: Membership) -> None:
+        try:
+            await self._connection.snapshot(membership, QUORUM_SECONDS)
+        except StoreError as error:
+            raise Unavailable(
+                f"cluster {membership.cluster_name} exists but has no quorum ({error}): {NO_QUORUM_REMEDY}"
+            ) from error
 
     def _on_join_done(self, task: asyncio.Task[cluster_pb2.AddNodeResponse]) -> None:
         self._joining = None
@@ -250,7 +268,7 @@ class ClusterJoiner:
 
 
 class ClusterBootstrapper:
-    """Connects to the host's cluster and writes the initial records of a new cluster.
+    """Connects to the host's cluster and writes the initial records of a new or restored cluster.
 
     Args:
         secure_cluster: Enables etcd access control. Must be idempotent.
@@ -273,14 +291,14 @@ class ClusterBootstrapper:
         self._log_dedup = ChangeDetector()
 
     async def cycle(self) -> None:
-        """Update the connection and finish a pending creation, which also resumes after a restart."""
+        """Update the connection and finish a pending bootstrap, which also resumes after a restart."""
         membership = self._supervisor.membership
         await self._connection.sync_membership(membership)
-        if membership is None or membership.phase != "creating" or not membership.has_run:
+        if membership is None or not membership.bootstrapping or not membership.has_run:
             return
         try:
-            await self._create(membership)
-        except (StoreError, RecordError, OSError) as error:
+            await (self._create if membership.phase == "creating" else self._finish_restore)(membership)
+        except (StoreError, RequestError, OSError) as error:
             if self._log_dedup.changed(str(error)):
                 log.warning("cluster not created yet", reason=str(error))
 
@@ -292,7 +310,18 @@ class ClusterBootstrapper:
         await update_host(self._connection.client, self._settings.host, self._first_host)
         await self._secure_cluster(self._connection.client)
         log.info("cluster created", name=config.name, uuid=config.uuid)
-        self._supervisor.creation_complete()
+        self._supervisor.bootstrap_complete()
+
+    async def _finish_restore(self, membership: Membership) -> None:
+        """Delete what was true only of the old etcd cluster. An old verdict must not take a card away."""
+        client, settings = self._connection.client, self._settings
+        snapshot = await self._connection.snapshot(membership)
+        prefixes = [JOINS_PREFIX, REPORTS_PREFIX, *(schema.health_prefix(r.host) for r in snapshot.hosts)]
+        await client.txn([], [kv.delete(schema.LEADER_KEY), *map(kv.delete_prefix, prefixes)])
+        own = HostRecord(settings.host, True, settings.witness, settings.addresses)
+        await update_host(client, settings.host, lambda _: own)
+        log.info("cluster restored", name=membership.cluster_name, epoch=membership.epoch)
+        self._supervisor.bootstrap_complete()
 
     def _first_host(self, current: HostRecord | None) -> HostRecord | None:
         settings = self._settings

@@ -58,6 +58,7 @@ def join_request(
         rejoin=replaces is not None,
         cluster_uuid=replaces.cluster_uuid if replaces is not None else "",
         lost_member_id=f"{replaces.member_id:016x}" if replaces is not None else "",
+        epoch=replaces.epoch if replaces is not None else 0,
     )
 
 

@@ -17,7 +17,7 @@ from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
 
 NO_PEERS = (
-    "no other host can replace it: restore the data directory, or stop the service, delete member.json and "
+    "no other host can replace it: run clustercli restore, or stop the service, delete member.json and "
     "create a new cluster"
 )
 
@@ -60,7 +60,7 @@ async def request_replacement(
 async def was_removed(host_credentials: HostCredentials, membership: Membership) -> bool:
     """Return True if a peer with quorum confirms that this host's member no longer exists.
 
-    Cached member lists are ignored, because they may predate the member.
+    Cached member lists and those of an older epoch are ignored, because they may predate the member.
     """
     own = f"{membership.member_id:016x}"
     for peer in membership.peers:
@@ -68,7 +68,11 @@ async def was_removed(host_credentials: HostCredentials, membership: Membership)
             response = await peer_client.members_of(host_credentials, peer.api)
         except RequestError:
             continue
-        if response.current and response.cluster_uuid == membership.cluster_uuid:
+        if (
+            response.current
+            and response.cluster_uuid == membership.cluster_uuid
+            and response.epoch >= membership.epoch
+        ):
             return own not in {member.member_id for member in response.members}
     return False
 
@@ -86,4 +90,5 @@ def membership_from_join(
         initial_cluster=response.initial_cluster,
         member_id=int(response.member_id, 16),
         peers=peers,
+        epoch=response.epoch,
     )

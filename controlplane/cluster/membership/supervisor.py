@@ -7,9 +7,11 @@ the data is lost, is corrupt or belongs to another member, or if the host's addr
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
+from pathlib import Path
 
 from controlplane.base.backoff import Backoff, Clock
 from controlplane.base.logging import get_logger
@@ -17,6 +19,7 @@ from controlplane.cluster.etcd.binary import EtcdBinaryError
 from controlplane.cluster.etcd.member_file import Membership, MembershipFile, MembershipFileError, PeerHost
 from controlplane.cluster.etcd.runner import (
     LOW_DISK_BYTES,
+    RESTORED_DIR,
     EtcdConfig,
     EtcdExit,
     EtcdRunner,
@@ -85,6 +88,8 @@ class MemberSupervisor:
         self._backoff = Backoff(MIN_BACKOFF, MAX_BACKOFF)
         self._bad_data_exits = 0
         self._defragment = False
+        self._pausing = False
+        self._data_lock = asyncio.Lock()
         self._next_removal_check: float | None = None
         self.problem: str | None = None
         self.listeners: list[asyncio.Event] = []
@@ -95,8 +100,20 @@ class MemberSupervisor:
         return self._membership
 
     def start_fresh(self, membership: Membership) -> None:
-        """Switch to a new membership. etcd restarts with an empty data directory. Raises OSError."""
+        """Switch to a new membership. etcd restarts without its present data. Raises OSError."""
         self._set(replace(membership, fresh=True))
+
+    @contextlib.asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Keep the member stopped, so that its database file can be copied. Supports one caller at a time."""
+        self._pausing = True
+        self._changed.set()
+        try:
+            async with self._data_lock:
+                await self._runner.stop()
+                yield
+        finally:
+            self._pausing = False
 
     def restart_to_defragment(self) -> None:
         """Restart etcd and have it defragment its database before it serves again."""
@@ -114,9 +131,9 @@ class MemberSupervisor:
             return
         self._membership = updated
 
-    def creation_complete(self) -> None:
-        """Record that the new cluster's initial records are written. Raises OSError."""
-        if self._membership is not None and self._membership.phase == "creating":
+    def bootstrap_complete(self) -> None:
+        """Record that the records of a new or restored cluster are in place. Raises OSError."""
+        if self._membership is not None and self._membership.bootstrapping:
             self._set(replace(self._membership, phase="member"))
 
     async def wait_member(self, seconds: float) -> Membership:
@@ -132,7 +149,8 @@ class MemberSupervisor:
         try:
             while True:
                 try:
-                    await self._run_once()
+                    async with self._data_lock:
+                        await self._run_once()
                 except (OSError, EtcdBinaryError, EtcdRunnerError) as error:
                     self._report(f"cannot run etcd: {error}")
                     await self._runner.stop()
@@ -165,9 +183,10 @@ class MemberSupervisor:
             await self._back_off()
             return None
         if membership.fresh:
-            archive_data(data_dir)
+            _reset_data(data_dir, membership)
             self._set(replace(membership, fresh=False))
-            return self._membership
+            # A fenced host is still in phase `member`, and has yet to request its new member.
+            return None if membership.phase == "member" else self._membership
         if membership.peer_url != self._settings.peer_url:
             await self._replace_member(membership, self._moved_message(membership))
             return None
@@ -243,6 +262,8 @@ class MemberSupervisor:
             return "the host's membership changed"
         if membership.has_run and not has_data(self._settings.data_dir):
             return "its data directory was lost"
+        if self._pausing:
+            return "its data is being copied for a recovery"
         if self._defragment:
             return "its database must be defragmented"
         return await self._check_member(membership)
@@ -272,7 +293,7 @@ class MemberSupervisor:
         if now < self._next_removal_check:
             return None
         self._next_removal_check = now + REMOVAL_CHECK_SECONDS
-        if not await was_removed(self._credentials, membership):
+        if not await was_removed(self._credentials, membership) or self._membership is not membership:
             return None
         archive_data(self._settings.data_dir)
         return "the member was removed from the cluster"
@@ -361,6 +382,15 @@ class MemberSupervisor:
                 await self._changed.wait()
         except TimeoutError:
             return
+
+
+def _reset_data(data_dir: Path, membership: Membership) -> None:
+    """Archive the old data and, after a restore, put the new data in its place. Safe to repeat."""
+    if membership.phase != "restoring":
+        archive_data(data_dir)
+    elif (data_dir / RESTORED_DIR).exists():
+        archive_data(data_dir)
+        (data_dir / RESTORED_DIR).rename(data_dir / "member")
 
 
 def _ids_mismatch(membership: Membership, ids: MemberIds) -> bool:

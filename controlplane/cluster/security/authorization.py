@@ -33,6 +33,7 @@ _CLUSTER, _OPERATOR = "/akv.v1.ClusterService/", "/akv.v1.OperatorService/"
 _FLEET, _PKI = "/akv.v1.FleetService/", "/akv.v1.PkiService/"
 _CACHE = "/akv.v1.CacheService/"
 JOIN = f"{_CLUSTER}JoinCluster"
+_EXCHANGE_EPOCH = "/akv.v1.RecoveryService/ExchangeEpoch"
 # Exempt from STREAM_SECONDS: heartbeats detect a dead agent.
 _AGENT_STREAM = "/akv.v1.AgentService/Connect"
 
@@ -41,6 +42,7 @@ _METHODS: dict[str, frozenset[Role]] = {
     f"{_CLUSTER}GetCluster": _READERS,
     JOIN: _HOSTS,
     f"{_CACHE}ReportGateway": frozenset({Role.GATEWAY}),
+    _EXCHANGE_EPOCH: _HOSTS,
     f"{_OPERATOR}ListCards": _READERS,
     f"{_OPERATOR}ShowPlan": _READERS,
     f"{_OPERATOR}ListEvents": _HOSTS,
@@ -62,6 +64,7 @@ _NOT_AUDITED = frozenset(
         f"{_CACHE}ListNamespaces",
         f"{_CACHE}GetDrain",
         f"{_CACHE}ReportGateway",
+        _EXCHANGE_EPOCH,
         f"{_OPERATOR}ListCards",
         f"{_OPERATOR}ShowPlan",
         f"{_OPERATOR}ListEvents",
@@ -189,7 +192,9 @@ class Authorizer(grpc.aio.ServerInterceptor):
         limit = None if method == _AGENT_STREAM else self._stream_seconds
 
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
-            await self._authorize(method, request, context)
+            caller = await self._authorize(method, request, context)
+            if is_audited(method):
+                self._audit(method, request, caller, "STARTED", context)
             try:
                 async with asyncio.timeout(limit) as timeout:
                     responses = inner(request, context)

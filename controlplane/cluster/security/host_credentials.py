@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 
 import grpc
@@ -58,6 +59,7 @@ class HostCredentials:
         self._host = settings.host
         self._address = settings.address
         self._ca_key = settings.pki_dir / CA_KEY_FILE
+        self._days = settings.certificate_days
         self._now = now
         self._reloading = ReloadingCredentials(self.files)
         self._log_dedup = ChangeDetector()
@@ -106,23 +108,30 @@ class HostCredentials:
 
     def create_authority(self, cluster_name: str, cluster_uuid: str) -> None:
         """Create a new cluster's CA and this host's certificate. Raises RequestError."""
+        authority = pki.create_authority(cluster_name, cluster_uuid, self._now())
+        self.adopt_authority(authority)
+        log.info("cluster CA created", fingerprint=pki.fingerprint(authority.certificate))
+
+    def adopt_authority(self, authority: pki.Authority) -> None:
+        """Install a CA and a host certificate from it, unless both are in place. Raises RequestError."""
+        with suppress(RequestError):
+            if self.load_authority().certificate == authority.certificate:
+                return
+        key = pki.new_key()
         try:
-            authority = pki.create_authority(cluster_name, cluster_uuid, self._now())
-            key = pki.new_key()
             certificate = self.sign_host(authority, key.public_key(), self._host, self._address)
         except pki.PkiError as error:
             raise RequestError(str(error)) from error
         self.install(
             authority.certificate_pem, pki.to_pem(certificate), pki.key_pem(key), pki.key_pem(authority.key)
         )
-        log.info("cluster CA created", fingerprint=pki.fingerprint(authority.certificate))
 
     def sign_host(
         self, authority: pki.Authority, key: pki.PublicKey, host: str, address: str
     ) -> pki.Certificate:
         """Sign a host certificate. Raises PkiError."""
         identity = pki.Identity(pki.Role.HOST, host)
-        return pki.issue(authority, key, identity, self._now(), addresses=[address])
+        return pki.issue(authority, key, identity, self._now(), self._days, addresses=[address])
 
     def install(self, ca_pem: bytes, certificate_pem: bytes, key_pem: bytes, ca_key_pem: bytes) -> None:
         """Write new credentials and start using them. Raises OSError."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 
@@ -66,6 +67,17 @@ class Issuer:
         own = self._credentials.load()
         await pki_records.claim_name(client, self._name(own.identity, own.certificate))
 
+    async def record_host_certificate(self) -> None:
+        """Update this host's record after it has renewed its own certificate. Call it periodically."""
+        if not self._credentials.secure:
+            return
+        with suppress(StoreError, RequestError):  # the next call retries, and alarms report both causes
+            record = await pki_records.read_name(self._connection.client, self._settings.host)
+            own = self._credentials.load()
+            current = self._name(own.identity, own.certificate)
+            if record is not None and record.serial != current.serial:
+                await pki_records.claim_name(self._connection.client, current)
+
     async def issue(
         self, role: str, name: str, request_pem: str, days: int
     ) -> pki_pb2.IssueCertificateResponse:
@@ -86,7 +98,9 @@ class Issuer:
                 f"invalid role {role[:40]!r}: choose admin, gateway or agent (hosts enroll with add_node "
                 "--token)"
             )
-        certificate = await self._sign(Identity(Role(role), name), request_pem, days or pki.CERTIFICATE_DAYS)
+        certificate = await self._sign(
+            Identity(Role(role), name), request_pem, days or self._settings.certificate_days
+        )
         return pki_pb2.IssueCertificateResponse(
             certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
         )
@@ -95,7 +109,7 @@ class Issuer:
         """Issue a new certificate for the caller's existing identity. Raises RequestError."""
         if identity.role is Role.HOST:
             raise InvalidRequest("host certificates are renewed automatically")
-        certificate = await self._sign(identity, request_pem, pki.CERTIFICATE_DAYS)
+        certificate = await self._sign(identity, request_pem, self._settings.certificate_days)
         return pki_pb2.RenewCertificateResponse(
             certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
         )
@@ -177,7 +191,9 @@ class Issuer:
             raise Unavailable(
                 f"cannot consume join token {token_id[:12]}: etcd: {error}; try again"
             ) from error
-        certificate = pki.issue(authority, key, identity, self._now(), addresses=[literal])
+        certificate = pki.issue(
+            authority, key, identity, self._now(), self._settings.certificate_days, [literal]
+        )
         await self._register(identity, certificate)
         log.info("host enrolled", host=host, address=literal, by=token_id)
         return pki.to_pem(certificate).decode(), pki.key_pem(authority.key).decode()
@@ -233,7 +249,7 @@ class Issuer:
         except PkiError as error:
             raise InvalidRequest(str(error)) from error
 
-    async def _sign(self, identity: Identity, request_pem: str, days: int) -> pki.Certificate:
+    async def _sign(self, identity: Identity, request_pem: str, days: float) -> pki.Certificate:
         self._require_mtls()
         key, authority = self._key_of(request_pem), self._credentials.load_authority()
         try:
@@ -288,6 +304,7 @@ class Issuer:
             f"{certificate.serial_number:x}",
             certificate.not_valid_after_utc.timestamp(),
             self._settings.host,
+            issued=(certificate.not_valid_before_utc + pki.CLOCK_SKEW).timestamp(),
         )
 
 

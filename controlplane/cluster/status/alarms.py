@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
 from itertools import permutations
 
+from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked
 from controlplane.cluster.status.quorum import MemberState, QuorumState
@@ -12,6 +14,10 @@ from controlplane.model.alarms import IDENTITY_CONFLICT, Alarm
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
+from controlplane.store.pki_records import NameRecord
+
+# Renewal starts with a third of the lifetime left. It is overdue once half of that has passed.
+OVERDUE_SHARE = 1 / 6
 
 _ETCD_ALARMS = {
     "NOSPACE": (
@@ -101,3 +107,16 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
         if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
             name, remedy = f"card-{verdict.health_xdp.name.lower()}", f"run clustercli doctor on {card.host}"
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
+
+
+def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alarm]:
+    """Yield an alarm for each certificate whose renewal is overdue at `now` (Unix seconds)."""
+    for record in names:
+        lifetime = 0.0 if record.issued is None else record.expires - record.issued
+        if record.revoked or record.expires - now > lifetime * OVERDUE_SHARE:
+            continue
+        name = "certificate-expired" if record.expires < now else "certificate-expiring"
+        expiry = datetime.fromtimestamp(record.expires, UTC)
+        text = f"the {record.role} certificate is valid until {expiry:%Y-%m-%d %H:%M:%SZ} and was not renewed"
+        renew = "read that host's log" if record.role == Role.HOST else "run clustercli pki renew --dir DIR"
+        yield Alarm("warning", name, record.name, text, f"{renew}, or pki revoke if it is no longer used")

@@ -187,16 +187,6 @@ async def test_client_keeps_last_valid_credentials_and_warns_once(
     for _ in range(2):
         assert await whoami(tls_server.target, reloading()) == "gateway pod-1"
     assert capsys.readouterr().out.count("cannot load credentials") == 1
-    files.certificate.write_bytes(whole)
-    reloading()
-    assert "certificate expires soon" not in capsys.readouterr().out
-    old = TestAuthority(
-        tls_server.authority.root, pki.create_authority("t", "u", pki.utc_now() - timedelta(days=2))
-    )
-    old.issue(Role.GATEWAY, "pod-1", now=pki.utc_now() - timedelta(hours=20), days=1)
-    reloading()
-    reloading()
-    assert capsys.readouterr().out.count("certificate expires soon") == 1
 
 
 async def test_client_without_credentials_cannot_connect(tls_server: TlsServer, tmp_path: Path) -> None:

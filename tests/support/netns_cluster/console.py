@@ -59,6 +59,11 @@ class Console:
         """Return the output of `get_members`, or None if the command fails."""
         return self._read(host, "get_members")
 
+    def alarms(self, host: StorageHost) -> set[tuple[str, str]] | None:
+        """Return the name and subject of each standing alarm, or None if the command fails."""
+        result = self.cli(host, "alarms")
+        return alarms_of(json.loads(result.out)) if result.out else None
+
     def etcd_healthy(self, host: StorageHost) -> bool:
         """Query the /health endpoint of the host's etcd member directly."""
         scheme, pki = ("https", str(host.pki_dir)) if host.secure else ("http", "")
@@ -84,6 +89,10 @@ class Console:
         line = stdout.readline() if ready else ""
         assert line, f"no reply to {request}; console exit code: {self._process.poll()}"
         return CommandResult(**json.loads(line))
+
+
+def alarms_of(status: dict[str, Any]) -> set[tuple[str, str]]:
+    return {(alarm["name"], alarm["subject"]) for alarm in status["alarms"]}
 
 
 def cards_of(document: dict[str, Any]) -> dict[str, dict[str, Any]]:

@@ -50,30 +50,37 @@ def _random_host(cluster: ClusterFixture, rng: random.Random) -> StorageHost:
     return rng.choice(cluster.members)
 
 
+def _victim(cluster: ClusterFixture, rng: random.Random) -> StorageHost:
+    """Choose a host whose processes an overlapping fault has not already killed or suspended."""
+    host = rng.choice([host for host in cluster.members if host.name not in cluster.victims])
+    cluster.victims.add(host.name)
+    return host
+
+
 def _lost_on_all_gateways(cluster: ClusterFixture, host: StorageHost) -> dict[str, frozenset[str]]:
     return {gateway.name: frozenset(host.specs) for gateway in cluster.gateways}
 
 
 def etcd_killed(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     host.kill_etcd()
     return Fault(f"etcd of {host.name} killed", members_down=frozenset({host.name}))
 
 
 def etcd_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     host.suspend(host.wait_etcd())
     return Fault(f"etcd of {host.name} suspended", members_down=frozenset({host.name}))
 
 
 def etcd_data_lost(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     host.lose_disk()
     return Fault(f"etcd data of {host.name} lost", members_down=frozenset({host.name}))
 
 
 def quorum_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    hosts = rng.sample(cluster.members, 2)
+    hosts = [_victim(cluster, rng) for _ in range(2)]
     for host in hosts:
         host.suspend(host.wait_etcd())
     names = sorted(host.name for host in hosts)
@@ -82,7 +89,7 @@ def quorum_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 def service_killed(cluster: ClusterFixture, rng: random.Random) -> Fault:
     """Kill a cluster service, which takes its etcd member with it."""
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     assert host.service is not None
     host.service.kill()
     return Fault(f"service of {host.name} killed", members_down=frozenset({host.name}))
@@ -90,7 +97,7 @@ def service_killed(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 def service_stopped(cluster: ClusterFixture, rng: random.Random) -> Fault:
     """Stop a service cleanly, so that a leader releases its lease."""
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     assert host.service is not None
     host.service.stop()
     return Fault(f"service of {host.name} stopped", members_down=frozenset({host.name}))
@@ -98,7 +105,7 @@ def service_stopped(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 def service_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
     """Suspend a service while its etcd member keeps running."""
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     assert host.service is not None
     host.suspend(host.service.pid)
     return Fault(f"service of {host.name} suspended")
@@ -106,6 +113,7 @@ def service_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 def leader_suspended_with_etcd(cluster: ClusterFixture, rng: random.Random) -> Fault:
     host = cluster.leader()
+    cluster.victims.add(host.name)
     assert host.service is not None
     host.suspend(host.service.pid, host.wait_etcd())
     return Fault(f"leader {host.name} suspended with its etcd", members_down=frozenset({host.name}))
@@ -126,7 +134,7 @@ def prometheus_down(cluster: ClusterFixture, rng: random.Random) -> Fault:
         assert host.prometheus is not None
         if kill:
             host.prometheus.kill()
-        else:
+        elif host.responds(host.prometheus):
             host.suspend(host.prometheus.pid)
     action = "killed" if kill else "suspended"
     return Fault(f"Prometheus of {', '.join(host.name for host in hosts)} {action}")
@@ -184,14 +192,14 @@ def dataplane_killed(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 
 def card_killed(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     serial = rng.choice(sorted(host.cards))
     host.cards[serial].kill()
     return Fault(f"card {serial} killed", _lost_on_all_gateways(cluster, host))
 
 
 def card_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     serial = rng.choice(sorted(host.cards))
     host.suspend(host.cards[serial].pid)
     return Fault(f"card {serial} suspended", _lost_on_all_gateways(cluster, host))
@@ -199,7 +207,7 @@ def card_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 def card_slow(cluster: ClusterFixture, rng: random.Random) -> Fault:
     """Stall a card repeatedly, each time for less than the I/O timeout."""
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     serial = rng.choice(sorted(host.cards))
     host.slow_down(host.cards[serial].pid)
     return Fault(f"card {serial} slow")
@@ -220,7 +228,7 @@ def card_unlisted(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 
 def host_lost(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    host = _random_host(cluster, rng)
+    host = _victim(cluster, rng)
     host.power_off()
     return Fault(f"{host.name} lost power", _lost_on_all_gateways(cluster, host), frozenset({host.name}))
 
@@ -277,17 +285,5 @@ INJECTORS: tuple[Injector, ...] = (
     card_unlisted,
     host_lost,
     host_isolated,
-    card_cut_from_gateway,
-)
-
-# Faults that can be injected on top of any other.
-SECONDARY_INJECTORS: tuple[Injector, ...] = (
-    clock_jumped,
-    exporter_killed,
-    card_cli_broken,
-    hosts_cut,
-    gateway_cut_from_control,
-    gateway_control_killed,
-    card_killed,
     card_cut_from_gateway,
 )

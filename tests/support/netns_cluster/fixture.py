@@ -70,6 +70,8 @@ class ClusterFixture:
     hosts: dict[str, StorageHost] = field(default_factory=dict)
     members: list[StorageHost] = field(default_factory=list)
     gateways: list[Gateway] = field(default_factory=list)
+    # Hosts with a killed or suspended process, in the random run.
+    victims: set[str] = field(default_factory=set)
     # Waits that exceeded SLOW_SECONDS, for diagnostics.
     slow_waits: list[str] = field(default_factory=list)
 
@@ -226,6 +228,7 @@ class ClusterFixture:
     def heal(self) -> None:
         """Undo every fault and wait for full recovery."""
         self.network.heal()
+        self.victims.clear()
         for host in self.hosts.values():
             host.resume()
             host.restore_card_cli()
@@ -248,6 +251,9 @@ class ClusterFixture:
         self.wait_in_use(self.serials)
         self.wait(lambda: all(map(is_fresh, self.gateways)), "every gateway is fresh")
         self.wait_same_plan()
+
+    def wait_no_alarms(self) -> None:
+        self.wait(lambda: all(self.console.alarms(host) == set() for host in self.members), "no alarms")
 
     def _etcd_members_healthy(self) -> bool:
         return all(

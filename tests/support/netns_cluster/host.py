@@ -193,6 +193,10 @@ class StorageHost(ClusterHost):
             self._suspended.add(pid)
             suspend(pid)
 
+    def responds(self, program: Program | None) -> bool:
+        """Return True if the process is neither dead nor suspended."""
+        return program is not None and running(program) and program.pid not in self._suspended
+
     def slow_down(self, pid: int) -> None:
         """Stall a process repeatedly until `resume`."""
         self._slow.append(SlowProcess(pid))

@@ -19,14 +19,15 @@ from tests.support.netns_cluster.checks import (
 )
 from tests.support.netns_cluster.faults import (
     INJECTORS,
-    SECONDARY_INJECTORS,
     Fault,
     Injector,
+    leader_suspended_with_etcd,
     prometheus_down,
 )
 from tests.support.netns_cluster.fixture import ClusterFixture
 from tests.support.netns_cluster.gateway import Gateway, is_fresh
 from tests.support.netns_cluster.monitored_host import SCRAPE_SECONDS, WINDOW_SECONDS
+from tests.support.netns_cluster.reality import assert_cli_agrees
 from tests.support.netns_cluster.traffic import ClusterTraffic
 from tests.support.procs import wait_until
 
@@ -36,8 +37,8 @@ EVENTS_IN_FAILURE_NOTE = 16
 # Metrics lag behind a fault by a scrape, a leader cycle and a few polls; ping loss by one more window.
 STATUS_LAG_SECONDS = SCRAPE_SECONDS + 1.5
 PING_LAG_SECONDS = WINDOW_SECONDS + STATUS_LAG_SECONDS
-# Share of faults that are combined with a second one.
-PAIR_SHARE = 0.25
+# Share of faults during which a second one begins.
+OVERLAP_SHARE = 0.35
 # Seconds for a majority to serve reads again, including a lease expiry on a loaded machine.
 QUORUM_TIMEOUT = 30.0
 
@@ -97,8 +98,10 @@ class RandomRun:
         hold = rng.uniform(*(LONG_SECONDS if rng.random() < LONG_SHARE else SHORT_SECONDS))
         self.history.append(f"{inject.__name__} …")
         fault = inject(self.cluster, rng)
-        if rng.random() < PAIR_SHARE:
-            second = rng.choice([injector for injector in SECONDARY_INJECTORS if injector is not inject])
+        if rng.random() < OVERLAP_SHARE:
+            self._hold(fault, rng.uniform(0, hold))
+            excluded = {inject, leader_suspended_with_etcd}  # there may be no leader now
+            second = rng.choice([injector for injector in self._injectors() if injector not in excluded])
             fault = fault.combine(second(self.cluster, rng))
         self.history[-1] = f"{fault.name}, {hold:.1f} s"
         stopwatch.lap("inject")
@@ -107,11 +110,14 @@ class RandomRun:
         if len(fault.members_down) * 2 < len(self.cluster.members):
             self._assert_quorum_available(fault)
         stopwatch.lap("read")
+        assert_cli_agrees(self.cluster, fault)
+        stopwatch.lap("status")
         self.cluster.heal()
         stopwatch.lap("heal")
         if self.cluster.monitored and fault.may_lose:
             self._wait_for_fresh_metrics(PING_LAG_SECONDS if fault.pings_lost else STATUS_LAG_SECONDS)
             stopwatch.lap("metrics lag")
+        self.cluster.wait_no_alarms()
         self._assert_effects(fault, logs, reconnects)
         assert_single_leader(self.cluster, started - GRACE_SECONDS)
         stopwatch.lap("verify")

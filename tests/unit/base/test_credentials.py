@@ -44,7 +44,7 @@ def test_only_the_group_may_read_a_key(authority: TestAuthority, mode: int) -> N
 
 def test_validity_period_is_enforced(authority: TestAuthority) -> None:
     files = authority.issue(Role.GATEWAY, "pod-1", days=30)
-    with pytest.raises(CredentialsError, match=r"cert\.pem: expired at .*issue a new one"):
+    with pytest.raises(CredentialsError, match=r"cert\.pem: expired at .*pki renew --dir"):
         files.load(lambda: utc_now() + timedelta(days=31))
     with pytest.raises(CredentialsError, match=r"ca\.pem: not valid before"):
         files.load(lambda: utc_now() - timedelta(days=1))

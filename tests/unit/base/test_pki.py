@@ -105,7 +105,7 @@ def test_invalid_names_are_rejected(authority: pki.Authority, name: str) -> None
 def test_validity(authority: pki.Authority) -> None:
     certificate = issue(authority, Role.AGENT, "gpu-1", days=30)
     pki.check_validity(certificate, NOW + timedelta(days=29))
-    with pytest.raises(PkiError, match=r"expired at 2026-12-29 .*issue a new one"):
+    with pytest.raises(PkiError, match=r"expired at 2026-12-29 .*pki renew --dir"):
         pki.check_validity(certificate, NOW + timedelta(days=31))
     with pytest.raises(PkiError, match=r"not valid before 2026-11-29 11:55.*clock"):
         pki.check_validity(certificate, NOW - timedelta(minutes=6))

@@ -41,14 +41,14 @@ def leader_of(tmp_path: Path, *, health_fails: bool = False, etcd_down: bool = F
 
     environment = {"AWC_HOST": "h1", "AWC_SECURITY": "insecure-loopback"}
     parts: list[Any] = [
-        SimpleNamespace(membership=SimpleNamespace(has_run=True, phase="member")),
+        SimpleNamespace(membership=SimpleNamespace(has_run=True, bootstrapping=False, epoch=0)),
         SimpleNamespace(snapshot=snapshot, client=Client()),
         FakeHealthUpdater(health_fails),
         SimpleNamespace(record=lambda *_: None),
         None,
     ]
     leader = Leader(load_settings(tmp_path, environment), *parts)
-    leader._leadership = SimpleNamespace(lease=SimpleNamespace(lost=False))  # type: ignore[assignment]
+    leader._leadership = SimpleNamespace(lease=SimpleNamespace(lost=False), term=1)  # type: ignore[assignment]
     leader._cycles_led = 9
     return leader
 

@@ -128,5 +128,8 @@ def test_every_command_is_documented() -> None:
         "pki renew",
         "pki revoke",
         "pki token",
+        "backup",
+        "restore",
+        "recover",
     }
     assert commands | set(DOCUMENTS) == set(documented_keys())

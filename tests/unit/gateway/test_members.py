@@ -100,3 +100,16 @@ async def test_learners_and_unstarted_members_are_skipped(
 async def test_plaintext_requires_a_loopback_host() -> None:
     with pytest.raises(MembersError, match="is not a loopback address"):
         await fetch_members(HostPort("192.0.2.1", 5000), 15.0)
+
+
+async def test_host_that_missed_a_recovery_is_left_for_good(member_hosts: list[ClusterHost]) -> None:
+    old, recovered = member_hosts
+    recovered.epoch = 7
+    source = MemberSource(list(map(address_of, member_hosts)), 15.0)
+    assert (await source.find(check_uuid)).members.host == address_of(old)
+    for _ in member_hosts:
+        await source.survey(UUID)
+    assert (await source.find(check_uuid)).members.host == address_of(recovered)
+    recovered.stop()
+    with pytest.raises(MembersError, match="missed a recovery"):
+        await source.find(check_uuid)

@@ -198,7 +198,7 @@ def test_without_quorum_get_members_works_and_get_cluster_fails(
         assert outcome.stderr.count("\n") == 1
         removal = run_cli("--host", hosts[0].api, "--timeout", "6", "remove_node", "-n", "host-2")
         assert removal.returncode == 1
-        assert "repeat remove_node" in removal.stderr
+        assert "clustercli recover" in removal.stderr
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGCONT)

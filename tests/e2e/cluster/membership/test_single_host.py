@@ -54,7 +54,7 @@ def test_duplicate_peer_address_is_rejected(pair: list[ClusterHost]) -> None:
 def test_data_loss_does_not_create_an_empty_cluster(pair: list[ClusterHost]) -> None:
     host = pair[0]
     shutil.rmtree(host.data_dir)
-    wait_reason(host, "no other host can replace it: restore the data directory")
+    wait_reason(host, "no other host can replace it: run clustercli restore")
     starts = len(host.running.events("etcd started"))
     refused = run_cli("--host", host.api, "get_cluster")
     assert refused.returncode == 1

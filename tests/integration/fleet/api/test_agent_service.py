@@ -157,6 +157,9 @@ async def test_older_incarnation_is_rejected(host: FleetHost) -> None:
         assert code is grpc.StatusCode.ALREADY_EXISTS
         assert "incarnation 5" in details
         assert "second agent" in details
+        assert [(alarm.name, alarm.subject) for alarm in host.fleet.alarms()] == [
+            ("identity-conflict", "gpu-1")
+        ]
         assert not newer.closed.is_set()
 
 

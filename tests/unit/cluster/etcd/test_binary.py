@@ -78,7 +78,7 @@ def test_install_script_replaces_an_old_etcd_from_path(tmp_path: Path) -> None:
 
     major, minor, patch = MIN_VERSION
     target = program(tmp_path / "venv", f"{major}.{minor}.{patch - 1}")
-    for name in ("etcd", "etcdctl"):
+    for name in ("etcd", "etcdctl", "etcdutl"):
         program(tmp_path / "bin", f"{major}.{minor}.{patch}", name)
     assert [install("--check"), install(), install("--check")] == [1, 0, 0]
     assert find_etcd(target).version == MIN_VERSION

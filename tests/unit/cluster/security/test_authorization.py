@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1 import agent_pb2, cluster_pb2, fleet_pb2, pki_pb2
+from akv.v1 import agent_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2
 
 from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.security.authorization import (
@@ -17,7 +17,7 @@ from controlplane.cluster.security.authorization import (
 ADMIN, HOST, GATEWAY, AGENT = Role.ADMIN, Role.HOST, Role.GATEWAY, Role.AGENT
 METHODS = [
     f"/{service.full_name}/{method.name}"
-    for module in (agent_pb2, cluster_pb2, fleet_pb2, pki_pb2)
+    for module in (agent_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2)
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 ]
@@ -57,6 +57,9 @@ def test_host_permissions() -> None:
         "/akv.v1.PkiService/IssueCertificate",
         "/akv.v1.PkiService/CreateToken",
         "/akv.v1.PkiService/RevokeName",
+        "/akv.v1.RecoveryService/BackupCluster",
+        "/akv.v1.RecoveryService/RestoreCluster",
+        "/akv.v1.RecoveryService/RecoverCluster",
         "/akv.v1.OperatorService/ForgetCard",
         "/akv.v1.AgentService/Connect",
     } <= refused
@@ -93,13 +96,14 @@ def test_only_mutating_calls_are_audited() -> None:
     recorded = {method.rpartition("/")[2] for method in METHODS if is_audited(method)}
     assert recorded == {
         *("CreateCluster", "AddNode", "RemoveNode", "ForgetCard"),
+        *("BackupCluster", "RestoreCluster", "RecoverCluster"),
         *("IssueCertificate", "RenewCertificate", "RevokeName", "CreateToken"),
         *("ApplyModel", "DeleteModel", "ScaleModel", "DrainNode", "SetEngines", "RemoveNodeWeights"),
         *("ForgetNode", "ScanFabric", "RescanFabrics", "ForgetFabric", "TestRail"),
     }
     assert {method.rpartition("/")[2] for method in METHODS} - recorded == {
         *("GetMembers", "GetCluster", "JoinCluster", "ListCards", "ShowPlan", "ListEvents"),
-        *("CheckHost", "ListAlarms", "CheckPeer", "GetPki", "Connect"),
+        *("CheckHost", "ListAlarms", "CheckPeer", "ExchangeEpoch", "GetPki", "Connect"),
         *("ListNodes", "GetNode", "GetLogs", "ListShards", "GetModels", "ListFabrics", "PairRails"),
         *("CheckNode", "GetCardUsage"),
     }

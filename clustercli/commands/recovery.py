@@ -1,0 +1,117 @@
+"""Disaster recovery commands: backup, restore, recover."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from akv.v1 import recovery_pb2 as pb
+from akv.v1.recovery_pb2_grpc import RecoveryServiceStub
+
+from clustercli.call import EXIT_FAILED, CallError, connect
+from clustercli.output import escape_controls, to_document
+from clustercli.render.common import time_text
+from clustercli.session import Session, session_of
+from controlplane.base.backup_archive import ArchiveError, read_chunks, verify_archive
+
+RECOVERY_SECONDS = 300.0
+
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
+
+
+def register(app: typer.Typer) -> None:
+    for command in (backup, restore, recover):
+        app.command()(command)
+
+
+def backup(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(dir_okay=False, help="File to write, with mode 0600.")],
+) -> None:
+    """Save etcd's data and the CA, including its private key, to a file on this machine."""
+    session = session_of(context)
+    try:
+        # An earlier backup at this path survives unless the new one is complete.
+        with tempfile.TemporaryDirectory(prefix=f".{file.name}.", dir=file.parent) as directory:
+            partial = Path(directory) / file.name
+            _download(session, partial)
+            manifest = verify_archive(partial)
+            partial.replace(file)
+    except (OSError, ArchiveError) as error:
+        raise CallError(f"backup: {file}: {error}", EXIT_FAILED) from None
+    document = {"file": str(file), **manifest.model_dump(include={"cluster_uuid", "cluster_name", "created"})}
+    session.show(document, lambda d: f"Cluster {d['cluster_name']} is saved in {d['file']}; keep it secret")
+
+
+def _download(session: Session, path: Path) -> None:
+    seconds = session.timeout or RECOVERY_SECONDS
+    path.touch(mode=0o600)
+    with path.open("wb") as out, connect(session.target, seconds, "backup") as channel:
+        for response in RecoveryServiceStub(channel).BackupCluster(
+            pb.BackupClusterRequest(), timeout=seconds
+        ):
+            out.write(response.chunk)
+        out.flush()
+        os.fsync(out.fileno())
+
+
+def restore(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(help="File from clustercli backup.")],
+    yes: Yes = False,
+) -> None:
+    """Replace the whole cluster's data with a backup. Run it on one host; the others follow."""
+    session = session_of(context)
+    try:
+        manifest = verify_archive(file)
+    except (OSError, ArchiveError) as error:
+        raise CallError(f"restore: {file}: {error}", EXIT_FAILED) from None
+    if not yes:
+        _confirm(
+            f"This returns cluster {manifest.cluster_name} ({', '.join(sorted(manifest.hosts))}) to its "
+            f"state of {time_text(manifest.created)}.\n"
+            "All later changes are lost, including certificate revocations.",
+            manifest.cluster_name,
+        )
+    typer.echo("Restoring the snapshot and restarting etcd", err=True)
+    seconds = session.timeout or RECOVERY_SECONDS
+    requests = (pb.RestoreClusterRequest(chunk=chunk) for chunk in read_chunks(file))
+    with connect(session.target, seconds, "restore") as channel:
+        response = RecoveryServiceStub(channel).RestoreCluster(requests, timeout=seconds)
+    session.show(to_document(response.result), _summary)
+
+
+def recover(context: typer.Context, yes: Yes = False) -> None:
+    """Rebuild the quorum from the target host's data, after most hosts were lost for good."""
+    session = session_of(context)
+    if not yes:
+        typer.echo("Checking that the quorum is lost", err=True)
+        plan = session.call("recover", pb.RecoverClusterRequest(dry_run=True), RECOVERY_SECONDS).result
+        _confirm(
+            f"Cluster {plan.cluster_name} has no quorum. "
+            f"Not responding: {', '.join(plan.missing_hosts) or 'none'}.\n"
+            f"This makes {plan.host} the only voter. Changes that have not reached it are lost.",
+            plan.cluster_name,
+        )
+    typer.echo("Rebuilding the quorum", err=True)
+    response = session.call("recover", pb.RecoverClusterRequest(), RECOVERY_SECONDS)
+    session.show(to_document(response.result), _summary)
+
+
+def _confirm(consequences: str, cluster_name: str) -> None:
+    typer.echo(escape_controls(f"{consequences}\nType the cluster's name to continue: "), err=True, nl=False)
+    if typer.get_text_stream("stdin").readline().strip() != cluster_name:
+        raise CallError("not confirmed, so nothing was changed; in a script, pass --yes", EXIT_FAILED)
+
+
+def _summary(document: dict[str, Any]) -> str:
+    text = f"Cluster {document['cluster_name']} has a quorum on {document['host']}. The others rejoin."
+    if document["missing_hosts"]:
+        text += (
+            f"\nMissing: {', '.join(document['missing_hosts'])}. Run add_node on those that were "
+            "reinstalled, and remove_node for those that are gone."
+        )
+    return text

@@ -1,0 +1,236 @@
+"""Handle BackupCluster, RestoreCluster and RecoverCluster.
+
+Restore and recovery differ only in where the snapshot comes from. Both turn it into a one-member etcd cluster
+on this host, which the other hosts join through `fencing`. Nothing changes until member.json is written, and
+from then on the supervisor and the bootstrapper finish the work, even across a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import time
+from collections.abc import AsyncGenerator, AsyncIterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from akv.v1 import recovery_pb2 as pb
+
+from controlplane.base import backup_archive
+from controlplane.base.backup_archive import MAX_ARCHIVE_BYTES, SNAPSHOT_FILE, ArchiveError, Manifest
+from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
+from controlplane.base.security import pki
+from controlplane.base.security.credentials import CA_FILE
+from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, require_cluster
+from controlplane.cluster.etcd.member_file import Membership, PeerHost
+from controlplane.cluster.etcd.runner import RESTORED_DIR
+from controlplane.cluster.events import EventSink
+from controlplane.cluster.membership import peer_client
+from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.recovery.etcd_tools import restore_snapshot, save_snapshot
+from controlplane.cluster.recovery.fencing import EpochFence
+from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.cluster.status.quorum import QuorumMonitor
+
+WORK_DIR = "recovery.tmp"
+START_SECONDS = 90.0
+
+
+class RecoveryAdmin:
+    """Runs one operation at a time. Methods raise RequestError on failure."""
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        supervisor: MemberSupervisor,
+        host_credentials: HostCredentials,
+        monitor: QuorumMonitor,
+        fence: EpochFence,
+        events: EventSink,
+    ) -> None:
+        self._settings = settings
+        self._supervisor = supervisor
+        self._credentials = host_credentials
+        self._monitor = monitor
+        self._fence = fence
+        self._events = events
+        self._busy = False
+
+    async def backup(self) -> AsyncGenerator[bytes, None]:
+        """Yield the chunks of a backup archive."""
+        membership = require_cluster(self._supervisor.membership)
+        state = await self._monitor.observe(membership)
+        voters = [member for member in state.live_members if not member.learner]
+        if state.snapshot is None or not voters:
+            raise Unavailable(f"a backup needs a quorum: {NO_QUORUM_REMEDY}")
+        source = min(voters, key=lambda member: member.id != membership.member_id)
+        manifest = Manifest(
+            cluster_uuid=membership.cluster_uuid,
+            cluster_name=membership.cluster_name,
+            created=time.time(),
+            security=self._settings.security,
+            hosts={
+                r.host: r.addresses["api"] for r in state.snapshot.hosts if r.enabled and "api" in r.addresses
+            },
+        )
+        with self._work_dir() as work:
+            archive, snapshot = work / "backup.zip", work / SNAPSHOT_FILE
+            await save_snapshot(self._settings, source.client_urls[0], snapshot)
+            await asyncio.to_thread(
+                backup_archive.write_archive, archive, manifest, snapshot, self._ca_files()
+            )
+            for chunk in backup_archive.read_chunks(archive):
+                yield chunk
+
+    async def restore(self, chunks: AsyncIterable[bytes]) -> pb.RestoreClusterResponse:
+        """Replace the cluster's data with that of a backup archive."""
+        with self._work_dir() as work:
+            archive = await _receive(chunks, work / "backup.zip")
+            manifest = await asyncio.to_thread(backup_archive.verify_archive, archive)
+            self._check_manifest(manifest)
+            authority = _read_authority(archive) if self._credentials.secure else None
+            snapshot = await asyncio.to_thread(backup_archive.extract_snapshot, archive, work)
+            epoch = await self._stage(snapshot, work, has_hash=True)
+            if authority is not None:
+                self._credentials.adopt_authority(authority)
+            self._commit(manifest.cluster_uuid, manifest.cluster_name, manifest.hosts, epoch)
+            taken = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(manifest.created))
+            return pb.RestoreClusterResponse(result=await self._finish(f"restored the backup of {taken}"))
+
+    async def recover(self, dry_run: bool) -> pb.RecoverClusterResponse:
+        """Rebuild the quorum from this host's data, unless the cluster still has one."""
+        with self._work_dir() as work:
+            plan = await self._exchange_epochs()
+            membership = require_cluster(self._supervisor.membership)
+            await self._require_no_quorum(membership)
+            database = self._settings.data_dir / "member" / "snap" / "db"
+            if not membership.has_run or not database.exists():
+                raise RequestError(
+                    f"{membership.host} has no etcd data: run recover on another host, or clustercli restore"
+                )
+            if dry_run:
+                return pb.RecoverClusterResponse(result=plan)
+            async with self._supervisor.paused():
+                epoch = await self._stage(database, work, has_hash=False)
+                self._commit(membership.cluster_uuid, membership.cluster_name, {}, epoch)
+            return pb.RecoverClusterResponse(
+                result=await self._finish("rebuilt the quorum from its own data")
+            )
+
+    @contextlib.contextmanager
+    def _work_dir(self) -> Iterator[Path]:
+        """Provide an empty private directory on etcd's file system, and translate file errors."""
+        if self._busy:
+            raise Unavailable("another backup, restore or recovery is running on this host: wait for it")
+        self._busy, work = True, self._settings.data_dir / WORK_DIR
+        try:
+            shutil.rmtree(work, ignore_errors=True)
+            work.mkdir(mode=0o700, parents=True)
+            yield work
+        except ArchiveError as error:
+            raise InvalidRequest(str(error)) from error
+        except OSError as error:
+            raise RequestError(f"{error}: check the free space and permissions there") from error
+        finally:
+            shutil.rmtree(work, ignore_errors=True)
+            self._busy = False
+
+    def _ca_files(self) -> dict[str, bytes]:
+        if not self._credentials.secure:
+            return {}
+        authority = self._credentials.load_authority()
+        return {CA_FILE: authority.certificate_pem, CA_KEY_FILE: pki.key_pem(authority.key)}
+
+    def _check_manifest(self, manifest: Manifest) -> None:
+        host, current = self._settings.host, self._supervisor.membership
+        if current is not None and current.cluster_uuid != manifest.cluster_uuid:
+            raise RequestError(
+                f"{host} is in cluster {current.cluster_uuid}, but the backup is of {manifest.cluster_uuid}: "
+                "check the file, or stop the service and delete member.json first"
+            )
+        if manifest.security != self._settings.security:
+            raise RequestError(f"the backup requires AWC_SECURITY={manifest.security}: set that on {host}")
+        # Only these names are etcd users in the snapshot.
+        if host not in manifest.hosts:
+            names = ", ".join(sorted(manifest.hosts))
+            raise RequestError(
+                f"{host} is not in the backup: restore on a host whose AWC_HOST is one of {names}"
+            )
+
+    async def _require_no_quorum(self, membership: Membership) -> None:
+        async def has_quorum(peer: PeerHost) -> bool:
+            try:
+                response = await peer_client.members_of(self._credentials, peer.api)
+            except RequestError:
+                return False
+            return response.current and response.cluster_uuid == membership.cluster_uuid
+
+        state = await self._monitor.observe(membership)
+        if state.snapshot is not None or any(await asyncio.gather(*map(has_quorum, membership.peers))):
+            raise RequestError(
+                f"cluster {membership.cluster_name} still has a quorum, so nothing was changed: see "
+                "clustercli alarms, and use remove_node for hosts that are gone"
+            )
+
+    async def _stage(self, snapshot: Path, work: Path, *, has_hash: bool) -> int:
+        """Prepare the new member's data and return its epoch.
+
+        The epoch must exceed every revision that a gateway has seen, which an old backup does not reveal.
+        Unix milliseconds do, as long as the cluster averages fewer than 1,000 writes per second.
+        """
+        current = self._supervisor.membership
+        minimum = max(int(time.time() * 1000), current.epoch + 1 if current is not None else 0)
+        epoch = await restore_snapshot(self._settings, snapshot, work / "data", minimum, has_hash=has_hash)
+        staged = self._settings.data_dir / RESTORED_DIR
+        shutil.rmtree(staged, ignore_errors=True)
+        (work / "data" / "member").rename(staged)
+        return epoch
+
+    def _commit(self, cluster_uuid: str, cluster_name: str, apis: dict[str, str], epoch: int) -> None:
+        """Switch to the staged data. `apis` lists hosts to fence besides the known peers."""
+        host, peer_url, current = self._settings.host, self._settings.peer_url, self._supervisor.membership
+        if current is not None:
+            apis = apis | {peer.host: peer.api for peer in current.peers}
+        # Without their client URLs, this host cannot fail over to a member of the old etcd cluster.
+        peers = tuple(PeerHost(name, api, "") for name, api in apis.items() if name != host)
+        membership = Membership("restoring", host, peer_url, cluster_uuid, cluster_name, f"{host}={peer_url}")
+        self._supervisor.start_fresh(replace(membership, peers=peers, epoch=epoch))
+
+    async def _finish(self, event: str) -> pb.RecoveryResult:
+        try:
+            await self._supervisor.wait_member(START_SECONDS)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the restored etcd is not serving yet ({self._supervisor.problem or 'no error so far'}): "
+                "the service keeps trying; see its log"
+            ) from None
+        self._events.record("membership", self._settings.host, event)
+        return await self._exchange_epochs()
+
+    async def _exchange_epochs(self) -> pb.RecoveryResult:
+        membership = require_cluster(self._supervisor.membership)
+        return pb.RecoveryResult(
+            cluster_uuid=membership.cluster_uuid,
+            cluster_name=membership.cluster_name,
+            host=membership.host,
+            missing_hosts=await self._fence.exchange(),
+        )
+
+
+async def _receive(chunks: AsyncIterable[bytes], path: Path) -> Path:
+    with path.open("xb") as file:
+        async for chunk in chunks:
+            if file.tell() + len(chunk) > MAX_ARCHIVE_BYTES:
+                raise InvalidRequest("the file is larger than any backup")
+            await asyncio.to_thread(file.write, chunk)
+    return path
+
+
+def _read_authority(archive: Path) -> pki.Authority:
+    certificate, key = (backup_archive.read_small_file(archive, name) for name in (CA_FILE, CA_KEY_FILE))
+    try:
+        return pki.load_authority(certificate, key, pki.utc_now())
+    except pki.PkiError as error:
+        raise InvalidRequest(f"the CA in the backup is unusable: {error}") from error

@@ -1,0 +1,72 @@
+"""Recovery on a learner, rejected restores and cloned hosts. The runbooks are followed in ../faults."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from tests.support.addresses import LoopbackNet
+from tests.support.cli import run_cli
+from tests.support.cluster_hosts import (
+    cli_json,
+    cluster_hosts,
+    get_alarms,
+    get_cluster,
+    get_members,
+    join_all,
+)
+from tests.support.procs import wait_until
+
+TIMEOUT = 120.0
+
+
+def test_restarted_learner_recovers_and_the_only_voter_returns(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    """The old voter is a quorum by itself, so it must not start its old data at all."""
+    with cluster_hosts(tmp_path, loopback_net, 2) as (voter, learner):
+        join_all([voter, learner])
+        learner.running.wait_event("card written", TIMEOUT)
+        wait_until(lambda: learner.name in voter.member_file.read_text(), "the peer is saved", TIMEOUT)
+        plan = get_cluster(voter)["fingerprint"]
+        voter.running.kill()
+        learner.running.kill()
+        learner.start()
+        assert ("no-quorum", "etcd") in get_alarms(learner)
+        assert cli_json(learner, "recover", "--yes")["missing_hosts"] == [voter.name]
+        assert get_cluster(learner)["fingerprint"] == plan
+        voter.start()
+        voter.running.wait_event("etcd member running", TIMEOUT)
+        order = [event["event"] for event in voter.running.events()]
+        assert order.index("etcd member fenced") < order.index("etcd started")
+        roles = {member["host"]: member["learner"] for member in get_members(voter)["members"]}
+        assert roles == {voter.name: True, learner.name: False}
+
+
+def test_unsuitable_restores_change_nothing(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    with cluster_hosts(tmp_path, loopback_net, 2) as (host, other):
+        backup, truncated = tmp_path / "backup.zip", tmp_path / "truncated.zip"
+        cli_json(host, "create_cluster", "--name", "kv-cache")
+        cli_json(host, "backup", str(backup))
+        saved, membership = backup.read_bytes(), host.member_file.read_text()
+        assert run_cli("--host", other.api, "backup", str(backup)).returncode == 1
+        assert backup.read_bytes() == saved
+
+        truncated.write_bytes(saved[:-100])
+        assert "not an intact file" in run_cli("--host", host.api, "restore", "--yes", str(truncated)).stderr
+        assert "is not in the backup" in run_cli("--host", other.api, "restore", "--yes", str(backup)).stderr
+        cli_json(other, "create_cluster", "--name", "kv-cache")
+        assert "the backup is of" in run_cli("--host", other.api, "restore", "--yes", str(backup)).stderr
+        assert host.member_file.read_text() == membership
+
+
+def test_cloned_host_raises_an_alarm(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    with cluster_hosts(tmp_path, loopback_net, 3) as (first, original, clone):
+        join_all([first, original])
+        clone.running.stop()
+        shutil.copy(original.member_file, clone.member_file)
+        clone.configure(AWC_HOST=original.name)
+        clone.start()
+        conflict = ("identity-conflict", original.name)
+        wait_until(lambda: conflict in get_alarms(original), "the alarm", TIMEOUT, every=0.3)
+        assert [host["addresses"]["api"] for host in get_cluster(first)["hosts"]] == [first.api, original.api]

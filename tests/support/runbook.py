@@ -1,0 +1,69 @@
+"""Executes the shell blocks of a page in docs/runbooks, unchanged and in order."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.cluster_hosts import ClusterHost
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import python_environment
+
+BLOCK_SECONDS = 300
+_BLOCK = re.compile(r"^```sh\n# On (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+class Runbook:
+    """Each block names its machine in a comment. One that is not in `hosts` has no admin socket."""
+
+    def __init__(self, page: str, hosts: Mapping[str, ClusterHost], directory: Path) -> None:
+        text = (REPO_ROOT / "docs/runbooks" / page).read_text(encoding="utf-8")
+        self.remaining: deque[tuple[str, str]] = deque(_BLOCK.findall(text))
+        assert len(self.remaining) == text.count("```sh"), "a block does not name its machine"
+        self._hosts = hosts
+        self._directory = directory
+        self._current = ("", "")
+
+    def step(self, variables: Mapping[str, object] | None = None, *, typed: str = "", code: int = 0) -> str:
+        """Run the next block with `typed` as input, check its exit code, and return all its output."""
+        self._current = self.remaining.popleft()
+        return self.repeat(variables, typed=typed, code=code)
+
+    def repeat(
+        self, variables: Mapping[str, object] | None = None, *, typed: str = "", code: int = 0, on: str = ""
+    ) -> str:
+        """Run the latest block again, optionally `on` another machine."""
+        machine, script = self._current
+        environment = python_environment({name: str(value) for name, value in (variables or {}).items()})
+        environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}:/usr/sbin"
+        command = ["bash", "-euo", "pipefail", "-c", script]
+        if (host := self._hosts.get(on or machine)) is not None:
+            environment["CLUSTERCLI_HOST"] = host.cli_target
+            command = host.wrap_command(command)
+        done = subprocess.run(
+            command,
+            input=typed,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env=environment,
+            cwd=self._directory,
+            timeout=BLOCK_SECONDS,
+            check=False,
+        )
+        print(f"{on or machine}$ {script}{done.stdout}")
+        assert done.returncode == code, done.stdout
+        return done.stdout.strip()
+
+
+@contextmanager
+def follow_runbook(page: str, hosts: Mapping[str, ClusterHost], directory: Path) -> Iterator[Runbook]:
+    """Open a runbook whose commands run in `directory`, and assert that none was left out."""
+    runbook = Runbook(page, hosts, directory)
+    yield runbook
+    assert not runbook.remaining, runbook.remaining
