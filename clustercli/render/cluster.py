@@ -17,7 +17,7 @@ HEALTH_NAMES = {0: "healthy", 1: "sick", 2: "unknown"}
 
 def members_document(response: cluster_pb2.GetMembersResponse) -> dict[str, Any]:
     document = to_document(response)
-    del document["current"]
+    del document["current"], document["epoch"]
     return document
 
 

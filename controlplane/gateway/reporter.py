@@ -1,4 +1,4 @@
-"""Reports the gateway's namespaces, its clients' clears and its drain progress to the cluster."""
+"""Reports the gateway's namespaces, clears, drain progress and failed cards to the cluster."""
 
 from __future__ import annotations
 
@@ -35,6 +35,9 @@ class ReportBuilder:
         report = cache_pb2.ReportGatewayRequest(
             gateway_id=status.host_uuid, draining_serials=status.draining_serials
         )
+        routable = {card.serial for card in plan.cards if card.reason is None}
+        failed_cards = {card.serial for card in status.cards if card.fault and not card.active}
+        report.unreachable_serials.extend(sorted(routable & failed_cards))
         published = dict(plan.generations)
         for namespace in status.namespace_states:
             if namespace.sessions:
@@ -108,4 +111,4 @@ async def watch_clears(dataplane: DataplaneClient, on_clear: Callable[[], None])
 
 
 def _has_content(report: cache_pb2.ReportGatewayRequest) -> bool:
-    return bool(report.namespaces or report.clears or report.draining_serials)
+    return bool(report.namespaces or report.clears or report.draining_serials or report.unreachable_serials)

@@ -17,6 +17,7 @@ REPORT_TTL_SECONDS = 75
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
 Generation = Annotated[int, Field(ge=0, lt=2**57)]
+_Serials = Annotated[tuple[Annotated[str, Field(max_length=20)], ...], Field(max_length=8)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
 
 
@@ -36,7 +37,8 @@ class GatewayReport:
     """Stored under a lease at `/reports/<gateway id>`. The fields are those of `ReportGatewayRequest`."""
 
     namespaces: Annotated[dict[NamespaceName, Generation], Field(max_length=1024)]
-    draining_serials: Annotated[tuple[Annotated[str, Field(max_length=20)], ...], Field(max_length=8)]
+    draining_serials: _Serials
     blocks_moved: _Count
     copies_pending: _Count
     copies_failed: _Count
+    unreachable_serials: _Serials = ()

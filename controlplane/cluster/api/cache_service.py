@@ -126,6 +126,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
             progress.blocks_moved,
             progress.copies_pending,
             progress.copies_failed,
+            tuple(request.unreachable_serials),
         )
         await cache_records.write_report(client, request.gateway_id, report)
         _check_clearable(request.clears, snapshot)

@@ -16,12 +16,13 @@ from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.supervisor import MemberSupervisor
-from controlplane.cluster.status.alarms import card_alarms, certificate_alarms, quorum_alarms
+from controlplane.cluster.status.alarms import card_alarms, certificate_alarms, gateway_alarms, quorum_alarms
 from controlplane.cluster.status.quorum import QuorumMonitor, QuorumState
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
+from controlplane.store.cache_records import read_reports
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_checks
 from controlplane.store.codec import RecordError
@@ -91,6 +92,7 @@ class ClusterQueries:
             client = self._connection.client
             try:
                 alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))
+                alarms += gateway_alarms(await read_reports(client))
                 alarms += certificate_alarms(await read_names(client, seconds=READ_SECONDS), time.time())
             except RecordError as error:
                 alarms.append(

@@ -1,4 +1,4 @@
-"""The runbooks for a lost quorum, a restore and a duplicate card, under mTLS and with traffic."""
+"""A lost quorum, a restore, and alarms about cards, under mTLS and with traffic."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ from tests.support.netns_cluster.host import CardSpec, StorageHost
 from tests.support.runbook import follow_runbook
 
 SECURE = True
+# These tests mostly wait, so slow cycles and light traffic save CPU time.
+HOST_SETTINGS = {"AWC_CYCLE_SECONDS": "1"}
+PAUSE_SECONDS = 0.08
 
 pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200)]
 
@@ -46,7 +49,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
     assert "still has a quorum" in cli(survivor, "recover", "--yes").err
     issue(cluster, survivor, "before-loss")
     with follow_runbook("lost-quorum.md", cluster.hosts, tmp_path) as runbook:
-        with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
+        with cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic, expect_no_impact(cluster, traffic):
             for host in lost:
                 host.running.kill()
             cluster.wait(lambda: all(map(is_stale, cluster.gateways)), "the gateways are stale")
@@ -96,7 +99,7 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
     backup = tmp_path / "kv-cache.zip"
     with (
         follow_runbook("backup-restore.md", cluster.hosts, tmp_path) as runbook,
-        cluster.traffic() as traffic,
+        cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic,
         expect_no_impact(cluster, traffic),
     ):
         runbook.step()
@@ -134,6 +137,17 @@ def with_bad_hash(backup: Path) -> Path:
     return damaged
 
 
+def test_hung_card_raises_an_alarm(cluster: ClusterFixture) -> None:
+    host = cluster.members[0]
+    with cluster.traffic(populate=False, pause_seconds=PAUSE_SECONDS):
+        host.suspend(host.cards["L0P0"].pid)
+        cluster.wait(
+            lambda: ("card-unreachable", "L0P0") in (cluster.console.alarms(host) or ()), "the alarm"
+        )
+        host.resume()
+        cluster.wait_no_alarms()
+
+
 def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, tmp_path: Path) -> None:
     """The duplicate's host sorts first by name and cannot reach the original to compare the two."""
     first, _, third = cluster.members
@@ -143,7 +157,7 @@ def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, t
             f"ip saddr {first.address} tcp dport 4420 reject; }}; }}"
         )
         third.net.nft(block)
-        with cluster.traffic() as traffic:
+        with cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic:
             duplicate = first.start_card(CardSpec("L2P0", "xdp1", 4421))
             conflict = ("identity-conflict", "L2P0")
             cluster.wait(lambda: conflict in (cluster.console.alarms(third) or ()), "the alarm")

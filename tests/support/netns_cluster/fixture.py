@@ -273,9 +273,11 @@ class ClusterFixture:
     def _all_healthy(self) -> bool:
         return health_of(self.get_cluster()) == dict.fromkeys(self.serials, 0)
 
-    def traffic(self, *, populate: bool = True) -> AbstractContextManager[ClusterTraffic]:
+    def traffic(
+        self, *, populate: bool = True, pause_seconds: float = 0.01
+    ) -> AbstractContextManager[ClusterTraffic]:
         """Run requests through every gateway. With `populate`, all dialogs are stored first."""
-        return run_traffic(self.gateways, populate=populate)
+        return run_traffic(self.gateways, populate=populate, pause_seconds=pause_seconds)
 
     def describe(self) -> str:
         """Summarize the cluster's state for a failure message."""

@@ -68,6 +68,13 @@ def _cluster_disagreements(
     health, status = health_of(document), document["status"]
     subjects = {subject for _, subject in alarms_of(status)}
     affected = {serial for serials in fault.may_lose.values() for serial in serials}
+    # A gateway reports through one host, which any fault of the control path may have hit.
+    if not (fault.members_down or fault.stale):
+        for gateway in cluster.gateways:
+            if gateway.name not in fault.restarted and (
+                unused := cluster.serials - gateway.active_cards() - subjects
+            ):
+                yield f"{gateway.name} cannot use {unused}: {status}"
     for serial, card in (pair for host in cluster.members for pair in host.cards.items()):
         shown_working = health.get(serial) == Health.HEALTHY or serial not in subjects
         if not running(card) and shown_working and not status["stale"]:

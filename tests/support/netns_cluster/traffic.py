@@ -16,7 +16,6 @@ from tests.support.netns_cluster.gateway import Gateway
 
 _REQUESTS = 60
 _BLOCK_BYTES = 1024
-_PAUSE_SECONDS = 0.01
 
 
 class ClusterTraffic:
@@ -72,7 +71,9 @@ class ClusterTraffic:
 
 
 @contextmanager
-def run_traffic(gateways: Sequence[Gateway], *, populate: bool) -> Iterator[ClusterTraffic]:
+def run_traffic(
+    gateways: Sequence[Gateway], *, populate: bool, pause_seconds: float
+) -> Iterator[ClusterTraffic]:
     prompts = load_prompts(None, _REQUESTS)
     with ExitStack() as stack:
         streams = []
@@ -81,7 +82,7 @@ def run_traffic(gateways: Sequence[Gateway], *, populate: bool) -> Iterator[Clus
                 str(gateway.socket), namespace=uuid4().hex, timeout=30.0, arena_bytes=8 << 20
             )
             streams.append(
-                Traffic(Replayer(stack.enter_context(client), _BLOCK_BYTES), prompts, _PAUSE_SECONDS)
+                Traffic(Replayer(stack.enter_context(client), _BLOCK_BYTES), prompts, pause_seconds)
             )
         traffic = ClusterTraffic(streams)
         traffic.wait_connected()
