@@ -28,9 +28,9 @@ setup-run: ## The same without development tools
 protos: ## Generate the protobuf modules into build/gen
 	@$(BIN)/python tools/protogen.py . build/gen
 
-demo: setup-run ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N)
+demo: setup-run ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N BACKEND=kv-spdk)
 	@$(BIN)/akv demo $(if $(REPORT),--report "$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
-	  $(if $(REQUESTS),--requests "$(REQUESTS)")
+	  $(if $(REQUESTS),--requests "$(REQUESTS)") $(if $(BACKEND),--backend "$(BACKEND)")
 
 demo-vllm: setup-run ## Restore a long prompt in real vLLM after a restart (downloads vLLM and a small model)
 	@tools/setup-engines

@@ -7,6 +7,8 @@ from typing import Literal
 LATENCY_BOUNDS: list[float]
 # The monotonic entries of `Engine.counters`. The others are gauges.
 COUNTER_NAMES: list[str]
+# The storage backends in this build.
+BACKENDS: list[str]
 
 class ListenError(OSError):
     """Binding a socket failed. The message names the address and the fix."""
@@ -114,6 +116,7 @@ class Engine:
         client_socket_group: int | None,
         shared_memory_size: int,
         read_cache_size: int,
+        hugepages_size: int,
         read_cache_ttl_ms: int,
         max_value_size: int,
         client_regions: int,

@@ -12,9 +12,10 @@ from controlplane.base.config.gateway_checks import DATAPLANE_CHECKS
 from controlplane.base.config.gateway_program import exit_with, start_program
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.probes import ProbeAddressError
-from dataplane._native import ListenError
+from dataplane._native import BACKENDS, ListenError
 from dataplane.host import HostSetupError
 from dataplane.process import make_engine, serve
+from dataplane.resources import check_resources
 
 PROGRAM = "akv-dataplane"
 
@@ -32,7 +33,8 @@ exit codes:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the program; exits with the codes of `--help`."""
-    source = start_program(PROGRAM, _DESCRIPTION, _EXIT_CODES, DATAPLANE_CHECKS, arguments)
+    checks, backends = (*DATAPLANE_CHECKS, check_resources), f" (backends: {', '.join(BACKENDS)})"
+    source = start_program(PROGRAM, _DESCRIPTION, _EXIT_CODES, checks, arguments, backends)
     try:
         _run(source)
     except ConfigError as error:

@@ -29,6 +29,7 @@ from dataplane.host import (
     private_files,
     raise_descriptor_limit,
 )
+from dataplane.resources import PathChecker
 from dataplane.servicer import DataplaneServicer
 from dataplane.start_clean import erase_cards
 
@@ -66,6 +67,7 @@ def make_engine(config: GatewayConfig) -> Engine:
         shared_memory_size=config.shared_memory_size,
         read_cache_size=config.cache_bytes(),
         read_cache_ttl_ms=config.read_cache_ttl_ms,
+        hugepages_size=config.hugepages_size,
         client_regions=config.client_regions,
         client_regions_size=config.client_regions_size,
         cores=list(config.cores()[:-1]),
@@ -120,7 +122,7 @@ async def serve(source: ConfigSource, engine: Engine) -> None:
         async with (
             serve_probes(config.dataplane_probes, partial(_stalled_worker, engine), stop),
             _draining(engine, config.drain_timeout_ms),
-            _control_socket(source, engine),
+            _control_socket(source, engine, PathChecker(config, cores[:-1])),
         ):
             log.info(
                 "Dataplane ready",
@@ -186,12 +188,16 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _control_socket(source: ConfigSource, engine: Engine) -> AsyncIterator[None]:
+async def _control_socket(source: ConfigSource, engine: Engine, paths: PathChecker) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     config = source.config
     servicer = DataplaneServicer(
-        engine, config.storage_backend, host_uuid(Path(config.state_dir)), lambda: source.reload_failed
+        engine,
+        config.storage_backend,
+        host_uuid(Path(config.state_dir)),
+        lambda: source.reload_failed,
+        paths.check,
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket

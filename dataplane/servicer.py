@@ -24,7 +24,7 @@ from dataplane.plans import (
 log = get_logger("dataplane")
 
 # Backend names in the startup log line.
-BACKEND_NAMES = {"kv-nvme": "NVMeTcpBackend", "kv-memory": "MemoryBackend"}
+BACKEND_NAMES = {"kv-nvme": "NVMeTcpBackend", "kv-spdk": "NVMeSpdkBackend", "kv-memory": "MemoryBackend"}
 
 LONG_POLL_SECONDS = 30.0
 
@@ -39,11 +39,17 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     """
 
     def __init__(
-        self, engine: Engine, backend: str, host_uuid: str, reload_failed: Callable[[], bool]
+        self,
+        engine: Engine,
+        backend: str,
+        host_uuid: str,
+        reload_failed: Callable[[], bool],
+        check_paths: Callable[[plan_pb2.Plan], None],
     ) -> None:
         self._engine = engine
         self._backend = backend
         self._reload_failed = reload_failed
+        self._check_paths = check_paths
         self._version = package_version()
         self._plan: plan_pb2.Plan | None = None
         self._settled = True
@@ -145,6 +151,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             if not check_order(plan, before, allow_cluster_change=allow_cluster_change) and settled:
                 return False
             slots = native_slots(plan)
+            self._check_paths(plan)
             if before is None:
                 name = BACKEND_NAMES[self._backend]
                 log.info(f"Initializing {name} with {len(plan.slots)} storage devices")

@@ -14,6 +14,7 @@ from hypothesis import settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.support.addresses import LoopbackNet
+from tests.support.backends import needs_spdk
 from tests.support.etcd import EtcdCluster, run_etcd
 
 # Fixed examples keep CI deterministic; `make properties` searches for new ones. No deadline, because timing
@@ -54,6 +55,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _FaultAwa
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start the longest tests first, so that no worker is left running alone at the end."""
     items.sort(key=lambda item: not item.nodeid.startswith(_LONGEST))
+
+
+@pytest.fixture(params=["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)])
+def backend(request: pytest.FixtureRequest) -> str:
+    """Runs a test once for each `storage_backend` that uses cards."""
+    return str(request.param)
 
 
 @pytest.fixture

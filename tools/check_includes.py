@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 # files directly in it. The software card shares just base/ and nvme/ with the initiator that it is tested
 # against, and its store and transport are independent of each other.
 STACKS = (
-    "base nvme fabric card kv arena"
+    "base nvme fabric card card/spdk kv arena"
     " gateway/protocol gateway/cache gateway/io gateway/placement gateway/session gateway python",
     "base nvme fabric probe",
     "base nvme softcard/common softcard/store softcard/target softcard/cli",

@@ -49,6 +49,7 @@ def _parser() -> argparse.ArgumentParser:
 
     command = commands.add_parser("up", help="run a local cluster until Ctrl-C", description=up.__doc__)
     command.set_defaults(run=up.run)
+    _add_backend_option(command)
     command.add_argument(
         "--cards",
         type=_integer(1, SLOTS),
@@ -72,6 +73,7 @@ def _parser() -> argparse.ArgumentParser:
         epilog="exit codes: 0 all checks passed, 1 a check failed, 2 could not run, 130 interrupted",
     )
     command.set_defaults(run=demo.run)
+    _add_backend_option(command)
     _add_trace_options(command, demo.MIN_REQUESTS)
     command.add_argument("--report", type=Path, metavar="FILE", help="write the results as JSON")
     command.add_argument("--keep", action="store_true", help="keep the directory with logs and data")
@@ -100,6 +102,15 @@ def _parser() -> argparse.ArgumentParser:
         "--allow-evictions", action="store_true", help="tolerate blocks that vanish between lookup and read"
     )
     return parser
+
+
+def _add_backend_option(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "--backend",
+        choices=("kv-nvme", "kv-spdk"),
+        default="kv-nvme",
+        help="the gateway's storage_backend (default: %(default)s)",
+    )
 
 
 def _add_trace_options(command: argparse.ArgumentParser, min_requests: int) -> None:

@@ -78,10 +78,15 @@ def run(options: argparse.Namespace) -> int:
     # Any one card can hold the whole trace, so nothing is evicted.
     distinct_blocks = len({key for keys in prompts for key in keys})
     capacity = distinct_blocks * (options.block_bytes + _BLOCK_OVERHEAD_BYTES) + _SPARE_CARD_BYTES
-    log("starting three storage hosts with one card each, and a gateway")
+    log(f"starting three storage hosts with one card each, and a {options.backend} gateway")
     with (
         LocalCluster(
-            directory, cards=3, capacity=capacity, persistent=True, hosts=3, settings=_GATEWAY_SETTINGS
+            directory,
+            cards=3,
+            capacity=capacity,
+            persistent=True,
+            hosts=3,
+            settings={**_GATEWAY_SETTINGS, "storage_backend": options.backend},
         ) as cluster,
         cluster.gateway.connect(timeout=_CALL_TIMEOUT) as client,
     ):

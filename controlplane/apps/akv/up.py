@@ -39,7 +39,13 @@ def run(options: argparse.Namespace) -> int:
         layout = _resolve_layout(directory, options.cards, options.capacity)
         print(f"Starting {layout.cards} x {layout.capacity >> 20} MiB of cards in {directory}", flush=True)
         cluster = LocalCluster(
-            directory, cards=layout.cards, capacity=layout.capacity, persistent=True, hosts=1, http=True
+            directory,
+            cards=layout.cards,
+            capacity=layout.capacity,
+            persistent=True,
+            hosts=1,
+            settings={"storage_backend": options.backend},
+            http=True,
         )
         with cluster, suppress(KeyboardInterrupt):
             print(_instructions(cluster), flush=True)

@@ -34,6 +34,7 @@ def parse_config_arguments(
     config_help: str = GATEWAY_CONFIG_HELP,
     validate_help: str = GATEWAY_VALIDATE_HELP,
     printable: bool = False,
+    version_suffix: str = "",
 ) -> Invocation:
     """Parse the command line. `--config` is required unless there is a `default` or a file to validate.
 
@@ -54,7 +55,7 @@ def parse_config_arguments(
         parser.add_argument(
             "--print-config", action="store_true", help="print every setting's effective value and exit"
         )
-    parser.add_argument("--version", action="version", version=program_version(program))
+    parser.add_argument("--version", action="version", version=program_version(program) + version_suffix)
     options = parser.parse_args(arguments)
     if options.config is None and not options.validate_config:
         parser.error("no configuration file; add --config FILE")

@@ -192,7 +192,7 @@ class GatewayConfig(_Strict):
     storage_backend: Literal["kv-nvme", "kv-memory", "kv-spdk"] = Field(
         default="kv-nvme",
         description="`kv-nvme` is the built-in NVMe-oF initiator. `kv-memory` uses no cards and is for "
-        "tests. `kv-spdk` is rejected by this build.",
+        "tests. `kv-spdk` uses SPDK's initiator and needs a build with SPDK.",
     )
     cluster_hostname: Annotated[str, AfterValidator(_hosts)] | None = Field(
         default=None,
@@ -308,6 +308,13 @@ class GatewayConfig(_Strict):
         le=86_400_000,
         description="Age at which a block in the read cache is read from its card again. This bounds how "
         "long another gateway's delete or rewrite goes unnoticed.",
+    )
+    hugepages_size: int = Field(
+        default=0,
+        ge=0,
+        le=2**48,
+        description="Bytes of 2 MiB hugepages for the arenas of client sessions, which count against "
+        "`shared_memory_size` too. Further arenas use ordinary pages.",
     )
     client_regions: int = Field(
         default=64,

@@ -23,11 +23,6 @@ Check = Callable[[GatewayConfig], list[str]]
 
 def check_backend(config: GatewayConfig) -> list[str]:
     """Check that this build supports the backend and its options."""
-    if config.storage_backend == "kv-spdk":
-        return [
-            "storage_backend: 'kv-spdk' is not in this build (no libspdk); set storage_backend: kv-nvme, or "
-            "build where pkg-config finds spdk_nvme"
-        ]
     rdma = [device.serial for device in config.storage_devices or [] if device.transport == "rdma"]
     if rdma:
         return [

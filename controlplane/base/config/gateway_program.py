@@ -30,13 +30,16 @@ def start_program(
     exit_codes: str,
     checks: tuple[Check, ...],
     arguments: Sequence[str] | None,
+    version_suffix: str = "",
 ) -> ConfigSource:
     """Parse the command line, load the configuration, run `checks` on it and configure logging.
 
     Raises:
         SystemExit: The configuration is invalid, or an option such as `--print-config` has done its work.
     """
-    options = parse_config_arguments(program, description, exit_codes + _EPILOG, arguments, printable=True)
+    options = parse_config_arguments(
+        program, description, exit_codes + _EPILOG, arguments, printable=True, version_suffix=version_suffix
+    )
     try:
         source = ConfigSource(program, options.path)
     except ConfigError as error:
@@ -44,7 +47,9 @@ def start_program(
     if options.only_print:
         sys.stdout.write(_to_yaml(source.config))
         sys.exit(0)
-    if problems := check_machine(source.config, ALL_CHECKS if options.only_validate else checks):
+    if options.only_validate:
+        checks = tuple(dict.fromkeys((*ALL_CHECKS, *checks)))
+    if problems := check_machine(source.config, checks):
         exit_with(str(ConfigError(options.path.name, name_overrides(problems))))
     if options.only_validate:
         sys.stdout.write(f"{options.path.name}: the configuration is valid\n")

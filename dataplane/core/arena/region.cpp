@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 #include <linux/magic.h>
+#include <linux/memfd.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
@@ -32,23 +33,21 @@ std::uint64_t checked_page_size(int fd, std::uint64_t end) {
   return huge ? static_cast<std::uint64_t>(file.st_blksize) : kPageBytes;
 }
 
-GuardedMapping map(int fd, std::uint64_t offset, std::uint64_t length) {
+std::shared_ptr<GuardedMapping> map(int fd, std::uint64_t offset, std::uint64_t length) {
   if (length == 0 || offset > ~length) throw RegionError{"invalid region offset or length"};
   const std::uint64_t page = checked_page_size(fd, offset + length);
   if (offset % page != 0)
     throw RegionError{"the region's offset must be a multiple of " + std::to_string(page)};
   try {
-    return GuardedMapping(fd, offset, (length + page - 1) / page * page);
+    return std::make_shared<GuardedMapping>(fd, offset, (length + page - 1) / page * page);
   } catch (const std::system_error& error) {
     throw RegionError{.text = "cannot map the file for reading and writing: " + error.code().message(),
                       .out_of_resources = error.code().value() == ENOSPC || error.code().value() == ENOMEM};
   }
 }
 
-}  // namespace
-
-UniqueFd make_sealed_memfd(std::uint64_t bytes) {
-  UniqueFd fd(::memfd_create("akv-session", MFD_CLOEXEC | MFD_ALLOW_SEALING));
+UniqueFd make_memfd(std::uint64_t bytes, unsigned flags) {
+  UniqueFd fd(::memfd_create("akv-session", MFD_CLOEXEC | MFD_ALLOW_SEALING | flags));
   if (!fd || ::ftruncate(fd.get(), static_cast<off_t>(bytes)) != 0 ||
       ::fcntl(fd.get(), F_ADD_SEALS, F_SEAL_GROW | F_SEAL_SHRINK | F_SEAL_SEAL) != 0) {
     throw RegionError{.text = "cannot create a memfd: " + std::generic_category().message(errno),
@@ -57,14 +56,33 @@ UniqueFd make_sealed_memfd(std::uint64_t bytes) {
   return fd;
 }
 
-Region::Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation)
+}  // namespace
+
+UniqueFd make_sealed_memfd(std::uint64_t bytes) {
+  return make_memfd(bytes, 0);
+}
+
+UniqueFd make_hugepage_memfd(std::uint64_t bytes) {
+  UniqueFd fd = make_memfd(bytes, MFD_HUGETLB | MFD_HUGE_2MB);
+  // Otherwise the client would fault the pages in, and get SIGBUS if its cgroup has no hugepages.
+  if (::fallocate(fd.get(), 0, 0, static_cast<off_t>(bytes)) != 0) {
+    throw RegionError{.text = "cannot allocate hugepages: " + std::generic_category().message(errno),
+                      .out_of_resources = true};
+  }
+  return fd;
+}
+
+Region::Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation,
+               Reservation hugepages)
     : number_(number),
       reservation_(std::move(reservation)),
-      mapping_(map(fd, offset, reservation_.bytes())) {}
+      hugepages_(std::move(hugepages)),
+      mapping_(map(fd, offset, reservation_.bytes())),
+      dma_(mapping_->bytes(), mapping_) {}
 
 std::optional<std::span<std::byte>> Region::find(std::uint64_t offset, std::uint32_t length) const noexcept {
   if (offset > reservation_.bytes() || length > reservation_.bytes() - offset) return std::nullopt;
-  return mapping_.bytes().subspan(offset, length);
+  return mapping_->bytes().subspan(offset, length);
 }
 
 }  // namespace akv::arena

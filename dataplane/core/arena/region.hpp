@@ -3,11 +3,13 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <span>
 #include <string>
 
 #include "arena/budget.hpp"
+#include "base/dma_memory.hpp"
 #include "base/guarded_memory.hpp"
 #include "base/unique_fd.hpp"
 
@@ -18,27 +20,34 @@ struct RegionError {
   bool out_of_resources{false};  // if false, the file or the range is unsuitable
 };
 
+inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
+
 // Creates a memfd that cannot be resized. Throws RegionError.
 [[nodiscard]] UniqueFd make_sealed_memfd(std::uint64_t bytes);
+// The same in hugepages, which are allocated at once. `bytes` is a multiple of kHugepageBytes.
+[[nodiscard]] UniqueFd make_hugepage_memfd(std::uint64_t bytes);
 
 // A shared mapping of a memfd or of a file on tmpfs or hugetlbfs. The client may truncate the file at any
-// time, after which the region is broken(). Thread-safe.
+// time, after which the region is broken(). It is registered with the RDMA devices in use. Thread-safe.
 class Region {
  public:
-  // Maps reservation.bytes() bytes from `offset`. Does not keep `fd`. Throws RegionError.
-  Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation);
+  // Maps reservation.bytes() bytes from `offset`. Keeps `hugepages` but not `fd`. Throws RegionError.
+  Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation,
+         Reservation hugepages = {});
 
   // The region's number in the wire protocol.
   [[nodiscard]] std::uint16_t number() const noexcept { return number_; }
   // Returns nullopt if the range is out of bounds.
   [[nodiscard]] std::optional<std::span<std::byte>> find(std::uint64_t offset,
                                                          std::uint32_t length) const noexcept;
-  [[nodiscard]] bool broken() const noexcept { return mapping_.broken(); }
+  [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
 
  private:
   std::uint16_t number_;
   Reservation reservation_;
-  GuardedMapping mapping_;
+  Reservation hugepages_;
+  std::shared_ptr<GuardedMapping> mapping_;
+  DmaMemory dma_;
 };
 
 }  // namespace akv::arena

@@ -1,7 +1,25 @@
 add_library(akv_card STATIC bring_up.cpp card_status.cpp controller.cpp identify.cpp io_queue.cpp
-            memory_card_set.cpp nvme_card.cpp nvme_card_set.cpp registry.cpp)
+            memory_card_set.cpp nvme_card.cpp nvme_card_set.cpp path_probe.cpp path_selector.cpp registry.cpp staging.cpp)
 target_link_libraries(akv_card PUBLIC akv_fabric)
 
 add_executable(akv-nvme nvme_main.cpp)
 target_link_libraries(akv-nvme PRIVATE akv_card CLI11::CLI11 nlohmann_json::nlohmann_json)
 target_compile_definitions(akv-nvme PRIVATE AKV_VERSION="${PROJECT_VERSION}")
+
+# kv-spdk. SPDK is not instrumented, so sanitizer builds leave it out.
+if(NOT AKV_SANITIZE AND NOT AKV_FUZZ)
+  pkg_check_modules(SPDK QUIET spdk_nvme spdk_env_dpdk spdk_sock_posix libibverbs openssl uuid)
+endif()
+if(SPDK_FOUND)
+  message(STATUS "kv-spdk: using SPDK in ${SPDK_LIBRARY_DIRS}")
+  add_library(akv_spdk STATIC spdk/admin_queue.cpp spdk/attachment.cpp spdk/driver.cpp spdk/environment.cpp
+              spdk/io_queue_pair.cpp spdk/rdma_memory.cpp)
+  target_include_directories(akv_spdk SYSTEM PRIVATE ${SPDK_INCLUDE_DIRS})
+  # Socket modules register themselves in constructors, so the linker must keep libraries that look unused.
+  list(TRANSFORM SPDK_LIBRARY_DIRS PREPEND -Wl,-rpath, OUTPUT_VARIABLE rpaths)
+  list(JOIN SPDK_LDFLAGS " " libraries)
+  target_link_libraries(akv_spdk PUBLIC akv_card
+                        PRIVATE "-Wl,--push-state,--no-as-needed ${libraries} -Wl,--pop-state" ${rpaths})
+else()
+  message(STATUS "kv-spdk: not built")
+endif()

@@ -233,12 +233,22 @@ BringUp::Next BringUp::on_enable_response(const fabric::Response& response) {
   const Next next = enabler_.on_response(response);
   if (next == Next::failed) return fail(enabler_.failure(), enabler_.reason());
   if (next != Next::done) return next;
-  const nvme::Cap& cap = enabler_.capabilities();
   info_.cntlid = enabler_.cntlid();
+  use_capabilities(enabler_.capabilities());
+  return advance_to(Step::controller);
+}
+
+void BringUp::adopt(const fabric::AttachedController& controller) {
+  adopted_ = true;
+  info_.queues = std::min(controller.io_queues, requested_queues_);
+  use_capabilities(nvme::Cap{controller.cap});
+  step_ = Step::controller;
+}
+
+void BringUp::use_capabilities(const nvme::Cap& cap) {
   page_bytes_ = cap.min_page_bytes();
   // A queue of n + 1 entries holds n commands, and MQES is 0's based.
   info_.queue_depth = std::min<std::uint32_t>(requested_depth_, std::max<std::uint32_t>(cap.mqes(), 1));
-  return advance_to(Step::controller);
 }
 
 BringUp::Next BringUp::on_controller() {
@@ -251,7 +261,8 @@ BringUp::Next BringUp::on_controller() {
   info_.max_sgl_descriptors = id.msdbd;
   info_.sgl_support = id.sgls;
   if (id.maxcmd > 0) info_.queue_depth = std::min<std::uint32_t>(info_.queue_depth, id.maxcmd);
-  events_ = id.oaes & nvme::kOaesNamespaceAttribute;
+  // SPDK answers a notice with synchronous commands, under a lock that workers need, so turn notices off.
+  events_ = adopted_ ? 0 : id.oaes & nvme::kOaesNamespaceAttribute;
   info_.aborts = static_cast<std::uint16_t>(id.acl + 1U);  // 0's based
   constexpr unsigned kNoLimit = 32;                        // shift large enough to exceed any 32-bit length
   const unsigned shift = id.mdts == 0 ? kNoLimit : std::min<unsigned>(id.mdts, kNoLimit);
@@ -298,7 +309,7 @@ BringUp::Next BringUp::on_kv_namespace() {
   info_.used_bytes = id.nuse;
   info_.max_value_bytes =
       static_cast<std::uint32_t>(std::min<std::uint64_t>(format.value_max_bytes, transfer_limit_));
-  return advance_to(Step::queues);
+  return advance_to(adopted_ ? Step::async_events : Step::queues);
 }
 
 BringUp::Next BringUp::on_queues(const nvme::Cqe& cqe) {

@@ -106,12 +106,14 @@ class BringUp {
   BringUp(const BringUp&) = delete;
   BringUp& operator=(const BringUp&) = delete;
 
+  // Skips the steps that a driver has already taken. Call it before command().
+  void adopt(const fabric::AttachedController& controller);
   // Returns the next command. This object owns its data buffer.
   [[nodiscard]] fabric::Command command();
   // Processes that command's completion.
   [[nodiscard]] Next on_response(const fabric::Response& response);
 
-  [[nodiscard]] bool connected() const noexcept { return enabler_.connected(); }
+  [[nodiscard]] bool connected() const noexcept { return step_ != Step::start || enabler_.connected(); }
   [[nodiscard]] const ControllerInfo& info() const noexcept { return info_; }
   // Valid after Next::failed.
   [[nodiscard]] CardFault failure() const noexcept { return failure_; }
@@ -130,6 +132,7 @@ class BringUp {
   };
 
   Next on_enable_response(const fabric::Response& response);
+  void use_capabilities(const nvme::Cap& cap);
   Next on_controller();
   Next on_namespaces();
   Next on_descriptors();
@@ -146,6 +149,7 @@ class BringUp {
   const std::uint16_t requested_queues_;
   ControllerEnabler enabler_;
   Step step_{Step::start};
+  bool adopted_{false};
   ControllerInfo info_;
   std::uint32_t page_bytes_{4096};
   std::uint64_t transfer_limit_{0};

@@ -4,6 +4,7 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
@@ -22,6 +23,10 @@ struct CardPath {
   std::string traddr;
   std::string trsvcid;
 
+  // Throws std::invalid_argument.
+  [[nodiscard]] fabric::Address address() const {
+    return {traddr, trsvcid, fabric::parse_transport(transport)};
+  }
   bool operator==(const CardPath&) const = default;
 };
 
@@ -60,6 +65,7 @@ enum class CardFault : std::uint8_t {
   // Faults that disconnect a card or prevent it from connecting.
   no_path,  // no path with a valid address and a supported transport
   path_removed,
+  failback,     // reconnecting because a preferred path works again
   unreachable,  // no transport connection
   hung,         // connected but unresponsive
   reset,
@@ -146,17 +152,22 @@ class CardSet {
 
 using fabric::DigestPolicy;
 
+// Returns the factory for the admin queues of one subsystem.
+using Driver = std::function<fabric::QueuePairFactory(const std::string& subsystem_nqn)>;
+
 struct NvmeCardConfig {
+  Driver driver;                                    // empty selects the built-in initiator
   std::string host_nqn;                             // at most 223 bytes
   std::string host_uuid;                            // host identifier, canonical UUID text
-  std::chrono::milliseconds connect_timeout{3000};  // covers TCP connect through I/O queue creation
+  std::chrono::milliseconds connect_timeout{3000};  // covers connecting through I/O queue creation
   std::chrono::milliseconds io_timeout{5000};
   std::uint32_t io_timeout_strikes{3};
   std::chrono::milliseconds keep_alive{5000};  // KATO; Keep Alive is sent every KATO / 2
   std::chrono::milliseconds backoff_first{100};
   std::chrono::milliseconds backoff_cap{5000};
-  std::uint32_t queue_depth{512};               // commands per worker and card, 1..1023
-  std::uint64_t max_inflight_bytes{4U << 20U};  // per worker and card; further commands are queued
+  std::chrono::milliseconds failback_interval{10'000};  // between probes of an RDMA path while on TCP
+  std::uint32_t queue_depth{512};                       // commands per worker and card, 1..1023
+  std::uint64_t max_inflight_bytes{4U << 20U};          // per worker and card; further commands are queued
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the card.
@@ -164,7 +175,7 @@ struct NvmeCardConfig {
   std::string dhchap_ctrl_secret;
 };
 
-// Creates the NVMe/TCP backend. `workers[i]` is worker i's reactor. Throws std::invalid_argument on an
+// Creates an NVMe-oF backend. `workers[i]` is worker i's reactor. Throws std::invalid_argument on an
 // invalid configuration.
 [[nodiscard]] std::unique_ptr<CardSet> make_nvme_card_set(std::vector<Reactor*> workers,
                                                           NvmeCardConfig config);

@@ -20,6 +20,8 @@ std::string_view to_string(CardFault fault) noexcept {
       return "no-path";
     case CardFault::path_removed:
       return "path-removed";
+    case CardFault::failback:
+      return "failback";
     case CardFault::unreachable:
       return "unreachable";
     case CardFault::hung:

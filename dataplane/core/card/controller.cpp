@@ -38,24 +38,21 @@ Controller::Controller(NvmeCard& card, std::function<void()> on_stopped)
 Controller::~Controller() = default;
 
 void Controller::start(std::vector<CardPath> paths) {
-  paths_ = std::move(paths);
+  paths_.set_paths(std::move(paths));
   if (!stopping_) connect();
 }
 
 void Controller::set_paths(std::vector<CardPath> paths) {
-  paths_ = std::move(paths);
-  path_index_ = 0;
-  tried_paths_ = 0;
+  const bool in_use = phase_ == Phase::admin || phase_ == Phase::queues || phase_ == Phase::live;
+  probe_.reset();
+  if (paths_.set_paths(std::move(paths), in_use ? paths_.current() : std::nullopt)) return;
   if (phase_ == Phase::waiting) {
     backoff_.reset();
     cancel_timers();
     return connect();
   }
   if (phase_ == Phase::closing) skip_backoff_ = true;
-  const bool in_use = phase_ == Phase::admin || phase_ == Phase::queues || phase_ == Phase::live;
-  if (!in_use || std::ranges::find(paths_, *path_) != paths_.end()) return;
-  skip_backoff_ = true;
-  fail(CardFault::path_removed, "the path was removed from the plan");
+  if (in_use) reconnect(CardFault::path_removed, "the path was removed from the plan");
 }
 
 void Controller::stop() {
@@ -67,23 +64,6 @@ void Controller::stop() {
   }
 }
 
-// Selects the next usable path. If there is none, fails the attempt with CardFault::no_path.
-std::optional<fabric::Address> Controller::next_address() {
-  std::string reason = "no path is listed";
-  for (std::size_t tries = 0; tries < paths_.size(); ++tries) {
-    path_ = paths_[path_index_ % paths_.size()];
-    card_.status.set_path(format_path(*path_));
-    try {
-      return fabric::Address(path_->traddr, path_->trsvcid, fabric::parse_transport(path_->transport));
-    } catch (const std::invalid_argument& error) {
-      reason = error.what();
-    }
-    ++path_index_;
-  }
-  fail(CardFault::no_path, reason);
-  return std::nullopt;
-}
-
 void Controller::connect() {
   ++generation_;
   phase_ = Phase::admin;
@@ -93,21 +73,14 @@ void Controller::connect() {
   aborts_outstanding_ = 0;
   card_.status.count_attempt();
   card_.status.set_connecting();
-  address_ = next_address();
-  if (!address_) return;
-  bring_up_ =
-      std::make_unique<BringUp>(card_.identity, static_cast<std::uint32_t>(config_.keep_alive.count()),
-                                config_.queue_depth, static_cast<std::uint16_t>(card_.workers.size()));
+  const auto path = paths_.current();
+  if (!path) return fail(CardFault::no_path, "no path is listed");
+  card_.status.set_path(format_path(*path));
+  card_.round_trip.store({});
+  bring_up_ = card_.make_bring_up();
   try {
-    admin_ = fabric::make_queue_pair(reactor_,
-                                     {.address = *address_,
-                                      .connect_timeout = config_.connect_timeout,
-                                      .depth = kAdminDepth,
-                                      .header_digest = config_.header_digest,
-                                      .data_digest = config_.data_digest,
-                                      .dhchap_secret = config_.dhchap_secret,
-                                      .dhchap_ctrl_secret = config_.dhchap_ctrl_secret},
-                                     *this);
+    address_ = path->address();
+    admin_ = card_.make_admin_queue(*address_, *this);
   } catch (const std::invalid_argument& error) {
     return fail(CardFault::no_path, error.what());
   }
@@ -123,12 +96,14 @@ void Controller::connect() {
 }
 
 void Controller::send(const fabric::Command& command, std::uint32_t tag) {
+  if (tag == kBringUp) bring_up_sent_ = monotonic_now();
   // The queue cannot be full: it holds at most Keep Alive, Property Get, AER, Get Log Page, Identify and
   // kMaxAborts.
   [[maybe_unused]] const bool accepted = admin_->submit(command, tag);
 }
 
 void Controller::on_open() noexcept {
+  if (const auto* const attached = admin_->attached()) bring_up_->adopt(*attached);
   send(bring_up_->command(), kBringUp);
 }
 
@@ -154,13 +129,14 @@ void Controller::on_response(std::uint32_t tag, const fabric::Response& response
 }
 
 void Controller::on_keep_alive(nvme::Status status) {
+  if (keep_alive_sent_) record_round_trip(*keep_alive_sent_);
   keep_alive_sent_.reset();
   if (status != nvme::kSuccess)
     fail(CardFault::refused, "Keep Alive failed: " + nvme::describe_status(status));
 }
 
 void Controller::on_bring_up(const fabric::Response& response) {
-  const bool first = !bring_up_->connected();
+  record_round_trip(bring_up_sent_);
   switch (bring_up_->on_response(response)) {
     case BringUp::Next::send:
       send(bring_up_->command(), kBringUp);
@@ -178,15 +154,24 @@ void Controller::on_bring_up(const fabric::Response& response) {
       return fail(bring_up_->failure(), bring_up_->reason());
   }
   // The controller starts its keep-alive timer at Connect.
-  if (first) keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
+  if (keep_alive_timer_ == 0)
+    keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
+}
+
+void Controller::record_round_trip(TimePoint sent) {
+  const auto sample = std::chrono::ceil<std::chrono::microseconds>(monotonic_now() - sent);
+  const auto shortest = card_.round_trip.load();
+  if (shortest.count() == 0 || sample < shortest) card_.round_trip.store(sample);
 }
 
 void Controller::open_queues() {
   phase_ = Phase::queues;
   const ControllerInfo& info = bring_up_->info();
   queues_requested_ = info.queues;
+  std::optional<fabric::AttachedController> attached;
+  if (admin_->attached() != nullptr) attached = *admin_->attached();
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
-    const QueueParams params{generation_, static_cast<std::uint16_t>(worker + 1), info, *address_};
+    const QueueParams params{generation_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
     card_.post(card_.owner, worker,
                [card = card_.shared_from_this(), worker, params] { card->queues[worker]->open(params); });
   }
@@ -218,9 +203,9 @@ void Controller::on_queue_connect_done() {
 void Controller::go_live() {
   phase_ = Phase::live;
   live_since_ = reactor_.now();
-  tried_paths_ = 0;
+  failback_timer_ = reactor_.call_after(config_.failback_interval, [this] { failback_tick(); });
   reactor_.cancel(std::exchange(attempt_timer_, 0));
-  aer_due_ = true;
+  aer_due_ = admin_->attached() == nullptr;
   card_.strikes.store(0);
   logged_fault_ = card_.recent_fault.at(live_since_);
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
@@ -234,6 +219,16 @@ void Controller::go_live() {
                             ? std::to_string(connected) + " I/O queues for " +
                                   std::to_string(card_.workers.size()) + " workers"
                             : "");
+}
+
+// Each probe has until the next tick to succeed.
+void Controller::failback_tick() {
+  failback_timer_ = reactor_.call_after(config_.failback_interval, [this] { failback_tick(); });
+  if (probe_ && paths_.on_probe(probe_->succeeded()))
+    return reconnect(CardFault::failback, "an RDMA path works again");
+  probe_.reset();
+  if (const auto candidate = paths_.failback_candidate())
+    probe_ = std::make_unique<PathProbe>(card_, *candidate);
 }
 
 void Controller::keep_alive_tick() {
@@ -295,7 +290,11 @@ void Controller::poll_usage() {
 
 void Controller::on_usage(nvme::Status status) {
   usage_pending_ = false;
-  if (status == nvme::kSuccess) card_.used_bytes.store(usage_.nuse);
+  if (status != nvme::kSuccess) return;
+  card_.used_bytes.store(usage_.nuse);
+  // Covers controllers that send no notice. A detached namespace reports size 0.
+  if (usage_.nsze != bring_up_->info().capacity_bytes)
+    reconnect(CardFault::namespaces_changed, "the namespace changed its size");
 }
 
 void Controller::on_async_event(const fabric::Response& response) {
@@ -304,8 +303,7 @@ void Controller::on_async_event(const fabric::Response& response) {
   log_event(Level::warning, "card_async_event",
             {{"serial", card_.serial}, {"type", event.type}, {"info", event.info}});
   if (event.namespace_changed()) {
-    skip_backoff_ = true;
-    return fail(CardFault::namespaces_changed, "the controller's namespaces changed");
+    return reconnect(CardFault::namespaces_changed, "the controller's namespaces changed");
   }
   read_log_page(event.log_page);
 }
@@ -332,17 +330,26 @@ void Controller::on_closed(fabric::DisconnectReason cause, const std::string& re
   if (phase_ != Phase::closing) fail(to_card_fault(cause), reason);
 }
 
-// Takes the card out of service, closes its queues and schedules a reconnect.
+// Takes the card out of service, closes its queues and schedules an attempt on the next path.
 void Controller::fail(CardFault fault, const std::string& reason) {
   if (phase_ == Phase::live && reactor_.now() - live_since_ >= kStableUptime) backoff_.reset();
-  if (phase_ != Phase::live) {
-    ++path_index_;
-    ++tried_paths_;
+  if (phase_ == Phase::live) {
+    paths_.on_connection_lost(reactor_.now() - live_since_);
+  } else {
+    paths_.on_connect_failed();
   }
   if (!stopping_) {
     card_.status.set_fault(fault, reason);
     card_.recent_fault.record(fault, reactor_.now());
   }
+  close_all(reason);
+}
+
+// Reconnects at once, for a cause that is not the selected path's fault.
+void Controller::reconnect(CardFault fault, const std::string& reason) {
+  skip_backoff_ = true;
+  card_.status.set_fault(fault, reason);
+  card_.recent_fault.record(fault, reactor_.now());
   close_all(reason);
 }
 
@@ -352,14 +359,16 @@ void Controller::close_all(const std::string& reason) {
   card_.serving.store(0);
   cancel_timers();
   keep_alive_sent_.reset();
+  probe_.reset();
   if (admin_) admin_->close(reason);
   queues_closing_ = queues_requested_ + 1;
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
     card_.post(card_.owner, worker,
                [card = card_.shared_from_this(), worker, generation = generation_, reason] {
-                 card->queues[worker]->close(reason);
-                 card->post(worker, card->owner,
-                            [card, generation] { card->controller->on_queue_closed(generation); });
+                 card->queues[worker]->close(reason, [card, worker, generation] {
+                   card->post(worker, card->owner,
+                              [card, generation] { card->controller->on_queue_closed(generation); });
+                 });
                });
   }
   on_queue_closed(generation_);
@@ -378,21 +387,18 @@ void Controller::on_queue_closed(std::uint64_t generation) {
 
 void Controller::schedule_reconnect() {
   phase_ = Phase::waiting;
-  const auto delay = std::exchange(skip_backoff_, false) ? std::chrono::milliseconds(0) : next_delay();
+  std::chrono::milliseconds delay(0);
+  // Fail over between paths quickly, and back off once all of them have been tried.
+  if (!std::exchange(skip_backoff_, false))
+    delay = paths_.exhausted() ? backoff_.next() : config_.backoff_first;
   step_timer_ = reactor_.call_after(delay, [this] {
     step_timer_ = 0;
     connect();
   });
 }
 
-// Fails over between paths quickly, and backs off once all of them have been tried.
-std::chrono::milliseconds Controller::next_delay() {
-  const bool round_done = paths_.empty() || tried_paths_ % paths_.size() == 0;
-  return round_done ? backoff_.next() : config_.backoff_first;
-}
-
 void Controller::cancel_timers() {
-  for (TimerId* const timer : {&attempt_timer_, &step_timer_, &keep_alive_timer_}) {
+  for (TimerId* const timer : {&attempt_timer_, &step_timer_, &keep_alive_timer_, &failback_timer_}) {
     reactor_.cancel(std::exchange(*timer, 0));
   }
 }

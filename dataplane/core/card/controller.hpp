@@ -14,6 +14,8 @@
 #include "base/reactor.hpp"
 #include "card/bring_up.hpp"
 #include "card/card_set.hpp"
+#include "card/path_probe.hpp"
+#include "card/path_selector.hpp"
 #include "fabric/queue_pair.hpp"
 
 namespace akv::card {
@@ -48,12 +50,13 @@ class Controller final : private fabric::QueuePairListener {
   void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
 
   void connect();
-  [[nodiscard]] std::optional<fabric::Address> next_address();
   void send(const fabric::Command& command, std::uint32_t tag);
   void on_bring_up(const fabric::Response& response);
   void open_queues();
   void on_queue_connect_done();
   void go_live();
+  void failback_tick();
+  void record_round_trip(TimePoint sent);
   void keep_alive_tick();
   void log_fault_change();
   void on_keep_alive(nvme::Status status);
@@ -64,10 +67,10 @@ class Controller final : private fabric::QueuePairListener {
   void on_async_event(const fabric::Response& response);
   void read_log_page(std::uint8_t page);
   void fail(CardFault fault, const std::string& reason);
+  void reconnect(CardFault fault, const std::string& reason);
   void close_all(const std::string& reason);
   void on_queue_closed(std::uint64_t generation);
   void schedule_reconnect();
-  [[nodiscard]] std::chrono::milliseconds next_delay();
   void cancel_timers();
   void release_admin_queue();
 
@@ -80,10 +83,8 @@ class Controller final : private fabric::QueuePairListener {
   Phase phase_{Phase::idle};
   bool stopping_{false};
   bool skip_backoff_{false};
-  std::vector<CardPath> paths_;
-  std::size_t path_index_{0};
-  std::size_t tried_paths_{0};  // since the card was last live
-  std::optional<CardPath> path_;
+  PathSelector paths_;
+  std::unique_ptr<PathProbe> probe_;
   std::uint64_t generation_{0};
   bool was_live_{false};
   TimePoint live_since_{};
@@ -100,6 +101,8 @@ class Controller final : private fabric::QueuePairListener {
   TimerId attempt_timer_{0};  // connect_timeout
   TimerId step_timer_{0};     // CSTS.RDY poll or reconnect delay
   TimerId keep_alive_timer_{0};
+  TimerId failback_timer_{0};
+  TimePoint bring_up_sent_{};
   std::optional<TimePoint> keep_alive_sent_;
   bool csts_pending_{false};
   bool usage_pending_{false};

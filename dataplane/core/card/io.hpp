@@ -4,6 +4,7 @@
 #include <sys/uio.h>
 
 #include <array>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -77,6 +78,8 @@ class IoQueue {
   // Returns the value size limit: the smaller of MDTS and the namespace's maximum value length.
   [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
   [[nodiscard]] virtual std::uint32_t inflight() const noexcept = 0;
+  // Returns the shortest round trip seen on this connection, or zero if it is unknown.
+  [[nodiscard]] virtual std::chrono::microseconds round_trip() const noexcept { return {}; }
   // Records CardFault::corrupt_values after a retrieved value fails verification.
   virtual void report_corrupt() noexcept = 0;
 };

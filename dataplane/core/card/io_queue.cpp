@@ -2,8 +2,10 @@
 
 #include <algorithm>
 #include <limits>
+#include <system_error>
 #include <utility>
 
+#include "base/events.hpp"
 #include "card/card_status.hpp"
 #include "card/controller.hpp"
 #include "card/nvme_card.hpp"
@@ -78,6 +80,10 @@ bool NvmeIoQueue::ready() const noexcept {
   return state_ == State::open && card_.live_generation.load(std::memory_order_relaxed) == generation_;
 }
 
+std::chrono::microseconds NvmeIoQueue::round_trip() const noexcept {
+  return card_.round_trip.load(std::memory_order_relaxed);
+}
+
 bool NvmeIoQueue::submit(IoRequest& request) noexcept {
   if (!ready() || trackers_.full() || inflight() >= info_.queue_depth) return false;
   const auto bytes = static_cast<std::uint32_t>(
@@ -95,20 +101,26 @@ void NvmeIoQueue::open(const QueueParams& params) {
   generation_ = params.generation;
   qid_ = params.qid;
   info_ = params.info;
-  close_requested_ = false;
+  driver_connects_ = params.attached.has_value();
   fault_ = CardFault::none;
   in_grace_ = false;
   state_ = State::connecting;
-  queue_pair_ = fabric::make_queue_pair(reactor_, transport_config(*card_.config, params), *this);
+  const fabric::QueuePairFactory make =
+      params.attached ? params.attached->make_io_queue : fabric::make_queue_pair;
+  queue_pair_ = make(reactor_, transport_config(*card_.config, params), *this);
   queue_pair_->start();
 }
 
-void NvmeIoQueue::close(const std::string& reason) noexcept {
-  close_requested_ = true;
-  if (queue_pair_) queue_pair_->close(reason);
+void NvmeIoQueue::close(const std::string& reason, std::function<void()> done) noexcept {
+  if (!queue_pair_) return done();
+  close_done_ = std::move(done);
+  state_ = State::closing;
+  queue_pair_->close(reason);
 }
 
 void NvmeIoQueue::on_open() noexcept {
+  staging_ = Staging(queue_pair_->dma_domain(), queue_pair_->max_vectors(), card_.config->max_inflight_bytes);
+  if (driver_connects_) return report_open();
   connect_data_ = make_connect_data(card_.identity, info_.cntlid);
   const iovec vector{&connect_data_, sizeof connect_data_};
   fabric::Command command;
@@ -127,6 +139,10 @@ void NvmeIoQueue::on_connected(const fabric::Response& response) noexcept {
     return queue_pair_->close("Connect of I/O queue " + std::to_string(qid_) +
                               " was refused: " + nvme::describe_status(status));
   }
+  report_open();
+}
+
+void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
   card_.post(worker_, card_.owner,
              [card = card_.shared_from_this(), worker = worker_, generation = generation_] {
@@ -169,7 +185,7 @@ bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
   const bool store = tracker.request->op == IoOp::store;
   const bool uses_r2t = store && queue_pair_->reads_data_later(tracker.bytes);
   if (store && !uses_r2t) tracker.request->sending();
-  if (!queue_pair_->submit(command_for(*tracker.request, tracker.bytes), index)) {
+  if (!stage(tracker) || !queue_pair_->submit(command_for(tracker), index)) {
     next_to_send_ = tracker.next;
     finish(index, {IoStatus::error, 0, 0});
     return true;
@@ -179,6 +195,21 @@ bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
   next_to_send_ = tracker.next;
   if (store) prepared += tracker.bytes;
   return !uses_r2t || flush_then_prepare(tracker);
+}
+
+bool NvmeIoQueue::stage(Tracker& tracker) noexcept {
+  try {
+    tracker.staged = staging_.stage(*tracker.request);
+  } catch (const std::system_error& error) {
+    if (card_.recent_fault.at(reactor_.now()) != CardFault::local_error) {
+      log_event(Level::error, "bounce_buffer_failed",
+                {{"serial", card_.serial}, {"reason", error.what()}, {"fix", "raise the memlock limit"}});
+    }
+    card_.recent_fault.record(CardFault::local_error, reactor_.now());
+    return false;
+  }
+  if (tracker.staged.bounced) counters_.bounce_copies.add();
+  return true;
 }
 
 // Sends the capsule first, so that preparing the data overlaps the R2T round trip. The R2T cannot be
@@ -191,15 +222,16 @@ bool NvmeIoQueue::flush_then_prepare(const Tracker& tracker) noexcept {
   return true;
 }
 
-fabric::Command NvmeIoQueue::command_for(const IoRequest& request, std::uint32_t bytes) const noexcept {
+fabric::Command NvmeIoQueue::command_for(const Tracker& tracker) const noexcept {
+  const IoRequest& request = *tracker.request;
   nvme::KvCommand kv;
   kv.opcode = opcode_of(request.op);
   kv.key = {request.key, request.key_bytes};
   if (request.op == IoOp::store) kv.options = request.store_options;
   fabric::Command command;
   if (request.op == IoOp::store || request.op == IoOp::retrieve || request.op == IoOp::list) {
-    kv.size = bytes;
-    command.data = request.data;
+    kv.size = tracker.bytes;
+    command.data = tracker.staged.data(request);
     command.direction = request.op == IoOp::store ? fabric::Direction::host_to_controller
                                                   : fabric::Direction::controller_to_host;
   }
@@ -216,15 +248,16 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const fabric::Response& respons
   if (tag == kConnectTag) return on_connected(response);
   Tracker& tracker = trackers_[tag];
   if (tracker.timed_out) {
-    IoRequest& request = trackers_.remove(tag);
-    counters_.inflight.subtract(1);
-    reactor_.add_inflight(-1);
-    request.released();
+    untrack(tag).released();
   } else {
     if (card_.strikes.load(std::memory_order_relaxed) != 0) card_.strikes.store(0, std::memory_order_relaxed);
     in_grace_ = false;
     bytes_on_wire_ -= tracker.bytes;
     const IoResult result = to_result(tracker, response);
+    if (result.status == IoStatus::ok) {
+      tracker.staged.copy_back(*tracker.request,
+                               tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
+    }
     record_fault(tracker, response, result);
     counters_.count(
         tracker.request->op, result.status,
@@ -267,11 +300,16 @@ void NvmeIoQueue::report_corrupt() noexcept {
   card_.recent_fault.record(CardFault::corrupt_values, reactor_.now());
 }
 
-// Completes and releases a request that is not quarantined.
-void NvmeIoQueue::finish(std::uint32_t index, const IoResult& result) noexcept {
-  IoRequest& request = trackers_.remove(index);
+IoRequest& NvmeIoQueue::untrack(std::uint32_t index) noexcept {
+  staging_.release(std::move(trackers_[index].staged));
   counters_.inflight.subtract(1);
   reactor_.add_inflight(-1);
+  return trackers_.remove(index);
+}
+
+// Completes and releases a request that is not quarantined.
+void NvmeIoQueue::finish(std::uint32_t index, const IoResult& result) noexcept {
+  IoRequest& request = untrack(index);
   request.completed(result);
   request.released();
 }
@@ -319,7 +357,7 @@ void NvmeIoQueue::on_timer() noexcept {
   arm_timer();
 }
 
-// A sent command counts as a strike, and its buffers are quarantined until it completes or the socket closes.
+// A sent command counts as a strike, and its buffers are quarantined until it completes or the queue closes.
 // An unsent command is released immediately and is not a strike.
 void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
   Tracker& tracker = trackers_[index];
@@ -342,7 +380,7 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
 // A successful Abort ends the quarantine early.
 void NvmeIoQueue::request_abort(std::uint32_t index) noexcept {
   const auto cid = queue_pair_->command_id(index);
-  if (!cid) return;
+  if (!cid) return queue_pair_->abort(index);
   card_.post(worker_, card_.owner,
              [card = card_.shared_from_this(), worker = worker_, generation = generation_, cid = *cid] {
                card->controller->abort(worker, generation, cid);
@@ -354,7 +392,9 @@ void NvmeIoQueue::take_out_of_service(const std::string& reason) noexcept {
   std::uint64_t expected_generation = generation_;
   card_.live_generation.compare_exchange_strong(expected_generation, 0);
   fault_ = CardFault::hung;
-  if (queue_pair_) queue_pair_->close(reason);
+  if (!queue_pair_) return;
+  state_ = State::closing;
+  queue_pair_->close(reason);
 }
 
 void NvmeIoQueue::on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept {
@@ -364,7 +404,9 @@ void NvmeIoQueue::on_closed(fabric::DisconnectReason cause, const std::string& r
   if (fault_ != CardFault::refused) card_.live_generation.compare_exchange_strong(expected_generation, 0);
   release_queue_pair();
   fail_all_requests();
-  if (!close_requested_) report_lost(reason);
+  staging_ = {};
+  if (close_done_) return std::exchange(close_done_, nullptr)();
+  report_lost(reason);
 }
 
 // Destruction is deferred because the queue pair is on the call stack.
@@ -373,7 +415,7 @@ void NvmeIoQueue::release_queue_pair() noexcept {
   queue_pair_.reset();
 }
 
-// Call only after the socket is closed, when no buffer is referenced.
+// Call only after the connection is closed, when no buffer is referenced.
 void NvmeIoQueue::fail_all_requests() noexcept {
   reactor_.cancel(std::exchange(timer_, 0));
   reactor_.cancel(std::exchange(dispatch_timer_, 0));
@@ -382,10 +424,7 @@ void NvmeIoQueue::fail_all_requests() noexcept {
   while (trackers_.pending.head != kNoIndex)
     finish(trackers_.pending.head, {IoStatus::disconnected, 0, 0});
   while (trackers_.quarantined.head != kNoIndex) {
-    IoRequest& request = trackers_.remove(trackers_.quarantined.head);
-    counters_.inflight.subtract(1);
-    reactor_.add_inflight(-1);
-    request.released();
+    untrack(trackers_.quarantined.head).released();
   }
 }
 

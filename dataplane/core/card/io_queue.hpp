@@ -2,7 +2,9 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "base/reactor.hpp"
@@ -22,6 +24,7 @@ struct QueueParams {
   std::uint16_t qid{1};
   ControllerInfo info;
   fabric::Address address;
+  std::optional<fabric::AttachedController> attached;
 };
 
 // Lives as long as its card and is reopened on each reconnect. Used only on its worker's thread.
@@ -35,16 +38,17 @@ class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
   [[nodiscard]] std::uint32_t inflight() const noexcept override {
     return static_cast<std::uint32_t>(counters_.inflight.get());
   }
+  [[nodiscard]] std::chrono::microseconds round_trip() const noexcept override;
   void report_corrupt() noexcept override;
   [[nodiscard]] const QueueCounters& counters() const noexcept { return counters_; }
 
   // Starts connecting. Reports the result to Controller::on_queue_open() or on_queue_lost().
   void open(const QueueParams& params);
-  // Closes the socket, then completes and releases every request.
-  void close(const std::string& reason) noexcept;
+  // Closes the connection, completes and releases every request, and then calls `done`.
+  void close(const std::string& reason, std::function<void()> done) noexcept;
 
  private:
-  enum class State : std::uint8_t { idle, connecting, open };
+  enum class State : std::uint8_t { idle, connecting, open, closing };
 
   void on_open() noexcept override;
   void on_data_received(std::uint32_t tag, std::uint32_t bytes) noexcept override;
@@ -52,12 +56,15 @@ class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
   void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
 
   void on_connected(const fabric::Response& response) noexcept;
+  void report_open() noexcept;
   void dispatch() noexcept;
   void dispatch_later() noexcept;
   [[nodiscard]] bool send_next(std::uint64_t& prepared) noexcept;
+  [[nodiscard]] bool stage(Tracker& tracker) noexcept;
   [[nodiscard]] bool flush_then_prepare(const Tracker& tracker) noexcept;
-  [[nodiscard]] fabric::Command command_for(const IoRequest& request, std::uint32_t bytes) const noexcept;
+  [[nodiscard]] fabric::Command command_for(const Tracker& tracker) const noexcept;
   [[nodiscard]] IoResult to_result(const Tracker& tracker, const fabric::Response& response) const noexcept;
+  [[nodiscard]] IoRequest& untrack(std::uint32_t index) noexcept;
   void finish(std::uint32_t index, const IoResult& result) noexcept;
   void on_timer() noexcept;
   [[nodiscard]] bool start_stall_grace(TimePoint now) noexcept;
@@ -76,13 +83,15 @@ class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
   const std::size_t worker_;
   Reactor& reactor_;
   State state_{State::idle};
-  bool close_requested_{false};
+  std::function<void()> close_done_;  // set while the controller waits for the queue to close
+  bool driver_connects_{false};
   CardFault fault_{CardFault::none};  // cause of the disconnect; `refused` means that Connect failed
   std::uint64_t generation_{0};
   std::uint16_t qid_{1};
   ControllerInfo info_;
   nvme::ConnectData connect_data_{};
   std::shared_ptr<fabric::QueuePair> queue_pair_;
+  Staging staging_;
   RequestTable trackers_;
   std::uint32_t next_to_send_{kNoIndex};
   std::uint64_t bytes_on_wire_{0};

@@ -51,6 +51,25 @@ void NvmeCard::post(std::size_t from, std::size_t to, std::function<void()> task
   post_or_retry(*workers[from], *workers[to], std::move(task));
 }
 
+std::shared_ptr<fabric::QueuePair> NvmeCard::make_admin_queue(const fabric::Address& address,
+                                                              fabric::QueuePairListener& listener) const {
+  const fabric::QueuePairFactory make = config->driver ? config->driver(nqn) : fabric::make_queue_pair;
+  return make(*workers[owner],
+              {.address = address,
+               .connect_timeout = config->connect_timeout,
+               .depth = kAdminDepth,
+               .header_digest = config->header_digest,
+               .data_digest = config->data_digest,
+               .dhchap_secret = config->dhchap_secret,
+               .dhchap_ctrl_secret = config->dhchap_ctrl_secret},
+              listener);
+}
+
+std::unique_ptr<BringUp> NvmeCard::make_bring_up() const {
+  return std::make_unique<BringUp>(identity, static_cast<std::uint32_t>(config->keep_alive.count()),
+                                   config->queue_depth, static_cast<std::uint16_t>(workers.size()));
+}
+
 CardSnapshot NvmeCard::snapshot() const {
   CardSnapshot snapshot;
   snapshot.serial = serial;

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -31,6 +32,12 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   // Posts `task` from worker `from` to worker `to`, retrying while the mailbox is full.
   void post(std::size_t from, std::size_t to, std::function<void()> task);
 
+  // Creates an admin queue pair on the owner's reactor. Throws std::invalid_argument for an unusable
+  // transport.
+  [[nodiscard]] std::shared_ptr<fabric::QueuePair> make_admin_queue(
+      const fabric::Address& address, fabric::QueuePairListener& listener) const;
+  [[nodiscard]] std::unique_ptr<BringUp> make_bring_up() const;
+
   [[nodiscard]] CardSnapshot snapshot() const;
 
   const std::string serial;
@@ -48,6 +55,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint32_t> max_value_bytes{0};
   std::atomic<std::uint64_t> capacity_bytes{0};
   std::atomic<std::uint64_t> used_bytes{0};
+  std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
   RecentFault recent_fault;
   CardStatus status;
 

@@ -1,4 +1,4 @@
-// The kv-nvme backend: one controller per card and one I/O queue per worker and card.
+// The kv-nvme and kv-spdk backends: one controller per card and one I/O queue per worker and card.
 #include <bit>
 #include <map>
 #include <mutex>

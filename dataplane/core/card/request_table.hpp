@@ -7,6 +7,7 @@
 
 #include "base/clock.hpp"
 #include "card/io.hpp"
+#include "card/staging.hpp"
 
 namespace akv::card {
 
@@ -16,6 +17,7 @@ struct Tracker {
   IoRequest* request{nullptr};
   TimePoint deadline;
   std::uint32_t bytes{0};  // payload
+  StagedData staged{};
   bool sent{false};
   bool timed_out{false};
   std::uint32_t previous{kNoIndex};

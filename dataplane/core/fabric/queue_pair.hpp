@@ -6,6 +6,7 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -79,6 +80,18 @@ class QueuePairListener {
   ~QueuePairListener() = default;
 };
 
+class QueuePair;
+using QueuePairFactory =
+    std::function<std::shared_ptr<QueuePair>(Reactor&, const QueuePairConfig&, QueuePairListener&)>;
+
+// A controller that a driver such as SPDK has connected, authenticated and enabled by itself. The driver also
+// owns its asynchronous events.
+struct AttachedController {
+  std::uint64_t cap{0};            // the CAP property
+  std::uint16_t io_queues{0};      // granted by the controller
+  QueuePairFactory make_io_queue;  // thread-safe; its queue pairs send their own Connect before on_open()
+};
+
 class QueuePair {
  public:
   virtual ~QueuePair() = default;
@@ -97,10 +110,16 @@ class QueuePair {
   [[nodiscard]] virtual DmaDomain* dma_domain() const noexcept { return nullptr; }
   // Returns the CID of the outstanding command with this tag, for Abort. Takes linear time.
   [[nodiscard]] virtual std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept = 0;
+  // Asks the driver to abort a command for which command_id() returns nothing.
+  virtual void abort(std::uint32_t /*tag*/) noexcept {}
+  // Returns the controller behind an admin queue, or null if the caller has to initialize it. Valid after
+  // on_open().
+  [[nodiscard]] virtual const AttachedController* attached() const noexcept { return nullptr; }
   // Sends queued PDUs, continuing in the background if the socket is full. May call on_response() and
   // on_closed().
   virtual void flush() noexcept = 0;
-  // Calls on_closed() with DisconnectReason::requested, unless already closed.
+  // Calls on_closed() with DisconnectReason::requested, unless already closed. An I/O queue may call it
+  // later, once the device has stopped using its buffers.
   virtual void close(const std::string& reason) noexcept = 0;
 };
 

@@ -10,3 +10,7 @@ add_library(akv_gateway STATIC
             card_eraser.cpp engine.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena
                       PRIVATE PkgConfig::SODIUM)
+if(TARGET akv_spdk)
+  target_link_libraries(akv_gateway PRIVATE akv_spdk)
+  set_source_files_properties(engine.cpp PROPERTIES COMPILE_DEFINITIONS AKV_WITH_SPDK)
+endif()

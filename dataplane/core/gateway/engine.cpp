@@ -4,12 +4,14 @@
 #include <sched.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <functional>
 #include <stdexcept>
 #include <system_error>
 
 #include "base/events.hpp"
 #include "base/wait_group.hpp"
+#include "card/spdk/driver.hpp"
 #include "gateway/card_eraser.hpp"
 #include "kv/keys.hpp"
 
@@ -31,7 +33,7 @@ EngineConfig validated(EngineConfig config) {
   if (config.read_cache_size > config.shared_memory_size) {
     throw std::invalid_argument("read_cache_size must be at most shared_memory_size");
   }
-  if (config.backend != "kv-nvme" && config.backend != "kv-memory") {
+  if (std::ranges::count(backends(), config.backend) == 0) {
     throw std::invalid_argument("storage_backend " + config.backend + " is not in this build");
   }
   return config;
@@ -58,6 +60,14 @@ std::vector<card::CardSpec> specs_of(const Plan& plan) {
 }
 
 }  // namespace
+
+std::vector<std::string> backends() {
+#ifdef AKV_WITH_SPDK
+  return {"kv-nvme", "kv-spdk", "kv-memory"};
+#else
+  return {"kv-nvme", "kv-memory"};
+#endif
+}
 
 Engine::Engine(EngineConfig config)
     : config_(validated(std::move(config))),
@@ -99,9 +109,13 @@ std::unique_ptr<card::CardSet> Engine::make_cards() {
   cards.io_timeout = config_.limits.io_timeout;
   cards.io_timeout_strikes = config_.io_timeout_strikes;
   // Channels already limit the bytes in flight, but may overshoot by one block. Leave room for that block.
-  cards.max_inflight_bytes = 2 * config_.limits.card_bytes;
+  cards.max_inflight_bytes = config_.limits.max_card_bytes + config_.limits.card_bytes;
   cards.header_digest = config_.digests;
   cards.data_digest = config_.digests;
+#ifdef AKV_WITH_SPDK
+  if (config_.backend == "kv-spdk")
+    cards.driver = card::spdk::make_driver(cards, config_.workers, config_.busy_poll);
+#endif
   return card::make_nvme_card_set(reactors(), std::move(cards));
 }
 

@@ -25,8 +25,11 @@
 
 namespace akv::gateway {
 
+// Returns the names of the storage backends in this build.
+[[nodiscard]] std::vector<std::string> backends();
+
 struct EngineConfig {
-  std::string backend{"kv-nvme"};  // or kv-memory
+  std::string backend{"kv-nvme"};  // one of backends()
   std::string bind_address{"127.0.0.1"};
   std::uint16_t port{5557};
   std::string client_socket;
@@ -37,10 +40,10 @@ struct EngineConfig {
   std::size_t workers{1};
   std::vector<int> cores;  // one per worker; empty disables pinning
   std::uint32_t io_timeout_strikes{3};
-  card::DigestPolicy digests{card::DigestPolicy::off};  // kv-nvme
+  card::DigestPolicy digests{card::DigestPolicy::off};
   Secrets secrets;
-  std::string host_nqn;   // kv-nvme
-  std::string host_uuid;  // kv-nvme
+  std::string host_nqn;
+  std::string host_uuid;
   bool busy_poll{false};
   bool start_clean{false};  // no card is used until erase_some() has emptied it
   Limits limits{};

@@ -20,7 +20,7 @@ class Arena:
         # Touching a page beyond the end of the file would kill this process with SIGBUS.
         if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK or os.fstat(fd).st_size < size:
             raise ProtocolError(f"the arena is not a sealed memfd of {size} bytes")
-        self._mapping = mmap.mmap(fd, size)
+        self._mapping = mmap.mmap(fd, 0)  # The whole file, because hugepages cannot be unmapped in part.
         self._allocated: list[Span] = []
         self.address = address_of(self._mapping)
         self.size = size

@@ -6,7 +6,7 @@ import ctypes
 import struct
 from typing import Any
 
-_ENTRY = struct.Struct("<32sQIH2x")
+_ENTRY = struct.Struct("<32sQII")
 
 # Room for a Py_buffer, whose first field is the address. `from_buffer` would reject read-only memory.
 _PyBuffer = ctypes.c_size_t * 16
@@ -53,6 +53,7 @@ def encode_entries(
         addresses: Start of each buffer.
         lengths: Size of each buffer.
         windows: Shared memory as (start address, end address, wire offset of the start, region id).
+            Bits 16 to 31 of the region id are the entry's flags.
     """
     entries = []
     for index, (address, length) in enumerate(zip(addresses, lengths, strict=True)):

@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import TypeVar
 
 from akv_client import _speedups
-from akv_client._memory.buffers import PinnedValues, address_of, scratch_buffer
+from akv_client._memory.buffers import PinnedValues, Span, address_of, scratch_buffer
 from akv_client._protocol import wire
 from akv_client._transport.operations import Frame, Operation, SessionContext
 from akv_client.errors import ClientError, ProtocolError
@@ -39,6 +39,23 @@ _PUT_STATUSES: dict[int, Status] = {
 def _pack(address: int, lengths: Sequence[int]) -> list[int]:
     """Return the addresses of values laid out back to back from `address`."""
     return list(accumulate(lengths[:-1], initial=address))
+
+
+def _headroom(staging: Span, lengths: Sequence[int]) -> int:
+    """Return the bytes left free before each staged value."""
+    return (staging[1] - sum(lengths)) // len(lengths)
+
+
+def _stage(staging: Span, lengths: Sequence[int]) -> list[int]:
+    """Return the addresses of values in the arena."""
+    headroom = _headroom(staging, lengths)
+    return _pack(staging[0] + headroom, [length + headroom for length in lengths])
+
+
+def _staged_size(size: int, count: int, arena_size: int) -> int:
+    """Add headroom if it fits. The gateway puts the envelope there, so that RDMA can use one buffer."""
+    padded = size + count * wire.HEADROOM_BYTES
+    return padded if padded <= arena_size else size
 
 
 class Transfer(Operation[list[_T]]):
@@ -115,9 +132,10 @@ class Transfer(Operation[list[_T]]):
             record(
                 "inline_values", count, "Sending a %d-byte value through the socket; raise arena_bytes", size
             )
-        elif staging := arena.allocate(size):
-            addresses = _pack(staging[0], lengths)
-            window = (arena.address, arena.address + arena.size, 0, wire.ARENA_REGION)
+        elif staging := arena.allocate(_staged_size(size, count, arena.size)):
+            addresses = _stage(staging, lengths)
+            flags = wire.ENTRY_HEADROOM if _headroom(staging, lengths) else 0
+            window = (arena.address, arena.address + arena.size, 0, wire.ARENA_REGION | flags << 16)
             record(
                 "staged_values",
                 count,
@@ -173,7 +191,7 @@ class Put(Transfer[Status]):
         if frame is None:
             return None
         if frame.staging:
-            self._values.gather(frame.start, _pack(frame.staging[0], frame.lengths))
+            self._values.gather(frame.start, _stage(frame.staging, frame.lengths))
         elif not frame.direct:
             # Sending from a copy lets the call return while the frame is only partly written.
             frame.inline_values = scratch_buffer(sum(frame.lengths))
@@ -254,7 +272,7 @@ class Get(Transfer[GetResult]):
             context.hits_discarded += codes.count(Status.OK)
             return
         if frame.staging:
-            self._values.scatter(frame.start, zip(_pack(frame.staging[0], frame.lengths), sizes, strict=True))
+            self._values.scatter(frame.start, zip(_stage(frame.staging, frame.lengths), sizes, strict=True))
         elif inline:
             sources = _pack(address_of(body) + table_bytes, sizes)
             self._values.scatter(frame.start, zip(sources, sizes, strict=True))

@@ -12,8 +12,10 @@ from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 DEMO = ("demo", "--requests", 60, "--block-bytes", 4096)
 
 
-def test_all_checks_pass(short_path: Path, tmp_path: Path) -> None:
-    with start_akv(*DEMO, "--report", tmp_path / "report.json", TMPDIR=str(short_path)) as demo:
+def test_all_checks_pass(short_path: Path, tmp_path: Path, backend: str) -> None:
+    with start_akv(
+        *DEMO, "--backend", backend, "--report", tmp_path / "report.json", TMPDIR=str(short_path)
+    ) as demo:
         assert demo.wait_exit(400) == 0, demo.tail(60)
         assert "wrong blocks: 0" in demo.tail()
     report = Report.model_validate_json((tmp_path / "report.json").read_bytes())

@@ -11,9 +11,11 @@ from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 
 @pytest.fixture
-def cluster() -> Iterator[LocalCluster]:
+def cluster(backend: str) -> Iterator[LocalCluster]:
     # The gateway must not give up on the hung card during a test.
-    with LocalCluster(cards=2, settings={"io_timeout_ms": 120_000, "read_cache_size": 0}) as running:
+    with LocalCluster(
+        cards=2, settings={"storage_backend": backend, "io_timeout_ms": 120_000, "read_cache_size": 0}
+    ) as running:
         yield running
 
 

@@ -15,6 +15,14 @@ from tests.support.softcard import Card
 
 FAULTY, HEALTHY = "L0P0", "L0P1"
 BLOCKS_PER_CARD = 12
+# SPDK reports neither why a connection ended nor how many bytes arrived, so kv-spdk names faults coarsely.
+SPDK_FAULTS = {
+    "reset": "reset",
+    "closed": "reset",
+    "wrong-id": "reset",
+    "wrong-length": "corrupt-values",
+    "wrong-digest": "command-errors",
+}
 
 
 @dataclass
@@ -28,6 +36,9 @@ class TwoCards:
         return count_hits(self.client, self.blocks[serial])
 
     def read_until_reported(self, fault: str, message: str = "") -> None:
+        if self.dataplane.settings["storage_backend"] == "kv-spdk" and fault in SPDK_FAULTS:
+            fault, message = SPDK_FAULTS[fault], ""
+
         def reported() -> bool:
             self.hits(FAULTY)
             status = self.dataplane.card(FAULTY)
@@ -44,13 +55,13 @@ class TwoCards:
 
 
 @pytest.fixture
-def cards(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[TwoCards]:
+def cards(tmp_path: Path, loopback_net: LoopbackNet, backend: str) -> Iterator[TwoCards]:
     with (
         Card(tmp_path / FAULTY, loopback_net.host(11), serial=FAULTY) as faulty,
         Card(tmp_path / HEALTHY, loopback_net.host(12), serial=HEALTHY) as healthy,
         Dataplane(
             tmp_path,
-            storage_backend="kv-nvme",
+            storage_backend=backend,
             io_timeout_ms=1000,
             io_timeout_strikes=3,
             read_cache_size=0,

@@ -72,7 +72,6 @@ def cards(secrets: Secrets, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         }
 
 
-@pytest.mark.parametrize("backend", ["kv-nvme"])
 @pytest.mark.parametrize(
     ("settings", "accepted"),
     [

@@ -1,4 +1,4 @@
-"""The dataplane on software cards over NVMe/TCP."""
+"""Both NVMe-oF backends on software cards over NVMe/TCP."""
 
 import os
 import random
@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 from akv_client import Client, Status
 
+from dataplane.resources import hugepage_problems
 from tests.support.addresses import LoopbackNet
+from tests.support.backends import needs_spdk
 from tests.support.blocks import (
     KIB,
     MIB,
@@ -39,8 +41,8 @@ def cards(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[list[Card]]:
 
 
 @pytest.fixture
-def dataplane(tmp_path: Path, cards: list[Card]) -> Iterator[Dataplane]:
-    with Dataplane(tmp_path, storage_backend="kv-nvme") as process:
+def dataplane(tmp_path: Path, cards: list[Card], backend: str) -> Iterator[Dataplane]:
+    with Dataplane(tmp_path, storage_backend=backend) as process:
         process.apply([TestCard.of(card) for card in cards])
         yield process
 
@@ -51,7 +53,7 @@ def client(dataplane: Dataplane) -> Iterator[Client]:
         yield connected
 
 
-def test_round_trip_of_every_size(dataplane: Dataplane, client: Client) -> None:
+def test_round_trip_of_every_size(dataplane: Dataplane, client: Client, backend: str) -> None:
     for size in (1, 4000, 4096, 300_000, MIB, 9 * MIB):
         [(key, payload)] = store_blocks(client, 1, size).items()
         unaligned = client.allocate(size + 1).view[1:]
@@ -60,9 +62,8 @@ def test_round_trip_of_every_size(dataplane: Dataplane, client: Client) -> None:
         assert client.delete([key]) == [True]
         assert client.exists([key]) == [False]
     assert dataplane.counter("hits") == 6
-    assert (
-        dataplane.running.wait_event("Initializing NVMeTcpBackend with 3 storage devices")["level"] == "info"
-    )
+    name = {"kv-nvme": "NVMeTcpBackend", "kv-spdk": "NVMeSpdkBackend"}[backend]
+    assert dataplane.running.wait_event(f"Initializing {name} with 3 storage devices")["level"] == "info"
 
 
 def test_full_batch(client: Client) -> None:
@@ -110,7 +111,7 @@ def test_status_and_connections_follow_the_plan(
 ) -> None:
     store_blocks(client, 30)
     status = dataplane.status()
-    assert status.backend == "kv-nvme"
+    assert status.backend == dataplane.settings["storage_backend"]
     assert all(card.state == "live" and card.path.startswith("tcp") for card in status.cards)
     assert sum(card.puts for card in status.cards) == 30
 
@@ -177,3 +178,48 @@ def test_prefix_ends_at_the_first_evicted_block(tmp_path: Path, loopback_net: Lo
         assert 0 < dataplane.counter("exists_cached") < sum(present) < count
         for start in [0, *random.sample(range(count), 50)]:
             assert client.match_prefix(keys[start:]) == [*present[start:], False].index(False)
+
+
+@needs_spdk
+def test_backends_read_each_others_values(tmp_path: Path, cards: list[Card]) -> None:
+    with (
+        Dataplane(tmp_path / "nvme", storage_backend="kv-nvme") as nvme,
+        Dataplane(tmp_path / "spdk", storage_backend="kv-spdk", thread_pool_size=2) as spdk,
+    ):
+        for dataplane in (nvme, spdk):
+            dataplane.apply([TestCard.of(card) for card in cards])
+        for source, destination in ((nvme, spdk), (spdk, nvme)):
+            with source.client() as writer, destination.client() as reader:
+                for size in (1, 4097, 2 * MIB, 9 * MIB):
+                    assert count_hits(reader, store_blocks(writer, 2, size)) == 2
+
+
+def test_attaching_a_hung_card_does_not_stop_io(
+    dataplane: Dataplane, cards: list[Card], client: Client
+) -> None:
+    dataplane.apply([TestCard.of(cards[0])])
+    blocks = store_blocks(client, 4)
+    cards[1].suspend()
+    dataplane.apply([TestCard.of(card) for card in cards], wait_active=False)
+    dataplane.wait_active({SERIALS[0], SERIALS[2]})
+
+    def timed_out() -> bool:
+        assert count_hits(client, blocks | store_blocks(client, 1)) == 5
+        return dataplane.card(SERIALS[1]).fault == "hung"
+
+    wait_until(timed_out, "the attempt to time out")
+    cards[1].resume()
+    dataplane.wait_active(set(SERIALS))
+
+
+@pytest.mark.skipif(bool(hugepage_problems(16 * MIB)), reason="needs 8 free hugepages")
+def test_arenas_use_hugepages_up_to_the_limit(tmp_path: Path, cards: list[Card], backend: str) -> None:
+    with Dataplane(tmp_path, storage_backend=backend, hugepages_size=16 * MIB) as dataplane:
+        dataplane.apply([TestCard.of(cards[0])])
+        with dataplane.client(arena_bytes=15 * MIB) as huge, dataplane.client() as ordinary:
+            assert count_hits(ordinary, store_blocks(huge, 4, MIB)) == 4
+            assert count_hits(huge, store_blocks(ordinary, 4, MIB)) == 4
+            status = Path(f"/proc/{dataplane.running.pid}/status").read_text()
+            assert int(status.partition("HugetlbPages:")[2].split()[0]) > 0
+            dataplane.running.wait_event("arena_without_hugepages")
+        assert "akv-session" not in Path("/proc/self/maps").read_text()

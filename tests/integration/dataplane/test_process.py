@@ -15,6 +15,8 @@ from akv.v1 import dataplane_pb2, plan_pb2
 from akv_client import Status
 
 from controlplane.gateway.dataplane import plan_to_message
+from dataplane._native import BACKENDS
+from dataplane.main import main
 from tests.support.dataplane import CLUSTER, RPC_SECONDS, Dataplane, TestCard, make_plan
 from tests.support.procs import Program, python_module
 
@@ -137,6 +139,18 @@ def test_unavailable_cores_are_rejected(tmp_path: Path) -> None:
     assert "core_list: '4094-4095' has cores that this process may not use" in line
 
 
+def test_too_few_hugepages_are_rejected(tmp_path: Path) -> None:
+    line = startup_error(Dataplane(tmp_path, hugepages_size=1 << 47).command())
+    assert f"needs {1 << 26} hugepages" in line
+
+
+def test_version_lists_the_backends(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["--version"])
+    assert f"backends: {', '.join(BACKENDS)}" in capsys.readouterr().out
+
+
+@pytest.mark.skipif("kv-spdk" in BACKENDS, reason="this build has SPDK")
 def test_kv_spdk_error_names_both_fixes(tmp_path: Path) -> None:
     line = startup_error(Dataplane(tmp_path, storage_backend="kv-spdk").command())
     assert "set storage_backend: kv-nvme" in line

@@ -291,9 +291,9 @@ TEST(GatewayConfig, RejectsInvalidSettings) {
   EngineConfig cores;
   cores.cores = {0, 1};
   EXPECT_THROW(Engine{cores}, std::invalid_argument);
-  EngineConfig spdk;
-  spdk.backend = "kv-spdk";
-  EXPECT_THROW(Engine{spdk}, std::invalid_argument);
+  EngineConfig unknown;
+  unknown.backend = "kv-unknown";
+  EXPECT_THROW(Engine{unknown}, std::invalid_argument);
 }
 
 TEST_F(GatewayEngine, AppliesSocketModeAndGroup) {

@@ -103,12 +103,12 @@ inline Bytes frame(wire::Opcode opcode, const Bytes& body, std::uint32_t count, 
 // Builds the entry table of a PUT or GET.
 struct Entries {
   Entries& add(const Bytes& key, std::uint64_t offset, std::uint32_t length,
-               std::uint16_t region = wire::kRegionArena, std::uint16_t reserved = 0) {
+               std::uint16_t region = wire::kRegionArena, std::uint16_t flags = 0) {
     append(body, key);
     append(body, offset);
     append(body, length);
     append(body, region);
-    append(body, reserved);
+    append(body, flags);
     ++count;
     return *this;
   }

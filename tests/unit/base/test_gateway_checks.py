@@ -41,10 +41,6 @@ def test_valid_configuration_passes(tmp_path: Path, loopback_net: LoopbackNet) -
 
 MACHINE_PROBLEMS = [
     ({"client_socket_group": "no-such-group"}, "client_socket_group: 'no-such-group' does not exist"),
-    (
-        {"storage_backend": "kv-spdk"},
-        "set storage_backend: kv-nvme, or build where pkg-config finds spdk_nvme",
-    ),
     ({"cluster_security": "mtls"}, "cluster_ca: is missing, but the cluster requires a"),
     (
         {"cluster_security": "mtls", "cluster_ca": "/none", "cluster_cert": "/none", "cluster_key": "/none"},

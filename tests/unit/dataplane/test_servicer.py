@@ -61,7 +61,9 @@ class Service:
     def __init__(self, socket: Path) -> None:
         self.socket = str(socket)
         self.engine = ScriptedEngine()
-        self.servicer = DataplaneServicer(cast(Engine, self.engine), "kv-memory", "", lambda: False)
+        self.servicer = DataplaneServicer(
+            cast(Engine, self.engine), "kv-memory", "", lambda: False, lambda _: None
+        )
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)
         )

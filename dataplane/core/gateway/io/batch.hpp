@@ -59,7 +59,8 @@ struct Entry {
   Outcome outcome{Outcome::pending};
   kv::Mismatch mismatch{kv::Mismatch::none};  // set with invalid
   ServedBy served_by{ServedBy::card};
-  bool late{false};  // finished while a card may still access `buffer`
+  bool headroom{false};  // the envelope may be placed just before `buffer`
+  bool late{false};      // finished while a card may still access `buffer`
 
   [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }

@@ -187,9 +187,10 @@ void CardChannel::submit_commands() {
   card::IoQueue* const queue = card_queue();
   if (queue == nullptr || !queue->ready()) return fail_queued();
   if (Command* const command = std::exchange(blocked_, nullptr)) send(*queue, *command);
+  const std::uint64_t window = card_window(context_.limits, queue->round_trip());
   std::size_t copied = 0;
   while (blocked_ == nullptr && !scheduler_.empty() && inflight_ < context_.limits.card_commands &&
-         inflight_bytes_ < context_.limits.card_bytes) {
+         inflight_bytes_ < window) {
     if (copied > kCopyBytesPerEvent) return yield();
     copied += serve_next(*queue);
   }

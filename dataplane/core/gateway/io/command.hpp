@@ -37,10 +37,11 @@ class Command : public card::IoRequest {
                                       first.value_crc);
   }
   // Transfers a zeroed envelope followed by `payload`. They are separate vectors so that the envelope is
-  // never in memory that a client can write.
+  // never verified in memory that a client can write.
   void set_payload(std::span<std::byte> payload) noexcept {
     envelope = {};
     vectors_ = {iovec{envelope.data(), envelope.size()}, iovec{payload.data(), payload.size()}};
+    headroom = entry().headroom && payload.data() == entry().buffer.data() ? kv::kEnvelopeBytes : 0;
     data = std::span(vectors_).first(payload.empty() ? 1 : 2);
   }
   // The part of the entry's buffer that belongs to `segment`.

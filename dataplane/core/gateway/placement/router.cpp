@@ -69,6 +69,7 @@ class RequestOperation : public Operation {
     BatchEntry& added = batch_for(slot, request_->op).add(entry.key, index);
     added.buffer = entry.buffer;
     added.region = entry.region;
+    added.headroom = entry.headroom;
   }
 
   void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }

@@ -1,6 +1,7 @@
 // Resource limits and timeouts of the gateway. HELLO advertises those that clients must observe.
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 #include <cstdint>
 
@@ -12,6 +13,7 @@ struct Limits {
   std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
   std::uint64_t region_bytes{std::uint64_t{64} << 30U};  // total size of all registered regions
   std::chrono::milliseconds cache_ttl{5000};  // bounds how long other gateways' writes go unnoticed
+  std::uint64_t hugepage_bytes{0};            // total size of the arenas in hugepages
 
   // Per session.
   std::uint32_t credits{32};                       // outstanding requests
@@ -27,8 +29,9 @@ struct Limits {
   std::chrono::milliseconds tick{100};              // interval at which these timeouts are checked
 
   // Per worker and card.
-  std::uint32_t card_commands{512};     // in flight
-  std::uint64_t card_bytes{8U << 20U};  // in flight
+  std::uint32_t card_commands{512};          // in flight
+  std::uint64_t card_bytes{8U << 20U};       // in flight on a link without latency; see card_window()
+  std::uint64_t max_card_bytes{64U << 20U};  // in flight on any link
   std::chrono::milliseconds io_timeout{5000};
   std::chrono::milliseconds lookup_timeout{100};  // after this long a lookup continues without the card
   std::uint64_t min_transfer_rate{64U << 20U};    // bytes/s assumed for default deadlines
@@ -40,6 +43,15 @@ struct Limits {
 [[nodiscard]] constexpr std::chrono::microseconds transfer_time(std::uint64_t bytes,
                                                                 std::uint64_t bytes_per_second) noexcept {
   return std::chrono::microseconds(1'000'000 * bytes / bytes_per_second);
+}
+
+// Bytes that may be in flight to a card. Lookups wait behind them, so the window grows only by what the link
+// holds: 100 Gbit/s for the two round trips of a Store.
+[[nodiscard]] constexpr std::uint64_t card_window(const Limits& limits,
+                                                  std::chrono::microseconds round_trip) noexcept {
+  constexpr std::uint64_t kBytesPerMicrosecond = 12'500;
+  const std::uint64_t on_link = 2 * kBytesPerMicrosecond * static_cast<std::uint64_t>(round_trip.count());
+  return std::min(limits.card_bytes + on_link, limits.max_card_bytes);
 }
 
 // Time allowed for moving `bytes` when the client sets no deadline.

@@ -42,7 +42,9 @@ void check_entry(const wire::TransferEntry& entry, std::size_t index, bool is_in
   }
   if ((entry.region == wire::kRegionInline) != is_inline)
     throw invalid("inline and shared entries in one frame");
-  if (entry.reserved != 0) throw invalid("reserved field must be 0");
+  if (entry.flags > wire::kEntryHeadroom) throw invalid("unknown flags");
+  if (entry.flags == wire::kEntryHeadroom && (is_inline || entry.offset < wire::kHeadroomBytes))
+    throw invalid("the buffer has no headroom");
   if (entry.length == 0) throw invalid("length is 0");
 }
 

@@ -102,7 +102,7 @@ TransferEntry decode_transfer(std::span<const std::byte, kTransferEntryBytes> fr
           .offset = load_le<std::uint64_t>(from.data() + 32),
           .length = load_le<std::uint32_t>(from.data() + 40),
           .region = load_le<std::uint16_t>(from.data() + 44),
-          .reserved = load_le<std::uint16_t>(from.data() + 46)};
+          .flags = load_le<std::uint16_t>(from.data() + 46)};
 }
 
 }  // namespace akv::gateway::wire

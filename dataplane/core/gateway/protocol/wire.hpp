@@ -21,6 +21,9 @@ inline constexpr std::uint32_t kFeatureRegions = 2;
 inline constexpr std::uint32_t kFeaturePidfd = 4;
 inline constexpr std::uint16_t kRegionArena = 0;
 inline constexpr std::uint16_t kRegionInline = 0xFFFF;
+// Entry flag: the gateway may overwrite kHeadroomBytes before the buffer.
+inline constexpr std::uint16_t kEntryHeadroom = 1;
+inline constexpr std::uint32_t kHeadroomBytes = 64;
 inline constexpr std::uint16_t kPrefixOnly = 1;  // request status of EXISTS
 inline constexpr std::uint32_t kMaxBatch = 4096;
 inline constexpr std::uint32_t kMaxPrefix = 65'536;
@@ -136,7 +139,7 @@ struct TransferEntry {
   std::uint64_t offset{0};
   std::uint32_t length{0};
   std::uint16_t region{0};
-  std::uint16_t reserved{0};
+  std::uint16_t flags{0};
 };
 
 [[nodiscard]] TransferEntry decode_transfer(std::span<const std::byte, kTransferEntryBytes> from) noexcept;

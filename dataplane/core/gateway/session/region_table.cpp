@@ -4,6 +4,15 @@
 #include <utility>
 
 namespace akv::gateway {
+namespace {
+
+static_assert(wire::kHeadroomBytes >= kv::kEnvelopeBytes);
+
+std::uintptr_t headroom_of(const Entry& entry) noexcept {
+  return entry.headroom ? wire::kHeadroomBytes : 0;
+}
+
+}  // namespace
 
 std::optional<std::uint16_t> RegionTable::free_number(std::uint32_t max_regions) const noexcept {
   for (std::uint16_t number = 1; number <= max_regions && number != wire::kRegionInline; ++number) {
@@ -48,9 +57,10 @@ void RegionTable::bind(Request& request, Entry& entry, const wire::TransferEntry
     entry.outcome = Outcome::bad_buffer;
     return;
   }
+  entry.headroom = (location.flags & wire::kEntryHeadroom) != 0;
   const auto begin = reinterpret_cast<std::uintptr_t>(buffer->data());
   const auto overlaps = [&](const LateBuffer& late) {
-    return begin < late.end && late.begin < begin + buffer->size();
+    return begin - headroom_of(entry) < late.end && late.begin < begin + buffer->size();
   };
   if (std::ranges::any_of(late_, overlaps)) {
     entry.outcome = Outcome::quarantined;
@@ -67,7 +77,7 @@ void RegionTable::quarantine(const Request& request) {
   for (const Entry& entry : request.entries) {
     if (!entry.late || entry.region == nullptr) continue;
     const auto begin = reinterpret_cast<std::uintptr_t>(entry.buffer.data());
-    late_.push_back({&request, begin, begin + entry.buffer.size()});
+    late_.push_back({&request, begin - headroom_of(entry), begin + entry.buffer.size()});
   }
 }
 

@@ -27,6 +27,22 @@ void cancel(const Request& request) {
   if (const auto operation = request.operation.lock()) operation->abort(Outcome::cancelled);
 }
 
+// Returns an arena's memfd and its share of the hugepages. Falls back to ordinary pages. Throws RegionError.
+std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, arena::Budget& hugepages) {
+  if (hugepages.limit() != 0) {
+    const std::uint64_t pages = (bytes + arena::kHugepageBytes - 1) / arena::kHugepageBytes;
+    std::string reason = "too little of hugepages_size is left; raise it";
+    try {
+      if (auto share = hugepages.reserve(pages * arena::kHugepageBytes))
+        return {arena::make_hugepage_memfd(pages * arena::kHugepageBytes), std::move(share)};
+    } catch (const arena::RegionError& error) {
+      reason = error.text;
+    }
+    log_event(Level::warning, "arena_without_hugepages", {{"bytes", bytes}, {"reason", reason}});
+  }
+  return {arena::make_sealed_memfd(bytes), arena::Reservation()};
+}
+
 }  // namespace
 
 Session::Session(const SessionContext& context, UniqueFd socket, bool local)
@@ -378,11 +394,12 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   if (granted == 0) return {};
   context_.host.trim_caches();
   try {
-    UniqueFd file = arena::make_sealed_memfd(granted);
-    regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation)));
+    auto [file, hugepages] = make_arena_file(granted, *context_.shared.hugepages);
+    regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation),
+                                                 std::move(hugepages)));
     welcome.features |= wire::kFeatureArena;
     welcome.arena_bytes = granted;
-    return file;
+    return std::move(file);
   } catch (const arena::RegionError& error) {
     context_.counters.add(Counter::no_memory);
     log_event(Level::warning, "arena_refused", {{"reason", error.text}});

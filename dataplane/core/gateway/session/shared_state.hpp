@@ -44,6 +44,7 @@ struct SharedState {
   const std::shared_ptr<arena::Budget> arena;
   const std::shared_ptr<arena::Budget> inline_memory;
   const std::shared_ptr<arena::Budget> regions;
+  const std::shared_ptr<arena::Budget> hugepages{arena::Budget::make(limits.hugepage_bytes)};
   CacheQuota cache;
   Generations generations;
   LocationHints hints;

@@ -1,0 +1,41 @@
+// The admin queue of an SPDK controller, as seen from the card's owner thread.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "card/spdk/attachment.hpp"
+#include "fabric/queue_pair.hpp"
+
+namespace akv::card::spdk {
+
+// Opens once SPDK has initialized the controller. Commands may read into one vector and carry no other data.
+class AdminQueue final : public fabric::QueuePair {
+ public:
+  AdminQueue(Reactor& reactor, Target target, bool busy_poll, fabric::QueuePairListener& listener);
+  ~AdminQueue() override;
+  AdminQueue(const AdminQueue&) = delete;
+  AdminQueue& operator=(const AdminQueue&) = delete;
+
+  void start() override;
+  [[nodiscard]] bool submit(const fabric::Command& command, std::uint32_t tag) noexcept override;
+  [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t /*tag*/) const noexcept override {
+    return std::nullopt;
+  }
+  [[nodiscard]] const fabric::AttachedController* attached() const noexcept override { return &controller_; }
+  void flush() noexcept override {}  // submit() wakes the controller's thread
+  void close(const std::string& reason) noexcept override;
+
+ private:
+  void on_attached(std::uint64_t cap, std::uint16_t io_queues);
+  void disconnect(const fabric::TransportError& error) noexcept;
+
+  fabric::QueuePairListener& listener_;
+  const bool busy_poll_;
+  std::shared_ptr<Attachment> attachment_;  // null once closed
+  fabric::AttachedController controller_;
+};
+
+}  // namespace akv::card::spdk

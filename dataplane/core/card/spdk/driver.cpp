@@ -1,0 +1,48 @@
+#include "card/spdk/driver.hpp"
+
+#include <spdk/nvme.h>
+
+#include <cstdint>
+#include <cstring>
+#include <memory>
+#include <string>
+
+#include "card/spdk/admin_queue.hpp"
+#include "card/spdk/environment.hpp"
+#include "nvme/uuid.hpp"
+
+namespace akv::card::spdk {
+namespace {
+
+spdk_nvme_ctrlr_opts controller_options(const NvmeCardConfig& config, std::size_t workers) {
+  spdk_nvme_ctrlr_opts options{};
+  spdk_nvme_ctrlr_get_default_ctrlr_opts(&options, sizeof options);
+  set_text(options.hostnqn, config.host_nqn);
+  const nvme::Uuid host_id = nvme::parse_uuid(config.host_uuid).value_or(nvme::Uuid{});
+  std::memcpy(options.extended_host_id, host_id.data(), host_id.size());
+  options.num_io_queues = static_cast<std::uint32_t>(workers);
+  options.io_queue_size = config.queue_depth + 1;
+  options.keep_alive_timeout_ms = static_cast<std::uint32_t>(config.keep_alive.count());
+  options.admin_timeout_ms = static_cast<std::uint32_t>(config.connect_timeout.count());
+  options.fabrics_connect_timeout_us = std::uint64_t{1000} * options.admin_timeout_ms;
+  options.header_digest = config.header_digest != DigestPolicy::off;
+  options.data_digest = config.data_digest != DigestPolicy::off;
+  options.disable_error_logging = true;  // every miss is an error status
+  options.disable_read_ana_log_page = true;
+  options.dhchap_key = add_key(config.dhchap_secret);
+  options.dhchap_ctrlr_key = add_key(config.dhchap_ctrl_secret);
+  return options;
+}
+
+}  // namespace
+
+Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_poll) {
+  initialize(workers, config.connect_timeout);
+  return [options = controller_options(config, workers), busy_poll](const std::string& nqn) {
+    return [=](Reactor& reactor, const fabric::QueuePairConfig& queue, fabric::QueuePairListener& listener) {
+      return std::make_shared<AdminQueue>(reactor, Target{queue.address, nqn, options}, busy_poll, listener);
+    };
+  };
+}
+
+}  // namespace akv::card::spdk

@@ -1,0 +1,15 @@
+// The kv-spdk driver: queue pairs on libspdk. Deadlines, strikes, quarantine, path choice and the serial
+// check stay in card/, shared with kv-nvme.
+#pragma once
+
+#include <cstddef>
+
+#include "card/card_set.hpp"
+
+namespace akv::card::spdk {
+
+// Initializes SPDK on first use. `busy_poll` makes workers poll while no command is outstanding too. Throws
+// std::runtime_error if SPDK cannot start. Defined only in builds with SPDK.
+[[nodiscard]] Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_poll);
+
+}  // namespace akv::card::spdk

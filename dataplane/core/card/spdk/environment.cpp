@@ -1,0 +1,155 @@
+#include "card/spdk/environment.hpp"
+
+#include <sched.h>
+#include <spdk/env.h>
+#include <spdk/keyring_module.h>
+#include <spdk/log.h>
+#include <spdk/nvme.h>
+#include <spdk/sock.h>
+
+#include <array>
+#include <atomic>
+#include <cerrno>
+#include <cstdarg>
+#include <cstdint>
+#include <cstdio>
+#include <future>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <stdexcept>
+#include <system_error>
+
+#include "card/spdk/rdma_memory.hpp"
+
+namespace akv::card::spdk {
+namespace {
+
+using fabric::DisconnectReason;
+
+// SPDK's heap holds queue descriptors but no values. dataplane/resources.py budgets the same amounts.
+constexpr std::size_t kHeapBaseMiB = 64;
+constexpr std::size_t kHeapMiBPerWorker = 16;
+
+thread_local std::string logged_message;
+thread_local std::optional<DisconnectReason> logged_cause;
+
+std::optional<DisconnectReason> cause_of(std::string_view file, std::string_view message) {
+  if (file.ends_with("nvme_auth.c")) return DisconnectReason::auth_failed;
+  if (message.find("Connect command completed with error") != std::string_view::npos)
+    return DisconnectReason::refused;
+  return std::nullopt;
+}
+
+void on_log(int level, const char* file, int /*line*/, const char* /*function*/, const char* format,
+            va_list arguments) {
+  if (level > SPDK_LOG_ERROR || logged_cause) return;
+  std::array<char, 1024> text{};
+  std::vsnprintf(text.data(), text.size(), format, arguments);
+  std::string_view message(text.data());
+  if (message.ends_with('\n')) message.remove_suffix(1);
+  // The prefix has addresses that change with each attempt, which would defeat the log's deduplication.
+  if (const auto end = message.find("] "); message.starts_with('[') && end != std::string_view::npos)
+    message.remove_prefix(end + 2);
+  logged_cause = cause_of(file != nullptr ? file : "", message);
+  if (logged_cause || logged_message.empty()) logged_message = message;
+}
+
+void check(int result, const char* step) {
+  if (result == 0) return;
+  throw std::runtime_error(std::string("cannot ") + step + ": " + std::generic_category().message(-result) +
+                           " (" + logged_message + ")");
+}
+
+// Serves secrets from memory, so that they need no file of their own.
+spdk_keyring_module& memory_keyring() {
+  static spdk_keyring_module keyring = [] {
+    static constexpr auto secret_of = [](spdk_key* key) {
+      return static_cast<std::string*>(spdk_key_get_ctx(key));
+    };
+    spdk_keyring_module module{};
+    module.name = "akv";
+    module.get_ctx_size = [] { return sizeof(std::string); };
+    module.add_key = [](spdk_key* key, void* secret) {
+      std::construct_at(secret_of(key), *static_cast<const std::string*>(secret));
+      return 0;
+    };
+    module.remove_key = [](spdk_key* key) { std::destroy_at(secret_of(key)); };
+    module.get_key = [](spdk_key* key, void* buffer, int bytes) {
+      if (secret_of(key)->size() > static_cast<std::size_t>(bytes)) return -ENOBUFS;
+      return static_cast<int>(secret_of(key)->copy(static_cast<char*>(buffer), std::string::npos));
+    };
+    return module;
+  }();
+  return keyring;
+}
+
+void start_environment(std::size_t workers) {
+  // Maps DPDK's lcore 0, because CPU numbers can exceed RTE_MAX_LCORE.
+  const std::string lcores = "0@" + std::to_string(::sched_getcpu());
+  std::string arguments = "--log-level=lib.eal:error";
+  spdk_env_opts options{};
+  options.opts_size = sizeof options;
+  spdk_env_opts_init(&options);
+  options.name = "akv-dataplane";
+  options.core_mask = nullptr;
+  options.lcore_map = lcores.c_str();
+  options.no_pci = true;
+  options.no_huge = true;
+  options.mem_size = static_cast<int>(kHeapBaseMiB + kHeapMiBPerWorker * workers);
+  options.env_context = arguments.data();
+  check(spdk_env_init(&options), "initialize SPDK");
+}
+
+void configure_transports(std::chrono::milliseconds connect_timeout) {
+  spdk_nvme_transport_opts transport{};
+  spdk_nvme_transport_get_opts(&transport, sizeof transport);
+  transport.tcp_connect_timeout_ms = static_cast<std::uint32_t>(connect_timeout.count());
+  check(spdk_nvme_transport_set_opts(&transport, sizeof transport), "set SPDK's transport options");
+
+  spdk_sock_impl_opts socket{};
+  std::size_t size = sizeof socket;
+  check(spdk_sock_impl_get_opts("posix", &socket, &size), "find SPDK's posix socket module");
+  // SPDK sets fixed buffer sizes, which turns off the kernel's tuning. net.core.[rw]mem_max cap them.
+  socket.recv_buf_size = socket.send_buf_size = 16U << 20U;
+  socket.enable_recv_pipe = false;  // it would copy payload that follows a PDU header
+  check(spdk_sock_impl_set_opts("posix", &socket, size), "set SPDK's socket options");
+  install_rdma_hooks();
+}
+
+}  // namespace
+
+void initialize(std::size_t workers, std::chrono::milliseconds connect_timeout) {
+  static std::once_flag once;
+  std::call_once(once, [&] {
+    spdk_log_open(on_log);
+    // DPDK pins the thread that initializes it.
+    std::async(std::launch::async, start_environment, workers).get();
+    spdk_keyring_register_module(&memory_keyring());
+    check(spdk_keyring_init(), "initialize SPDK's keyring");
+    configure_transports(connect_timeout);
+  });
+}
+
+spdk_key* add_key(const std::string& secret) {
+  if (secret.empty()) return nullptr;
+  static std::atomic<unsigned> count{0};
+  const std::string name = "akv-" + std::to_string(count++);
+  std::string context = secret;
+  const spdk_key_opts options{
+      .size = sizeof options, .name = name.c_str(), .module = &memory_keyring(), .ctx = &context};
+  check(spdk_keyring_add_key(&options), "add a secret to SPDK's keyring");
+  return spdk_keyring_get_key(name.c_str());
+}
+
+fabric::TransportError logged_error(DisconnectReason fallback) {
+  return {.reason = "SPDK: " + (logged_message.empty() ? "the connection failed" : logged_message),
+          .cause = logged_cause.value_or(fallback)};
+}
+
+void forget_errors() noexcept {
+  logged_message.clear();
+  logged_cause.reset();
+}
+
+}  // namespace akv::card::spdk

@@ -1,0 +1,98 @@
+#include "card/staging.hpp"
+
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <system_error>
+#include <utility>
+
+namespace akv::card {
+namespace {
+
+constexpr std::size_t kPageBytes = 4096;
+
+// Calls visit(staged address, request's address, length) for the pieces of the request's first `bytes`.
+template <typename Visit>
+void for_each_piece(const StagedData& staged, const IoRequest& request, std::size_t bytes, Visit visit) {
+  auto* position = static_cast<std::byte*>(staged.vectors[0].iov_base);
+  for (const iovec& vector : request.data) {
+    const std::size_t length = std::min(bytes, vector.iov_len);
+    if (length == 0) continue;
+    visit(position, vector.iov_base, length);
+    position += length;
+    bytes -= length;
+  }
+}
+
+}  // namespace
+
+void StagedData::copy_back(const IoRequest& request, std::size_t received) const noexcept {
+  for_each_piece(*this, request, std::min(copied, received),
+                 [](const void* staged, void* own, std::size_t length) { std::memcpy(own, staged, length); });
+}
+
+StagedData Staging::stage(const IoRequest& request) {
+  if (domain_ == nullptr || request.bytes() == 0) return {};
+  StagedData staged = lay_out(request);
+  if (request.op == IoOp::store) {
+    for_each_piece(staged, request, staged.copied,
+                   [](void* to, const void* own, std::size_t length) { std::memcpy(to, own, length); });
+  } else {
+    // RDMA does not report how much the card wrote, so an earlier envelope must not pass for a new one.
+    std::memset(staged.vectors[0].iov_base, 0, std::min(staged.copied, request.data.front().iov_len));
+  }
+  return staged;
+}
+
+StagedData Staging::lay_out(const IoRequest& request) {
+  const iovec payload = request.data.back();
+  const std::size_t total = request.bytes();
+  const std::size_t envelope = total - payload.iov_len;
+  const bool registered = domain_->find(payload) != nullptr;
+  StagedData staged;
+  staged.count = 1;
+  staged.copied = envelope;
+  if (registered && envelope <= request.headroom) {
+    staged.vectors[0] = {static_cast<std::byte*>(payload.iov_base) - envelope, total};
+    return staged;
+  }
+  if (registered && max_vectors_ > 1) {
+    staged.vectors[staged.count++] = payload;
+  } else {
+    staged.copied = total;
+    staged.bounced = envelope != 0;  // a lone vector is an envelope or a key list
+  }
+  staged.buffer = acquire(staged.copied);
+  staged.vectors[0] = {staged.buffer->bytes().data(), staged.copied};
+  return staged;
+}
+
+std::unique_ptr<DmaMemory> Staging::acquire(std::size_t bytes) {
+  const std::size_t size = (bytes + kPageBytes - 1) / kPageBytes * kPageBytes;
+  if (const auto fit = idle_.lower_bound(size); fit != idle_.end() && fit->first <= 2 * size) {
+    idle_bytes_ -= fit->first;
+    return std::move(idle_.extract(fit).mapped());
+  }
+  void* const start = ::mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  if (start == MAP_FAILED)
+    throw std::system_error(errno, std::generic_category(), "cannot map a bounce buffer");
+  std::shared_ptr<void> mapping(start, [size](void* memory) { ::munmap(memory, size); });
+  return std::make_unique<DmaMemory>(std::span(static_cast<std::byte*>(start), size), std::move(mapping),
+                                     *domain_);
+}
+
+void Staging::release(StagedData staged) {
+  if (staged.buffer == nullptr) return;
+  const std::size_t size = staged.buffer->bytes().size();
+  // The limit covers the in-flight window, so a full pool holds sizes that are no longer in use.
+  if (idle_bytes_ + size > max_idle_bytes_) {
+    idle_.clear();
+    idle_bytes_ = 0;
+  }
+  idle_bytes_ += size;
+  idle_.emplace(size, std::move(staged.buffer));
+}
+
+}  // namespace akv::card

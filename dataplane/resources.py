@@ -1,0 +1,203 @@
+"""Checks of the backend, hugepages, locked memory, RDMA devices and NUMA placement.
+
+`root` is where /sys, /proc and /dev are found.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import os
+import resource
+import socket
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import psutil
+from akv.v1 import plan_pb2
+
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.logging import get_logger
+from dataplane._native import BACKENDS
+
+log = get_logger("dataplane")
+
+_ROOT = Path("/")
+_MIB = 1 << 20
+_HUGEPAGE_BYTES = 2 * _MIB
+_CAP_IPC_LOCK = 14
+# Queues and bounce buffers, and SPDK's heap (card/spdk/environment.cpp).
+_LOCKED_BASE_BYTES, _LOCKED_BYTES_PER_WORKER = 64 * _MIB, 16 * _MIB
+
+
+def check_resources(config: GatewayConfig) -> list[str]:
+    """Return the problems that prevent a start. RDMA is required only by a listed `rdma` device."""
+    problems = [*backend_problems(config, BACKENDS), *hugepage_problems(config.hugepages_size)]
+    if any(device.transport == "rdma" for device in config.storage_devices or []):
+        problems += [f"storage_devices: {problem}" for problem in rdma_problems(config)]
+    return problems
+
+
+def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[str]:
+    if config.storage_backend not in backends:
+        return [
+            f"storage_backend: {config.storage_backend!r} is not in this build; set storage_backend: "
+            "kv-nvme, or build where pkg-config finds spdk_nvme (docs/operate/backends.md)"
+        ]
+    if config.storage_backend == "kv-spdk" and config.nvme_tcp_digests == "require":
+        return ["nvme_tcp_digests: SPDK cannot enforce 'require'; write 'prefer', or use kv-nvme"]
+    return []
+
+
+def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
+    """Check that the host and this container's cgroup can supply `size` bytes of hugepages."""
+    needed = math.ceil(size / _HUGEPAGE_BYTES)
+    pool = root / "sys/kernel/mm/hugepages/hugepages-2048kB"
+    total, free, reserved = (_read_int(pool / f"{name}_hugepages") or 0 for name in ("nr", "free", "resv"))
+    found = free - reserved
+    problem = f"hugepages_size: {size} needs {needed} hugepages of 2 MiB, but"
+    if found < needed:
+        return [f"{problem} {found} are free; run `sysctl vm.nr_hugepages={total + needed - found}`"]
+    for file in ("hugetlb.2MB.max", "hugetlb/hugetlb.2MB.limit_in_bytes"):
+        limit = _read_int(root / "sys/fs/cgroup" / file)
+        if limit is not None and limit // _HUGEPAGE_BYTES < needed:
+            return [
+                f"{problem} this container may use {limit // _HUGEPAGE_BYTES}; "
+                f"set its request and limit to hugepages-2Mi: {2 * needed}Mi"
+            ]
+    return []
+
+
+def rdma_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:
+    """Return the first reason why this process cannot use RDMA, if there is one."""
+    return (
+        _device_node_problems(root)
+        or memlock_problems(config, raise_memlock_limit(), root)
+        or _verbs_problems()
+    )
+
+
+def _device_node_problems(root: Path) -> list[str]:
+    directory = root / "dev/infiniband"
+    for pattern in ("uverbs*", "rdma_cm"):
+        if not any(os.access(node, os.R_OK | os.W_OK) for node in directory.glob(pattern)):
+            return [
+                f"RDMA needs 1 accessible /dev/infiniband/{pattern} device, but found 0; run `modprobe "
+                "rdma_ucm` on the host, and mount /dev/infiniband into the container"
+            ]
+    return []
+
+
+def _verbs_problems() -> list[str]:
+    """Open the devices, which finds missing providers and device cgroup rules. Needs the optional pyverbs."""
+    try:
+        verbs = importlib.import_module("pyverbs.device")
+        verbs_error = importlib.import_module("pyverbs.pyverbs_error").PyverbsError
+    except ImportError:
+        return []
+    reason = "libibverbs lists none"
+    try:
+        names = [device.name.decode() for device in verbs.get_device_list()]
+    except verbs_error as error:
+        names, reason = [], str(error)
+    for name in names:
+        try:
+            with verbs.Context(name=name) as context:
+                context.query_device()
+        except verbs_error as error:
+            reason = f"{name}: {error}"
+        else:
+            return []
+    return [
+        f"RDMA needs 1 device that can be opened, but found 0 ({reason}); install ibverbs-providers, and "
+        "give the container access to the device"
+    ]
+
+
+def raise_memlock_limit() -> int:
+    """Raise the soft RLIMIT_MEMLOCK to the hard limit, and return it."""
+    _, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
+    return hard
+
+
+def memlock_problems(config: GatewayConfig, limit: int, root: Path = _ROOT) -> list[str]:
+    """Check that `limit` bytes are enough to register every arena with one device."""
+    needed = (
+        config.shared_memory_size + _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_WORKER * config.thread_pool_size
+    )
+    status = (root / "proc/self/status").read_text(encoding="utf-8")
+    capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
+    if limit == resource.RLIM_INFINITY or limit >= needed or capabilities >> _CAP_IPC_LOCK & 1:
+        return []
+    return [
+        f"RDMA needs to lock {math.ceil(needed / _MIB)} MiB plus the clients' regions, but the memlock "
+        f"limit is {limit / _MIB:g} MiB; set LimitMEMLOCK=infinity, or add the IPC_LOCK capability"
+    ]
+
+
+def interface_towards(address: str) -> str | None:
+    """Return the interface that owns the source address for `address`. Sends no packet."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((address, 1))
+            source = probe.getsockname()[0]
+    except OSError:
+        return None
+    for name, entries in psutil.net_if_addrs().items():
+        if any(entry.address.partition("%")[0] == source for entry in entries):
+            return name
+    return None
+
+
+def numa_nodes(interface: Path) -> set[int]:
+    """Return the NUMA nodes of an interface's sysfs directory, following bonds and VLANs down."""
+    node = _read_int(interface / "device/numa_node")
+    if node is not None and node >= 0:
+        return {node}
+    return {node for lower in interface.glob("lower_*") for node in numa_nodes(lower)}
+
+
+class PathChecker:
+    """Logs, once each, the problems that only a plan reveals. They never stop a running gateway."""
+
+    def __init__(self, config: GatewayConfig, worker_cores: Iterable[int], root: Path = _ROOT) -> None:
+        self._config = config
+        self._cores = list(worker_cores)
+        self._root = root
+        self._rdma_checked = False
+        self._interfaces: set[str] = set()
+
+    def check(self, plan: plan_pb2.Plan) -> None:
+        for path in (path for slot in plan.slots for path in slot.card.paths):
+            if path.transport == "rdma" and not self._rdma_checked:
+                self._rdma_checked = True
+                for problem in rdma_problems(self._config, self._root):
+                    log.error("This host is not set up for the cards' RDMA paths", problem=problem)
+            if self._cores and (name := interface_towards(path.traddr)) and name not in self._interfaces:
+                self._interfaces.add(name)
+                self._check_numa(name)
+
+    def _check_numa(self, interface: str) -> None:
+        nodes = numa_nodes(self._root / "sys/class/net" / interface)
+        cpus = self._root / "sys/devices/system/cpu"
+        remote = [
+            core
+            for core in self._cores
+            if not any((cpus / f"cpu{core}/node{node}").exists() for node in nodes)
+        ]
+        if nodes and remote:
+            log.warning(
+                "Workers and NIC are on different NUMA nodes",
+                interface=interface,
+                nic_nodes=sorted(nodes),
+                cores=remote,
+                fix=f"choose core_list from /sys/devices/system/node/node{min(nodes)}/cpulist",
+            )
+
+
+def _read_int(file: Path) -> int | None:
+    try:
+        return int(file.read_text(encoding="ascii"))
+    except (OSError, ValueError):
+        return None

@@ -1,0 +1,78 @@
+"""Resource errors name the amount found, the amount needed and the fix."""
+
+import resource
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.gateway.dataplane import plan_to_message
+from dataplane.resources import PathChecker, backend_problems, hugepage_problems, memlock_problems
+from tests.support.blocks import MIB
+from tests.support.dataplane import TestCard, make_plan
+
+
+def write(file: Path, content: object) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(f"{content}\n")
+
+
+def test_backend_must_be_built_in_and_support_the_digest_policy() -> None:
+    spdk = GatewayConfig(storage_backend="kv-spdk")
+    assert not backend_problems(spdk, ["kv-spdk"])
+    [problem] = backend_problems(spdk, ["kv-nvme"])
+    assert "kv-nvme, or build where pkg-config finds spdk_nvme" in problem
+    [problem] = backend_problems(spdk.model_copy(update={"nvme_tcp_digests": "require"}), ["kv-spdk"])
+    assert problem.startswith("nvme_tcp_digests")
+
+
+def test_hugepages_of_the_host_and_the_container(tmp_path: Path) -> None:
+    assert not hugepage_problems(0, tmp_path)
+    for name, pages in {"nr": 20, "free": 10, "resv": 2}.items():
+        write(tmp_path / f"sys/kernel/mm/hugepages/hugepages-2048kB/{name}_hugepages", pages)
+    write(tmp_path / "sys/fs/cgroup/hugetlb.2MB.max", "max")
+    assert not hugepage_problems(16 * MIB, tmp_path)
+    [problem] = hugepage_problems(17 * MIB, tmp_path)
+    assert all(part in problem for part in ("needs 9", "8 are free", "vm.nr_hugepages=21"))
+    write(tmp_path / "sys/fs/cgroup/hugetlb.2MB.max", 0)
+    [problem] = hugepage_problems(16 * MIB, tmp_path)
+    assert all(part in problem for part in ("needs 8", "may use 0", "hugepages-2Mi: 16Mi"))
+
+
+def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:
+    config = GatewayConfig(shared_memory_size=20 * MIB)
+    write(tmp_path / "proc/self/status", "CapEff:\t0000")
+    [problem] = memlock_problems(config, 8 * MIB, tmp_path)
+    assert all(part in problem for part in ("100 MiB", "is 8 MiB", "LimitMEMLOCK"))
+    assert not memlock_problems(config, 100 * MIB, tmp_path)
+    assert not memlock_problems(config, resource.RLIM_INFINITY, tmp_path)
+    write(tmp_path / "proc/self/status", "CapEff:\t4000")
+    assert not memlock_problems(config, 8 * MIB, tmp_path)
+
+
+def test_rdma_path_without_devices_is_logged_once(tmp_path: Path) -> None:
+    plan = plan_to_message(make_plan([TestCard("A")]), 1)
+    checker = PathChecker(GatewayConfig(), [], tmp_path)
+    with capture_logs() as events:
+        checker.check(plan)
+        assert not events
+        plan.slots[0].card.paths[0].transport = "rdma"
+        checker.check(plan)
+        checker.check(plan)
+    [event] = events
+    assert "/dev/infiniband" in event["problem"]
+
+
+@pytest.mark.parametrize("device", ["device", "lower_eth0/device"])
+@pytest.mark.parametrize(("nic_node", "warnings"), [(-1, []), (0, []), (1, [[3]])])
+def test_cores_on_another_numa_node(
+    tmp_path: Path, device: str, nic_node: int, warnings: list[list[int]]
+) -> None:
+    write(tmp_path / f"sys/class/net/lo/{device}/numa_node", nic_node)
+    (tmp_path / "sys/devices/system/cpu/cpu3/node0").mkdir(parents=True)
+    with capture_logs() as events:
+        PathChecker(GatewayConfig(), [3], tmp_path).check(
+            plan_to_message(make_plan([TestCard("A"), TestCard("B")]), 1)
+        )
+    assert [event["cores"] for event in events] == warnings
