@@ -46,6 +46,7 @@ nav:
       - operate/cluster.md
       - operate/health.md
       - operate/gateway.md
+      - operate/backends.md
       - operate/tenants.md
       - operate/drain.md
       - operate/monitoring.md

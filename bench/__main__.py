@@ -13,12 +13,13 @@ from rich.markdown import Markdown
 
 from bench.options import Options
 from bench.results import BenchmarkError, Result
-from bench.suites import faults, idle, initiator, lookup, read_cache, trace, transfer, vllm_ttft
+from bench.suites import backends, faults, idle, initiator, lookup, read_cache, trace, transfer, vllm_ttft
 from controlplane.local import LocalClusterError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "transfer": transfer.run,
     "peers": transfer.run_peers,
+    "backends": backends.run,
     "lookup": lookup.run,
     "trace": trace.run,
     "read-cache": read_cache.run,
@@ -59,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator)")
     add("--batches", type=_sizes, help="blocks per call or queue depths, such as 1,32")
-    add("--systems", type=lambda text: text.split(","), help="columns to measure (transfer, peers)")
+    add("--systems", type=lambda text: text.split(","), help="columns to measure (transfer, peers, backends)")
     add("--trace", type=Path, help="default: Mooncake's conversation trace if present, or a synthetic one")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
     add("--spdk", type=Path, help="a built SPDK source tree to compare with (initiator)")

@@ -24,7 +24,7 @@ class Invocation:
     only_print: bool
 
 
-def parse_config_arguments(
+def parse_config_arguments(  # noqa: PLR0913 - keyword-only options
     program: str,
     description: str,
     epilog: str,
