@@ -46,7 +46,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _run(source: ConfigSource) -> None:
-    engine = make_engine(source.config)
+    try:
+        engine = make_engine(source.config)
+    except RuntimeError as error:
+        exit_with(f"{PROGRAM}: {error}", 1)
     try:
         uvloop.run(serve(source, engine))
     finally:

@@ -50,6 +50,7 @@ def make_engine(config: GatewayConfig) -> Engine:
         HostSetupError: A socket path or `state_dir` is unusable.
         ConfigError: The secrets file is invalid.
         ListenError: The port or the socket cannot be bound.
+        RuntimeError: SPDK cannot start, or a system call failed.
     """
     claim_socket("dataplane_socket", Path(config.dataplane_socket))
     claim_socket("client_socket", Path(config.client_socket))
