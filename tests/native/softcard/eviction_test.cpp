@@ -1,113 +1,268 @@
-// Compares the eviction policy's hit ratio with exact LRU on synthetic dialogs.
-#include <list>
+// The eviction policy alone, and its properties in full stores under churn.
 #include <map>
+#include <memory>
+#include <set>
 
 #include "softcard/fixtures.hpp"
+#include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/memory_store.hpp"
 
-namespace akv::softcard {
+namespace akv::softcard::test {
 namespace {
 
-constexpr std::size_t kCards = 4;
-constexpr std::uint32_t kValueBytes = 16;
-
-struct Row {
-  std::size_t card{0};
-  std::vector<std::uint64_t> blocks;
-};
-
+// Blocks are numbered from 1. Parent 0 stands for none.
 nvme::KvKey block_key(std::uint64_t block) {
   const std::uint64_t words[2] = {block * 0x9E3779B97F4A7C15U, block};
   return *nvme::make_kv_key(std::as_bytes(std::span(words)));
 }
 
-// Reference: one exact LRU cache with the capacity of all cards.
-class Lru {
- public:
-  explicit Lru(std::size_t size) : size_(size) {}
+std::uint64_t block_of(const nvme::KvKey& key) {
+  return load_le<std::uint64_t>(key.bytes.data() + 8);
+}
 
-  std::size_t serve(const Row& row) {
-    std::size_t matched = 0;
-    while (matched < row.blocks.size() && positions_.contains(row.blocks[matched]))
-      ++matched;
-    for (const auto block : row.blocks)
-      touch(block);
-    return matched;
+class Policy : public testing::Test {
+ protected:
+  using Blocks = std::vector<std::uint64_t>;
+
+  void add(std::uint64_t block, std::uint64_t parent = 0, std::uint32_t space = 1,
+           std::uint8_t put_class = 0) {
+    Lineage lineage{.namespace_id = space, .put_class = put_class};
+    std::copy_n(block_key(parent).bytes.begin(), lineage.parent.size(), lineage.parent.begin());
+    handles[block] = policy.insert(block_key(block), lineage, 1000, now);
   }
-
- private:
-  void touch(std::uint64_t block) {
-    if (const auto found = positions_.find(block); found != positions_.end()) {
-      order_.erase(found->second);
-    } else if (positions_.size() == size_) {
-      positions_.erase(order_.front());
-      order_.pop_front();
+  void read(std::uint64_t block) { policy.touch(handles.at(block), EvictionPolicy::Use::read, now); }
+  Blocks evict(std::size_t count) {
+    Blocks victims;
+    while (victims.size() < count) {
+      victims.push_back(block_of(policy.evict(now)));
+      EXPECT_EQ(handles.erase(victims.back()), 1U);
     }
-    positions_[block] = order_.insert(order_.end(), block);
+    return victims;
   }
 
-  std::size_t size_;
-  std::list<std::uint64_t> order_;
-  std::map<std::uint64_t, std::list<std::uint64_t>::iterator> positions_;
+  EvictionPolicy policy{64, kDefaultShareTimeout};
+  EvictionPolicy::Time now;
+  std::map<std::uint64_t, EvictionPolicy::Handle> handles;
 };
 
-// Reads the longest stored prefix and stores the rest. Returns the number of hits.
-std::size_t serve(Store& store, const Row& row) {
-  static const Value stored = test::value_of(kValueBytes, 1);
-  std::size_t matched = 0;
-  while (matched < row.blocks.size() && store.contains(block_key(row.blocks[matched])))
-    ++matched;
-  for (std::size_t i = 0; i < row.blocks.size(); ++i) {
-    Value value;
-    const auto key = block_key(row.blocks[i]);
-    const auto status = i < matched ? store.get(key, value) : store.put(key, stored);
-    EXPECT_EQ(status, nvme::kSuccess);
-  }
-  return matched;
+TEST_F(Policy, EvictsAChainFromItsEndInAnyOrderOfArrival) {
+  Blocks order{1, 2, 3, 4, 5};
+  do {
+    for (const auto block : order)
+      add(block, block - 1);
+    ASSERT_EQ(evict(5), (Blocks{5, 4, 3, 2, 1}));
+  } while (std::ranges::next_permutation(order).found);
 }
 
-struct Hits {
-  std::size_t card{0};
-  std::size_t lru{0};
-  std::size_t all{0};
+TEST_F(Policy, UseOfABlockProtectsItsPrefix) {
+  add(1);
+  add(2, 1);
+  add(3, 1);
+  add(4);
+  read(2);
+  EXPECT_EQ(evict(4), (Blocks{3, 4, 2, 1}));
+}
+
+TEST_F(Policy, OrphansGoFirstUnlessNewOrRead) {
+  add(1);
+  add(11, 10);
+  add(21, 20);
+  add(22, 21);
+  add(31, 30);
+  read(11);
+  EXPECT_EQ(evict(3), (Blocks{21, 22, 1}));
+}
+
+TEST_F(Policy, KeepsAClassThatIsReusedBeyondTheReachOfLru) {
+  int hits = 0;
+  for (std::uint64_t step = 1; step <= 2000; ++step) {
+    add(step, 0, 1, /*put_class=*/1);
+    add(10'000 + step, 0, 1, /*put_class=*/2);
+    if (step > 60 && handles.contains(step - 60)) {
+      read(step - 60);
+      ++hits;
+    } else if (step > 60) {
+      add(step - 60, 0, 1, /*put_class=*/1);
+    }
+    if (policy.size() > 100) evict(policy.size() - 100);
+  }
+  EXPECT_GT(hits, 1500);
+}
+
+TEST_F(Policy, IdleNamespaceLosesItsShare) {
+  add(1, 0, 7);
+  now += kDefaultShareTimeout / 2;
+  for (std::uint64_t block = 2; block < 10; ++block)
+    add(block);
+  EXPECT_EQ(evict(1), Blocks{2});
+  now += kDefaultShareTimeout / 2;
+  EXPECT_EQ(evict(1), Blocks{1});
+}
+
+TEST_F(Policy, ArbitraryLineageNeitherPinsValuesNorLeaks) {
+  std::mt19937 rng(1);
+  // Few blocks make cycles likely, and many namespaces exceed kMaxNamespaces.
+  for (const auto& [blocks, spaces] : {std::pair{8U, 1U}, {50U, 3U}, {1000U, 100'000U}}) {
+    for (int step = 0; step < 8000; ++step) {
+      const std::uint64_t block = 1 + rng() % blocks;
+      if (!handles.contains(block)) {
+        add(block, rng() % blocks, static_cast<std::uint32_t>(rng() % spaces),
+            static_cast<std::uint8_t>(rng()));
+      } else if (rng() % 3 == 0) {
+        policy.erase(handles.extract(block).mapped());
+      } else if (rng() % 3 == 0) {
+        evict(1);
+      } else {
+        read(block);
+      }
+    }
+    evict(handles.size());
+    EXPECT_EQ(policy.size(), 0U);
+    EXPECT_LT(policy.memory_bytes(), 512 + 150 * blocks);
+  }
+}
+
+enum class Backing : std::uint8_t { memory, file, file_with_few_keys };
+
+// The parameters are the store and its maximum value size, which gives a file 8 or about 85 segments.
+class FullStore : public testing::TestWithParam<std::tuple<Backing, std::uint32_t>> {
+ protected:
+  static constexpr std::uint64_t kCapacity = 1024 * kKiB;
+  using Chain = std::vector<std::uint64_t>;
+
+  FullStore() { restart(); }
+
+  static Backing backing() { return std::get<0>(GetParam()); }
+  // Does nothing to an existing memory store.
+  void restart() {
+    auto file = spec(directory.file(), kCapacity);
+    file.max_value_bytes = std::get<1>(GetParam());
+    if (backing() == Backing::file_with_few_keys) file.max_keys = 300;
+    if (backing() != Backing::memory) {
+      store.reset();
+      store = std::make_unique<FileStore>(file);
+    } else if (store == nullptr) {
+      store = std::make_unique<MemoryStore>(kCapacity, file.max_value_bytes);
+    }
+  }
+
+  static Value block_value(std::uint64_t block, std::uint64_t parent, std::uint32_t space) {
+    const auto size = static_cast<std::uint32_t>(100 + block * 7919 % 2000);
+    auto bytes = allocate_bytes(size);
+    std::memset(bytes.get(), static_cast<int>(block % 251), size);
+    std::ranges::copy(as_byte_span("AKVE\x02"), bytes.get());
+    store_le(bytes.get() + 6, std::uint16_t{0});
+    std::copy_n(block_key(parent).bytes.begin(), sizeof(ShortKey), bytes.get() + 10);
+    store_le(bytes.get() + 48, space);
+    return {.bytes = std::move(bytes), .size = size};
+  }
+
+  // Appends `more` blocks, then reads the stored blocks and stores the others.
+  void serve(Chain& chain, std::size_t more, std::uint32_t space) {
+    for (; more > 0; --more) {
+      parents.push_back(chain.empty() ? 0 : chain.back());
+      chain.push_back(parents.size() - 1);
+    }
+    for (const auto block : chain) {
+      const Value expected = block_value(block, parents[block], space);
+      if (Value value; store->get(block_key(block), value) == nvme::kSuccess) {
+        ASSERT_EQ(value.size, expected.size);
+        ASSERT_EQ(std::memcmp(value.bytes.get(), expected.bytes.get(), value.size), 0);
+      } else {
+        ASSERT_EQ(store->put(block_key(block), expected), nvme::kSuccess);
+        stored_bytes += record_bytes(expected.size);
+      }
+    }
+  }
+
+  // Starts, forks and continues random chats of two namespaces until `bytes` have been stored.
+  void churn(std::uint64_t bytes) {
+    for (const auto end = stored_bytes + bytes; stored_bytes < end && !HasFatalFailure();) {
+      const std::size_t index = rng() % chats.size();
+      Chain& chat = chats[index];
+      if (chat.size() > 20 || rng() % 4 == 0) chat.resize(std::min<std::size_t>(chat.size(), rng() % 4));
+      serve(chat, 1 + rng() % 6, index % 4 == 0 ? 1 : 2);
+    }
+  }
+
+  // Returns the number of stored blocks whose whole prefix is stored.
+  std::size_t usable() const {
+    std::set<std::uint64_t> stored;
+    store->walk({}, [&](const nvme::KvKey& key) { return stored.insert(block_of(key)).second; });
+    EXPECT_EQ(stored.size(), store->stats().keys);
+    std::set<std::uint64_t> reached{0};
+    for (const auto block : stored) {
+      if (reached.contains(parents[block])) reached.insert(block);
+    }
+    return reached.size() - 1;
+  }
+  bool whole(const Chain& chain) const {
+    return std::ranges::all_of(chain, [this](auto block) { return store->contains(block_key(block)); });
+  }
+
+  Directory directory;
+  std::unique_ptr<Store> store;
+  std::mt19937 rng{19};
+  std::vector<std::uint64_t> parents{0};  // by block
+  std::vector<Chain> chats = std::vector<Chain>(100);
+  std::uint64_t stored_bytes{0};
 };
 
-Hits replay(const std::vector<Row>& rows, std::size_t blocks) {
-  std::vector<std::unique_ptr<MemoryStore>> cards;
-  for (std::size_t i = 0; i < kCards; ++i)
-    cards.push_back(std::make_unique<MemoryStore>(
-        blocks / kCards * (kValueBytes + MemoryStore::kEntryOverheadBytes), kValueBytes));
-  Lru lru(blocks);
-  Hits hits;
-  for (const auto& row : rows) {
-    hits.card += serve(*cards[row.card], row);
-    hits.lru += lru.serve(row);
-    hits.all += row.blocks.size();
+INSTANTIATE_TEST_SUITE_P(Stores, FullStore,
+                         testing::Values(std::tuple(Backing::memory, 4096U), std::tuple(Backing::file, 4096U),
+                                         std::tuple(Backing::file, 65'536U),
+                                         std::tuple(Backing::file_with_few_keys, 4096U),
+                                         std::tuple(Backing::file_with_few_keys, 65'536U)));
+
+TEST_P(FullStore, KeepsItsPropertiesUnderChurn) {
+  Chain quiet;
+  Chain hot;
+  serve(quiet, 40, 3);
+  churn(2 * kCapacity);
+  serve(hot, 5, 2);
+  for (int round = 0; round < 200; ++round) {
+    churn(kCapacity / 32);
+    ASSERT_TRUE(whole(hot));
+    serve(hot, 0, 2);
+    if (round % 5 != 0) continue;
+    const auto stats = store->stats();
+    ASSERT_EQ(usable(), stats.keys);
+    ASSERT_TRUE(whole(quiet)) << "a namespace under its fair share";
+    ASSERT_LE(stats.bytes, kCapacity);
+    ASSERT_TRUE(backing() == Backing::file_with_few_keys ? stats.keys > 200 : stats.bytes > kCapacity / 2);
+    ASSERT_LE(stats.index_bytes, 32 * kKiB + 220 * stats.keys);
+    ASSERT_LE(stats.file_bytes_written, 5 * stored_bytes);
   }
-  return hits;
+  RecordProperty("write_amplification_percent",
+                 static_cast<int>(100 * store->stats().file_bytes_written / stored_bytes));
 }
 
-TEST(Policy, NearLruOnGrowingDialogs) {
-  std::mt19937 rng(11);
-  std::vector<Row> rows;
-  std::vector<Row> dialogs;
-  std::uint64_t next_block = 0;
-  for (int request = 0; request < 6000; ++request) {
-    const bool fresh = dialogs.empty() || rng() % 3 == 0;
-    if (fresh) dialogs.push_back({rng() % kCards, {}});
-    // Recent dialogs are more likely to continue.
-    const auto reach = fresh ? 1 : 1 + rng() % std::min<std::size_t>(dialogs.size(), 800);
-    const auto back = rng() % reach;
-    auto& dialog = dialogs[dialogs.size() - 1 - back];
-    for (auto more = 1 + rng() % 12; more > 0; --more)
-      dialog.blocks.push_back(next_block++);
-    rows.push_back(dialog);
+TEST_P(FullStore, RestartKeepsChainsAndShares) {
+  Chain quiet;
+  serve(quiet, 40, 3);
+  for (int round = 0; round < 8; ++round) {
+    churn(kCapacity / 2);
+    const std::size_t before = usable();
+    ASSERT_GE(100 * before, 95 * store->stats().keys);
+    restart();
+    ASSERT_GE(usable(), before);
+    ASSERT_TRUE(whole(quiet));
   }
-  const auto hits = replay(rows, 4000);
-  EXPECT_GT(hits.lru, hits.all / 10) << "the workload must have reuse";
-  // Allow 3% for splitting the capacity over four cards.
-  EXPECT_GE(hits.card * 100, hits.lru * 97) << hits.card << " of " << hits.all << ", exact LRU " << hits.lru;
+}
+
+TEST_P(FullStore, DeleteOfAnEvictedValueSurvivesRestart) {
+  churn(3 * kCapacity);
+  Chain deleted;
+  for (std::uint64_t block = 1; block < parents.size(); ++block) {
+    if (store->contains(block_key(block))) continue;
+    ASSERT_EQ(store->remove(block_key(block)), nvme::kKvKeyDoesNotExist);
+    deleted.push_back(block);
+  }
+  ASSERT_FALSE(deleted.empty());
+  restart();
+  for (const auto block : deleted)
+    ASSERT_FALSE(store->contains(block_key(block)));
 }
 
 }  // namespace
-}  // namespace akv::softcard
+}  // namespace akv::softcard::test

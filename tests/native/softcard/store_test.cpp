@@ -40,7 +40,7 @@ TEST(MemoryStore, ReplacesRemovesAndCounts) {
   EXPECT_EQ(store.put(key_of("c"), value_of(16 * kKiB + 1, 1)), nvme::kCapacityExceeded);
 }
 
-TEST(MemoryStore, EvictsTheOldestAndGivesASecondChance) {
+TEST(MemoryStore, EvictsTheLeastRecentlyUsed) {
   MemoryStore store(10 * (1000 + MemoryStore::kEntryOverheadBytes), 16 * kKiB);
   for (unsigned i = 0; i < 10; ++i)
     ASSERT_EQ(store.put(key_of("k" + std::to_string(i)), value_of(1000, i)), nvme::kSuccess);
@@ -49,7 +49,6 @@ TEST(MemoryStore, EvictsTheOldestAndGivesASecondChance) {
   ASSERT_EQ(store.put(key_of("x"), value_of(1000, 99)), nvme::kSuccess);
   EXPECT_TRUE(store.contains(key_of("k0")));
   EXPECT_FALSE(store.contains(key_of("k1")));
-  // k0 has used its reinsertion, so ten more puts evict it.
   for (unsigned i = 0; i < 10; ++i)
     ASSERT_EQ(store.put(key_of("y" + std::to_string(i)), value_of(1000, i)), nvme::kSuccess);
   EXPECT_FALSE(store.contains(key_of("k0")));

@@ -42,6 +42,7 @@ struct ServeArguments {
   bool direct{false};
   std::uint16_t file_readers{8};
   std::uint64_t max_keys{0};
+  std::chrono::seconds::rep share_timeout_s{kDefaultShareTimeout.count()};
   std::string max_value{"8M"};
   std::string in_capsule{"260K"};
   std::string receive_memory{"128M"};
@@ -84,9 +85,14 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->capture_default_str();
   serve
       .add_option("--max-keys", arguments.max_keys,
-                  "Key limit with --file; each key uses up to 64 bytes of RAM (default: capacity / 16K, at "
+                  "Key limit with --file; each key uses about 140 bytes of RAM (default: capacity / 16K, at "
                   "least 65536)")
-      ->check(CLI::Range(std::uint64_t{1024}, std::uint64_t{1} << 36U));
+      ->check(CLI::Range(std::uint64_t{1024}, std::uint64_t{1} << 31U));
+  serve
+      .add_option("--share-timeout-s", arguments.share_timeout_s,
+                  "Idle time after which a namespace loses its fair share; 0 turns fair shares off")
+      ->check(CLI::Range(0, 365 * 86400))
+      ->capture_default_str();
   serve.add_option("--max-value", arguments.max_value, "Maximum value size in bytes")->capture_default_str();
   serve
       .add_option("--in-capsule", arguments.in_capsule,
@@ -174,6 +180,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.direct = arguments.direct;
   card.file_readers = arguments.file_readers;
   card.max_keys = arguments.max_keys;
+  card.share_timeout = std::chrono::seconds(arguments.share_timeout_s);
   card.max_value_bytes = static_cast<std::uint32_t>(
       size_between("max-value", arguments.max_value, kMinValueBytes, kMaxValueBytes, "4K to 1G"));
   card.in_capsule_bytes = capsule_size(arguments.in_capsule);

@@ -83,7 +83,7 @@ struct Storage {
 
 Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& faults) {
   if (!card.file) {
-    auto store = std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes);
+    auto store = std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes, card.share_timeout);
     auto access = std::make_unique<InlineStore>(*store);
     return {std::move(store), std::move(access)};
   }
@@ -93,7 +93,8 @@ Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& fa
                                                         .max_value_bytes = card.max_value_bytes,
                                                         .max_keys = card.max_keys,
                                                         .direct = card.direct,
-                                                        .faults = &faults});
+                                                        .faults = &faults},
+                                           card.share_timeout);
   auto access = std::make_unique<ThreadedStore>(reactor, *store, card.file_readers);
   return {std::move(store), std::move(access)};
 }

@@ -28,7 +28,7 @@ class AsyncStore {
   AsyncStore& operator=(const AsyncStore&) = delete;
   virtual ~AsyncStore() = default;
 
-  // For operations that need no I/O: find(), walk(), stats() and max_value_bytes().
+  // For operations that need no I/O: find(), touch(), walk(), stats() and max_value_bytes().
   [[nodiscard]] virtual Store& store() noexcept = 0;
   virtual void get(const nvme::KvKey& key, GetDone done) = 0;
   virtual void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) = 0;

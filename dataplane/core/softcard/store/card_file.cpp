@@ -92,7 +92,8 @@ Superblock plan_layout(const CardFileSpec& spec) {
 std::uint64_t default_max_keys(std::uint64_t capacity) noexcept {
   constexpr std::uint64_t minimum = 65'536;
   constexpr std::uint64_t bytes_per_key = 16'384;
-  return std::max(minimum, capacity / bytes_per_key);
+  constexpr std::uint64_t maximum = std::uint64_t{1} << 31U;  // EvictionPolicy has 32-bit handles
+  return std::clamp(capacity / bytes_per_key, minimum, maximum);
 }
 
 SharedBytes allocate_aligned(std::size_t bytes) {

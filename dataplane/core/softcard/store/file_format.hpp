@@ -17,6 +17,7 @@
 #include "base/crc32c.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/wire.hpp"
+#include "softcard/store/lineage.hpp"
 
 namespace akv::softcard {
 
@@ -24,7 +25,7 @@ inline constexpr std::uint64_t kSuperblockBytes = 4096;
 inline constexpr std::uint64_t kRecordAlign = 64;
 inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
 inline constexpr std::uint64_t kDirectAlign = 4096;
-inline constexpr std::uint32_t kFileVersion = 3;
+inline constexpr std::uint32_t kFileVersion = 4;
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
 inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
@@ -68,7 +69,8 @@ struct RecordHeader {
   std::uint32_t value_crc{0};
   std::array<std::byte, nvme::kKvKeyMaxBytes> key{};
   std::uint32_t previous{0};  // CRC of the previous header in this segment
-  std::uint8_t padding[16]{};
+  Lineage lineage{};
+  std::uint8_t padding[4]{};
   std::uint32_t crc{0};  // see header_crc() and kStaleMask
 };
 static_assert(sizeof(RecordHeader) == kRecordAlign && offsetof(RecordHeader, crc) == 60);
@@ -81,9 +83,12 @@ struct TableEntry {
   std::uint8_t key_length{0};
   RecordKind kind{RecordKind::value};
   std::uint16_t reserved{0};
+  Lineage lineage{};
   std::uint32_t crc{0};  // salted with salt + segment sequence; see kStaleMask
+
+  [[nodiscard]] nvme::KvKey kv_key() const noexcept { return {.bytes = key, .length = key_length}; }
 };
-static_assert(sizeof(TableEntry) == 32 && offsetof(TableEntry, crc) == 28);
+static_assert(sizeof(TableEntry) == 44 && offsetof(TableEntry, crc) == 40);
 
 struct SegmentTrailer {
   std::uint32_t magic{kTrailerMagic};

@@ -14,17 +14,17 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::size_t kScanBytes = std::size_t{64} << 10U;
-// Files with this many segments keep a second spare, which lets relocation spill into a new segment.
-constexpr std::size_t kManySegments = 32;
+// The policy's hash table has this many keys per bucket at max_keys.
+constexpr std::uint64_t kKeysPerBucket = 4;
 constexpr const char* kRemedy = "replace the drive, or remove the file to start with an empty card";
 
 }  // namespace
 
-FileStore::FileStore(const CardFileSpec& spec)
+FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout)
     : file_(spec),
       max_keys_(spec.max_keys == 0 ? default_max_keys(spec.capacity) : spec.max_keys),
-      segments_(file_.superblock().segments) {
-  spare_segments_ = segments_.size() >= kManySegments ? 2 : 1;
+      segments_(file_.superblock().segments),
+      policy_(std::min(max_keys_, spec.capacity / align()) / kKeysPerBucket, share_timeout) {
   recover();
 }
 
@@ -32,22 +32,22 @@ void FileStore::recover() {
   const auto found = find_segments();
   for (std::size_t i = 0; i < found.size(); ++i) {
     replay_segment(found, i);
-    while (!index_has_space() && reclaim_oldest(false)) {
+    // max_keys may have been lowered. Nothing can be copied before the end of the log is known.
+    while (index_.size() > max_keys_ && in_use_.size() > 1 &&
+           free_segment(in_use_.front(), /*keep_live=*/false)) {
     }
   }
   // Skip ahead so that the unknown sequence numbers of segments with corrupt headers are not reused.
   last_sequence_ += segments_.size() + std::random_device{}();
-  bool writable = !in_use_.empty() || open_segment(0);
-  while (writable && free_.size() < spare_segments_)
-    writable = reclaim_oldest(false);
+  const bool writable = in_use_.empty() ? open_segment(0) : !free_.empty() || reclaim();
   if (!writable) throw std::runtime_error(std::string("cannot write the card file; ") + kRemedy);
   log_event(gaps_ == 0 ? Level::info : Level::warning, "store_recovered",
-            {{"keys", index_.size()},
+            {{"keys", policy_.size()},
              {"bytes", bytes_},
              {"segments", in_use_.size()},
              {"gaps", gaps_},
              {"read_bytes", file_.bytes_read()},
-             {"index_bytes", index_.memory_bytes()}});
+             {"index_bytes", stats().index_bytes}});
 }
 
 void FileStore::replay_segment(const std::vector<RecoveredSegment>& found, std::size_t number) {
@@ -107,7 +107,7 @@ bool FileStore::replay_table(std::uint32_t segment) {
   }
   state.sealed = true;
   for (const auto& entry : *table) {
-    if (entry.crc == header_crc(entry, salt() + state.sequence)) apply(entry, segment, 0);
+    if (entry.crc == header_crc(entry, salt() + state.sequence)) apply(entry, segment);
   }
   return true;
 }
@@ -147,13 +147,14 @@ void FileStore::replay_record(const DecodedRecord& found, std::uint32_t segment,
                    .unit = static_cast<std::uint32_t>(offset / kRecordAlign),
                    .value_bytes = found.record.value_bytes,
                    .key_length = found.record.key_length,
-                   .kind = found.record.kind};
+                   .kind = found.record.kind,
+                   .lineage = found.record.lineage};
   entry.crc = header_crc(entry, salt() + segments_[segment].sequence);
   if (newest) {
     active_table_.push_back(entry);
     if (found.stale) active_table_.back().crc ^= kStaleMask;
   }
-  if (!found.stale) apply(entry, segment, 0);
+  if (!found.stale) apply(entry, segment);
 }
 
 // Scans [from, end) for the next valid record header.

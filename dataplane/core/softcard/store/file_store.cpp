@@ -9,16 +9,6 @@
 #include "base/events.hpp"
 
 namespace akv::softcard {
-namespace {
-
-// Segments reclaimed with relocation per put before falling back to plain eviction. Bounds the put's latency.
-constexpr int kMaxRelocationRounds = 4;
-
-nvme::KvKey key_of(const TableEntry& entry) {
-  return {.bytes = entry.key, .length = entry.key_length};
-}
-
-}  // namespace
 
 std::uint32_t FileStore::max_value_bytes() const noexcept {
   return file_.superblock().max_value_bytes;
@@ -27,24 +17,33 @@ std::uint32_t FileStore::max_value_bytes() const noexcept {
 std::optional<std::uint32_t> FileStore::find(const nvme::KvKey& key) const {
   const std::lock_guard lock(mutex_);
   const auto* const entry = index_.find(key);
-  return entry == nullptr ? std::nullopt : std::optional(entry->value_bytes);
+  return entry != nullptr && entry->live() ? std::optional(entry->value_bytes) : std::nullopt;
+}
+
+bool FileStore::touch(const nvme::KvKey& key) {
+  const std::lock_guard lock(mutex_);
+  const auto* const entry = index_.find(key);
+  if (entry == nullptr || !entry->live()) return false;
+  policy_.touch(entry->handle, EvictionPolicy::Use::lookup, std::chrono::steady_clock::now());
+  return true;
 }
 
 void FileStore::walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const {
   const std::lock_guard lock(mutex_);
-  index_.walk(start, [&](const IndexEntry& entry) { return visit(entry.key); });
+  index_.walk(start, [&](const IndexEntry& entry) { return !entry.live() || visit(entry.key); });
 }
 
 StoreStats FileStore::stats() const noexcept {
   const std::lock_guard lock(mutex_);
-  return {.keys = index_.size(),
+  return {.keys = policy_.size(),
           .bytes = bytes_,
           .capacity = file_.superblock().capacity,
           .evictions = evictions_,
           .moves = moves_,
           .corrupt = corrupt_,
-          .index_bytes = index_.memory_bytes(),
-          .max_keys = max_keys_};
+          .index_bytes = index_.memory_bytes() + policy_.memory_bytes(),
+          .max_keys = max_keys_,
+          .file_bytes_written = bytes_written_};
 }
 
 void FileStore::flush() {
@@ -78,8 +77,10 @@ nvme::Status FileStore::put(const nvme::KvKey& key, Value value, std::uint8_t op
 
 nvme::Status FileStore::remove(const nvme::KvKey& key) {
   invalidate_corrupt();
-  if (!find(key)) return nvme::kKvKeyDoesNotExist;
-  return write_record(RecordKind::removed, key, {});
+  const auto location = locate(key);
+  if (!location) return nvme::kKvKeyDoesNotExist;
+  const auto status = write_record(RecordKind::removed, key, {});
+  return status == nvme::kSuccess && !location->entry.live() ? nvme::kKvKeyDoesNotExist : status;
 }
 
 // After a write error, abandons the rest of the segment and retries once in the next.
@@ -88,12 +89,14 @@ nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key,
   const auto bytes = record_bytes(value.size(), align());
   for (int tries = 0; tries < 2; ++tries) {
     errno = 0;
-    if (ensure_space(bytes) && append(kind, key, value, 0)) return nvme::kSuccess;
+    if (const auto record = ensure_space(bytes) ? append(kind, key, value) : std::nullopt) {
+      apply(*record, in_use_.back());
+      return nvme::kSuccess;
+    }
     const int error = errno;
     log_write_error(error);
     if (error == ENOSPC) return nvme::kCapacityExceeded;
-    int relocation_rounds = 0;
-    if (tries == 0 && !next_segment(relocation_rounds)) break;
+    if (tries == 0 && !next_segment()) break;
   }
   return nvme::kInternalError;
 }
@@ -105,15 +108,15 @@ void FileStore::log_write_error(int error) {
   }
 }
 
-bool FileStore::append(RecordKind kind, const nvme::KvKey& key, std::span<const std::byte> value,
-                       std::uint8_t frequency) {
+// Writes a record without indexing it. Returns nullopt on an I/O error.
+std::optional<TableEntry> FileStore::append(RecordKind kind, const nvme::KvKey& key,
+                                            std::span<const std::byte> value) {
   const auto index = in_use_.back();
   const auto record = make_record(kind, key, value);
   if (!file_.write(file_offset(index, segments_[index].used), nvme::wire_bytes(record.header), value))
-    return false;
+    return std::nullopt;
   reserve_space(record);
-  apply(record.entry, index, frequency);
-  return true;
+  return record.entry;
 }
 
 FileStore::NewRecord FileStore::make_record(RecordKind kind, const nvme::KvKey& key,
@@ -131,6 +134,7 @@ FileStore::NewRecord FileStore::make_record(RecordKind kind, const nvme::KvKey& 
                              .value_bytes = static_cast<std::uint32_t>(value.size()),
                              .key_length = key.length,
                              .kind = kind}};
+  record.header.lineage = record.entry.lineage = read_lineage(value);
   seal(record.header, salt());
   record.entry.crc = header_crc(record.entry, salt() + segment.sequence);
   return record;
@@ -139,27 +143,20 @@ FileStore::NewRecord FileStore::make_record(RecordKind kind, const nvme::KvKey& 
 void FileStore::reserve_space(const NewRecord& record) {
   auto& segment = segments_[in_use_.back()];
   active_table_.push_back(record.entry);
-  segment.used += record_bytes(record.header.value_bytes, align());
+  const auto bytes = record_bytes(record.header.value_bytes, align());
+  segment.used += bytes;
+  bytes_written_ += bytes;
   segment.last_crc = record.header.crc;
 }
 
 // Updates the index for a written record and marks the previous version stale.
-void FileStore::apply(const TableEntry& record, std::uint32_t segment, std::uint8_t frequency) {
-  const auto key = key_of(record);
+void FileStore::apply(const TableEntry& record, std::uint32_t segment) {
+  const auto key = record.kv_key();
   const auto old = locate(key);
   {
     const std::lock_guard lock(mutex_);
-    if (const auto* const entry = index_.find(key)) erase_entry(*entry);
-    if (record.kind == RecordKind::value) {
-      index_.insert({.key = key,
-                     .frequency = frequency,
-                     .segment = segment,
-                     .unit = record.unit,
-                     .value_bytes = record.value_bytes});
-      bytes_ += record.value_bytes;
-      live_disk_bytes_ += disk_footprint(record.value_bytes);
-      ++segments_[segment].live;
-    }
+    if (auto* const entry = index_.find(key)) erase_entry(*entry);
+    if (record.kind == RecordKind::value) insert_entry(record, segment);
   }
   if (old) mark_stale(*old);
 }
@@ -184,6 +181,7 @@ void FileStore::mark_stale(const Location& location) {
     done = mark_in_table(location) && done;
   }
   if (done) return;
+  segments_[segment].has_unmarked = true;
   if (const auto occurrences = mark_error_log_.count(); occurrences != 0) {
     log_event(Level::error, "record_not_marked",
               {{"segment", segment}, {"offset", offset}, {"times", occurrences}});
@@ -220,9 +218,8 @@ bool FileStore::fits(std::uint64_t bytes) const noexcept {
 
 // Loops because relocated records may fill the new segment.
 bool FileStore::ensure_space(std::uint64_t bytes) {
-  int relocation_rounds = kMaxRelocationRounds;
   while (!fits(bytes)) {
-    if (!next_segment(relocation_rounds)) return false;
+    if (!next_segment()) return false;
   }
   return true;
 }
@@ -232,25 +229,25 @@ bool FileStore::index_has_space() const {
   return index_.size() + staged_.size() < max_keys_;
 }
 
-// Enforces max_keys. With small values, this evicts segments before the file is full.
+// Enforces max_keys. With small values, this evicts before the file is full.
 bool FileStore::ensure_index_space() {
   while (!index_has_space()) {
-    int relocation_rounds = 0;
-    if (in_use_.size() == 1 && !next_segment(relocation_rounds)) return false;
-    if (!index_has_space() && !reclaim_oldest(false)) return false;
+    if (!reclaim()) return false;
   }
   return true;
 }
 
-// Seals the active segment, opens the next and replenishes the spares.
-bool FileStore::next_segment(int& relocation_rounds) {
-  if (free_.empty() && !reclaim_oldest(false)) return false;
+// Moves on to the next segment and replenishes the spare.
+bool FileStore::next_segment() {
+  const auto ensure_spare = [this] { return !free_.empty() || reclaim(); };
+  return ensure_spare() && rotate() && ensure_spare();
+}
+
+// Seals the active segment and opens a free one.
+bool FileStore::rotate() {
+  if (free_.empty()) return false;
   seal_active();
-  if (!open_segment(free_.front())) return false;
-  while (free_.size() < spare_segments_) {
-    if (!reclaim_oldest(relocation_rounds-- > 0)) return false;
-  }
-  return true;
+  return open_segment(free_.front());
 }
 
 // Writes the footer. If that fails, recovery and eviction scan the segment instead.
@@ -292,72 +289,37 @@ bool FileStore::open_segment(std::uint32_t index) {
   return true;
 }
 
-// Frees the oldest segment. With `relocate`, records with a non-zero frequency are copied to the active
-// segment. If live data fills less than half of the file, all live records are copied, since dropping garbage
-// frees enough space.
-bool FileStore::reclaim_oldest(bool relocate) {
-  const auto index = in_use_.front();
-  if (index == in_use_.back()) return false;
-  const bool sparse = live_disk_bytes_ < segments_.size() * segment_bytes() / 2;
-  for (const auto& record : list_records(index)) {
-    if (relocate && try_relocate(record, index, sparse)) continue;
-    const std::lock_guard lock(mutex_);
-    const auto* const entry = index_.find(key_of(record));
-    if (entry == nullptr || entry->segment != index || entry->unit != record.unit) continue;
-    erase_entry(*entry);
-    ++evictions_;
-  }
-  purge(index);
-  const std::array<std::byte, sizeof(SegmentHeader)> blank{};
-  if (!file_.write(file_offset(index, 0), blank)) return false;
-  in_use_.pop_front();
-  free_.push_back(index);
-  const std::lock_guard lock(mutex_);
-  segments_[index] = {};
-  return true;
-}
-
-// Returns true if the record qualified for relocation and was copied.
-bool FileStore::try_relocate(const TableEntry& record, std::uint32_t segment, bool sparse) {
-  const auto location = locate(key_of(record));
-  if (!location || location->entry.segment != segment || location->entry.unit != record.unit) return false;
-  const auto frequency = location->entry.frequency;
-  if (frequency == 0 && !sparse) return false;
+// Requires mutex_.
+void FileStore::insert_entry(const TableEntry& record, std::uint32_t segment) {
+  const auto key = record.kv_key();
   const auto bytes = record_bytes(record.value_bytes, align());
-  if (!fits(bytes)) {
-    if (spare_segments_ < 2 || free_.empty()) return false;
-    seal_active();
-    if (!open_segment(free_.front())) return false;
-  }
-  Value value;
-  if (!read_value(*location, value)) return false;
-  const auto remaining = static_cast<std::uint8_t>(frequency > 0 ? frequency - 1 : 0);
-  if (!append(RecordKind::value, location->entry.key, value.view(), remaining)) return false;
-  const std::lock_guard lock(mutex_);
-  ++moves_;
-  return true;
+  index_.insert({.key = key, .segment = segment, .unit = record.unit, .value_bytes = record.value_bytes});
+  // A small value is charged for its part of max_keys, so that filling the index also uses up a fair share.
+  const auto charge = std::max(bytes, std::min(file_.superblock().capacity / max_keys_, segment_bytes()));
+  index_.find(key)->handle = policy_.insert(key, record.lineage, static_cast<std::uint32_t>(charge),
+                                            std::chrono::steady_clock::now());
+  bytes_ += record.value_bytes;
+  live_bytes_ += bytes;
+  segments_[segment].live_bytes += bytes;
+  ++segments_[segment].entries;
 }
 
-// Drops index entries that list_records() missed because the segment is damaged.
-void FileStore::purge(std::uint32_t segment) {
-  const std::lock_guard lock(mutex_);
-  if (segments_[segment].live == 0) return;
-  std::vector<nvme::KvKey> remaining;
-  index_.walk({}, [&](const IndexEntry& entry) {
-    if (entry.segment == segment) remaining.push_back(entry.key);
-    return true;
-  });
-  for (const auto& key : remaining) {
-    erase_entry(*index_.find(key));
-    ++evictions_;
-  }
+// Turns a record that has left the policy into garbage. Requires mutex_.
+void FileStore::retire(IndexEntry& entry) noexcept {
+  const auto bytes = record_bytes(entry.value_bytes, align());
+  entry.handle = EvictionPolicy::kNone;
+  bytes_ -= entry.value_bytes;
+  live_bytes_ -= bytes;
+  segments_[entry.segment].live_bytes -= bytes;
 }
 
 // Requires mutex_. Invalidates `entry`.
-void FileStore::erase_entry(const IndexEntry& entry) noexcept {
-  bytes_ -= entry.value_bytes;
-  live_disk_bytes_ -= disk_footprint(entry.value_bytes);
-  --segments_[entry.segment].live;
+void FileStore::erase_entry(IndexEntry& entry) noexcept {
+  if (entry.live()) {
+    policy_.erase(entry.handle);
+    retire(entry);
+  }
+  --segments_[entry.segment].entries;
   index_.erase(nvme::KvKey(entry.key));
 }
 
@@ -409,7 +371,7 @@ void FileStore::commit() {
   const auto staged = std::exchange(staged_, {});
   if (!written) return retry_individually(staged);
   for (const auto& [record, request] : staged) {
-    apply(record.entry, index, 0);
+    apply(record.entry, index);
     request->status = nvme::kSuccess;
   }
 }
@@ -418,8 +380,7 @@ void FileStore::commit() {
 // records after newer ones.
 void FileStore::retry_individually(std::span<const Staged> staged) {
   active_table_.resize(active_table_.size() - staged.size());
-  int relocation_rounds = 0;
-  if (!next_segment(relocation_rounds)) log_event(Level::error, "segment_not_begun", {});
+  if (!next_segment()) log_event(Level::error, "segment_not_begun", {});
   for (const Staged& item : staged)
     item.put->status = put(item.put->key, item.put->value, item.put->options);
 }
@@ -547,13 +508,15 @@ std::optional<FileStore::Location> FileStore::locate(const nvme::KvKey& key) con
 // corruption only if the index still points to the same location. Otherwise it is retried.
 nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
   while (const auto location = locate(key)) {
+    if (!location->entry.live()) break;
     const bool read = read_value(*location, value);
     const std::lock_guard lock(mutex_);
     auto* const entry = index_.find(key);
-    const bool unchanged = entry != nullptr && entry->same_location(location->entry) &&
+    const bool unchanged = entry != nullptr && entry->live() && entry->same_location(location->entry) &&
                            segments_[entry->segment].sequence == location->sequence;
     if (read) {
-      if (unchanged && entry->frequency < kMaxFrequency) ++entry->frequency;
+      if (unchanged)
+        policy_.touch(entry->handle, EvictionPolicy::Use::read, std::chrono::steady_clock::now());
       return nvme::kSuccess;
     }
     if (!unchanged) continue;

@@ -1,14 +1,16 @@
-// Persistent log-structured store. Verifies every read and evicts one segment at a time. See file_format.hpp.
+// Persistent log-structured store. Verifies every read and frees one segment at a time. See file_format.hpp.
 #pragma once
 
 #include <atomic>
 #include <bit>
+#include <chrono>
 #include <deque>
 #include <mutex>
 #include <optional>
 #include <vector>
 
 #include "softcard/store/card_file.hpp"
+#include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/key_index.hpp"
 #include "softcard/store/store.hpp"
 
@@ -35,14 +37,15 @@ struct PutRequest {
   nvme::Status status{nvme::kInternalError};  // output
 };
 
-// get(), find(), walk() and stats() are thread-safe. All other operations require a single writer.
+// get(), find(), touch(), walk() and stats() are thread-safe. All other operations require a single writer.
 class FileStore final : public Store {
  public:
   // Opens the file and rebuilds the index. Throws the same exceptions as CardFile.
-  explicit FileStore(const CardFileSpec& spec);
+  explicit FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout = kDefaultShareTimeout);
 
   [[nodiscard]] std::uint32_t max_value_bytes() const noexcept override;
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const override;
+  [[nodiscard]] bool touch(const nvme::KvKey& key) override;
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
   void put_batch(std::span<PutRequest> puts);
@@ -60,12 +63,14 @@ class FileStore final : public Store {
 
  private:
   struct Segment {
-    std::uint64_t sequence{0};  // 0: free
-    std::uint64_t used{0};      // append offset
-    std::uint32_t last_crc{0};  // CRC of the last header written
-    std::uint32_t records{0};   // table entries, once sealed
-    std::uint32_t live{0};      // index entries that point here
+    std::uint64_t sequence{0};    // 0: free
+    std::uint64_t used{0};        // append offset
+    std::uint32_t last_crc{0};    // CRC of the last header written
+    std::uint32_t records{0};     // table entries, once sealed
+    std::uint32_t entries{0};     // index entries that point here, including evicted ones
+    std::uint64_t live_bytes{0};  // record_bytes() of the live entries
     bool sealed{false};
+    bool has_unmarked{false};  // holds a superseded record that is not marked stale
   };
   struct DecodedRecord {
     RecordHeader record;  // kStaleMask is removed from its CRC
@@ -96,10 +101,6 @@ class FileStore final : public Store {
   [[nodiscard]] std::uint64_t salt() const noexcept { return file_.superblock().salt; }
   [[nodiscard]] std::uint64_t file_offset(std::uint32_t segment, std::uint64_t offset) const noexcept {
     return file_.segment_offset(segment) + offset;
-  }
-  // Returns the size of a record plus its table entry.
-  [[nodiscard]] std::uint64_t disk_footprint(std::uint32_t value_bytes) const noexcept {
-    return record_bytes(value_bytes, align()) + sizeof(TableEntry);
   }
   [[nodiscard]] std::uint64_t table_offset(std::uint32_t records) const noexcept {
     return segment_bytes() - footer_bytes(records, align());
@@ -133,40 +134,49 @@ class FileStore final : public Store {
   void commit();
   void retry_individually(std::span<const Staged> staged);
 
-  // Writes and eviction.
+  // Writes.
   void log_write_error(int error);
   [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
                                       std::span<const std::byte> value) const;
   void reserve_space(const NewRecord& record);
   [[nodiscard]] nvme::Status write_record(RecordKind kind, const nvme::KvKey& key,
                                           std::span<const std::byte> value);
-  [[nodiscard]] bool append(RecordKind kind, const nvme::KvKey& key, std::span<const std::byte> value,
-                            std::uint8_t frequency);
-  void apply(const TableEntry& entry, std::uint32_t segment, std::uint8_t frequency);
+  [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key,
+                                                 std::span<const std::byte> value);
+  void apply(const TableEntry& record, std::uint32_t segment);
   [[nodiscard]] bool fits(std::uint64_t bytes) const noexcept;
   [[nodiscard]] bool ensure_space(std::uint64_t bytes);
   [[nodiscard]] bool index_has_space() const;
   [[nodiscard]] bool ensure_index_space();
-  [[nodiscard]] bool next_segment(int& relocation_rounds);
+  [[nodiscard]] bool next_segment();
+  [[nodiscard]] bool rotate();
   void seal_active();
   [[nodiscard]] bool open_segment(std::uint32_t segment);
-  [[nodiscard]] bool reclaim_oldest(bool relocate);
-  [[nodiscard]] bool try_relocate(const TableEntry& record, std::uint32_t segment, bool sparse);
-  void purge(std::uint32_t segment);
   [[nodiscard]] std::optional<Location> first_unreadable() const;
   void mark_stale(const Location& location);
   [[nodiscard]] bool mark_in_table(const Location& location);
-  void erase_entry(const IndexEntry& entry) noexcept;
+  void insert_entry(const TableEntry& record, std::uint32_t segment);
+  void retire(IndexEntry& entry) noexcept;
+  void erase_entry(IndexEntry& entry) noexcept;
+
+  // Garbage collection (file_reclaim.cpp).
+  [[nodiscard]] bool reclaim();
+  [[nodiscard]] bool reclaimable(std::uint32_t segment) const noexcept;
+  [[nodiscard]] std::uint32_t evict_for_segment();
+  [[nodiscard]] bool free_segment(std::uint32_t segment, bool keep_live);
+  [[nodiscard]] bool relocate(const Location& location);
+  void purge(std::uint32_t segment);
+  void drop(const nvme::KvKey& key) noexcept;
 
   CardFile file_;
   const std::uint64_t max_keys_;
-  std::deque<std::uint32_t> in_use_;  // oldest first; the last is the active segment
-  std::deque<std::uint32_t> free_;
-  std::size_t spare_segments_{1};         // free segments to maintain
+  std::deque<std::uint32_t> in_use_;      // oldest first; the last is the active segment
+  std::deque<std::uint32_t> free_;        // one is kept for reclaim() to copy into
   std::vector<TableEntry> active_table_;  // footer table of the active segment
   std::vector<Staged> staged_;            // unwritten tail of active_table_
   std::uint64_t last_sequence_{0};
   std::uint64_t gaps_{0};  // unreadable ranges skipped by recovery
+  std::atomic<std::uint64_t> bytes_written_{0};
 
   LogRateLimiter write_error_log_;
   LogRateLimiter mark_error_log_;
@@ -175,9 +185,10 @@ class FileStore final : public Store {
   mutable std::mutex mutex_;  // guards the members below
   std::vector<Segment> segments_;
   KeyIndex index_;
+  EvictionPolicy policy_;
   std::deque<Location> unreadable_;
   std::uint64_t bytes_{0};
-  std::uint64_t live_disk_bytes_{0};  // sum of disk_footprint()
+  std::uint64_t live_bytes_{0};  // of all segments
   std::uint64_t evictions_{0};
   std::uint64_t moves_{0};
   std::uint64_t corrupt_{0};

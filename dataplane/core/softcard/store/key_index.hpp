@@ -1,4 +1,4 @@
-// Compact ordered index for FileStore: a map of sorted leaf blocks, each with up to 127 entries of 32 bytes.
+// Compact ordered index for FileStore: a map of sorted leaf blocks, each with up to 127 entries of 36 bytes.
 #pragma once
 
 #include <array>
@@ -8,23 +8,26 @@
 #include <memory>
 
 #include "nvme/kv.hpp"
+#include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/store.hpp"
 
 namespace akv::softcard {
 
-// A record's location and its access frequency for eviction.
+// A record's location. Eviction writes nothing, so an evicted record keeps its entry until its segment is
+// freed: a later Store or Delete must still mark it stale, or a restart would bring it back.
 struct IndexEntry {
   nvme::KvKey key;
-  std::uint8_t frequency{0};
+  EvictionPolicy::Handle handle{EvictionPolicy::kNone};
   std::uint32_t segment{0};
   std::uint32_t unit{0};  // offset of the record in its segment, in units of kRecordAlign bytes
   std::uint32_t value_bytes{0};
 
+  [[nodiscard]] bool live() const noexcept { return handle != EvictionPolicy::kNone; }
   [[nodiscard]] bool same_location(const IndexEntry& other) const noexcept {
     return segment == other.segment && unit == other.unit;
   }
 };
-static_assert(sizeof(IndexEntry) == 32);
+static_assert(sizeof(IndexEntry) == 36);
 
 class KeyIndex {
  public:

@@ -4,15 +4,30 @@
 #include <utility>
 
 namespace akv::softcard {
+namespace {
 
-MemoryStore::MemoryStore(std::uint64_t capacity, std::uint32_t max_value_bytes)
+constexpr std::uint64_t kSmallValueBytes = 2048;
+constexpr std::uint64_t kMaxExpectedKeys = std::uint64_t{1} << 22U;
+
+}  // namespace
+
+MemoryStore::MemoryStore(std::uint64_t capacity, std::uint32_t max_value_bytes,
+                         std::chrono::seconds share_timeout)
     : capacity_(capacity),
       max_value_bytes_(static_cast<std::uint32_t>(std::min<std::uint64_t>(
-          max_value_bytes, capacity > kEntryOverheadBytes ? capacity - kEntryOverheadBytes : 0))) {}
+          max_value_bytes, capacity > kEntryOverheadBytes ? capacity - kEntryOverheadBytes : 0))),
+      policy_(std::min(capacity / kSmallValueBytes, kMaxExpectedKeys), share_timeout) {}
 
 std::optional<std::uint32_t> MemoryStore::find(const nvme::KvKey& key) const {
   const auto found = entries_.find(key);
   return found == entries_.end() ? std::nullopt : std::optional(found->second.value.size);
+}
+
+bool MemoryStore::touch(const nvme::KvKey& key) {
+  const auto found = entries_.find(key);
+  if (found == entries_.end()) return false;
+  policy_.touch(found->second.handle, EvictionPolicy::Use::lookup, std::chrono::steady_clock::now());
+  return true;
 }
 
 nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t options) {
@@ -20,19 +35,23 @@ nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t 
   const auto old = entries_.find(key);
   const auto status = check_store_options(old != entries_.end(), options);
   if (status != nvme::kSuccess) return status;
-  if (old != entries_.end()) erase(old);
-  while (used() + value.size + kEntryOverheadBytes > capacity_)
-    evict_one();
-  bytes_ += value.size;
-  const auto position = order_.insert(order_.end(), key);
-  entries_.emplace(key, Entry{.value = std::move(value), .position = position});
+  Entry& entry = entries_[key];
+  if (entry.handle != EvictionPolicy::kNone) policy_.erase(entry.handle);
+  bytes_ = bytes_ - entry.value.size + value.size;
+  // Inserted before evicting, so that its parent is no longer a leaf.
+  const auto now = std::chrono::steady_clock::now();
+  entry.handle = policy_.insert(key, read_lineage(value.view()),
+                                static_cast<std::uint32_t>(value.size + kEntryOverheadBytes), now);
+  entry.value = std::move(value);
+  for (; used() > capacity_; ++evictions_)
+    erase(entries_.find(policy_.evict(now)));
   return nvme::kSuccess;
 }
 
 nvme::Status MemoryStore::get(const nvme::KvKey& key, Value& value) {
   const auto found = entries_.find(key);
   if (found == entries_.end()) return nvme::kKvKeyDoesNotExist;
-  if (found->second.frequency < kMaxFrequency) ++found->second.frequency;
+  policy_.touch(found->second.handle, EvictionPolicy::Use::read, std::chrono::steady_clock::now());
   value = found->second.value;
   return nvme::kSuccess;
 }
@@ -40,6 +59,7 @@ nvme::Status MemoryStore::get(const nvme::KvKey& key, Value& value) {
 nvme::Status MemoryStore::remove(const nvme::KvKey& key) {
   const auto found = entries_.find(key);
   if (found == entries_.end()) return nvme::kKvKeyDoesNotExist;
+  policy_.erase(found->second.handle);
   erase(found);
   return nvme::kSuccess;
 }
@@ -54,26 +74,12 @@ StoreStats MemoryStore::stats() const noexcept {
           .bytes = bytes_,
           .capacity = capacity_,
           .evictions = evictions_,
-          .moves = moves_};
+          .index_bytes = policy_.memory_bytes()};
 }
 
 void MemoryStore::erase(Entries::iterator entry) {
   bytes_ -= entry->second.value.size;
-  order_.erase(entry->second.position);
   entries_.erase(entry);
-}
-
-// The loop terminates because each reinsertion decrements a frequency.
-void MemoryStore::evict_one() {
-  auto oldest = entries_.find(order_.front());
-  while (oldest->second.frequency > 0) {
-    --oldest->second.frequency;
-    ++moves_;
-    order_.splice(order_.end(), order_, order_.begin());
-    oldest = entries_.find(order_.front());
-  }
-  erase(oldest);
-  ++evictions_;
 }
 
 }  // namespace akv::softcard

@@ -1,5 +1,4 @@
-// Synchronous key-value store interface. A full store evicts in FIFO order with reinsertion of recently read
-// values.
+// Synchronous key-value store interface. A full store evicts the values that EvictionPolicy chooses.
 #pragma once
 
 #include <cstdint>
@@ -27,17 +26,15 @@ struct KeyOrder {
 
 struct StoreStats {
   std::uint64_t keys{0};
-  std::uint64_t bytes{0};        // total size of live values
-  std::uint64_t capacity{0};     // bytes, as configured
-  std::uint64_t evictions{0};    // entries dropped to free space
-  std::uint64_t moves{0};        // entries reinserted instead of evicted
-  std::uint64_t corrupt{0};      // entries dropped after failing verification
-  std::uint64_t index_bytes{0};  // RAM used by the index
-  std::uint64_t max_keys{0};     // 0: limited only by capacity
+  std::uint64_t bytes{0};               // total size of live values
+  std::uint64_t capacity{0};            // bytes, as configured
+  std::uint64_t evictions{0};           // entries dropped to free space
+  std::uint64_t moves{0};               // entries copied to free a segment of the file
+  std::uint64_t corrupt{0};             // entries dropped after failing verification
+  std::uint64_t index_bytes{0};         // RAM used by the index
+  std::uint64_t max_keys{0};            // 0: limited only by capacity
+  std::uint64_t file_bytes_written{0};  // records appended since startup, including moves
 };
-
-// Each read increments an entry's frequency up to this cap, and each reinsertion decrements it (2-bit CLOCK).
-inline constexpr std::uint8_t kMaxFrequency = 3;
 
 // Applies the Store options (KV 1.0, 3.2.5). Returns kSuccess, kKvKeyDoesNotExist or kKvKeyExists.
 [[nodiscard]] constexpr nvme::Status check_store_options(bool exists, std::uint8_t options) noexcept {
@@ -57,6 +54,8 @@ class Store {
   // Returns the value's size, or nullopt if the key is absent.
   [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
   [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }
+  // Like contains(), but counts as a use of the value.
+  [[nodiscard]] virtual bool touch(const nvme::KvKey& key) = 0;
   // Returns a check_store_options() status, kCapacityExceeded, or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) = 0;
   // Returns kSuccess, kKvKeyDoesNotExist, or kKvUnrecoveredError, which also drops the entry.

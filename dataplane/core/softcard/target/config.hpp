@@ -10,6 +10,8 @@
 #include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
 
+#include "softcard/store/eviction_policy.hpp"
+
 namespace akv::softcard {
 
 inline constexpr std::uint16_t kMaxQueueEntries = 1024;  // MQES + 1
@@ -28,6 +30,7 @@ struct CardConfig {
   bool direct{false};             // use O_DIRECT
   std::uint16_t file_readers{8};  // threads that read the file
   std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
+  std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
   std::uint16_t max_queues{64};  // I/O queues per controller
   std::uint32_t max_connections{1024};

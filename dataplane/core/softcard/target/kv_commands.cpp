@@ -156,7 +156,7 @@ void dispatch(Connection& connection, const Request& request, const KvCommand& c
     case KvOpcode::exist:
       ++counters.exist;
       return connection.respond(
-          cid, target.store().contains(command.key) ? nvme::kSuccess : nvme::kKvKeyDoesNotExist);
+          cid, target.access().store().touch(command.key) ? nvme::kSuccess : nvme::kKvKeyDoesNotExist);
   }
 }
 

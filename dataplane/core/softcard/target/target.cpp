@@ -136,6 +136,7 @@ nlohmann::ordered_json Target::stats() const {
           {"capacity", store.capacity},
           {"evictions", store.evictions},
           {"moves", store.moves},
+          {"file_bytes_written", store.file_bytes_written},
           {"corrupt", store.corrupt},
           {"index_bytes", store.index_bytes},
           {"max_keys", store.max_keys},

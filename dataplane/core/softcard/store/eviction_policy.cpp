@@ -1,0 +1,269 @@
+#include "softcard/store/eviction_policy.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <limits>
+#include <utility>
+
+#include "base/bytes.hpp"
+
+namespace akv::softcard {
+namespace {
+
+// One request looks a block up, reads it and extends it. Uses count as one until 1/256 of the card's contents
+// has been written between them.
+constexpr std::uint64_t kSameUseDivisor = 256;
+// A missing parent may still be on its way until 1/16 of the card's contents has been written.
+constexpr std::uint64_t kOrphanGraceDivisor = 16;
+// Segment 0 is stored last, so the next block's segments overtake it by up to the gateway's window.
+constexpr std::uint64_t kSegmentGraceBytes = std::uint64_t{16} << 20U;
+// Reuse rates cover about this many times the number of stored values.
+constexpr std::uint64_t kRateWindow = 8;
+constexpr int kMaxCycleCheckDepth = 1 << 16;
+// Estimated size of a std::set node, including malloc overhead.
+constexpr std::uint64_t kQueueEntryBytes = 64;
+
+std::uint64_t short_key(const nvme::KvKey& key) noexcept {
+  return load_le<std::uint64_t>(key.bytes.data()) & ((std::uint64_t{1} << (8 * sizeof(ShortKey))) - 1);
+}
+
+std::uint64_t mix(std::uint64_t word) noexcept {
+  word = (word ^ (word >> 32U)) * 0x9E3779B97F4A7C15U;
+  return word ^ (word >> 32U);
+}
+
+std::uint64_t hash_of(const nvme::KvKey& key) noexcept {
+  return mix(mix(load_le<std::uint64_t>(key.bytes.data())) ^ load_le<std::uint64_t>(key.bytes.data() + 8));
+}
+
+}  // namespace
+
+EvictionPolicy::EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout)
+    : share_timeout_(share_timeout), buckets_(std::bit_ceil(expected_keys), kNone) {}
+
+EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Lineage& lineage,
+                                              std::uint32_t bytes, Time now) noexcept {
+  const bool tracked = namespaces_.size() < kMaxNamespaces || namespaces_.contains(lineage.namespace_id);
+  const std::uint32_t namespace_id = tracked ? lineage.namespace_id : 0;
+  Namespace& space = namespaces_[namespace_id];
+  space.last_use = now;
+  space.bytes += bytes;
+  bytes_ += bytes;
+  ++size_;
+
+  Handle handle = find(key, namespace_id);
+  if (handle != kNone && nodes_[handle].placeholder()) {
+    dequeue(handle);
+  } else {
+    handle = allocate(key, namespace_id, /*hashed=*/handle == kNone);
+  }
+  Node& node = nodes_[handle];
+  node.key = key;
+  node.bytes = bytes;
+  if (const auto before = ghosts_.take(hash_of(key))) {
+    count_reuse(node, *before);
+  } else {
+    enter_class(node, std::min<ReuseClass>(lineage.put_class, kPutClasses - 1));
+  }
+  // Later than every earlier use, and earlier than every later one.
+  clock_ += bytes;
+  stamp(node);
+  ++clock_;
+  enqueue(handle);
+  if (lineage.parent != ShortKey{}) link(handle, lineage);
+  return handle;
+}
+
+void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
+  Node& node = nodes_[handle];
+  namespaces_[node.namespace_id].last_use = now;
+  dequeue(handle);
+  if (clock_ - node.last_use > bytes_ / kSameUseDivisor) count_reuse(node, node.reuse_class);
+  stamp(node);
+  enqueue(handle);
+  // A read shows that the prefix exists elsewhere. A lookup does not, because it runs ahead of its first
+  // miss.
+  if (use == Use::read && node.parent != kNone && nodes_[node.parent].placeholder()) {
+    dequeue(node.parent);
+    stamp(nodes_[node.parent]);
+    enqueue(node.parent);
+  }
+}
+
+nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
+  const Handle victim = choose_victim(now);
+  const nvme::KvKey key = nodes_[victim].key;
+  ghosts_.add(hash_of(key), nodes_[victim].reuse_class, size_);
+  // Only an orphan is evicted before its children, and they get no grace period of their own.
+  remove(victim, /*missing_since=*/0);
+  return key;
+}
+
+std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
+  std::uint64_t total =
+      nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle) + ghosts_.memory_bytes();
+  for (const auto& [id, space] : namespaces_) {
+    total += sizeof space;
+    for (const Queue& queue : space.queues)
+      total += queue.size() * kQueueEntryBytes;
+  }
+  return total;
+}
+
+// There is always a victim: some namespace is idle or has at least the mean, and every tree has a leaf.
+EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
+  const auto active = [&](const auto& item) { return now - item.second.last_use < share_timeout_; };
+  const auto shares = static_cast<std::uint64_t>(std::ranges::count_if(namespaces_, active));
+  Candidate best;
+  for (const auto& item : namespaces_) {
+    if (active(item) && item.second.bytes * shares < bytes_) continue;
+    const Candidate candidate = candidate_of(item.second);
+    if (candidate.score > best.score) best = candidate;
+  }
+  return best.handle;
+}
+
+EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) const noexcept {
+  if (const Queue& missing = space.queues[kPlaceholder]; !missing.empty()) {
+    const auto& [since, tie_break, handle] = *missing.begin();
+    if (clock_ > since + bytes_ / kOrphanGraceDivisor)
+      return {nodes_[handle].first_child, std::numeric_limits<double>::infinity()};
+  }
+  Candidate best;
+  for (ReuseClass reuse_class = 0; reuse_class < kReuseClasses; ++reuse_class) {
+    if (space.queues[reuse_class].empty()) continue;
+    const auto& [last_use, tie_break, handle] = *space.queues[reuse_class].begin();
+    const double score = static_cast<double>(clock_ - last_use) / space.rates.rate(reuse_class);
+    if (score > best.score) best = {handle, score};
+  }
+  return best;
+}
+
+void EvictionPolicy::enter_class(Node& node, ReuseClass reuse_class) {
+  node.reuse_class = reuse_class;
+  namespaces_[node.namespace_id].rates.count_entry(reuse_class, kRateWindow * size_);
+}
+
+void EvictionPolicy::count_reuse(Node& node, ReuseClass before) {
+  namespaces_[node.namespace_id].rates.count_reuse(before);
+  enter_class(node, class_after_reuse(before));
+}
+
+// Lookups and reads go in prompt order. Evicting the last of simultaneous uses first therefore shortens a
+// chain from its end even if its writer did not name the parents.
+void EvictionPolicy::stamp(Node& node) noexcept {
+  node.last_use = clock_;
+  node.tie_break = --tie_break_;
+}
+
+void EvictionPolicy::remove(Handle handle, std::uint64_t missing_since) {
+  Node& node = nodes_[handle];
+  const auto space = namespaces_.find(node.namespace_id);
+  space->second.bytes -= node.bytes;
+  bytes_ -= node.bytes;
+  --size_;
+  dequeue(handle);
+  if (node.parent != kNone) unlink(handle);
+  if (node.first_child == kNone) {
+    release(handle);
+  } else {
+    node.reuse_class = kPlaceholder;
+    node.last_use = missing_since;
+    enqueue(handle);
+  }
+  if (space->second.bytes == 0) namespaces_.erase(space);
+}
+
+void EvictionPolicy::link(Handle child, const Lineage& lineage) {
+  Node& node = nodes_[child];
+  nvme::KvKey key;
+  std::ranges::copy(lineage.parent, key.bytes.begin());
+  Handle parent = find(key, node.namespace_id);
+  if (parent == kNone) {
+    parent = allocate(key, node.namespace_id, /*hashed=*/true);
+    nodes_[parent].last_use = clock_ + (lineage.later_segment != 0 ? kSegmentGraceBytes : 0);
+  } else if (may_form_cycle(child, parent)) {
+    return;
+  } else {
+    dequeue(parent);
+  }
+  node.parent = parent;
+  node.previous_sibling = kNone;
+  node.next_sibling = std::exchange(nodes_[parent].first_child, child);
+  if (node.next_sibling != kNone) nodes_[node.next_sibling].previous_sibling = child;
+  enqueue(parent);
+}
+
+void EvictionPolicy::unlink(Handle child) {
+  Node& node = nodes_[child];
+  const Handle handle = std::exchange(node.parent, kNone);
+  Node& parent = nodes_[handle];
+  dequeue(handle);
+  if (node.next_sibling != kNone) nodes_[node.next_sibling].previous_sibling = node.previous_sibling;
+  Handle& incoming =
+      node.previous_sibling == kNone ? parent.first_child : nodes_[node.previous_sibling].next_sibling;
+  incoming = node.next_sibling;
+  if (parent.placeholder() && parent.first_child == kNone) return release(handle);
+  // A use of a block is a use of its prefix.
+  if (!parent.placeholder()) parent.last_use = std::max(parent.last_use, node.last_use);
+  enqueue(handle);
+}
+
+// A cycle has no leaf, so it would never be evicted.
+bool EvictionPolicy::may_form_cycle(Handle child, Handle parent) const noexcept {
+  if (nodes_[child].first_child == kNone) return parent == child;
+  Handle ancestor = parent;
+  for (int depth = 0; depth < kMaxCycleCheckDepth && ancestor != kNone && ancestor != child; ++depth)
+    ancestor = nodes_[ancestor].parent;
+  return ancestor != kNone;
+}
+
+void EvictionPolicy::dequeue(Handle handle) {
+  const Node& node = nodes_[handle];
+  if (node.queued())
+    namespaces_[node.namespace_id].queues[node.reuse_class].erase({node.last_use, node.tie_break, handle});
+}
+
+void EvictionPolicy::enqueue(Handle handle) {
+  const Node& node = nodes_[handle];
+  if (node.queued())
+    namespaces_[node.namespace_id].queues[node.reuse_class].emplace(node.last_use, node.tie_break, handle);
+}
+
+EvictionPolicy::Handle& EvictionPolicy::bucket(const nvme::KvKey& key) noexcept {
+  return buckets_[mix(short_key(key)) & (buckets_.size() - 1)];
+}
+
+// Matches within one namespace, so that no namespace can pin another's values.
+EvictionPolicy::Handle EvictionPolicy::find(const nvme::KvKey& key, std::uint32_t namespace_id) noexcept {
+  for (Handle handle = bucket(key); handle != kNone; handle = nodes_[handle].next) {
+    const Node& node = nodes_[handle];
+    if (node.namespace_id == namespace_id && short_key(node.key) == short_key(key)) return handle;
+  }
+  return kNone;
+}
+
+EvictionPolicy::Handle EvictionPolicy::allocate(const nvme::KvKey& key, std::uint32_t namespace_id,
+                                                bool hashed) {
+  if (free_ == kNone) {
+    free_ = static_cast<Handle>(nodes_.size());
+    nodes_.emplace_back();
+  }
+  const Handle handle = std::exchange(free_, nodes_[free_].next);
+  nodes_[handle] = {.key = key, .hashed = hashed, .namespace_id = namespace_id};
+  if (hashed) nodes_[handle].next = std::exchange(bucket(key), handle);
+  return handle;
+}
+
+void EvictionPolicy::release(Handle handle) noexcept {
+  Node& node = nodes_[handle];
+  if (node.hashed) {
+    Handle* incoming = &bucket(node.key);
+    while (*incoming != handle)
+      incoming = &nodes_[*incoming].next;
+    *incoming = node.next;
+  }
+  node.next = std::exchange(free_, handle);
+}
+
+}  // namespace akv::softcard

@@ -1,0 +1,115 @@
+// Chooses the values that a full card evicts. Free of I/O and clocks. docs/design/eviction.md has the rules.
+#pragma once
+
+#include <array>
+#include <chrono>
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <set>
+#include <tuple>
+#include <vector>
+
+#include "nvme/kv.hpp"
+#include "softcard/store/lineage.hpp"
+#include "softcard/store/reuse.hpp"
+
+namespace akv::softcard {
+
+inline constexpr std::chrono::seconds kDefaultShareTimeout = std::chrono::hours(24);
+
+// Keeps each namespace's values as a forest of prefix trees. Not thread-safe. A half-updated tree cannot be
+// used, so failure to allocate a node ends the process.
+class EvictionPolicy {
+ public:
+  using Time = std::chrono::steady_clock::time_point;
+  // Identifies a value from insert() until erase() or evict() removes it.
+  using Handle = std::uint32_t;
+  static constexpr Handle kNone = ~Handle{0};
+  // Further namespaces are counted as namespace 0.
+  static constexpr std::size_t kMaxNamespaces = 256;
+
+  enum class Use : std::uint8_t { lookup, read };
+
+  // `expected_keys` sizes a hash table, which never stalls the card by growing. A namespace loses its fair
+  // share while it has been unused for `share_timeout`.
+  EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout);
+
+  // Adds an absent key that takes `bytes` (> 0) of the card. Its parent may arrive later.
+  [[nodiscard]] Handle insert(const nvme::KvKey& key, const Lineage& lineage, std::uint32_t bytes,
+                              Time now) noexcept;
+  void touch(Handle handle, Use use, Time now) noexcept;
+  void erase(Handle handle) noexcept { remove(handle, clock_); }
+  // Removes the least valuable value and returns its key. Requires size() > 0.
+  [[nodiscard]] nvme::KvKey evict(Time now) noexcept;
+
+  [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
+  [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
+
+ private:
+  // The class of a placeholder: a node for an absent value that has children on the card.
+  static constexpr ReuseClass kPlaceholder = kReuseClasses;
+
+  struct Node {
+    nvme::KvKey key;  // of a placeholder, only the ShortKey is known
+    ReuseClass reuse_class{kPlaceholder};
+    bool hashed{false};  // false if another node has the same ShortKey
+    std::uint32_t namespace_id{0};
+    std::uint64_t last_use{0};  // a value of clock_
+    std::uint32_t tie_break{0};
+    std::uint32_t bytes{0};
+    Handle parent{kNone};
+    Handle first_child{kNone};
+    Handle next_sibling{kNone};
+    Handle previous_sibling{kNone};
+    Handle next{kNone};  // in its hash bucket, or in the free list
+
+    [[nodiscard]] bool placeholder() const noexcept { return reuse_class == kPlaceholder; }
+    [[nodiscard]] bool queued() const noexcept { return placeholder() || first_child == kNone; }
+  };
+  static_assert(sizeof(Node) == 64);
+
+  using Queue = std::set<std::tuple<std::uint64_t, std::uint32_t, Handle>>;  // last_use, tie_break, node
+  struct Namespace {
+    std::uint64_t bytes{0};
+    Time last_use{};
+    ReuseRates rates;
+    std::array<Queue, kReuseClasses + 1> queues;  // the leaves of each class, and the placeholders
+  };
+  struct Candidate {
+    Handle handle{kNone};
+    double score{-1};  // the highest is evicted
+  };
+
+  [[nodiscard]] Handle choose_victim(Time now) const noexcept;
+  [[nodiscard]] Candidate candidate_of(const Namespace& space) const noexcept;
+  void enter_class(Node& node, ReuseClass reuse_class);
+  void count_reuse(Node& node, ReuseClass before);
+  void stamp(Node& node) noexcept;
+  void remove(Handle handle, std::uint64_t missing_since);
+
+  void link(Handle child, const Lineage& lineage);
+  void unlink(Handle child);
+  [[nodiscard]] bool may_form_cycle(Handle child, Handle parent) const noexcept;
+  // Every change to a node's class, last use or children lies between these two calls.
+  void dequeue(Handle handle);
+  void enqueue(Handle handle);
+
+  [[nodiscard]] Handle& bucket(const nvme::KvKey& key) noexcept;
+  [[nodiscard]] Handle find(const nvme::KvKey& key, std::uint32_t namespace_id) noexcept;
+  [[nodiscard]] Handle allocate(const nvme::KvKey& key, std::uint32_t namespace_id, bool hashed);
+  void release(Handle handle) noexcept;
+
+  std::chrono::seconds share_timeout_;
+  std::deque<Node> nodes_;
+  Handle free_{kNone};
+  std::vector<Handle> buckets_;                    // by ShortKey; the size is a power of two
+  std::map<std::uint32_t, Namespace> namespaces_;  // those that have values
+  GhostTable ghosts_;
+  std::uint64_t clock_{0};  // bytes ever inserted, so ages do not depend on the rate of traffic
+  std::uint32_t tie_break_{0};
+  std::uint64_t size_{0};
+  std::uint64_t bytes_{0};
+};
+
+}  // namespace akv::softcard
