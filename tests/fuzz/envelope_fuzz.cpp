@@ -29,9 +29,9 @@ void decode(std::span<const std::byte, kv::kEnvelopeBytes> bytes, Input& input) 
                               .namespace_id = envelope.namespace_id,
                               .value_size = input.number<std::uint32_t>()};
   if (kv::verify_first(envelope, expected) != Mismatch::none) return;
-  check(envelope.payload_length + kv::kEnvelopeBytes == expected.value_size,
+  check(envelope.payload_length() + kv::kEnvelopeBytes == expected.value_size,
         "the payload length matches the stored size");
-  check(envelope.payload_length <= envelope.total_length, "a segment is part of the value");
+  check(envelope.payload_length() <= envelope.total_length, "a segment is part of the value");
   check_split(envelope);
   const auto index = static_cast<std::uint16_t>(1 + input.number<std::uint8_t>());
   static_cast<void>(kv::verify_segment(envelope, expected, envelope, index));
@@ -48,10 +48,9 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (fix_crc) {  // the fuzzer cannot find a valid CRC by itself
     akv::kv::Envelope envelope;
     std::memcpy(envelope.key.data(), bytes.data() + 16, envelope.key.size());
-    std::memcpy(&envelope.namespace_id, bytes.data() + 12, 4);
+    std::memcpy(&envelope.namespace_id, bytes.data() + 48, 4);
     std::memcpy(&envelope.segment_index, bytes.data() + 6, 2);
     std::memcpy(&envelope.segment_count, bytes.data() + 8, 2);
-    std::memcpy(&envelope.payload_length, bytes.data() + 48, 4);
     std::memcpy(&envelope.total_length, bytes.data() + 52, 4);
     std::memcpy(&envelope.value_crc, bytes.data() + 56, 4);
     bytes = akv::kv::encode(envelope);

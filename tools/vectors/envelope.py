@@ -10,6 +10,9 @@ from typing import Any
 
 from tools.vectors.frames import u32
 
+# Each example is the first block of a PUT of four blocks without a prefix.
+PUT_CLASS = 3
+
 
 def crc32c(data: bytes) -> int:
     """CRC-32C, bit by bit."""
@@ -38,11 +41,10 @@ def namespace_id(namespace: str) -> bytes:
     return blake2b(b"akv-ns-1\0" + namespace.encode(), digest_size=16).digest()[:4]
 
 
-def envelope(namespace: str, key: bytes, value: bytes, start: int, end: int, index: int, count: int) -> bytes:
-    """The envelope of value[start:end], segment `index` of `count`."""
-    fixed = struct.pack("<IBBHHH", 0x45564B41, 1, 0, index, count, 0)
-    lengths = struct.pack("<III", end - start, len(value), crc32c(value))
-    body = fixed + namespace_id(namespace) + key + lengths
+def envelope(namespace: str, key: bytes, value: bytes, index: int, count: int, parent: bytes) -> bytes:
+    """The envelope of segment `index` of `count`, which follows the card key `parent`."""
+    fixed = struct.pack("<IBBHH6s", 0x45564B41, 2, PUT_CLASS, index, count, parent)
+    body = fixed + key + namespace_id(namespace) + struct.pack("<II", len(value), crc32c(value))
     return body + u32(crc32c(body))
 
 
@@ -81,21 +83,22 @@ def envelope_vectors() -> dict[str, Any]:
 def _value(namespace: str, secret: bytes, key: bytes, value: bytes, max_payload: int) -> dict[str, Any]:
     """A value under `key`, on a card that takes `max_payload` bytes of payload in one value."""
     parts = split(len(value), max_payload)
-    segments = []
-    for index, (start, end) in enumerate(parts):
-        label, extra = (
-            (b"akv-segment-1", (index, len(parts), len(value), crc32c(value)))
-            if index
-            else (b"akv-key-1", ())
-        )
-        segments.append(
-            {
-                "card_key": card_key(label, namespace, secret, 128, key, *extra).hex(),
-                "envelope": envelope(namespace, key, value, start, end, index, len(parts)).hex(),
-                "start": start,
-                "end": end,
-            }
-        )
+    count = len(parts)
+    card_keys = [card_key(b"akv-key-1", namespace, secret, 128, key)] + [
+        card_key(b"akv-segment-1", namespace, secret, 128, key, index, count, len(value), crc32c(value))
+        for index in range(1, count)
+    ]
+    parents = [bytes(16), *card_keys[1:]]
+    segments = [
+        {
+            "card_key": card_keys[index].hex(),
+            "parent": parents[index - 1].hex(),
+            "envelope": envelope(namespace, key, value, index, count, parents[index - 1]).hex(),
+            "start": start,
+            "end": end,
+        }
+        for index, (start, end) in enumerate(parts)
+    ]
     return {
         "namespace": namespace,
         "secret": secret.hex(),

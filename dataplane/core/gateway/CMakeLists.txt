@@ -4,7 +4,7 @@ add_library(akv_gateway STATIC
             cache/block_id.cpp cache/read_cache.cpp
             io/cached_reads.cpp io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/get_and_verify.cpp io/put.cpp
             placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
-            placement/request.cpp placement/router.cpp
+            placement/request.cpp placement/router.cpp placement/use_reporter.cpp
             session/listener.cpp session/region_table.cpp session/replies.cpp session/session.cpp
             session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
             card_eraser.cpp engine.cpp plan.cpp worker.cpp)

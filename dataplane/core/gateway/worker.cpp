@@ -23,7 +23,8 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .limits = shared.limits,
                          .counters = counters_,
                          .hints = shared.hints,
-                         .generations = shared.generations},
+                         .generations = shared.generations,
+                         .uses = uses_},
       copier_(operation_context_, *shared.inline_memory, shared.prefix_copies),
       router_(operation_context_, copier_),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {

@@ -16,6 +16,7 @@
 #include "card/card_set.hpp"
 #include "gateway/io/card_channel.hpp"
 #include "gateway/placement/router.hpp"
+#include "gateway/placement/use_reporter.hpp"
 #include "gateway/session/session.hpp"
 #include "gateway/session/shared_state.hpp"
 
@@ -79,6 +80,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
   ReadCache cache_;
   OperationContext operation_context_;
+  UseReporter uses_{operation_context_};
   PrefixCopier copier_;
   Router router_;
   std::uint64_t last_channel_id_{0};

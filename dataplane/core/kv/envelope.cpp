@@ -1,6 +1,7 @@
 #include "kv/envelope.hpp"
 
 #include <algorithm>
+#include <bit>
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
@@ -12,13 +13,12 @@ namespace {
 // Offsets of the fields.
 constexpr std::size_t kMagic = 0;
 constexpr std::size_t kVersion = 4;
-constexpr std::size_t kFlags = 5;
+constexpr std::size_t kPutClass = 5;
 constexpr std::size_t kSegmentIndex = 6;
 constexpr std::size_t kSegmentCount = 8;
-constexpr std::size_t kReserved = 10;
-constexpr std::size_t kNamespace = 12;
+constexpr std::size_t kParent = 10;
 constexpr std::size_t kKey = 16;
-constexpr std::size_t kPayloadLength = 48;
+constexpr std::size_t kNamespace = 48;
 constexpr std::size_t kTotalLength = 52;
 constexpr std::size_t kValueCrc = 56;
 constexpr std::size_t kEnvelopeCrc = 60;
@@ -26,11 +26,22 @@ constexpr std::size_t kEnvelopeCrc = 60;
 Mismatch verify_common(const Envelope& envelope, const Expected& expected) noexcept {
   if (envelope.namespace_id != expected.namespace_id) return Mismatch::wrong_namespace;
   if (envelope.key != expected.key) return Mismatch::wrong_key;
-  if (expected.value_size - kEnvelopeBytes != envelope.payload_length) return Mismatch::wrong_length;
   return Mismatch::none;
 }
 
 }  // namespace
+
+void Link::set_parent(const CardKey& key) noexcept {
+  std::copy_n(key.begin(), parent.size(), parent.begin());
+}
+
+std::uint8_t put_class(std::size_t index, std::size_t count) noexcept {
+  return index + 1 == count ? std::uint8_t{0} : static_cast<std::uint8_t>(std::bit_width(count));
+}
+
+std::uint32_t Envelope::payload_length() const noexcept {
+  return Split(total_length, segment_count).length(segment_index);
+}
 
 std::string_view to_string(Mismatch mismatch) noexcept {
   switch (mismatch) {
@@ -66,7 +77,8 @@ EnvelopeBytes encode(const Envelope& envelope) noexcept {
   store_le(bytes.data() + kSegmentCount, envelope.segment_count);
   store_le(bytes.data() + kNamespace, envelope.namespace_id);
   std::ranges::copy(envelope.key, bytes.data() + kKey);
-  store_le(bytes.data() + kPayloadLength, envelope.payload_length);
+  store_le(bytes.data() + kPutClass, envelope.link.put_class);
+  std::ranges::copy(envelope.link.parent, bytes.data() + kParent);
   store_le(bytes.data() + kTotalLength, envelope.total_length);
   store_le(bytes.data() + kValueCrc, envelope.value_crc);
   store_le(bytes.data() + kEnvelopeCrc, crc32c(std::span(bytes).first<kEnvelopeCrc>()));
@@ -78,15 +90,13 @@ Mismatch decode(std::span<const std::byte, kEnvelopeBytes> bytes, Envelope& enve
   if (load_le<std::uint32_t>(bytes.data() + kEnvelopeCrc) != crc32c(bytes.first<kEnvelopeCrc>())) {
     return Mismatch::envelope_crc;
   }
-  const bool known = load_le<std::uint8_t>(bytes.data() + kVersion) == kEnvelopeVersion &&
-                     load_le<std::uint8_t>(bytes.data() + kFlags) == 0 &&
-                     load_le<std::uint16_t>(bytes.data() + kReserved) == 0;
-  if (!known) return Mismatch::version;
+  if (load_le<std::uint8_t>(bytes.data() + kVersion) != kEnvelopeVersion) return Mismatch::version;
   envelope.segment_index = load_le<std::uint16_t>(bytes.data() + kSegmentIndex);
   envelope.segment_count = load_le<std::uint16_t>(bytes.data() + kSegmentCount);
   envelope.namespace_id = load_le<std::uint32_t>(bytes.data() + kNamespace);
   std::copy_n(bytes.data() + kKey, envelope.key.size(), envelope.key.begin());
-  envelope.payload_length = load_le<std::uint32_t>(bytes.data() + kPayloadLength);
+  envelope.link.put_class = load_le<std::uint8_t>(bytes.data() + kPutClass);
+  std::copy_n(bytes.data() + kParent, envelope.link.parent.size(), envelope.link.parent.begin());
   envelope.total_length = load_le<std::uint32_t>(bytes.data() + kTotalLength);
   envelope.value_crc = load_le<std::uint32_t>(bytes.data() + kValueCrc);
   return Mismatch::none;
@@ -99,7 +109,7 @@ Mismatch verify_first(const Envelope& envelope, const Expected& expected) noexce
   if (!valid) return Mismatch::wrong_segment;
   const Split split(envelope.total_length, envelope.segment_count);
   if (!split.valid()) return Mismatch::wrong_segment;
-  return split.length(0) == envelope.payload_length ? Mismatch::none : Mismatch::wrong_length;
+  return kEnvelopeBytes + split.length(0) == expected.value_size ? Mismatch::none : Mismatch::wrong_length;
 }
 
 Mismatch verify_segment(const Envelope& envelope, const Expected& expected, const Envelope& first,
@@ -109,8 +119,8 @@ Mismatch verify_segment(const Envelope& envelope, const Expected& expected, cons
     return Mismatch::wrong_segment;
   }
   const Split split(first.total_length, first.segment_count);
-  const bool fits =
-      envelope.total_length == first.total_length && envelope.payload_length == split.length(index);
+  const bool fits = envelope.total_length == first.total_length &&
+                    kEnvelopeBytes + split.length(index) == expected.value_size;
   return fits ? Mismatch::none : Mismatch::wrong_length;
 }
 

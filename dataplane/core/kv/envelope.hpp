@@ -13,19 +13,33 @@ namespace akv::kv {
 
 inline constexpr std::size_t kEnvelopeBytes = 64;
 inline constexpr std::uint32_t kEnvelopeMagic = 0x45564B41;  // "AKVE"
-inline constexpr std::uint8_t kEnvelopeVersion = 1;
+inline constexpr std::uint8_t kEnvelopeVersion = 2;
 
 using EnvelopeBytes = std::array<std::byte, kEnvelopeBytes>;
+
+// A value's place in its chain. It guides a software card's eviction and plays no part in verification.
+struct Link {
+  std::array<std::byte, 6> parent{};  // the start of the previous value's card key; zero if there is none
+  std::uint8_t put_class{0};
+
+  void set_parent(const CardKey& key) noexcept;
+  bool operator==(const Link&) const = default;
+};
+
+// Returns Link::put_class for block `index` of a PUT of `count` blocks.
+[[nodiscard]] std::uint8_t put_class(std::size_t index, std::size_t count) noexcept;
 
 struct Envelope {
   EngineKey key{};
   std::uint32_t namespace_id{0};
   std::uint16_t segment_index{0};
   std::uint16_t segment_count{1};
-  std::uint32_t payload_length{0};  // of this segment
-  std::uint32_t total_length{0};    // of the whole value
-  std::uint32_t value_crc{0};       // CRC-32C of the whole value
+  std::uint32_t total_length{0};  // of the whole value
+  std::uint32_t value_crc{0};     // CRC-32C of the whole value
+  Link link{};
 
+  // Of this segment. Requires segment_count >= 1.
+  [[nodiscard]] std::uint32_t payload_length() const noexcept;
   bool operator==(const Envelope&) const = default;
 };
 
@@ -34,7 +48,7 @@ enum class Mismatch : std::uint8_t {
   none,
   short_value,      // shorter than an envelope
   magic,            // not one of our values
-  version,          // an envelope of another version, or with flags this version does not know
+  version,          // an envelope of another version
   envelope_crc,     // the envelope was damaged
   wrong_namespace,  // of another namespace
   wrong_key,        // of another engine key

@@ -126,8 +126,10 @@ class GatewayCache : public GatewayTransfer {
     wait_held(1);
     fill(source, payload_of(kLength, 2));
     client.send(request(Opcode::put, 1, source, kLength, 11));
-    wait_held(2);
-    queue().complete(1);
+    for (int command = 0; command < 3; ++command) {  // Store if new, Retrieve of the envelope, Store
+      wait_held(2);
+      queue().complete(1);
+    }
     EXPECT_EQ(client.reply()->header.request_id, 11U);
     return before;
   }

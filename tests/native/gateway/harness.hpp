@@ -196,7 +196,7 @@ inline Bytes pipeline(const std::vector<Bytes>& frames) {
 // No request times out on a slow machine, and no periodic poll hides a lost wake-up.
 inline Limits test_limits() {
   Limits limits;
-  limits.io_timeout = limits.lookup_timeout = limits.tick = 1h;
+  limits.io_timeout = limits.lookup_timeout = limits.tick = limits.use_report_delay = 1h;
   return limits;
 }
 

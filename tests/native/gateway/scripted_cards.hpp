@@ -19,6 +19,7 @@
 
 #include "base/reactor.hpp"
 #include "card/card_set.hpp"
+#include "nvme/kv.hpp"
 
 namespace akv::gateway::test {
 
@@ -150,6 +151,8 @@ class ScriptedQueue final : public card::IoQueue {
     switch (request.op) {
       case card::IoOp::store: {
         notify_sending(request);
+        if (present && request.store_options == nvme::kStoreOnlyIfKeyIsNew)
+          return {.status = card::IoStatus::key_exists};
         Bytes value;
         for (const iovec& part : request.data) {
           const auto* const from = static_cast<const std::byte*>(part.iov_base);

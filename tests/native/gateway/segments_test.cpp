@@ -40,14 +40,13 @@ TEST_F(GatewayTransfer, SegmentedValuesRoundTrip) {
 
 TEST_F(GatewayTransfer, SegmentZeroIsStoredLast) {
   queue().max_value = 5000;
-  queue().hold = true;
+  queue().hold_op = card::IoOp::store;
   const auto offset = allocate(12'000);
   client.send(request(Opcode::put, 1, offset, 12'000, 5));
   wait_held(2);
   queue().fail(1, card::IoStatus::no_space);
   queue().complete_all();
   EXPECT_EQ(client.reply()->entry(0), EntryStatus::not_stored);
-  queue().hold = false;
   EXPECT_EQ(queue().values.size(), 1U);
   EXPECT_EQ(get(1, offset, 12'000), EntryStatus::miss);
   EXPECT_EQ(harness.counter(Counter::lost_no_space), 1U);
@@ -107,8 +106,40 @@ TEST_F(GatewaySegments, IncompleteValueIsAMissAndIsDeleted) {
   EXPECT_EQ(harness.counter(Counter::miss_incomplete), intact.size() - 1);
 }
 
+TEST_F(GatewaySegments, PutOfStoredValueWritesNoSegment) {
+  ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
+  queue().submitted.clear();
+  ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
+  EXPECT_EQ(commands(card::IoOp::store), 0);
+  EXPECT_EQ(harness.counter(Counter::puts_duplicate), 1U);
+}
+
+TEST_F(GatewaySegments, PutRepairsAnyMissingSegment) {
+  ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
+  const auto intact = queue().values;
+  for (const auto& [key, value] : intact) {
+    queue().values.erase(key);
+    ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
+    EXPECT_EQ(queue().values, intact);
+  }
+}
+
+TEST_F(GatewaySegments, PutRepairsDamagedEnvelopeAtOnceAndDamagedPayloadAfterAMiss) {
+  ASSERT_EQ(put(1, offset, 100), EntryStatus::ok);
+  const auto intact = queue().values;
+  for (std::size_t position = 0; position < kv::kEnvelopeBytes + 100; position += 3) {
+    queue().values.begin()->second[position] ^= std::byte{4};
+    if (position >= kv::kEnvelopeBytes) {
+      ASSERT_EQ(get(1, offset + 100, 100), EntryStatus::miss);
+    }
+    ASSERT_EQ(put(1, offset, 100), EntryStatus::ok);
+    ASSERT_EQ(queue().values, intact) << "byte " << position;
+  }
+}
+
 TEST_F(GatewaySegments, ExistsChecksOnlySegmentZero) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
+  queue().submitted.clear();
   EXPECT_EQ(match_prefix({1}), 1U);
   EXPECT_EQ(commands(card::IoOp::exist), 1);
   EXPECT_EQ(commands(card::IoOp::retrieve), 0);

@@ -20,7 +20,7 @@ Envelope sample() {
   for (std::size_t i = 0; i < envelope.key.size(); ++i)
     envelope.key[i] = static_cast<std::byte>(i + 1);
   envelope.namespace_id = 0x01020304;
-  envelope.payload_length = 1000;
+  envelope.link = {.parent = {std::byte{7}, std::byte{8}}, .put_class = 2};
   envelope.total_length = 1000;
   envelope.value_crc = 0xCAFEBABE;
   return envelope;
@@ -29,7 +29,7 @@ Envelope sample() {
 Expected expected_of(const Envelope& envelope) {
   return {.key = envelope.key,
           .namespace_id = envelope.namespace_id,
-          .value_size = static_cast<std::uint32_t>(envelope.payload_length + kEnvelopeBytes)};
+          .value_size = static_cast<std::uint32_t>(envelope.payload_length() + kEnvelopeBytes)};
 }
 
 TEST(KvEnvelope, MatchesVectors) {
@@ -46,13 +46,16 @@ TEST(KvEnvelope, MatchesVectors) {
     ASSERT_TRUE(split && split->count() == row["segments"].size());
     for (std::uint16_t i = 0; i < split->count(); ++i) {
       const auto& segment = row["segments"][i];
+      Link link{.put_class = put_class(0, 4)};
+      link.set_parent(array_from_hex<CardKey>(segment["parent"]));
       const Envelope envelope{.key = key,
                               .namespace_id = namespace_id(name),
                               .segment_index = i,
                               .segment_count = split->count(),
-                              .payload_length = split->length(i),
+
                               .total_length = total,
-                              .value_crc = crc32c(value)};
+                              .value_crc = crc32c(value),
+                              .link = link};
       EXPECT_EQ(encode(envelope), array_from_hex<EnvelopeBytes>(segment["envelope"]));
       const CardKey card_key =
           i == 0 ? keys.value_key(key) : keys.segment_key(key, i, split->count(), total, envelope.value_crc);
@@ -85,13 +88,11 @@ EnvelopeBytes with_valid_crc(EnvelopeBytes bytes) {
   return bytes;
 }
 
-TEST(KvEnvelope, RejectsUnknownVersionFlagsAndReservedFields) {
-  for (const std::size_t offset : {4U, 5U, 10U, 11U}) {
-    EnvelopeBytes bytes = encode(sample());
-    bytes[offset] ^= std::byte{0x10};
-    Envelope decoded;
-    EXPECT_EQ(decode(with_valid_crc(bytes), decoded), Mismatch::version) << "byte " << offset;
-  }
+TEST(KvEnvelope, RejectsUnknownVersion) {
+  EnvelopeBytes bytes = encode(sample());
+  bytes[4] ^= std::byte{0x10};
+  Envelope decoded;
+  EXPECT_EQ(decode(with_valid_crc(bytes), decoded), Mismatch::version);
 }
 
 TEST(KvEnvelope, ReportsTheMismatchedField) {
@@ -103,7 +104,6 @@ TEST(KvEnvelope, ReportsTheMismatchedField) {
   };
   EXPECT_EQ(verify([](Envelope& e) { e.namespace_id = 9; }), Mismatch::wrong_namespace);
   EXPECT_EQ(verify([](Envelope& e) { e.key[31] = {}; }), Mismatch::wrong_key);
-  EXPECT_EQ(verify([](Envelope& e) { e.payload_length = 999; }), Mismatch::wrong_length);
   EXPECT_EQ(verify([](Envelope& e) { e.total_length = 999; }), Mismatch::wrong_length);
   EXPECT_EQ(verify([](Envelope& e) { e.total_length = 0; }), Mismatch::wrong_segment);
   EXPECT_EQ(verify([](Envelope& e) { e.segment_index = 1; }), Mismatch::wrong_segment);
@@ -116,7 +116,6 @@ TEST(KvEnvelope, LaterSegmentsMustMatchSegmentZero) {
   Envelope first = sample();
   first.segment_count = 3;
   first.total_length = 3 * 4096 - 5;
-  first.payload_length = 4096;
   Envelope second = first;
   second.segment_index = 1;
   const Expected expected = expected_of(second);

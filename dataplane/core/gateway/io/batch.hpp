@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <list>
 #include <memory>
 #include <span>
 #include <vector>
@@ -48,6 +49,7 @@ struct Keyspace {
   kv::KeyDeriver keys;
   KeyspaceId id;
   std::uint32_t namespace_id;
+  bool randomized_values{false};  // every PUT of a block has different bytes, as with encryption
 };
 
 // One key with its buffer and its result.
@@ -59,8 +61,9 @@ struct Entry {
   Outcome outcome{Outcome::pending};
   kv::Mismatch mismatch{kv::Mismatch::none};  // set with invalid
   ServedBy served_by{ServedBy::card};
-  bool headroom{false};  // the envelope may be placed just before `buffer`
-  bool late{false};      // finished while a card may still access `buffer`
+  bool headroom{false};   // the envelope may be placed just before `buffer`
+  bool duplicate{false};  // PUT: the card already had the value
+  bool late{false};       // finished while a card may still access `buffer`
 
   [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }
@@ -81,11 +84,22 @@ struct Segments {
   std::uint16_t finished{0};
 };
 
+// How far a PUT is in finding out whether the card already has its value.
+enum class PutStep : std::uint8_t {
+  store_if_new,    // Store, unless the key exists
+  compare,         // Retrieve the stored envelope
+  check_segments,  // Exist for the stored value's other segments
+  incomplete,      // one of them is missing; the remaining answers are awaited
+  store,           // Store unconditionally
+};
+
 struct BatchEntry : Entry {
   std::uint32_t tag{0};         // chosen by the submitter
   std::uint32_t value_crc{0};   // GET: set with ok
   std::uint16_t unreleased{0};  // commands that may still access `buffer`
   bool leader{false};           // GET: concurrent GETs of the block wait for this entry
+  PutStep put_step{PutStep::store_if_new};
+  kv::Link link;  // PUT: set by the submitter; GET: set if read from the card
   std::unique_ptr<Segments> segments;
 };
 
@@ -116,7 +130,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
   CardChannel* channel{nullptr};         // null once the batch has finished
   std::uint32_t next{0};                 // first entry not yet started
   std::vector<std::uint32_t> segmented;  // entries with more segments to submit
-  std::vector<std::uint32_t> retries;    // entries whose leader's result was unusable
+  std::list<std::uint32_t> retries;      // entries to start again from segment 0, in order
   std::uint32_t unresolved{0};           // entries without an outcome
   std::uint32_t unanswered{0};           // commands with buffers that have not completed
   std::uint32_t unreleased{0};           // commands that may still access buffers

@@ -30,8 +30,8 @@ std::optional<Work> next_work(Batch& batch) {
     if (!entry.resolved()) return Work{index, segment};
   }
   while (!batch.retries.empty()) {
-    const std::uint32_t index = batch.retries.back();
-    batch.retries.pop_back();
+    const std::uint32_t index = batch.retries.front();
+    batch.retries.pop_front();
     if (!batch.entries[index].resolved()) return Work{index, 0};
   }
   while (batch.next < batch.entries.size()) {
@@ -83,7 +83,7 @@ Outcome complete(Command& command, const card::IoResult& result, CachedReads& re
   const Outcome outcome = to_outcome(result.status);
   switch (command.target.batch->op) {
     case Op::put:
-      return complete_put(command, outcome);
+      return complete_put(command, outcome, result);
     case Op::get:
       return complete_get(command, outcome, result.value_size, reads);
     case Op::remove:
@@ -94,9 +94,9 @@ Outcome complete(Command& command, const card::IoResult& result, CachedReads& re
   return outcome;
 }
 
-// Every command of a DELETE counts as a write, because the cache may hold a value that the card has evicted.
+// Every command of a PUT or DELETE counts, because the cache may hold a value that the card no longer has.
 bool is_write(const Command& command) noexcept {
-  return command.op == card::IoOp::store || command.target.batch->op == Op::remove;
+  return command.target.batch->op == Op::put || command.target.batch->op == Op::remove;
 }
 
 bool uses_buffer(const Command& command) noexcept {
@@ -258,7 +258,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
     const Outcome outcome = complete(command, result, reads_);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
     if (is_corruption(command.entry().mismatch) && card_queue() != nullptr) card_queue()->report_corrupt();
-    if (!batch.segmented.empty()) scheduler_.add(command.target.batch);
+    if (!batch.segmented.empty() || !batch.retries.empty()) scheduler_.add(command.target.batch);
   }
   if (command.fill) reads_.discard(*command.fill);
   command.fill.reset();

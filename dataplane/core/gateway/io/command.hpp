@@ -28,13 +28,14 @@ class Command : public card::IoRequest {
   void set_op(card::IoOp opcode) {
     op = opcode;
     data = {};
-    if (segment == 0) {
-      key = keyspace().keys.value_key(entry().key);
-      return;
-    }
+    store_options = 0;
+    key = card_key(segment);
+  }
+  [[nodiscard]] kv::CardKey card_key(std::uint16_t index) const {
+    if (index == 0) return keyspace().keys.value_key(entry().key);
     const kv::Envelope& first = entry().segments->first;
-    key = keyspace().keys.segment_key(entry().key, segment, first.segment_count, first.total_length,
-                                      first.value_crc);
+    return keyspace().keys.segment_key(entry().key, index, first.segment_count, first.total_length,
+                                       first.value_crc);
   }
   // Transfers a zeroed envelope followed by `payload`. They are separate vectors so that the envelope is
   // never verified in memory that a client can write.
@@ -70,7 +71,7 @@ class Command : public card::IoRequest {
 [[nodiscard]] Outcome prepare_put(Command& command, std::uint32_t max_value_bytes);
 // Writes the envelope just before the data is sent, unless the command already has one.
 void seal_put(Command& command);
-[[nodiscard]] Outcome complete_put(Command& command, Outcome result);
+[[nodiscard]] Outcome complete_put(Command& command, Outcome result, const card::IoResult& details);
 
 [[nodiscard]] Outcome prepare_get(Command& command, std::uint32_t max_value_bytes);
 // Checksums the first `received` bytes while they are still in the CPU cache.

@@ -26,7 +26,7 @@ Outcome verify_payload(Command& command, const kv::Envelope& first, CachedReads&
 }
 
 bool fits_command(const Command& command, const kv::Envelope& envelope) {
-  return envelope.payload_length <= command.bytes() - kv::kEnvelopeBytes;
+  return envelope.payload_length() <= command.bytes() - kv::kEnvelopeBytes;
 }
 
 }  // namespace
@@ -58,9 +58,9 @@ void checksum_received(Command& command, std::uint32_t received, CachedReads& re
     kv::Envelope envelope;
     if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return;
     if (envelope.segment_count != 1 || !fits_command(command, envelope)) return;
-    const auto value_size = static_cast<std::uint32_t>(kv::kEnvelopeBytes + envelope.payload_length);
+    const auto value_size = static_cast<std::uint32_t>(kv::kEnvelopeBytes + envelope.payload_length());
     if (verify_envelope(command, value_size, envelope) != kv::Mismatch::none) return;
-    command.fill = reads.begin_fill(command.target, envelope.payload_length);
+    command.fill = reads.begin_fill(command.target, envelope.payload_length());
   }
   reads.advance(*command.fill, std::min(received - kv::kEnvelopeBytes, command.fill->source.size()));
 }
@@ -73,6 +73,8 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size,
   if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
 
   BatchEntry& entry = command.entry();
+  if (command.segment <= 1)
+    entry.link = envelope.link;  // segment 1, if there is one, names the previous block
   if (command.segment != 0) {
     return entry.segments->finish_one() ? verify_payload(command, entry.segments->first, reads)
                                         : Outcome::pending;

@@ -1,4 +1,5 @@
-// PUT: wraps a value in an envelope and stores it, in segments if it exceeds the card's limit.
+// PUT: wraps a value in an envelope and stores it, in segments if it exceeds the card's limit. A value that
+// the card already has is not written again.
 #include <sys/uio.h>
 
 #include <memory>
@@ -7,6 +8,7 @@
 #include "base/crc32c.hpp"
 #include "base/guarded_memory.hpp"
 #include "gateway/io/command.hpp"
+#include "nvme/kv.hpp"
 
 namespace akv::gateway {
 namespace {
@@ -16,9 +18,9 @@ kv::Envelope first_envelope(const Command& command, const kv::Split& split) {
           .namespace_id = command.keyspace().namespace_id,
           .segment_index = 0,
           .segment_count = split.count(),
-          .payload_length = split.length(0),
           .total_length = split.total(),
-          .value_crc = crc32c(command.entry().buffer)};
+          .value_crc = crc32c(command.entry().buffer),
+          .link = command.entry().link};
 }
 
 void prepare_segment(Command& command) {
@@ -27,7 +29,10 @@ void prepare_segment(Command& command) {
   command.set_payload(command.segment_payload());
   kv::Envelope envelope = segments.first;
   envelope.segment_index = command.segment;
-  envelope.payload_length = segments.split.length(command.segment);
+  // The chain runs from the previous block through segments 1, 2, ... to segment 0. Evicting from its end
+  // then removes segment 0 first, so EXISTS never reports a partly evicted value.
+  const int previous = (command.segment == 0 ? segments.split.count() : command.segment) - 1;
+  if (previous != 0) envelope.link.set_parent(command.card_key(static_cast<std::uint16_t>(previous)));
   command.envelope = kv::encode(envelope);
 }
 
@@ -38,18 +43,66 @@ bool is_mapped(const Entry& entry) {
   return !entry.memory_lost();
 }
 
+Outcome continue_with(Command& command, PutStep step) {
+  command.entry().put_step = step;
+  command.entry().segments.reset();
+  command.target.batch->retries.push_back(command.target.index);
+  return Outcome::pending;
+}
+
+Outcome accept_duplicate(BatchEntry& entry) {
+  entry.duplicate = true;
+  return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
+}
+
+// A stored value that is different, unreadable or gone by now is replaced.
+Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_size) {
+  if (result == Outcome::timeout || result == Outcome::disconnected) return result;
+  BatchEntry& entry = command.entry();
+  kv::Envelope stored;
+  const bool same = result == Outcome::ok &&
+                    verify_envelope(command, value_size, stored) == kv::Mismatch::none &&
+                    stored.total_length == entry.buffer.size() &&
+                    (command.keyspace().randomized_values || stored.value_crc == crc32c(entry.buffer));
+  if (!same) return continue_with(command, PutStep::store);
+  if (stored.segment_count == 1) return accept_duplicate(entry);
+  entry.put_step = PutStep::check_segments;
+  entry.segments = std::make_unique<Segments>(stored);
+  command.queue_segments();
+  return Outcome::pending;
+}
+
+Outcome complete_segment_check(Command& command, Outcome result) {
+  if (result == Outcome::timeout || result == Outcome::disconnected) return result;
+  BatchEntry& entry = command.entry();
+  if (result != Outcome::ok) entry.put_step = PutStep::incomplete;
+  if (!entry.segments->finish_one()) return Outcome::pending;
+  return entry.put_step == PutStep::incomplete ? continue_with(command, PutStep::store)
+                                               : accept_duplicate(entry);
+}
+
 }  // namespace
 
 Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   BatchEntry& entry = command.entry();
+  if (entry.put_step == PutStep::check_segments || entry.put_step == PutStep::incomplete) {
+    command.set_op(card::IoOp::exist);
+    return Outcome::pending;
+  }
   if (entry.segments != nullptr) {
     prepare_segment(command);
     return Outcome::pending;
   }
   const auto split = kv::split_for(static_cast<std::uint32_t>(entry.buffer.size()), max_value_bytes);
   if (!split) return Outcome::too_large;
-  if (split->count() == 1) {
+  // Segment 0 is stored last, so a condition on it would come too late.
+  if (split->count() > 1 && entry.put_step == PutStep::store_if_new) entry.put_step = PutStep::compare;
+  if (entry.put_step == PutStep::compare) {
+    command.set_op(card::IoOp::retrieve);
+    command.set_payload({});
+  } else if (split->count() == 1) {
     command.set_op(card::IoOp::store);
+    if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
     command.set_payload(entry.buffer);
   } else {
     entry.segments = std::make_unique<Segments>(first_envelope(command, *split));
@@ -64,13 +117,16 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
 // Deferring the checksum to this point overlaps it with the round trip for the card's R2T.
 void seal_put(Command& command) {
   const BatchEntry& entry = command.entry();
-  if (command.envelope != kv::EnvelopeBytes{}) return;
+  if (command.op != card::IoOp::store || command.envelope != kv::EnvelopeBytes{}) return;
   const kv::Envelope envelope =
       first_envelope(command, kv::Split(static_cast<std::uint32_t>(entry.buffer.size()), 1));
   if (!entry.memory_lost()) command.envelope = kv::encode(envelope);
 }
 
-Outcome complete_put(Command& command, Outcome result) {
+Outcome complete_put(Command& command, Outcome result, const card::IoResult& details) {
+  if (command.op == card::IoOp::retrieve) return complete_compare(command, result, details.value_size);
+  if (command.op == card::IoOp::exist) return complete_segment_check(command, result);
+  if (details.status == card::IoStatus::key_exists) return continue_with(command, PutStep::compare);
   if (result != Outcome::ok) return result;
   if (command.entry().memory_lost()) return Outcome::memory_lost;
   if (command.segment == 0) return Outcome::ok;

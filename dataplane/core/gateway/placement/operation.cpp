@@ -4,6 +4,8 @@
 #include <bit>
 #include <utility>
 
+#include "gateway/placement/use_reporter.hpp"
+
 namespace akv::gateway {
 namespace {
 
@@ -79,6 +81,7 @@ void Operation::cancel_round(Outcome reason) {
 void Operation::batch_finished(Slot slot, const Batch& batch) {
   cancellable_[slot].reset();
   if (batch.late) ++late_batches_;
+  context_.uses.observe(cards_.routing->routable[slot]->serial, batch);
   on_batch_(slot, batch);
   if (--running_batches_ != 0) return;
   context_.reactor.cancel(std::exchange(lookup_timer_, 0));

@@ -20,6 +20,8 @@
 
 namespace akv::gateway {
 
+class UseReporter;
+
 // The cards that were routable and connected when an operation started.
 struct UsableCards {
   std::shared_ptr<const Routing> routing;
@@ -50,6 +52,7 @@ struct OperationContext {
   Counters& counters;
   LocationHints& hints;
   Generations& generations;
+  UseReporter& uses;
 };
 
 // Its outstanding batches keep an operation alive, so its steps may capture `this`. Not thread-safe.

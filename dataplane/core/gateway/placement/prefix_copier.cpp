@@ -85,6 +85,7 @@ class PrefixCopier::CopyOperation final : public Operation {
     std::optional<std::uint64_t> generation;  // before the read
     std::optional<std::uint64_t> deletions;   // likewise, counting only DELETE requests
     std::span<std::byte> value;               // empty until it is read
+    kv::Link link{};
   };
 
   [[nodiscard]] std::optional<std::uint64_t> generation_of(std::uint32_t index) const {
@@ -120,6 +121,7 @@ class PrefixCopier::CopyOperation final : public Operation {
     for (const BatchEntry& entry : batch.entries) {
       if (entry.outcome == Outcome::ok) {
         chunk_[entry.tag].value = entry.buffer.first(entry.value_length);
+        chunk_[entry.tag].link = entry.link;
       } else if (entry.outcome == Outcome::too_small) {
         block_bytes_ = std::max<std::size_t>(block_bytes_, entry.value_length);
         missing_.push_front(chunk_[entry.tag].index);
@@ -134,7 +136,9 @@ class PrefixCopier::CopyOperation final : public Operation {
       // Do not bring back a value that was deleted or replaced during the read.
       const bool unchanged = block.generation && block.generation == generation_of(block.index);
       if (block.value.empty() || !unchanged) continue;
-      batch_for(job_.target, Op::put).add(job_.keys[block.index], block.index).buffer = block.value;
+      BatchEntry& copy = batch_for(job_.target, Op::put).add(job_.keys[block.index], block.index);
+      copy.buffer = block.value;
+      copy.link = block.link;
     }
     run_round([this](Slot, const Batch& batch) { record_writes(batch); }, [this] { remove_deleted(); });
   }

@@ -85,6 +85,7 @@ void count_put(const Entry& entry, Counters& counters) noexcept {
   if (entry.outcome == Outcome::too_large) return counters.add(Counter::puts_too_large);
   if (entry.outcome == Outcome::ok) {
     counters.add(Counter::stored);
+    if (entry.duplicate) counters.add(Counter::puts_duplicate);
     counters.add(Counter::bytes_written, entry.buffer.size());
   } else {
     counters.add(Counter::lost_puts);

@@ -6,6 +6,8 @@
 #include <utility>
 #include <vector>
 
+#include "gateway/placement/use_reporter.hpp"
+
 namespace akv::gateway {
 
 // An operation on behalf of a client request.
@@ -64,12 +66,13 @@ class RequestOperation : public Operation {
   }
 
   // Adds an entry of the request to the next round.
-  void send_to(Slot slot, std::uint32_t index) {
+  BatchEntry& send_to(Slot slot, std::uint32_t index) {
     const Entry& entry = entries()[index];
     BatchEntry& added = batch_for(slot, request_->op).add(entry.key, index);
     added.buffer = entry.buffer;
     added.region = entry.region;
     added.headroom = entry.headroom;
+    return added;
   }
 
   void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }
@@ -321,7 +324,7 @@ class Router::PutOperation final : public RequestOperation {
     std::size_t block_bytes = 0;
     for (std::uint32_t i = 0; i < entries().size(); ++i) {
       if (entries()[i].resolved()) continue;
-      send_to(target, i);
+      send_to(target, i).link = link_of(i);
       block_bytes = std::max(block_bytes, entries()[i].buffer.size());
     }
     const auto record_writes = [this](Slot slot, const Batch& batch) {
@@ -332,7 +335,16 @@ class Router::PutOperation final : public RequestOperation {
     };
     run_round(record_writes, [this] { finish(); });
     copy_prefix(target, block_bytes);
+    context().uses.refresh_prefix(cards().routing->routable[target]->serial, request().keyspace,
+                                  request().prefix);
     resume_successors();
+  }
+
+  [[nodiscard]] kv::Link link_of(std::size_t index) const {
+    kv::Link link{.put_class = kv::put_class(index, entries().size())};
+    const std::size_t position = request().prefix.size() + index;
+    if (position != 0) link.set_parent(request().keyspace->keys.value_key(chain_key(position - 1)));
+    return link;
   }
 
   void copy_prefix(Slot target, std::size_t block_bytes) {

@@ -35,6 +35,7 @@ struct Limits {
   std::chrono::milliseconds io_timeout{5000};
   std::chrono::milliseconds lookup_timeout{100};  // after this long a lookup continues without the card
   std::uint64_t min_transfer_rate{64U << 20U};    // bytes/s assumed for default deadlines
+  std::chrono::milliseconds use_report_delay{1};  // UseReporter merges the uses within this time
 
   // Largest frame body: one value, a full entry table and the longest prefix.
   [[nodiscard]] constexpr std::uint32_t max_frame() const noexcept { return max_value + (4U << 20U); }

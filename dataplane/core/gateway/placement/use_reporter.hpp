@@ -1,0 +1,56 @@
+// Shows cards the uses of blocks that they would not otherwise see (docs/design/eviction.md).
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <memory>
+#include <span>
+#include <string>
+#include <tuple>
+#include <unordered_set>
+#include <vector>
+
+#include "gateway/placement/operation.hpp"
+
+namespace akv::gateway {
+
+// Sends its commands in the background and ignores their results. One per worker. Not thread-safe.
+class UseReporter {
+ public:
+  explicit UseReporter(const OperationContext& context);
+
+  // Takes note of a finished batch, and queues an Exist for each entry that the read cache answered.
+  void observe(const std::string& serial, const Batch& batch);
+  // Queues a Retrieve of the envelope for each block of a prefix that was not transferred lately. Otherwise a
+  // card that knows nothing of chains would evict the head of one that its engine extends but never reads.
+  void refresh_prefix(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
+                      std::span<const kv::EngineKey> prefix);
+
+ private:
+  struct Queue {
+    std::shared_ptr<const Keyspace> keyspace;
+    std::deque<kv::EngineKey> keys;
+    std::unordered_set<std::uint64_t> hashes;  // of `keys`
+  };
+  // A queue exists while it has either a timer or one batch in flight.
+  using Queues = std::map<std::tuple<std::string, KeyspaceId, Op>, Queue>;
+  struct Transfer {
+    std::uint16_t tag{0};
+    std::uint16_t second{0};  // wraps around
+  };
+
+  [[nodiscard]] Queue& queue_for(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
+                                 Op op);
+  // Returns false if the queue is full.
+  static bool push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash);
+  void send(Queues::iterator position);
+  void send_later(Queues::iterator position);
+  [[nodiscard]] Transfer transfer_now(std::uint64_t hash) const noexcept;
+
+  const OperationContext& context_;
+  Queues queues_;
+  std::vector<Transfer> transfers_;  // lossy, by placement_hash(): when a block was last read or written
+};
+
+}  // namespace akv::gateway
