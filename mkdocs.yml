@@ -81,6 +81,7 @@ nav:
   - Design:
       - design/architecture.md
       - design/placement.md
+      - design/eviction.md
       - design/dataplane.md
       - performance.md
       - design/scale.md

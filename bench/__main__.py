@@ -13,7 +13,18 @@ from rich.markdown import Markdown
 
 from bench.options import Options
 from bench.results import BenchmarkError, Result
-from bench.suites import backends, faults, idle, initiator, lookup, read_cache, trace, transfer, vllm_ttft
+from bench.suites import (
+    backends,
+    eviction,
+    faults,
+    idle,
+    initiator,
+    lookup,
+    read_cache,
+    trace,
+    transfer,
+    vllm_ttft,
+)
 from controlplane.local import LocalClusterError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
@@ -22,6 +33,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "backends": backends.run,
     "lookup": lookup.run,
     "trace": trace.run,
+    "eviction": eviction.run,
     "read-cache": read_cache.run,
     "faults": faults.run,
     "idle": idle.run,

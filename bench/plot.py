@@ -1,4 +1,4 @@
-"""Plots throughput by block size, with one panel per operation and batch size."""
+"""Plots of throughput by block size and of hit ratio by capacity."""
 
 from __future__ import annotations
 
@@ -29,6 +29,26 @@ def draw(result: Result, path: Path) -> None:
         grid[0].set_ylim(bottom=0)
         figure.legend(
             *grid[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False
+        )
+        path.parent.mkdir(exist_ok=True)
+        figure.savefig(path, metadata={"Date": None})
+
+
+def draw_hit_ratios(result: Result, path: Path) -> None:
+    """Write a reproducible image of a result whose cases have names like `chats, 5 %`."""
+    panels: dict[str, _SamplesBySize] = {}
+    for case, systems in result.samples["% hits"].items():
+        workload, size = case.rsplit(", ", 1)
+        panels.setdefault(workload, {})[size] = {name: systems[name] for name in ("akv", "LRU", "optimum")}
+    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 8}):
+        figure = Figure(figsize=(10, 3.2), layout="constrained")
+        grid = figure.subplots(1, len(panels), squeeze=False).flatten()
+        for axes, (title, samples) in zip(grid, panels.items(), strict=True):
+            _draw_panel(axes, title, samples)
+            axes.set(xlabel="capacity / working set", ylabel="")
+        grid[0].set_ylabel("prefix hits, %")
+        figure.legend(
+            *grid[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False
         )
         path.parent.mkdir(exist_ok=True)
         figure.savefig(path, metadata={"Date": None})

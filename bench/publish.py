@@ -44,18 +44,22 @@ def _section(name: str, docs: Path) -> str:
     if name in _PLOTTED:
         tables = (result.table(unit, pattern) for unit, pattern in _PLOTTED[name].items())
         body = "\n\n".join([*tables, f"![Throughput by block size](plots/{name}.svg)"])
+    if name == "eviction":
+        body += "\n\n![Hit ratio by capacity](plots/eviction.svg)"
     caption = "{started:.10}, {cores} cores of {cpu}, TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 
 
 def main() -> None:
-    from bench.plot import draw  # noqa: PLC0415 - matplotlib is optional
+    from bench.plot import draw, draw_hit_ratios  # noqa: PLC0415 - matplotlib is optional
 
     docs = REPO_ROOT / "docs"
     publish(REPO_ROOT / "build/bench", docs)
     for name in _PLOTTED:
         if result := _load(name, docs):
             draw(result, docs / "plots" / f"{name}.svg")
+    if result := _load("eviction", docs):
+        draw_hit_ratios(result, docs / "plots/eviction.svg")
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ class LocalCard(Process):
         state_dir: Directory shared by the cards of one storage host.
         log_file: Destination of the card's output.
         file: Backing file. Without one the card is empty after a restart.
+        options: Further arguments of `akv-softcard serve`.
     """
 
     def __init__(
@@ -35,6 +37,7 @@ class LocalCard(Process):
         state_dir: Path,
         log_file: Path,
         file: Path | None,
+        options: Sequence[str] = (),
     ) -> None:
         super().__init__(f"card {serial}", (), log_file)
         self.serial = serial
@@ -45,6 +48,7 @@ class LocalCard(Process):
         self.capacity = capacity
         self.state_dir = state_dir
         self.file = file
+        self.options = options
 
     def start(self) -> None:
         """Start the card and wait until it serves."""
@@ -52,6 +56,7 @@ class LocalCard(Process):
             *(find_program("akv-softcard"), "serve", "--id", self.device, "--serial", self.serial),
             *("--nqn", self.nqn, "--listen", f"{self.address}:{self.port}", "--capacity", self.capacity),
             *("--state-dir", self.state_dir, *(("--file", self.file) if self.file else ())),
+            *self.options,
         ]
         super().start()
         wait_until(self._ready, f"{self.name} to start", processes=[self])

@@ -126,8 +126,18 @@ class LocalCluster:
         hosts = [process for host in self.hosts for process in (host.service, host.exporter)]
         return [*gateways, *hosts, *self.cards]
 
-    def add_card(self, capacity: int | None = None, *, serial: str | None = None) -> LocalCard:
-        """Start a card on the next host, round-robin. Call `wait_active` to wait until it is in use."""
+    def add_card(
+        self,
+        capacity: int | None = None,
+        *,
+        serial: str | None = None,
+        persistent: bool = False,
+        options: Sequence[str] = (),
+    ) -> LocalCard:
+        """Start a card on the next host, round-robin. Call `wait_active` to wait until it is in use.
+
+        `persistent` backs this card with a file even if the others have none. `options` go to `LocalCard`.
+        """
         position, host_index = divmod(self._cards_added, max(self._host_count, 1))
         self._cards_added += 1
         serial = serial or f"L{host_index}P{position}"
@@ -138,7 +148,8 @@ class LocalCluster:
             capacity=capacity or self._capacity,
             state_dir=self._card_dir(host_index + 1),
             log_file=self.log_dir / f"card-{serial}.log",
-            file=self.directory / f"{serial}.card" if self._persistent else None,
+            file=self.directory / f"{serial}.card" if persistent or self._persistent else None,
+            options=options,
         )
         self.cards.append(card)
         card.start()

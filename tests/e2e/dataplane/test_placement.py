@@ -2,52 +2,23 @@
 
 from __future__ import annotations
 
-import random
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from hashlib import sha256
 
 import pytest
 from akv_client import Client, Status
 
 from controlplane.local import LocalCluster
+from controlplane.replay.chats import generate_chats
 from controlplane.replay.trace import read_trace
 from tests.support.paths import REPO_ROOT
 
 Prompt = list[bytes]
 
-BLOCK_TOKENS = 64
 MIB = 1 << 20
 # Every read must reach a card, and a busy test machine must not make a card look slow.
 SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
-
-
-@dataclass
-class Chats:
-    turns: list[Prompt]
-    last_turns: list[Prompt]
-
-
-def generate_chats(count: int = 1000, system_tokens: int = 0) -> Chats:
-    """Interleave chats of 2-8 turns that start with 100-300 tokens and grow by 100-400 per turn."""
-    rng = random.Random(15)
-    chats = []
-    for chat in range(count):
-        tokens, turns = system_tokens + rng.randint(100, 300), []
-        for _ in range(rng.randint(2, 8)):
-            names = (
-                f"system/{block}" if block < system_tokens // BLOCK_TOKENS else f"{chat}/{block}"
-                for block in range(tokens // BLOCK_TOKENS)
-            )
-            turns.append([sha256(name.encode()).digest() for name in names])
-            tokens += rng.randint(100, 400)
-        chats.append(turns)
-    last_turns = [turns[-1] for turns in chats]
-    order = [turns for turns in chats for _ in turns]
-    rng.shuffle(order)
-    return Chats([turns.pop(0) for turns in order], last_turns)
 
 
 class Deployment:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
+from itertools import combinations
 
 import pytest
 
@@ -13,6 +15,7 @@ from bench.peers.install import run_command
 from bench.peers.spdk import total_mib_per_s
 from bench.peers.worker import run_case
 from bench.results import BenchmarkError, Result
+from bench.suites.eviction import optimal_hits
 from bench.suites.faults import PROBES_PER_SECOND, open_loop_latencies
 from bench.suites.transfer import add_speedups
 
@@ -82,6 +85,22 @@ def test_speedup_pairs_repeats_and_shows_the_worst_size() -> None:
 def test_every_system_gets_to_run_first_and_last() -> None:
     orders = [shuffled("abc", repeat) for repeat in range(30)]
     assert {order[0] for order in orders} == {order[-1] for order in orders} == set("abc")
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_offline_optimum_equals_an_exhaustive_search(seed: int) -> None:
+    rng, capacity = random.Random(seed), 3
+    paths = [bytes(rng.choices(b"ab", k=rng.randint(1, 3))) for _ in range(10)]
+    prompts = [[path[: end + 1] for end in range(len(path))] for path in paths]
+    best: dict[frozenset[bytes], int] = {frozenset(): 0}
+    for keys in prompts:
+        before, best = best, {}
+        for stored, hits in before.items():
+            total = hits + [*(key in stored for key in keys), False].index(False)
+            available = stored.union(keys)
+            for kept in map(frozenset, combinations(available, min(capacity, len(available)))):
+                best[kept] = max(best.get(kept, 0), total)
+    assert optimal_hits(prompts, capacity) == max(best.values())
 
 
 def test_lru_evicts_the_least_recently_used_key() -> None:
