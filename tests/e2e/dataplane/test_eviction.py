@@ -21,7 +21,8 @@ both_stores = pytest.mark.parametrize("store", ["memory", "file"])
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    settings = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
+    # Entries of the read cache must not expire, because reading them again would also count as a use.
+    settings = {"read_cache_ttl_ms": 3_600_000, "lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
     with LocalCluster(cards=0, gateways=2, settings=settings) as running:
         yield running
 

@@ -133,7 +133,7 @@ EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) c
   for (ReuseClass reuse_class = 0; reuse_class < kReuseClasses; ++reuse_class) {
     if (space.queues[reuse_class].empty()) continue;
     const auto& [last_use, tie_break, handle] = *space.queues[reuse_class].begin();
-    const double score = static_cast<double>(clock_ - last_use) / space.rates.rate(reuse_class);
+    const double score = static_cast<double>(clock_ - last_use) / space.rates.lifetime(reuse_class);
     if (score > best.score) best = {handle, score};
   }
   return best;

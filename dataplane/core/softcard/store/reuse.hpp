@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <optional>
@@ -34,13 +35,15 @@ class ReuseRates {
   }
   void count_reuse(ReuseClass left) noexcept { ++classes_[left].reuses; }
 
-  [[nodiscard]] double rate(ReuseClass of) const noexcept {
-    return std::clamp(classes_[of].reuses / (classes_[of].entries + kPriorEntries), kMinRate, 1.0);
+  // The relative time for which a class is kept. Reuse fades with age, so a class with four times the rate is
+  // worth only about twice the time.
+  [[nodiscard]] double lifetime(ReuseClass of) const noexcept {
+    return std::sqrt(std::clamp(classes_[of].reuses / (classes_[of].entries + kPriorEntries), kMinRate, 1.0));
   }
 
  private:
   // Limits the harm of rates that a change of workload has made wrong.
-  static constexpr double kMinRate = 1.0 / 8;
+  static constexpr double kMinRate = 1.0 / 64;
   // Without evidence all classes have kMinRate, which gives LRU order.
   static constexpr double kPriorEntries = 32;
 
