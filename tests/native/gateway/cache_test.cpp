@@ -95,18 +95,18 @@ TEST_F(GatewayCache, LatePutPreventsCachingUntilReleased) {
   fill(source, payload_of(kLength, 2));
   queue().hold = true;
   client.send(request(Opcode::put, 1, source, kLength, 10));
-  wait_held(1);
+  advance_to_overwrite(0);
   queue().time_out(0);
   EXPECT_EQ(client.reply()->entry(0), EntryStatus::late);
   queue().hold = false;
   EXPECT_TRUE(reads_back(1, 1));
   EXPECT_TRUE(reads_back(1, 1));
-  EXPECT_EQ(commands(card::IoOp::retrieve), 3);
+  EXPECT_EQ(commands(card::IoOp::retrieve), 4);
   queue().release_late();
   expect_released(10);
   EXPECT_TRUE(reads_back(1, 2));
   EXPECT_TRUE(reads_back(1, 2));
-  EXPECT_EQ(commands(card::IoOp::retrieve), 4);
+  EXPECT_EQ(commands(card::IoOp::retrieve), 5);
 }
 
 TEST_F(GatewayCache, ConcurrentGetsShareOneRetrieve) {
@@ -448,10 +448,10 @@ TEST_F(GatewayCacheModel, NeverReturnsAStaleOrWrongBlock) {
   std::uint64_t id = 100;
   unsigned seed = 1;
   record_snapshot();
-  for (int step = 0; step < 6000; ++step) {
+  for (int step = 0; step < 10'000; ++step) {
     const auto session = static_cast<unsigned>(random() % 2);
     const auto key = static_cast<unsigned>(random() % kKeys);
-    const auto action = static_cast<unsigned>(random() % 16);
+    const auto action = static_cast<unsigned>(random() % 20);
     ++id;
     if (action < 5) {
       gets[session][id] = {key, history_.size() - 1};

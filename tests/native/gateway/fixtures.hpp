@@ -118,6 +118,15 @@ class GatewayCache : public GatewayTransfer {
   }
   EntryStatus remove(unsigned key) { return client.call(frame(Opcode::remove, key_of(key), 1, 1))->entry(0); }
 
+  // Completes the conditional Store and the Retrieve of a PUT of a stored key, which is held at `index`.
+  void advance_to_overwrite(std::size_t index) {
+    for (int command = 0; command < 2; ++command) {
+      wait_held(index + 1);
+      queue().complete(index);
+    }
+    wait_held(index + 1);
+  }
+
   // Holds a GET of key 1 (request 10) while a PUT of seed 2 completes. Returns the card's earlier contents.
   std::map<card::CardKey, Bytes> put_overtakes_get(std::uint64_t source) {
     auto before = queue().values;
@@ -126,10 +135,8 @@ class GatewayCache : public GatewayTransfer {
     wait_held(1);
     fill(source, payload_of(kLength, 2));
     client.send(request(Opcode::put, 1, source, kLength, 11));
-    for (int command = 0; command < 3; ++command) {  // Store if new, Retrieve of the envelope, Store
-      wait_held(2);
-      queue().complete(1);
-    }
+    advance_to_overwrite(1);
+    queue().complete(1);
     EXPECT_EQ(client.reply()->header.request_id, 11U);
     return before;
   }

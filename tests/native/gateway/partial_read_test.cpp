@@ -110,7 +110,7 @@ TEST_F(GatewayPartialRead, ConcurrentPutPreventsCaching) {
   const auto other = allocate(kLength);
   fill(other, payload_of(kLength, 2));
   client.send(request(Opcode::put, 1, other, kLength, 11));
-  wait_held(2);
+  advance_to_overwrite(1);
   queue().complete(0);
   EXPECT_EQ(next_status(), EntryStatus::ok);
   EXPECT_EQ(content(buffer, kLength), payload_of(kLength, 1));
