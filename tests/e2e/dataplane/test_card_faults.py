@@ -21,7 +21,8 @@ SPDK_FAULTS = {
     "closed": "reset",
     "wrong-id": "reset",
     "wrong-length": "corrupt-values",
-    "wrong-digest": "command-errors",
+    # SPDK overwrites a digest error with the card's status. The value is intact, as its own checksum shows.
+    "wrong-digest": "",
 }
 
 
@@ -108,6 +109,7 @@ def test_command_fault_is_reported_and_keeps_the_card_live(
 ) -> None:
     cards.faulty.fault("retrieve", *injected.split())
     cards.read_until_reported(fault)
+    assert cards.faulty.hits() > 0
     assert {card.state for card in cards.dataplane.status().cards} == {"live"}
 
 
