@@ -38,6 +38,7 @@ nav:
       - deploy/install.md
       - deploy/security.md
       - deploy/card-authentication.md
+      - deploy/rdma.md
       - design/hardware-status.md
   - Operate:
       - operate/operations.md

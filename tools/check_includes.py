@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 # In each stack, a folder may include itself and the folders before it. A folder's entry covers only the
-# files directly in it. The software card shares just base/ and nvme/ with the initiator that it is tested
-# against, and its store and transport are independent of each other.
+# files directly in it. The software card shares just base/, nvme/ and verbs/ with the initiator that it is
+# tested against, and its store and transport are independent of each other.
 STACKS = (
-    "base nvme fabric card card/spdk kv arena"
+    "base nvme verbs fabric card card/spdk kv arena"
     " gateway/protocol gateway/cache gateway/io gateway/placement gateway/session gateway python",
-    "base nvme fabric probe",
+    "base nvme verbs fabric probe",
     "base nvme softcard/common softcard/store softcard/target softcard/cli",
-    "base nvme softcard/common softcard/transport softcard/target softcard/cli",
+    "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )
 INCLUDE = re.compile(r'\s*#\s*include\s*([<"])([^">]+)[">]')
 SUFFIXES = {".hpp", ".cpp", ".h", ".cc", ".ipp"}

@@ -141,6 +141,14 @@ def dhchap() -> Iterator[bytes]:
     yield b"DHHC-1:00:" + b"A" * 42 + b"CtVQoZ:"
 
 
+def rdma() -> Iterator[bytes]:
+    """A connection request, a keyed descriptor, and an SGL segment with two of them."""
+    keyed = struct.pack("<QHxIB", 4096, 64, 1, 0x40)
+    yield struct.pack("<5H22x", 0, 1, 32, 31, 1)
+    yield b"\1" + keyed
+    yield b"\4" + struct.pack("<QI3xB", 0, 32, 0x31) + keyed * 2
+
+
 def card_file() -> Iterator[bytes]:
     """Stores, overwrites and deletes across restarts, with and without file corruption."""
     rng = random.Random(20260717)
@@ -164,7 +172,7 @@ def card_file() -> Iterator[bytes]:
         yield bytes([4 | 1]) + (b"\x3c" + steps + b"\1" + patch + b"\0") * 2
 
 
-TARGETS = (envelope, gateway, nvme, dhchap, bring_up, initiator, softcard, card_file)
+TARGETS = (envelope, gateway, nvme, rdma, dhchap, bring_up, initiator, softcard, card_file)
 
 
 def main() -> None:

@@ -47,11 +47,10 @@ class CardIdentifier:
         """Identify the subsystem `nqn` at one address.
 
         Raises:
-            IdentifyError: The transport is unsupported, or the card gave no valid response.
+            IdentifyError: The card gave no valid response.
         """
-        if path.transport != "tcp":
-            raise IdentifyError(f"identify is not supported over {path.transport}")
-        arguments = ["identify", "--json", "--traddr", path.traddr, "--trsvcid", path.trsvcid]
+        arguments = ["identify", "--json", "--transport", path.transport]
+        arguments += ["--traddr", path.traddr, "--trsvcid", path.trsvcid]
         arguments += ["--nqn", nqn, "--timeout-ms", str(round(self.timeout * 1000))]
         if self.dhchap_secret_file is not None:
             arguments += ["--dhchap-secret-file", str(self.dhchap_secret_file)]

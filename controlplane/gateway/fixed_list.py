@@ -17,7 +17,7 @@ from controlplane.model.plan import GatewayPlan, fixed_plan
 RESOLVE_INTERVAL_SECONDS = 5.0
 # Long enough for the resolver to fall back to its third name server.
 RESOLVE_SECONDS = 15.0
-MAX_ADDRESSES = 16
+MAX_PATHS = 16
 
 log = get_logger("gateway")
 
@@ -28,7 +28,7 @@ class FixedList:
     A card keeps its addresses while its name does not resolve, so a DNS outage removes no card.
 
     Args:
-        devices: The cards.
+        devices: The cards, with one entry per path.
         num_dbs: Partitions of a card's key space.
         previous: The plan from before a restart, which supplies addresses until the names resolve.
         publish: Receives each new plan.
@@ -45,7 +45,8 @@ class FixedList:
         self._publish = publish
         self._plan: GatewayPlan | None = None
         cards = previous.cards if previous else ()
-        self._addresses = {card.serial: [path.traddr for path in card.paths] for card in cards}
+        self._last_paths = {card.serial: card.paths for card in cards}
+        self._addresses: dict[str, list[str]] = {}
         self._unresolved: set[str] = set()
         self._changed = asyncio.Event()
         self.set_devices(devices)
@@ -67,20 +68,22 @@ class FixedList:
             async with asyncio.timeout(RESOLVE_SECONDS):
                 answers = await loop.getaddrinfo(device.traddr, None, type=socket.SOCK_STREAM)
         except OSError as error:
-            if device.serial not in self._unresolved:
-                self._unresolved.add(device.serial)
+            if device.traddr not in self._unresolved:
+                self._unresolved.add(device.traddr)
                 reason = error.strerror or "timed out"
                 log.warning("Card name not resolved", serial=device.serial, name=device.traddr, error=reason)
             return
-        self._unresolved.discard(device.serial)
+        self._unresolved.discard(device.traddr)
         # Sorted, because name servers rotate their answers.
-        self._addresses[device.serial] = sorted({str(answer[4][0]) for answer in answers})[:MAX_ADDRESSES]
+        self._addresses[device.traddr] = sorted({str(answer[4][0]) for answer in answers})
         self._update()
 
     def _update(self) -> None:
+        nqns = {device.serial: device.nqn for device in self._devices}
+        self._last_paths = {serial: self._paths(serial) for serial in nqns}
         cards = [
-            (RegistryEntry(device.serial, device.nqn, "", number), self._paths(device))
-            for number, device in enumerate(self._devices)
+            (RegistryEntry(serial, nqn, "", number), self._last_paths[serial])
+            for number, (serial, nqn) in enumerate(nqns.items())
         ]
         plan = fixed_plan(cards, self._num_dbs)
         if plan != self._plan:
@@ -88,9 +91,22 @@ class FixedList:
             log.info("Using a fixed list of cards", cards=len(cards), fingerprint=plan.fingerprint)
             self._publish(plan)
 
-    def _paths(self, device: StorageDevice) -> tuple[CardPath, ...]:
-        addresses = self._addresses.get(device.serial, []) if _has_name(device) else [device.traddr]
-        return tuple(CardPath(device.transport, address, device.trsvcid) for address in addresses)
+    def _paths(self, serial: str) -> tuple[CardPath, ...]:
+        paths = dict.fromkeys(
+            CardPath(device.transport, address, device.trsvcid)
+            for device in self._devices
+            if device.serial == serial
+            for address in self._addresses_of(device)
+        )
+        return tuple(paths)[:MAX_PATHS]
+
+    def _addresses_of(self, device: StorageDevice) -> list[str]:
+        if not _has_name(device):
+            return [device.traddr]
+        last = self._last_paths.get(device.serial, ())
+        return self._addresses.get(device.traddr) or [
+            path.traddr for path in last if path.transport == device.transport
+        ]
 
 
 def _has_name(device: StorageDevice) -> bool:

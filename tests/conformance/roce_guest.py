@@ -25,9 +25,9 @@ MEMORY_MEGABYTES = 2048
 RUN_SECONDS = 1800
 # In load order. Dependencies are added automatically.
 MODULES = (
-    *("virtio_pci", "9pnet_virtio", "9p", "overlay", "configfs", "veth"),
+    *("virtio_pci", "9pnet_virtio", "9p", "overlay", "configfs", "veth", "sch_tbf"),
     *("crc32_generic", "rdma_rxe", "rdma_ucm", "ib_umad"),
-    *("crct10dif_generic", "nvmet_rdma"),
+    *("crct10dif_generic", "crc64_rocksoft_generic", "loop", "nvmet_rdma", "nvme_rdma"),
 )
 
 

@@ -25,6 +25,7 @@ from tests.support.cli import run_cli
 from tests.support.etcd import run_etcd
 from tests.support.fleet import FleetHost, leading
 from tests.support.procs import Program, wait_until
+from tests.support.roce import restore_link
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -143,7 +144,7 @@ async def test_dropped_link(lab: Lab) -> None:
         [fabric] = (await lab.cli("fabrics"))["fabrics"]
         assert "b rxe1/1 is DOWN" in fabric["problems"]
     finally:
-        set_link("up")
+        restore_link()
     await lab.wait_ports("ACTIVE")
 
 

@@ -46,3 +46,9 @@ file(GLOB sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/lab/*_test.cpp)
 add_executable(lab_tests EXCLUDE_FROM_ALL ${sources})
 target_include_directories(lab_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(lab_tests PRIVATE akv_card GTest::gtest_main)
+
+# Needs the soft-RoCE guest of `make lab`.
+akv_test_units(roce units)
+add_executable(roce_tests EXCLUDE_FROM_ALL ${units})
+target_include_directories(roce_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
+target_link_libraries(roce_tests PRIVATE akv_fabric GTest::gtest_main)

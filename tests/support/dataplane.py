@@ -37,6 +37,7 @@ class TestCard:
     host: str = "127.0.0.1"
     port: int = 4420
     routable: bool = True
+    paths: tuple[CardPath, ...] = ()  # replace `host` and `port`
 
     @classmethod
     def of(cls, card: Card, *, routable: bool = True) -> TestCard:
@@ -57,7 +58,8 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
             serial,
             by_serial[serial].nqn,
             "",
-            (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port)),),
+            by_serial[serial].paths
+            or (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port)),),
             None if by_serial[serial].routable else UnroutableReason.SICK,
         )
         for slot, serial in plan_slots(registry).slots.items()

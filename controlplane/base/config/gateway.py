@@ -160,7 +160,7 @@ class StorageDevice(_Strict):
     serial: Serial = Field(description="Serial number of the NVMe-oF subsystem, as `nvme list` shows it.")
     nqn: Nqn = Field(description="NVMe qualified name of the subsystem.")
     transport: Literal["tcp", "rdma"] = Field(
-        default="tcp", description="NVMe-oF transport. This build supports only `tcp`."
+        default="tcp", description="NVMe-oF transport. A card's RDMA paths are preferred."
     )
     traddr: Annotated[str, AfterValidator(_address_or_name)] = Field(
         description="IP address or host name of the card. A name is resolved again every 5 seconds."
@@ -202,9 +202,8 @@ class GatewayConfig(_Strict):
     storage_devices: list[StorageDevice] | None = Field(
         default=None,
         min_length=1,
-        max_length=MAX_CARDS,
-        description="Fixed list of up to 8 cards, used instead of a cluster. Gateways that share a cache "
-        "need the same list.",
+        description="Fixed list of up to 8 cards, used instead of a cluster. List a card once for each of "
+        "its paths. Gateways that share a cache need the same list.",
     )
     cluster_api_port: int = Field(
         default=5000, ge=1, le=65535, description="Port for `cluster_hostname` entries that have none."
@@ -459,11 +458,21 @@ def _source_problems(config: GatewayConfig) -> list[str]:
         return [
             "cluster_hostname: is missing; name the cluster hosts, or list the cards under storage_devices"
         ]
-    serials = [device.serial for device in config.storage_devices or []]
-    return [
-        f"storage_devices: serial {serial!r} is repeated; list each card once"
-        for serial in sorted({serial for serial in serials if serials.count(serial) > 1})
-    ]
+    return _device_problems(config.storage_devices or [])
+
+
+def _device_problems(devices: list[StorageDevice]) -> list[str]:
+    serials = sorted({device.serial for device in devices})
+    if len(serials) > MAX_CARDS:
+        return [f"storage_devices: has {len(serials)} cards; write at most {MAX_CARDS}"]
+    problems = []
+    for serial in serials:
+        entries = [device for device in devices if device.serial == serial]
+        if len(set(entries)) < len(entries) or len({entry.nqn for entry in entries}) > 1:
+            problems.append(
+                f"storage_devices: serial {serial!r} is repeated; list each card once per path, with one nqn"
+            )
+    return problems
 
 
 def _size_problems(config: GatewayConfig) -> list[str]:

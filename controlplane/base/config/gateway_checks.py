@@ -21,17 +21,6 @@ from controlplane.base.security.pki import Role
 Check = Callable[[GatewayConfig], list[str]]
 
 
-def check_backend(config: GatewayConfig) -> list[str]:
-    """Check that this build supports the backend and its options."""
-    rdma = [device.serial for device in config.storage_devices or [] if device.transport == "rdma"]
-    if rdma:
-        return [
-            f"storage_devices: transport 'rdma' of {rdma[0]} is not in this build; write transport: tcp, and "
-            "the card's TCP listener"
-        ]
-    return []
-
-
 def check_security(config: GatewayConfig) -> list[str]:
     """Require namespace secrets when the gateway listens beyond loopback."""
     loopback = config.bind_address.startswith("127.") or config.bind_address == "::1"
@@ -216,13 +205,11 @@ def check_secrets_file(config: GatewayConfig) -> list[str]:
 
 
 CONTROL_CHECKS: tuple[Check, ...] = (
-    check_backend,
     check_security,
     check_cluster,
     check_directories,
 )
 DATAPLANE_CHECKS: tuple[Check, ...] = (
-    check_backend,
     check_security,
     check_cores,
     check_port,

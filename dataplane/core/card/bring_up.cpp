@@ -6,6 +6,7 @@
 
 #include "nvme/identify.hpp"
 #include "nvme/kv.hpp"
+#include "nvme/rdma.hpp"
 #include "nvme/status.hpp"
 #include "nvme/uuid.hpp"
 
@@ -309,6 +310,8 @@ BringUp::Next BringUp::on_kv_namespace() {
   info_.used_bytes = id.nuse;
   info_.max_value_bytes =
       static_cast<std::uint32_t>(std::min<std::uint64_t>(format.value_max_bytes, transfer_limit_));
+  if ((info_.sgl_support & nvme::kSglsKeyed) != 0)
+    info_.max_value_bytes = std::min(info_.max_value_bytes, nvme::kMaxKeyedBytes & ~4095U);  // whole pages
   return advance_to(adopted_ ? Step::async_events : Step::queues);
 }
 

@@ -159,7 +159,7 @@ class IdentifySession final : private fabric::QueuePairListener {
     reactor_.run();
     if (outcome_ == Outcome::done) return sequence_.info();
     if (outcome_ == Outcome::refused) throw Refused(address_ + ": " + reason_);
-    throw Unreachable(address_ + ": " + reason_);
+    throw Unreachable(reason_.starts_with(address_) ? reason_ : address_ + ": " + reason_);
   }
 
  private:

@@ -54,7 +54,8 @@ akv::card::IdentifyTarget to_target(const Arguments& arguments) {
                                : arguments.host_nqn;
   if (host.size() > akv::nvme::kNqnMaxBytes)
     throw std::invalid_argument("host-nqn must have at most 223 bytes");
-  return {.address = akv::fabric::Address(arguments.traddr, arguments.trsvcid),
+  return {.address = akv::fabric::Address(arguments.traddr, arguments.trsvcid,
+                                          akv::fabric::parse_transport(arguments.transport)),
           .subsystem_nqn = arguments.nqn,
           .host_nqn = host,
           .host_id = id,
@@ -132,7 +133,7 @@ int main(int argc, char** argv) {
   Arguments arguments;
   auto& identify = *app.add_subcommand("identify", "Print a subsystem's serial number, NQN and namespaces");
   identify.add_option("--transport", arguments.transport, "Transport type")
-      ->check(CLI::IsMember({"tcp"}))
+      ->check(CLI::IsMember({"tcp", "rdma"}))
       ->capture_default_str();
   identify.add_option("--traddr", arguments.traddr, "IPv4 or IPv6 address literal")->required();
   identify.add_option("--trsvcid", arguments.trsvcid, "Port")->capture_default_str();

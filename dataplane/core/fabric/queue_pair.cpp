@@ -1,8 +1,7 @@
 #include "fabric/queue_pair.hpp"
 
-#include <stdexcept>
-
 #include "fabric/authenticating_queue_pair.hpp"
+#include "fabric/rdma_queue_pair.hpp"
 #include "fabric/tcp_queue_pair.hpp"
 
 namespace akv::fabric {
@@ -10,8 +9,7 @@ namespace {
 
 std::shared_ptr<QueuePair> make_transport(Reactor& reactor, const QueuePairConfig& config,
                                           QueuePairListener& listener) {
-  if (config.address.transport() == Transport::rdma)
-    throw std::invalid_argument("transport \"rdma\" is not supported; use tcp");
+  if (config.address.transport() == Transport::rdma) return make_rdma_queue_pair(reactor, config, listener);
   return make_tcp_queue_pair(reactor,
                              {.address = config.address,
                               .connect_timeout = config.connect_timeout,

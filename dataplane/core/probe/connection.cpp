@@ -10,15 +10,15 @@ constexpr auto kPollInterval = std::chrono::milliseconds(50);
 
 }  // namespace
 
-Connection::Connection(Reactor& reactor, const fabric::TcpQueuePairConfig& config)
-    : reactor_(reactor), queue_pair_(reactor, config, *this) {
-  queue_pair_.start();
+Connection::Connection(Reactor& reactor, const fabric::QueuePairConfig& config)
+    : reactor_(reactor), queue_pair_(fabric::make_queue_pair(reactor, config, *this)) {
+  queue_pair_->start();
   run_until([this] { return open_; }, "connecting");
 }
 
 Connection::~Connection() {
   listener_ = nullptr;
-  queue_pair_.close("done");
+  queue_pair_->close("done");
 }
 
 template <typename Done>
@@ -33,8 +33,8 @@ void Connection::run_until(Done done, const std::string& operation) {
 
 fabric::Response Connection::call(const fabric::Command& command, const std::string& operation) {
   response_.reset();
-  if (!queue_pair_.submit(command, 0)) throw ProbeError(operation + ": submission failed");
-  queue_pair_.flush();
+  if (!queue_pair_->submit(command, 0)) throw ProbeError(operation + ": submission failed");
+  queue_pair_->flush();
   run_until([this] { return response_.has_value(); }, operation);
   const auto status = response_->cqe.status();
   if (status != nvme::kSuccess) throw ProbeError(operation + ": " + nvme::describe_status(status));
@@ -43,7 +43,7 @@ fabric::Response Connection::call(const fabric::Command& command, const std::str
 
 fabric::QueuePair& Connection::attach(fabric::QueuePairListener& listener) noexcept {
   listener_ = &listener;
-  return queue_pair_;
+  return *queue_pair_;
 }
 
 void Connection::on_response(std::uint32_t tag, const fabric::Response& response) noexcept {

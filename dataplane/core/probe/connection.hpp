@@ -1,12 +1,13 @@
 // Synchronous wrapper around a queue pair, used to set up a benchmark run.
 #pragma once
 
+#include <memory>
 #include <optional>
 #include <stdexcept>
 #include <string>
 
 #include "base/reactor.hpp"
-#include "fabric/tcp_queue_pair.hpp"
+#include "fabric/queue_pair.hpp"
 
 namespace akv::probe {
 
@@ -18,7 +19,7 @@ struct ProbeError : std::runtime_error {
 class Connection final : private fabric::QueuePairListener {
  public:
   // Connects, or throws ProbeError on failure or timeout.
-  Connection(Reactor& reactor, const fabric::TcpQueuePairConfig& config);
+  Connection(Reactor& reactor, const fabric::QueuePairConfig& config);
   ~Connection();
   Connection(const Connection&) = delete;
   Connection& operator=(const Connection&) = delete;
@@ -26,6 +27,7 @@ class Connection final : private fabric::QueuePairListener {
   // Runs one command. Throws ProbeError, prefixed with `operation`, on an error status or after ten seconds.
   fabric::Response call(const fabric::Command& command, const std::string& operation);
 
+  [[nodiscard]] DmaDomain* dma_domain() const noexcept { return queue_pair_->dma_domain(); }
   // Switches to asynchronous use: further callbacks go to `listener`.
   [[nodiscard]] fabric::QueuePair& attach(fabric::QueuePairListener& listener) noexcept;
 
@@ -41,7 +43,7 @@ class Connection final : private fabric::QueuePairListener {
   bool open_{false};
   std::optional<std::string> closed_;
   std::optional<fabric::Response> response_;
-  fabric::TcpQueuePair queue_pair_;
+  std::shared_ptr<fabric::QueuePair> queue_pair_;
 };
 
 }  // namespace akv::probe

@@ -29,30 +29,29 @@ std::chrono::nanoseconds cpu_time() {
   return of(usage.ru_utime) + of(usage.ru_stime);
 }
 
-// One prefaulted buffer per outstanding command.
+// One prefaulted buffer per outstanding command, registered in `domain` if there is one.
 class Buffers {
  public:
-  Buffers(std::size_t count, std::size_t buffer_bytes)
-      : bytes_(count * buffer_bytes), buffer_bytes_(buffer_bytes) {
-    memory_ =
-        ::mmap(nullptr, bytes_, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
-    if (memory_ == MAP_FAILED)
-      throw ProbeError("cannot allocate " + std::to_string(bytes_) + " bytes of buffers");
-    for (std::size_t i = 0; i < bytes_; i += 64)
-      static_cast<std::uint8_t*>(memory_)[i] = static_cast<std::uint8_t>(i >> 6U);
+  Buffers(std::size_t count, std::size_t buffer_bytes, DmaDomain* domain) : buffer_bytes_(buffer_bytes) {
+    const std::size_t bytes = count * buffer_bytes;
+    void* const start =
+        ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
+    if (start == MAP_FAILED)
+      throw ProbeError("cannot allocate " + std::to_string(bytes) + " bytes of buffers");
+    memory_.reset(static_cast<std::byte*>(start), [bytes](std::byte* mapped) { ::munmap(mapped, bytes); });
+    for (std::size_t i = 0; i < bytes; i += 64)
+      memory_.get()[i] = static_cast<std::byte>(i >> 6U);
+    if (domain != nullptr) registration_.emplace(std::span(memory_.get(), bytes), memory_, *domain);
   }
-  ~Buffers() { ::munmap(memory_, bytes_); }
-  Buffers(const Buffers&) = delete;
-  Buffers& operator=(const Buffers&) = delete;
 
   [[nodiscard]] iovec of(std::size_t index) const noexcept {
-    return {static_cast<std::byte*>(memory_) + index * buffer_bytes_, buffer_bytes_};
+    return {memory_.get() + index * buffer_bytes_, buffer_bytes_};
   }
 
  private:
-  std::size_t bytes_;
   std::size_t buffer_bytes_;
-  void* memory_{nullptr};
+  std::shared_ptr<std::byte> memory_;
+  std::optional<DmaMemory> registration_;
 };
 
 class Load final : private fabric::QueuePairListener {
@@ -62,7 +61,7 @@ class Load final : private fabric::QueuePairListener {
         config_(config),
         info_(target.info()),
         location_count_(std::max<std::uint64_t>(1, config.span_bytes / config.io_bytes)),
-        buffers_(config.depth, config.io_bytes),
+        buffers_(config.depth, config.io_bytes, target.queue().dma_domain()),
         submit_times_(config.depth),
         queue_(target.queue().attach(*this)) {
     for (std::uint32_t tag = config.depth; tag > 0; --tag)

@@ -1,4 +1,4 @@
-// akv-initiator: benchmarks the NVMe/TCP initiator against a block or key-value target.
+// akv-initiator: benchmarks the NVMe-oF initiator against a block or key-value target.
 #include <CLI/CLI.hpp>
 #include <cstdio>
 #include <nlohmann/json.hpp>
@@ -9,6 +9,7 @@ namespace akv::probe {
 namespace {
 
 struct Arguments {
+  std::string transport{"tcp"};
   std::string target;
   std::string nqn;
   std::string host_nqn{"nqn.2014-08.org.nvmexpress:uuid:616b762d-7072-6f62-6501-000000000000"};
@@ -27,6 +28,9 @@ void add_options(CLI::App& app, Arguments& arguments) {
   app.set_version_flag("--version", "akv-initiator " AKV_VERSION);
   app.add_option("--target", arguments.target, "HOST:PORT; HOST is an address literal, IPv6 in brackets")
       ->required();
+  app.add_option("--transport", arguments.transport, "Transport type")
+      ->check(CLI::IsMember({"tcp", "rdma"}))
+      ->capture_default_str();
   app.add_option("--nqn", arguments.nqn, "The subsystem's NQN")->required();
   app.add_option("--host-nqn", arguments.host_nqn, "This host's NQN")->capture_default_str();
   app.add_option("--op", arguments.op, "read or write (KV: Retrieve or Store)")
@@ -50,7 +54,7 @@ void add_options(CLI::App& app, Arguments& arguments) {
                  "Idle behavior: sleep, adaptive (poll while waits are short) or poll")
       ->check(CLI::IsMember({"sleep", "adaptive", "poll"}))
       ->capture_default_str();
-  app.add_flag("--digests", arguments.digests, "Require header and data digests");
+  app.add_flag("--digests", arguments.digests, "Require header and data digests (TCP only)");
   app.add_flag("--no-fill", arguments.no_fill, "Do not prefill the working set before reading");
 }
 
@@ -59,12 +63,12 @@ PollMode parse_poll_mode(const std::string& text) {
   return text == "adaptive" ? PollMode::adaptive : PollMode::sleep;
 }
 
-fabric::Address parse_address(const std::string& text) {
+fabric::Address parse_address(const std::string& text, const std::string& transport) {
   const auto colon = text.rfind(':');
   if (colon == std::string::npos) throw ProbeError("--target must be HOST:PORT, not \"" + text + "\"");
   std::string host = text.substr(0, colon);
   if (host.size() > 2 && host.front() == '[' && host.back() == ']') host = host.substr(1, host.size() - 2);
-  return {host, text.substr(colon + 1)};
+  return {host, text.substr(colon + 1), fabric::parse_transport(transport)};
 }
 
 LoadConfig make_load_config(const Arguments& arguments, const NamespaceInfo& info) {
@@ -121,7 +125,7 @@ int run(const Arguments& arguments) {
   Reactor reactor;
   reactor.set_poll_mode(parse_poll_mode(arguments.waiting));
   const auto digests = arguments.digests ? fabric::DigestPolicy::require : fabric::DigestPolicy::off;
-  Target target(reactor, {.address = parse_address(arguments.target),
+  Target target(reactor, {.address = parse_address(arguments.target, arguments.transport),
                           .nqn = arguments.nqn,
                           .host_nqn = arguments.host_nqn,
                           .depth = arguments.depth,
@@ -137,7 +141,7 @@ int run(const Arguments& arguments) {
 }  // namespace akv::probe
 
 int main(int argc, char** argv) {
-  CLI::App app("Benchmark the NVMe/TCP initiator against a target and print the result as JSON.",
+  CLI::App app("Benchmark the NVMe-oF initiator against a target and print the result as JSON.",
                "akv-initiator");
   akv::probe::Arguments arguments;
   akv::probe::add_options(app, arguments);

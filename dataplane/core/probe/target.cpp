@@ -5,6 +5,7 @@
 
 #include "nvme/connect.hpp"
 #include "nvme/identify.hpp"
+#include "nvme/rdma.hpp"
 
 namespace akv::probe {
 namespace {
@@ -13,8 +14,7 @@ constexpr std::uint32_t kAdminDepth = 31;
 constexpr std::uint32_t kKeepAliveMs = 60'000;
 constexpr int kReadyTries = 2000;
 
-fabric::TcpQueuePairConfig transport(const TargetConfig& config, std::uint32_t depth,
-                                     std::uint32_t in_capsule) {
+fabric::QueuePairConfig transport(const TargetConfig& config, std::uint32_t depth, std::uint32_t in_capsule) {
   return {.address = config.address,
           .connect_timeout = std::chrono::seconds(10),
           .depth = depth,
@@ -42,7 +42,10 @@ Target::Target(Reactor& reactor, const TargetConfig& config)
     throw ProbeError("the controller's maximum queue depth is " + std::to_string(mqes_) + ", but --qd is " +
                      std::to_string(config.depth));
   }
-  queue_ = std::make_unique<Connection>(reactor, transport(config, config.depth, info_.in_capsule_bytes));
+  auto queue = transport(config, config.depth, info_.in_capsule_bytes);
+  queue.qid = 1;
+  queue.cntlid = cntlid_;
+  queue_ = std::make_unique<Connection>(reactor, queue);
   connect(*queue_, 1, static_cast<std::uint16_t>(config.depth));
 }
 
@@ -110,6 +113,8 @@ void Target::identify_controller() {
   constexpr unsigned kNoLimit = 20;
   const unsigned shift = id.mdts == 0 ? kNoLimit : std::min<unsigned>(id.mdts, kNoLimit);
   info_.max_io_bytes = std::uint64_t{page_bytes_} << shift;
+  if (config_.address.transport() == fabric::Transport::rdma)
+    info_.max_io_bytes = std::min<std::uint64_t>(info_.max_io_bytes, nvme::kMaxKeyedBytes);
 }
 
 void Target::find_namespace() {

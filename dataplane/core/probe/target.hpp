@@ -1,4 +1,4 @@
-// Minimal controller initialization with one I/O queue, for any NVMe/TCP target.
+// Minimal controller initialization with one I/O queue, for any NVMe-oF target.
 #pragma once
 
 #include <cstdint>

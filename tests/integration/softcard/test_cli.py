@@ -43,6 +43,7 @@ def test_files_are_private(card: Card) -> None:
     [
         (("--listen", "10.0.0.1:4420"), "not a loopback address"),
         (("--listen", "127.0.0.1"), "listen '127.0.0.1' has no port"),
+        (("--listen", "fc://127.0.0.1:1"), "must be tcp or rdma"),
         (("--listen", "::1:4420"), "must use brackets"),
         (("--listen", "localhost:4420"), "listen 'localhost' is not an IPv4 or IPv6 address"),
         (("--capacity", "12X"), "capacity '12X' must be a number of bytes"),

@@ -177,12 +177,12 @@ TEST(CardLifecycle, InvalidPathsDoNotAffectOtherCards) {
   FakeCard target;
   NvmeCards cards;
   CardSpec none{"NONE", "nqn.none", "", {}};
-  CardSpec rdma{"RDMA", "nqn.rdma", "", {{"rdma", "127.0.0.1", "4420"}}};
+  CardSpec fc{"FC", "nqn.fc", "", {{"fc", "127.0.0.1", "4420"}}};
   CardSpec name{"NAME", "nqn.name", "", {{"tcp", "localhost", "4420"}}};
-  cards.set->apply({none, rdma, name, target.spec()});
+  cards.set->apply({none, fc, name, target.spec()});
   EXPECT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
   EXPECT_TRUE(wait_for_card(*cards.set, "NONE", failed_with(CardFault::no_path, "no path is listed")));
-  EXPECT_TRUE(wait_for_card(*cards.set, "RDMA", failed_with(CardFault::no_path, "\"rdma\"")));
+  EXPECT_TRUE(wait_for_card(*cards.set, "FC", failed_with(CardFault::no_path, "\"fc\"")));
   EXPECT_TRUE(wait_for_card(*cards.set, "NAME", failed_with(CardFault::no_path, "\"localhost\"")));
 }
 

@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "base/unique_fd.hpp"
-#include "fabric/tcp_queue_pair.hpp"
+#include "fabric/queue_pair.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/registers.hpp"
@@ -99,13 +99,14 @@ class Guest {
 
 class Queue final : private fabric::QueuePairListener {
  public:
-  Queue(Reactor& reactor, const fabric::TcpQueuePairConfig& config)
-      : reactor_(reactor), queue_pair_(reactor, config, *this) {}
+  Queue(Reactor& reactor, const fabric::QueuePairConfig& config)
+      : reactor_(reactor), queue_pair_(fabric::make_queue_pair(reactor, config, *this)) {}
   Queue(const Queue&) = delete;
   Queue& operator=(const Queue&) = delete;
 
+  [[nodiscard]] fabric::QueuePair& transport() const { return *queue_pair_; }
   [[nodiscard]] bool open() {
-    queue_pair_.start();
+    queue_pair_->start();
     return run_until([this] { return open_ || closed; }) && open_;
   }
   // Runs one command. Returns nullopt on disconnect or timeout.
@@ -118,12 +119,12 @@ class Queue final : private fabric::QueuePairListener {
     return found == responses.end() ? std::nullopt : std::optional(found->second);
   }
   [[nodiscard]] bool submit(const Command& command, std::uint32_t tag) {
-    const bool taken = queue_pair_.submit(command, tag);
-    queue_pair_.flush();
+    const bool taken = queue_pair_->submit(command, tag);
+    queue_pair_->flush();
     return taken;
   }
   [[nodiscard]] std::uint16_t command_id(std::uint32_t tag) const {
-    const auto id = queue_pair_.command_id(tag);
+    const auto id = queue_pair_->command_id(tag);
     EXPECT_TRUE(id) << "no outstanding command has tag " << tag;
     return id.value_or(0);
   }
@@ -151,7 +152,7 @@ class Queue final : private fabric::QueuePairListener {
 
   Reactor& reactor_;
   bool open_{false};
-  fabric::TcpQueuePair queue_pair_;
+  std::shared_ptr<fabric::QueuePair> queue_pair_;
 };
 
 struct HostOptions {
@@ -162,6 +163,7 @@ struct HostOptions {
   DigestPolicy data_digest{DigestPolicy::off};
   std::uint32_t kato_ms{600'000};
   std::uint32_t in_capsule_bytes{0};  // 0: use IOCCSZ
+  fabric::Transport transport{fabric::Transport::tcp};
 };
 
 // One controller of the target and any number of its queues.
@@ -169,14 +171,16 @@ class Host {
  public:
   explicit Host(HostOptions options = {}) : options_(std::move(options)) {}
 
-  std::unique_ptr<Queue> transport(std::uint32_t depth) {
+  std::unique_ptr<Queue> transport(std::uint32_t depth, std::uint16_t qid = 0) {
     return std::make_unique<Queue>(
-        reactor, fabric::TcpQueuePairConfig{.address = {required_env("AKV_LAB_TRADDR"), options_.port},
-                                            .connect_timeout = kTimeout,
-                                            .depth = depth,
-                                            .in_capsule_bytes = in_capsule_bytes,
-                                            .header_digest = options_.header_digest,
-                                            .data_digest = options_.data_digest});
+        reactor, fabric::QueuePairConfig{
+                     .address = {required_env("AKV_LAB_TRADDR"), options_.port, options_.transport},
+                     .connect_timeout = kTimeout,
+                     .qid = qid,
+                     .depth = depth,
+                     .in_capsule_bytes = in_capsule_bytes,
+                     .header_digest = options_.header_digest,
+                     .data_digest = options_.data_digest});
   }
   std::optional<Response> connect(Queue& queue, nvme::ConnectCommand command) {
     nvme::ConnectData data;
@@ -202,7 +206,7 @@ class Host {
   }
   // Connects an I/O queue. Sets `last_error` and returns null on failure.
   std::unique_ptr<Queue> io_queue(std::uint16_t qid, std::uint16_t depth = 32, std::uint8_t cattr = 0) {
-    auto queue = transport(depth);
+    auto queue = transport(depth, qid);
     if (!queue->open()) {
       last_error = "the connection did not open: " + queue->closed.value_or("timeout");
       return nullptr;

@@ -31,6 +31,9 @@ TEST(Options, Uuids) {
 TEST(Options, Endpoints) {
   EXPECT_EQ(parse_endpoint("127.0.0.11:4420").text(), "127.0.0.11:4420");
   EXPECT_EQ(parse_endpoint("[::1]:0").text(), "[::1]:0");
+  EXPECT_EQ(parse_endpoint("rdma://[fd00::1]:4420").text(), "rdma://[fd00::1]:4420");
+  EXPECT_EQ(parse_endpoint("tcp://10.0.0.1:1").transport, Transport::tcp);
+  EXPECT_FALSE(is_loopback(parse_endpoint("rdma://127.0.0.1:1")));
   EXPECT_TRUE(is_loopback(parse_endpoint("127.9.8.7:1")));
   EXPECT_FALSE(is_loopback(parse_endpoint("0.0.0.0:1")));
   for (const auto* bad : {"", ":1", "127.0.0.1", "127.0.0.1:", "127.0.0.1:65536", "127.0.0.1:x", "::1:4420",

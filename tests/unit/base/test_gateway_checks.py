@@ -13,7 +13,7 @@ from controlplane.base.config.gateway_checks import CONTROL_CHECKS, DATAPLANE_CH
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.security.pki import Role
 from tests.support.addresses import LoopbackNet
-from tests.support.gateway_yaml import DEVICE, changed, load
+from tests.support.gateway_yaml import changed, load
 from tests.support.pki import TestAuthority
 
 
@@ -50,10 +50,6 @@ MACHINE_PROBLEMS = [
     (
         {"cluster_hostname": "127.0.0.1,192.0.2.1:5000"},
         "cluster_hostname: 192.0.2.1 is not a loopback address",
-    ),
-    (
-        {"cluster_hostname": None, "storage_devices": [{**DEVICE, "transport": "rdma"}]},
-        "storage_devices: transport 'rdma' of L0P0 is not in this build; write transport: tcp",
     ),
     ({"status_file": "/tmp/"}, "status_file: '/tmp/' is a directory; name a file in it"),
     (

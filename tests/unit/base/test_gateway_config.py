@@ -153,6 +153,14 @@ INVALID_SETTINGS = [
         "storage_devices: serial 'L0P0' is repeated; list each card once",
     ),
     (
+        {"cluster_hostname": None, "storage_devices": [DEVICE, DEVICE | {"nqn": "nqn.other"}]},
+        "storage_devices: serial 'L0P0' is repeated;",
+    ),
+    (
+        {"cluster_hostname": None, "storage_devices": [DEVICE | {"serial": f"S{n}"} for n in range(9)]},
+        "storage_devices: has 9 cards; write at most 8",
+    ),
+    (
         {"cluster_hostname": None, "storage_devices": [{**DEVICE, "trsvcid": 0}]},
         "storage_devices[0].trsvcid: 0 is not a port; write a number from 1 to 65535",
     ),

@@ -33,3 +33,11 @@ async def test_card_follows_its_name_and_outlasts_a_dns_outage(monkeypatch: pyte
     after_restart: list[GatewayPlan] = []
     fixed_list.FixedList(devices, 128, plans[-1], after_restart.append)
     assert after_restart == plans[-1:]
+
+
+def test_entries_with_one_serial_are_paths_of_one_card() -> None:
+    entries = [DEVICE, DEVICE | {"serial": "L0P1"}, DEVICE | {"transport": "rdma"}]
+    plans: list[GatewayPlan] = []
+    fixed_list.FixedList([StorageDevice.model_validate(entry) for entry in entries], 128, None, plans.append)
+    transports = {card.serial: {path.transport for path in card.paths} for card in plans[0].cards}
+    assert transports == {"L0P0": {"tcp", "rdma"}, "L0P1": {"tcp"}}

@@ -1,4 +1,4 @@
-// akv-softcard: a software NVMe/TCP KV target (`serve`) and its management commands (`list`, `ctl`).
+// akv-softcard: a software NVMe-oF KV target (`serve`) and its management commands (`list`, `ctl`).
 #include <CLI/CLI.hpp>
 #include <chrono>
 #include <cstdio>
@@ -9,6 +9,7 @@
 #include <thread>
 
 #include "base/clock.hpp"
+#include "nvme/rdma.hpp"
 #include "softcard/cli/control.hpp"
 #include "softcard/cli/options.hpp"
 #include "softcard/cli/serve.hpp"
@@ -46,6 +47,7 @@ struct ServeArguments {
   std::string max_value{"8M"};
   std::string in_capsule{"260K"};
   std::string receive_memory{"128M"};
+  unsigned rdma_descriptors{akv::nvme::KeyedSgl::kMaxBlocks};
   std::uint16_t max_queues{64};
   std::uint32_t max_connections{1024};
   std::string digests{"allow"};
@@ -70,7 +72,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--nqn", arguments.nqn, "NVMe qualified name of the subsystem")->required();
   serve
       .add_option("--listen", arguments.listen,
-                  "ADDRESS:PORT; repeat for several paths; port 0 selects a free port")
+                  "ADDRESS:PORT or rdma://ADDRESS:PORT; repeatable; port 0 selects a free port")
       ->required();
   serve
       .add_option("--capacity", arguments.capacity,
@@ -96,7 +98,10 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--max-value", arguments.max_value, "Maximum value size in bytes")->capture_default_str();
   serve
       .add_option("--in-capsule", arguments.in_capsule,
-                  "In-capsule data limit in bytes; larger stores use R2T")
+                  "TCP in-capsule data limit in bytes; larger stores use R2T")
+      ->capture_default_str();
+  serve.add_option("--rdma-descriptors", arguments.rdma_descriptors, "Host buffers per RDMA command (MSDBD)")
+      ->check(CLI::Range(1, int{akv::nvme::KeyedSgl::kMaxBlocks}))
       ->capture_default_str();
   serve.add_option("--max-queues", arguments.max_queues, "Maximum I/O queues per controller")
       ->check(CLI::Range(1, 1024))
@@ -184,6 +189,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.max_value_bytes = static_cast<std::uint32_t>(
       size_between("max-value", arguments.max_value, kMinValueBytes, kMaxValueBytes, "4K to 1G"));
   card.in_capsule_bytes = capsule_size(arguments.in_capsule);
+  card.rdma_descriptors = static_cast<std::uint8_t>(arguments.rdma_descriptors);
   card.max_queues = arguments.max_queues;
   card.max_connections = arguments.max_connections;
   card.receive_bytes = parse_bytes("receive-memory", arguments.receive_memory);
@@ -281,7 +287,7 @@ int run(const std::function<void()>& command) {
 }  // namespace
 
 int main(int argc, char** argv) {
-  CLI::App app{"Software card: an NVMe/TCP target with one key-value namespace"};
+  CLI::App app{"Software card: an NVMe-oF target with one key-value namespace"};
   app.set_version_flag("--version", "akv-softcard " AKV_VERSION);
   app.require_subcommand(1);
   ServeArguments serve;

@@ -43,7 +43,7 @@ void tune_malloc() {
 void raise_descriptor_limit(std::uint32_t connections) {
   rlimit limit{};
   if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return;
-  const rlim_t wanted = connections + kSpareDescriptors;
+  const rlim_t wanted = rlim_t{2} * connections + kSpareDescriptors;  // an RDMA connection has two
   if (limit.rlim_cur >= wanted) return;
   limit.rlim_cur = std::min(wanted, limit.rlim_max);
   // Not fatal: accept() pauses when descriptors run out.

@@ -94,7 +94,9 @@ CardRecord from_json(const Json& json) {
     const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), port);
     if (error != std::errc{} || end != text.data() + text.size())
       throw std::invalid_argument("trsvcid '" + text + "' is not a port");
-    record.addresses.push_back({.address = address.at("traddr"), .port = port});
+    record.addresses.push_back({.address = address.at("traddr"),
+                                .port = port,
+                                .transport = parse_transport(address.at("transport").get<std::string>())});
   }
   return record;
 }
@@ -148,8 +150,9 @@ void remove_files(const fs::path& directory, const std::string& serial) {
 Json to_json(const CardRecord& record) {
   Json addresses = Json::array();
   for (const auto& address : record.addresses) {
-    addresses.push_back(
-        {{"transport", "tcp"}, {"traddr", address.address}, {"trsvcid", std::to_string(address.port)}});
+    addresses.push_back({{"transport", to_string(address.transport)},
+                         {"traddr", address.address},
+                         {"trsvcid", std::to_string(address.port)}});
   }
   return {{"id", record.id},
           {"serial", record.serial},

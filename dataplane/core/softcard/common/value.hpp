@@ -30,6 +30,8 @@ struct Payload {
   std::shared_ptr<const std::byte[]> owner;
   std::span<const std::byte> bytes;
   std::size_t memory{0};
+
+  [[nodiscard]] std::size_t held() const noexcept { return std::max(bytes.size(), memory); }
 };
 
 }  // namespace akv::softcard

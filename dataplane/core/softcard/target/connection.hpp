@@ -43,6 +43,7 @@ struct TransportLimits {
   std::uint32_t sgls{0};
   std::uint32_t in_capsule_bytes{0};
   std::uint8_t mdts{0};
+  std::uint8_t msdbd{1};
 };
 
 // Subclasses move capsules and data. They present every host buffer to the command handlers as a transport

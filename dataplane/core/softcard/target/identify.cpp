@@ -50,7 +50,7 @@ nvme::IdentifyController describe_controller(const Connection& connection) {
   std::copy(target.config().nqn.begin(), target.config().nqn.end(), id.subnqn);
   id.ioccsz = static_cast<std::uint32_t>((sizeof(nvme::Sqe) + limits.in_capsule_bytes) / 16);
   id.iorcsz = sizeof(nvme::Cqe) / 16;
-  id.msdbd = 1;
+  id.msdbd = limits.msdbd;
   return id;
 }
 

@@ -17,7 +17,8 @@ class Listener {
   [[nodiscard]] virtual Endpoint endpoint() const = 0;
 };
 
-// Throws std::runtime_error if the endpoint cannot be bound.
+// Both throw std::runtime_error if the endpoint cannot be bound.
 [[nodiscard]] std::unique_ptr<Listener> make_tcp_listener(Target& target, const Endpoint& endpoint);
+[[nodiscard]] std::unique_ptr<Listener> make_rdma_listener(Target& target, const Endpoint& endpoint);
 
 }  // namespace akv::softcard

@@ -39,7 +39,8 @@ Target::~Target() {
 }
 
 Endpoint Target::listen(const Endpoint& endpoint) {
-  listeners_.push_back(make_tcp_listener(*this, endpoint));
+  listeners_.push_back(endpoint.transport == Transport::rdma ? make_rdma_listener(*this, endpoint)
+                                                             : make_tcp_listener(*this, endpoint));
   return listeners_.back()->endpoint();
 }
 

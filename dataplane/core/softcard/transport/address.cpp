@@ -16,13 +16,6 @@ namespace {
 
 constexpr int kBacklog = 512;
 
-struct SocketAddress {
-  sockaddr_storage storage{};
-  socklen_t size{0};
-
-  [[nodiscard]] sockaddr* get() noexcept { return reinterpret_cast<sockaddr*>(&storage); }
-};
-
 bool fill_v4(SocketAddress& out, const Endpoint& endpoint) {
   sockaddr_in v4{};
   v4.sin_family = AF_INET;
@@ -43,6 +36,12 @@ bool fill_v6(SocketAddress& out, const Endpoint& endpoint) {
   return true;
 }
 
+[[noreturn]] void fail(const Endpoint& endpoint, const char* what) {
+  throw std::system_error(errno, std::generic_category(), std::string(what) + " " + endpoint.text());
+}
+
+}  // namespace
+
 SocketAddress to_socket_address(const Endpoint& endpoint) {
   SocketAddress out;
   if (!fill_v4(out, endpoint) && !fill_v6(out, endpoint)) {
@@ -52,18 +51,28 @@ SocketAddress to_socket_address(const Endpoint& endpoint) {
   return out;
 }
 
-[[noreturn]] void fail(const Endpoint& endpoint, const char* what) {
-  throw std::system_error(errno, std::generic_category(), std::string(what) + " " + endpoint.text());
+std::string to_string(Transport transport) {
+  return transport == Transport::rdma ? "rdma" : "tcp";
 }
 
-}  // namespace
+Transport parse_transport(std::string_view name) {
+  if (name == "tcp") return Transport::tcp;
+  if (name == "rdma") return Transport::rdma;
+  throw std::invalid_argument("transport '" + std::string(name) + "' must be tcp or rdma");
+}
 
 std::string Endpoint::text() const {
   const bool v6 = address.find(':') != std::string::npos;
-  return (v6 ? "[" + address + "]" : address) + ":" + std::to_string(port);
+  return (transport == Transport::rdma ? "rdma://" : "") + (v6 ? "[" + address + "]" : address) + ":" +
+         std::to_string(port);
 }
 
 Endpoint parse_endpoint(std::string_view text) {
+  auto transport = Transport::tcp;
+  if (const auto separator = text.find("://"); separator != std::string_view::npos) {
+    transport = parse_transport(text.substr(0, separator));
+    text.remove_prefix(separator + 3);
+  }
   const auto colon = text.rfind(':');
   const auto bad = [&](const std::string& reason) {
     return std::invalid_argument("'" + std::string(text) + "' " + reason +
@@ -79,12 +88,14 @@ Endpoint parse_endpoint(std::string_view text) {
   const bool bracketed = host.size() >= 2 && host.front() == '[' && host.back() == ']';
   if (bracketed) host = host.substr(1, host.size() - 2);
   if (bracketed != (host.find(':') != std::string_view::npos)) throw bad("must use brackets for IPv6 only");
-  Endpoint endpoint{.address = std::string(host), .port = port};
+  Endpoint endpoint{.address = std::string(host), .port = port, .transport = transport};
   static_cast<void>(to_socket_address(endpoint));
   return endpoint;
 }
 
 bool is_loopback(const Endpoint& endpoint) {
+  // RDMA_CM treats a loopback address as a wildcard and listens on every device.
+  if (endpoint.transport == Transport::rdma) return false;
   return endpoint.address.starts_with("127.") || endpoint.address == "::1";
 }
 

@@ -1,6 +1,6 @@
-// R2T-based host-to-controller transfers and the memory budget that limits them.
+// Host-to-controller transfers, by R2T or RDMA read, and the memory budget that limits them.
 //
-// A Store gets its R2T only when its buffer fits in the target-wide ReceiveBudget. Each connection may always
+// A transfer starts only when its buffer fits in the target-wide ReceiveBudget. Each connection may always
 // run one transfer, so a stalled host cannot starve the others, and memory is bounded by the limit plus one
 // value per connection. In-capsule data cannot be delayed and is charged unconditionally.
 #pragma once

@@ -1,7 +1,6 @@
 // NVMe/TCP target send path. Batches PDUs into sendmsg() calls without copying their payloads.
 #pragma once
 
-#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
@@ -58,9 +57,7 @@ class TxQueue {
     [[nodiscard]] std::size_t size() const noexcept {
       return prefix_bytes + payload.bytes.size() + digest_bytes;
     }
-    [[nodiscard]] std::size_t held() const noexcept {
-      return sizeof(Item) + std::max(payload.bytes.size(), payload.memory);
-    }
+    [[nodiscard]] std::size_t held() const noexcept { return sizeof(Item) + payload.held(); }
   };
 
   void finish_push(Item& item, bool ddgst) noexcept;

@@ -1,0 +1,87 @@
+// NVMe/RDMA (NVMe RDMA Transport 1.0) on the target. The card reads and writes the host's memory, and gives
+// the host no access to its own. Values are registered for the duration of a transfer and are not copied.
+#pragma once
+
+#include <array>
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <map>
+#include <optional>
+#include <vector>
+
+#include "nvme/rdma.hpp"
+#include "softcard/target/connection.hpp"
+#include "verbs/connection.hpp"
+
+namespace akv::softcard {
+
+class RdmaConnection final : public Connection, private verbs::ConnectionHandler {
+ public:
+  // Accepts the connection `request` for a queue of `entries`. The host serves up to `max_reads` RDMA reads
+  // at once. Throws std::system_error.
+  RdmaConnection(Target& target, std::uint64_t id, verbs::CmId request, std::uint16_t entries,
+                 std::uint8_t max_reads);
+  ~RdmaConnection() override;
+
+  [[nodiscard]] TransportLimits limits() const noexcept override;
+  void flush() override;
+
+ private:
+  // Room for an SGL segment. It is pinned for every queue entry, so it is too small for most values.
+  static constexpr std::uint32_t kInCapsuleBytes = 256;
+  static constexpr std::uint32_t kMaxPosted = 128;  // operations on the send queue
+
+  struct Capsule {
+    nvme::Sqe sqe;
+    std::array<std::byte, kInCapsuleBytes> data;
+  };
+
+  // Either writes `data` and sends `response`, or reads `data` and calls `on_read`.
+  struct Operation {
+    nvme::KeyedSgl host;
+    Payload data;
+    std::optional<nvme::Cqe> response{};
+    std::function<void()> on_read{};
+    verbs::MemoryRegion region{};
+  };
+
+  void on_cm_event(const verbs::CmEvent& event) override;
+  void on_completion(const ibv_wc& completion) override;
+  void on_polled() override { flush(); }
+  void on_error(const std::exception& error) noexcept override { fail(error.what()); }
+
+  void send(Response response) override;
+  void fetch_value(std::uint16_t tag, const Transfer& transfer) override;
+  void on_queue_overrun() override { fail("the host overran its queue"); }
+  void check_transport_deadlines(TimePoint now) override;
+  void close_transport() noexcept override;
+
+  void post_receive(std::size_t index);
+  void receive_capsule(const ibv_wc& completion);
+  void start(Request request);
+  void fetch_fabrics_data(Request request);
+  void read(std::uint16_t cid, const SharedBytes& to, std::uint32_t bytes, std::function<void()> done);
+  void enqueue(Operation operation);
+  void post_transfer(Operation& operation);
+  void post_response(const nvme::Cqe& cqe, const nvme::KeyedSgl& host);
+  void finish_operation();
+  void fail(std::string_view reason) noexcept;
+
+  std::vector<Capsule> capsules_;                  // receive buffers, one per queue entry
+  std::array<nvme::Cqe, kMaxPosted> responses_{};  // ring of send buffers
+  std::size_t responses_sent_{0};
+  verbs::MemoryRegion capsule_region_;
+  verbs::MemoryRegion response_region_;
+
+  std::deque<Request> received_;                          // not yet started; see kMaxBufferedBytes
+  std::map<std::uint16_t, nvme::KeyedSgl> host_buffers_;  // by CID, until the response
+  std::deque<Operation> operations_;                      // they complete in order
+  std::size_t posted_{0};                                 // leading operations that are on the send queue
+  std::uint64_t response_bytes_{0};                       // memory held by the responses in operations_
+  std::optional<TimePoint> operation_deadline_;           // of the first operation
+
+  verbs::Connection connection_;
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,103 @@
+#include <arpa/inet.h>
+#include <sys/epoll.h>
+
+#include <stdexcept>
+#include <system_error>
+#include <utility>
+
+#include "base/events.hpp"
+#include "softcard/target/listener.hpp"
+#include "softcard/target/rdma_connection.hpp"
+#include "softcard/target/target.hpp"
+
+namespace akv::softcard {
+namespace {
+
+constexpr int kBacklog = 512;
+constexpr auto kRebindInterval = std::chrono::seconds(1);
+
+void reject(const verbs::CmId& request, nvme::RdmaStatus status) noexcept {
+  const nvme::RdmaReject data{.status = status};
+  ::rdma_reject(request.get(), &data, sizeof data);
+}
+
+class RdmaListener final : public Listener, private FdHandler {
+ public:
+  RdmaListener(Target& target, Endpoint endpoint)
+      : target_(target), endpoint_(std::move(endpoint)), events_(verbs::create_event_channel()) {
+    bind();
+    target_.reactor().add(events_->fd, EPOLLIN, *this);
+  }
+  ~RdmaListener() override {
+    target_.reactor().cancel(rebind_timer_);
+    target_.reactor().remove(events_->fd);
+  }
+
+  [[nodiscard]] Endpoint endpoint() const override { return endpoint_; }
+
+ private:
+  void bind() {
+    auto id = verbs::create_id(events_);
+    verbs::check(::rdma_bind_addr(id.get(), to_socket_address(endpoint_).get()), "rdma_bind_addr");
+    verbs::check(::rdma_listen(id.get(), kBacklog), "rdma_listen");
+    endpoint_.port = ntohs(::rdma_get_src_port(id.get()));
+    id_ = std::move(id);
+  }
+
+  void on_events(std::uint32_t) noexcept override {
+    try {
+      const auto event = verbs::next_event(events_);
+      if (!event) return;
+      if (event->type == RDMA_CM_EVENT_CONNECT_REQUEST) return accept(*event);
+      // The device was removed, or the address moved to another one.
+      log_event(Level::error, "listener_lost",
+                {{"address", endpoint_.text()}, {"reason", ::rdma_event_str(event->type)}});
+      id_.reset();
+      rebind_later();
+    } catch (const std::exception& error) {
+      log_event(Level::error, "connection_refused", {{"error", error.what()}});
+    }
+  }
+
+  void accept(const verbs::CmEvent& event) {
+    verbs::CmId request(event.id);
+    const auto parsed = nvme::parse_rdma_request(event.private_data, kMaxQueueEntries);
+    if (const auto* const status = std::get_if<nvme::RdmaStatus>(&parsed)) return reject(request, *status);
+    if (event.initiator_depth == 0) return reject(request, nvme::RdmaStatus::invalid_ird);
+    const auto entries = static_cast<std::uint16_t>(std::get<nvme::RdmaRequest>(parsed).hsqsize + 1);
+    target_.accept([&](std::uint64_t id) {
+      return std::make_unique<RdmaConnection>(target_, id, std::move(request), entries,
+                                              event.initiator_depth);
+    });
+    if (request) reject(request, nvme::RdmaStatus::no_resources);
+  }
+
+  void rebind_later() {
+    rebind_timer_ = target_.reactor().call_after(kRebindInterval, [this] {
+      try {
+        bind();
+        log_event(Level::info, "listener_restored", {{"address", endpoint_.text()}});
+      } catch (const std::system_error&) {
+        rebind_later();
+      }
+    });
+  }
+
+  Target& target_;
+  Endpoint endpoint_;
+  verbs::EventChannel events_;
+  verbs::CmId id_;
+  TimerId rebind_timer_{0};
+};
+
+}  // namespace
+
+std::unique_ptr<Listener> make_rdma_listener(Target& target, const Endpoint& endpoint) {
+  try {
+    return std::make_unique<RdmaListener>(target, endpoint);
+  } catch (const std::system_error& error) {
+    throw std::runtime_error("cannot listen on " + endpoint.text() + ": " + error.what());
+  }
+}
+
+}  // namespace akv::softcard

@@ -1,0 +1,59 @@
+#include "verbs/device.hpp"
+
+#include <cerrno>
+#include <map>
+#include <string>
+#include <system_error>
+
+namespace akv::verbs {
+
+void destroy_window(ibv_mw* window) noexcept {
+  ::ibv_dealloc_mw(window);
+}
+
+void check(int result, const char* operation) {
+  if (result == 0) return;
+  const int error = result > 0 ? result : errno;
+  std::string what = operation;
+  if (error == ENOMEM) what += " (check the memlock limit, `ulimit -l`)";
+  if (error == ENODEV) what += " (no usable RDMA device; check `rdma link` and /dev/infiniband)";
+  throw std::system_error(error, std::generic_category(), what);
+}
+
+Device& Device::of(ibv_context* context) {
+  // Never destroyed, because DmaDomain's thread may use a device while the process exits.
+  static auto* const devices = new std::map<ibv_context*, Device*>;
+  static std::mutex mutex;
+  const std::lock_guard lock(mutex);
+  auto& device = (*devices)[context];
+  if (device == nullptr) device = new Device(context);
+  return *device;
+}
+
+Device::Device(ibv_context* context)
+    : open_devices_(checked(::rdma_get_devices(nullptr), "rdma_get_devices")) {
+  check(::ibv_query_device(context, &attributes_), "ibv_query_device");
+  protection_domain_ = checked(::ibv_alloc_pd(context), "ibv_alloc_pd");
+}
+
+MemoryRegion Device::register_memory(std::span<const std::byte> bytes, unsigned access) const {
+  auto* const start = const_cast<std::byte*>(bytes.data());
+  return MemoryRegion(checked(ibv_reg_mr(protection_domain_, start, bytes.size(), access), "ibv_reg_mr"));
+}
+
+DmaDomain* Device::window_domain() {
+  if ((attributes_.device_cap_flags & (IBV_DEVICE_MEM_WINDOW_TYPE_2A | IBV_DEVICE_MEM_WINDOW_TYPE_2B)) == 0)
+    return nullptr;
+  std::call_once(domain_created_, [this] {
+    domain_ = &DmaDomain::create([this](std::span<std::byte> memory) -> std::shared_ptr<void> {
+      return register_memory(memory, IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND);
+    });
+  });
+  return domain_;
+}
+
+MemoryWindow Device::allocate_window() const {
+  return MemoryWindow(checked(::ibv_alloc_mw(protection_domain_, IBV_MW_TYPE_2), "ibv_alloc_mw"));
+}
+
+}  // namespace akv::verbs

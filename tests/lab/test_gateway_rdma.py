@@ -1,0 +1,192 @@
+"""Both backends on a software card over RDMA. Every byte that is read is verified."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from akv_client import Client, Status
+
+import dataplane.main  # noqa: F401  # so that tools/lab compiles its bytecode on the host
+from controlplane.base.nvme import CardPath
+from controlplane.replay.replayer import Replayer, unlimited_cache_hits
+from controlplane.replay.synthetic import load_prompts
+from tests.support import roce
+from tests.support.backends import needs_spdk
+from tests.support.blocks import KIB, MIB, count_hits, random_keys, region_buffers, store_blocks
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import wait_until
+from tests.support.roce import RDMA_PATH
+from tests.support.softcard import Card
+
+SERIAL = "L0P0"
+WAIT_SECONDS = 240
+POLL_SECONDS = 0.5
+
+
+@pytest.fixture(scope="module")
+def secret(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return roce.generate_secret(tmp_path_factory.mktemp("secret"))
+
+
+@pytest.fixture(scope="module", params=["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)])
+def process(
+    request: pytest.FixtureRequest, secret: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Dataplane]:
+    with Dataplane(
+        tmp_path_factory.mktemp("gateway"),
+        storage_backend=request.param,
+        dhchap_secret_file=str(secret),
+        thread_pool_size=1,
+        read_cache_size=0,
+        io_timeout_ms=10_000,
+        io_timeout_strikes=1,
+    ) as started:
+        yield started
+
+
+@pytest.fixture
+def gateway(process: Dataplane) -> Iterator[Dataplane]:
+    """The dataplane without cards. It is shared, because it starts slowly under emulation."""
+    yield process
+    print(process.running.tail())
+    process.apply([], wait_active=False)
+    wait_until(lambda: not process.status().cards, "the card to be detached", every=POLL_SECONDS)
+
+
+@pytest.fixture
+def client(gateway: Dataplane) -> Iterator[Client]:
+    with gateway.client() as connected:
+        yield connected
+
+
+@pytest.fixture
+def card(tmp_path: Path) -> Iterator[Card]:
+    with roce.start_card(tmp_path) as started:
+        yield started
+
+
+def wait_for_transport(gateway: Dataplane, transport: str | None) -> None:
+    """Wait until the card is in service over `transport`, or for None, out of service."""
+
+    def in_use() -> str | None:
+        return next((card.path.partition(":")[0] for card in gateway.status().cards if card.active), None)
+
+    wait_until(lambda: in_use() == transport, f"transport {transport}", WAIT_SECONDS, POLL_SECONDS)
+
+
+def attach(gateway: Dataplane, *other_paths: CardPath) -> None:
+    gateway.apply([TestCard(SERIAL, paths=(*other_paths, RDMA_PATH))], wait_active=False)
+    wait_for_transport(gateway, "rdma")
+
+
+def test_replay(gateway: Dataplane, client: Client, card: Card) -> None:
+    attach(gateway)
+    prompts = [keys[:12] for keys in load_prompts(None, 12)] * 2
+    replayer = Replayer(client, 16 * KIB)
+    before = roce.link_bytes()
+    assert [replayer.serve(keys).hit_blocks for keys in prompts] == unlimited_cache_hits(prompts)
+    assert replayer.totals.wrong_blocks == 0
+    assert roce.link_bytes() - before > replayer.totals.blocks * 16 * KIB
+    assert card.stats()["fatal_errors"] == 0
+
+
+@pytest.mark.parametrize(("descriptors", "region_copies"), [(2, 0), (1, 2)])
+def test_values_are_copied_only_if_the_card_forces_it(
+    gateway: Dataplane, client: Client, tmp_path: Path, descriptors: int, region_copies: int
+) -> None:
+    def copies(source: bytearray | memoryview, destination: bytearray | memoryview) -> int:
+        before, keys = gateway.card(SERIAL).bounce_copies, random_keys(1)
+        source[:] = os.urandom(len(source))
+        assert client.put(keys, [source]) == [Status.OK]
+        assert client.get(keys, [destination]) == [(Status.OK, len(source))]
+        assert bytes(destination) == bytes(source)
+        return gateway.card(SERIAL).bounce_copies - before
+
+    size = 100_001
+    with roce.start_card(tmp_path, "--rdma-descriptors", str(descriptors), "--max-value", "256K"):
+        attach(gateway)
+        # Memory is registered in the background, and values are copied until then.
+        wait_until(lambda: copies(bytearray(size), bytearray(size)) == 0, "no copy from the arena")
+        region = region_buffers(client, 2, size)
+        wait_until(lambda: copies(*region) == region_copies, f"{region_copies} copies from a region")
+        for other_size in (1, 4097, 600 * KIB):  # the last has three segments
+            copies(bytearray(other_size), bytearray(other_size))
+
+
+def test_authentication(gateway: Dataplane, client: Client, secret: Path, tmp_path: Path) -> None:
+    with roce.start_card(tmp_path, "--dhchap-secret-file", str(secret)):
+        attach(gateway)
+        assert count_hits(client, store_blocks(client, 2)) == 2
+    with roce.start_card(tmp_path, "--dhchap-secret-file", str(roce.generate_secret(tmp_path))) as card:
+        card.wait_event("authentication_failed")
+        wait_until(lambda: gateway.card(SERIAL).fault == "auth-failed", "the refusal", every=POLL_SECONDS)
+
+
+def test_damaged_read_is_a_miss(gateway: Dataplane, client: Client, card: Card) -> None:
+    attach(gateway)
+    for fault in ("corrupt", "short"):
+        [key] = store_blocks(client, 1, 64 * KIB)
+        card.fault("retrieve", fault, "count=1")
+        assert client.get([key], region_buffers(client, 1, 64 * KIB))[0].status == Status.MISS
+
+
+@pytest.mark.parametrize("operation", ["get", "put"])
+def test_link_down_during_a_transfer(gateway: Dataplane, client: Client, card: Card, operation: str) -> None:
+    attach(gateway)
+    [buffer] = region_buffers(client, 1, 2 * MIB)
+    blocks, new_keys = store_blocks(client, 1, len(buffer)), random_keys(1)
+    with roce.link_failure() as cut_link:
+        if operation == "get":
+            get = client.submit_get(list(blocks), [buffer])
+            cut_link()
+            assert get.result()[0].status == Status.MISS
+        else:
+            put = client.submit_put(new_keys, [buffer])
+            cut_link()
+            assert put.result() != [Status.OK]
+        wait_for_transport(gateway, None)
+        wait_until(lambda: not client.is_busy(buffer), "the buffer's release")
+        buffer[:] = bytes(len(buffer))
+    wait_for_transport(gateway, "rdma")
+    assert count_hits(client, blocks) == 1
+    assert client.exists(new_keys) == [False]
+    wait_until(lambda: card.stats()["controllers"] == 1, "the old controller's removal", every=POLL_SECONDS)
+    assert card.stats()["receive_bytes"] == 0
+    assert bytes(buffer) == bytes(len(buffer)), "the card wrote to a released buffer"
+
+
+def test_card_restart(gateway: Dataplane, client: Client, tmp_path: Path) -> None:
+    backing = ("--file", str(tmp_path / "card.data"))
+    with roce.start_card(tmp_path, *backing) as card:
+        attach(gateway)
+        blocks = store_blocks(client, 4, 64 * KIB)
+        card.fault("retrieve", "hang")
+        get = client.submit_get(list(blocks), region_buffers(client, 4, 64 * KIB))
+        wait_until(card.hits, "a read to reach the card")
+        card.kill()
+    assert {result.status for result in get.result()} == {Status.MISS}
+    with roce.start_card(tmp_path, serial="OTHER"):
+        wait_until(
+            lambda: gateway.card(SERIAL).fault == "wrong-serial", "the serial check", every=POLL_SECONDS
+        )
+    with roce.start_card(tmp_path, *backing):
+        wait_for_transport(gateway, "rdma")
+        assert count_hits(client, blocks) == len(blocks)
+
+
+def test_failover_to_tcp_and_back(gateway: Dataplane, client: Client, card: Card) -> None:
+    attach(gateway, roce.tcp_path(card))
+    blocks = store_blocks(client, 1, 2 * MIB)
+    with roce.link_failure() as cut_link:
+        get = client.submit_get(list(blocks), [bytearray(2 * MIB)])
+        cut_link()
+        assert get.result()[0].status == Status.MISS
+        wait_for_transport(gateway, "tcp")
+        blocks |= store_blocks(client, 2)
+        assert count_hits(client, blocks) == len(blocks)
+    wait_for_transport(gateway, "rdma")
+    assert count_hits(client, blocks) == len(blocks)
+    assert gateway.card(SERIAL).reconnects == 2
