@@ -75,7 +75,7 @@ class NodeDoctor:
             async with limit:
                 found = await self.identifier.identify(target, card.nqn)
         except IdentifyError as error:
-            remedy = "check that the card runs, and the route and firewall between this node and it"
+            remedy = "check the card, the route and firewall to it, and the agent's dhchap_secret_file"
             return _check(name, "failed", f"{address}: {error}", remedy)
         if found.serial != card.serial:
             return _check(

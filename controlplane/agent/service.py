@@ -26,7 +26,6 @@ from controlplane.agent.shards.supervisor import Supervisor
 from controlplane.agent.state import AgentState
 from controlplane.agent.tasks import in_thread, until_first
 from controlplane.agent.weights.cache import WeightCache
-from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 from controlplane.renewal import CertificateRenewer
 
@@ -75,7 +74,7 @@ class Agent:
             self._send,
             agent_log=state.log,
             fabric=FabricTestConfig(config.address, Path(config.sys_root), config.perftest_install),
-            doctor=NodeDoctor(Path(config.sys_root), CardIdentifier()),
+            doctor=NodeDoctor(Path(config.sys_root), config.card_identifier()),
         )
         hosts = HostSelector(config.hosts(), only_loopback=config.cluster_security == INSECURE_LOOPBACK)
         self._connection = LeaderConnection(hosts, config.credentials(), self, heartbeat_seconds)

@@ -14,6 +14,7 @@ from controlplane.agent.shards.probes import ProbeConfig
 from controlplane.base.addresses import HostPort, canonical_address, is_loopback, parse_host_port
 from controlplane.base.config.errors import ConfigError, explain
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.identify import CardIdentifier
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
 from controlplane.base.security.pki import PkiError, Role, checked_name
 from controlplane.model.catalogue import ENGINE_NAME
@@ -170,6 +171,9 @@ class AgentConfig(_Strict):
         max_length=64,
         description="Command that installs `ib_write_bw` if a bandwidth test finds it missing.",
     )
+    dhchap_secret_file: _Path | None = Field(
+        default=None, description="DH-HMAC-CHAP secret with which `doctor --node` connects to the cards."
+    )
     cgroup_root: _Path | None = Field(
         default=None, description="Delegated cgroup v2 directory. Memory limits are not enforced without it."
     )
@@ -210,6 +214,10 @@ class AgentConfig(_Strict):
         if self.cluster_ca is None or self.cluster_cert is None or self.cluster_key is None:
             return None
         return CredentialFiles(Path(self.cluster_ca), Path(self.cluster_cert), Path(self.cluster_key))
+
+    def card_identifier(self) -> CardIdentifier:
+        secret = self.dhchap_secret_file
+        return CardIdentifier(dhchap_secret_file=Path(secret) if secret else None)
 
     def probe_config(self) -> ProbeConfig:
         return ProbeConfig(self.health_interval_ms / 1000, self.health_deadline_ms / 1000, self.health_misses)

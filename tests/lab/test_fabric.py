@@ -37,7 +37,7 @@ SMALL_MESSAGES = ("--message-bytes", "4096")
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    await asyncio.to_thread(wait_until, condition, what, 300, 0.5)
+    await asyncio.to_thread(wait_until, condition, what, 300, 1)
 
 
 def perftests() -> list[psutil.Process]:
@@ -97,7 +97,9 @@ async def lab(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Lab]:
     with ExitStack() as stack:
         stack.callback(structlog.reset_defaults)
         etcd = stack.enter_context(run_etcd(folder / "etcd"))
-        async with leading(etcd, insecure=True, timeouts=FleetTimeouts(heartbeat=2, suspect=100)) as leader:
+        async with leading(
+            etcd, insecure=True, poll_seconds=1, timeouts=FleetTimeouts(heartbeat=3, suspect=100)
+        ) as leader:
             agents = [
                 stack.enter_context(start_agent(folder / node, hca, leader.api))
                 for node, hca in (("a", "rxe0"), ("b", "rxe1"))

@@ -65,7 +65,7 @@ def agent_process(
 ) -> Program:
     """Start akv-agent for a LocalCluster. The node is named after `folder`."""
     path = write_config(
-        folder, folder.name, hosts, cluster_security="insecure-loopback", heartbeat_ms=1000, **keys
+        folder, folder.name, hosts, cluster_security="insecure-loopback", heartbeat_ms=3000, **keys
     )
     command = python_module("controlplane.apps.akv_agent", "--config", str(path))
     return Program(command, name=folder.name, env=python_environment(environment))

@@ -45,6 +45,7 @@ class FleetHost:
         *,
         plaintext: bool = False,
         insecure: bool = False,
+        poll_seconds: float = 0.02,
         **fleet: Any,
     ) -> None:
         self.name = name
@@ -55,7 +56,7 @@ class FleetHost:
             name,
             require_identity=not insecure,
             channel=lambda target: self._channel_to(target, Role.HOST, name),
-            poll_seconds=0.02,
+            poll_seconds=poll_seconds,
             **fleet,
         )
         self.api = ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -19,6 +19,8 @@ from controlplane.agent.discovery.sysfs import entries, read_number, read_text
 ETHERNET = "Ethernet"
 # These counters are in units of four bytes.
 _DWORD_COUNTERS = {"port_xmit_data", "port_rcv_data"}
+# A GID table has up to 1024 entries, too many to read for each sample. The kernel fills the lowest free one.
+_MAX_GID_GAP = 32
 _RATE = re.compile(r"([0-9.]+) Gb/sec")
 _UNSET_GID = "0000:0000:0000:0000:0000:0000:0000:0000"
 
@@ -83,13 +85,23 @@ def roce_v2_gid(sys_root: Path, hca: str, port: int) -> int | None:
     """Choose a RoCE v2 GID index, preferring IPv4-mapped, then global, then link-local addresses."""
     base = sys_root / "class" / "infiniband" / hca / "ports" / str(port)
     choices = []
-    for path in entries(base / "gid_attrs" / "types"):
-        gid = read_text(base / "gids" / path.name)
-        if read_text(path) == "RoCE v2" and gid and gid != _UNSET_GID:
-            link_local = gid.startswith("fe80:")
-            mapped = gid.startswith("0000:0000:0000:0000:0000:ffff:")
-            choices.append((not mapped, link_local, int(path.name)))
-    return min(choices)[2] if choices else None
+    for index, gid in _gids(base):
+        if read_text(base / "gid_attrs" / "types" / str(index)) == "RoCE v2":
+            if gid.startswith("0000:0000:0000:0000:0000:ffff:"):
+                return index
+            choices.append((gid.startswith("fe80:"), index))
+    return min(choices)[1] if choices else None
+
+
+def _gids(port: Path) -> Iterator[tuple[int, str]]:
+    """Yield the used entries of a port's GID table, with their indexes."""
+    index, end = 0, _MAX_GID_GAP
+    while index < end:
+        gid = read_text(port / "gids" / str(index))
+        if gid and gid != _UNSET_GID:
+            yield index, gid
+            end = index + 1 + _MAX_GID_GAP
+        index += 1
 
 
 def _add_network(port: agent_pb2.IbPort, sys_root: Path) -> None:
