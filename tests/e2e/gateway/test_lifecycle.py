@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 import yaml
+from akv_client import Status
 
 from controlplane.local import LocalCluster
 from controlplane.local.gateway import LocalGateway
@@ -58,6 +59,29 @@ def frozen_worker(pid: int) -> Iterator[None]:
     finally:
         if ptrace(PTRACE_DETACH, thread, None, None) != 0:
             os.waitpid(thread, WAIT_ALL)  # The process has exited, and its tracer must reap the thread.
+
+
+def test_sighup_applies_what_it_can_and_survives_an_invalid_file(cluster: LocalCluster) -> None:
+    gateway = cluster.gateway
+    processes = {"control": gateway.control, "dataplane": gateway.dataplane}
+
+    def reload(successful: int, **changes: object) -> None:
+        gateway.config_file.write_text(yaml.safe_dump(gateway.settings | changes))
+        for process in processes.values():
+            os.kill(process.pid, signal.SIGHUP)
+        for name in processes:
+            wait_metric(cluster, "config_last_reload_successful", successful, name)
+
+    with gateway.connect(timeout=60) as client:
+        reload(0, log_level="loud")
+        reload(1, log_format="keyvalue", num_dbs=7)
+        assert_round_trip(client)
+        assert client.counters["sessions"] == 1
+    assert gateway.plan().num_dbs == 128
+    for process in processes.values():
+        assert "log_level: 'loud' is not allowed" in process.read_log()
+        [line] = [line for line in process.read_log().splitlines() if 'event="Restart required"' in line]
+        assert "num_dbs" in line
 
 
 def test_both_processes_restart_from_the_saved_plan_while_etcd_is_down(cluster: LocalCluster) -> None:
@@ -115,29 +139,9 @@ def test_hung_worker_fails_liveness_until_it_resumes(cluster: LocalCluster) -> N
         wait_until(lambda: gateway.metrics().get(("xkv_gateway_worker_stall_seconds", "")), "the metric")
         assert probe(gateway.settings["metrics"], "/livez") == 200
     wait_until(lambda: probes(gateway) == {200}, "the probes pass")
-
-
-def test_sighup_applies_what_it_can_and_survives_an_invalid_file(cluster: LocalCluster) -> None:
-    gateway = cluster.gateway
-    processes = {"control": gateway.control, "dataplane": gateway.dataplane}
-
-    def reload(successful: int, **changes: object) -> None:
-        gateway.config_file.write_text(yaml.safe_dump(gateway.settings | changes))
-        for process in processes.values():
-            os.kill(process.pid, signal.SIGHUP)
-        for name in processes:
-            wait_metric(cluster, "config_last_reload_successful", successful, name)
-
+    # The stall outlasted the keep-alive timeout, so the cards have to reconnect.
     with gateway.connect(timeout=60) as client:
-        reload(0, log_level="loud")
-        reload(1, log_format="keyvalue", num_dbs=7)
-        assert_round_trip(client)
-        assert client.counters["sessions"] == 1
-    assert gateway.plan().num_dbs == 128
-    for process in processes.values():
-        assert "log_level: 'loud' is not allowed" in process.read_log()
-        [line] = [line for line in process.read_log().splitlines() if 'event="Restart required"' in line]
-        assert "num_dbs" in line
+        wait_until(lambda: client.put(["key"], [b"value"]) == [Status.OK], "the gateway serves again")
 
 
 @pytest.mark.parametrize(("card_resumes", "drain_timeout_ms"), [(True, 60_000), (False, 200)])
