@@ -7,10 +7,8 @@ names are lower-cased and lose a trailing dot. All parsers raise `AddressError` 
 from __future__ import annotations
 
 import ipaddress
-import os
 import re
 from dataclasses import dataclass
-from urllib.parse import quote
 
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)", re.ASCII)
 _DECIMAL_PORT = re.compile(r"[0-9]{1,5}", re.ASCII)
@@ -97,10 +95,11 @@ def bracketed(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def unix_target(path: str | os.PathLike[str]) -> str:
+def unix_target(path: str) -> str:
     """Return the gRPC address of a Unix socket. gRPC parses it as a URI, so `#`, `?` and `%` need escapes."""
+    escaped = re.sub("[#?%]", lambda match: f"%{ord(match[0]):02X}", path)
     # Two leading slashes would begin an authority.
-    return "unix:" + re.sub("^/+", "/", quote(os.fsencode(path)))
+    return "unix:" + re.sub("^/+", "/", escaped)
 
 
 def is_loopback(host: str) -> bool:

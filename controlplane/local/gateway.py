@@ -31,7 +31,7 @@ class GatewayMonitor:
         self.config_file = directory / "gateway.yaml"
         self.status_file = directory / "status.prom"
         self._dataplane_socket = directory / "dataplane.sock"
-        self._channel = grpc.insecure_channel(unix_target(self._dataplane_socket), CHANNEL_OPTIONS)
+        self._channel = grpc.insecure_channel(unix_target(str(self._dataplane_socket)), CHANNEL_OPTIONS)
         self._stub = dataplane_pb2_grpc.DataplaneServiceStub(self._channel)
 
     def close(self) -> None:

@@ -202,6 +202,6 @@ class Listeners:
         previous_umask = os.umask(0o177)
         try:
             local = grpc.local_server_credentials(grpc.LocalConnectionType.UDS)
-            await self._serve(unix_target(path), local)
+            await self._serve(unix_target(str(path)), local)
         finally:
             os.umask(previous_umask)

@@ -127,7 +127,7 @@ def test_shared_cache(short_path: Path) -> None:
     with (
         example_cards("shared-cache", short_path) as cards,
         run_gateway("shared-cache", short_path / "a", storage_devices=device_list(cards)) as first,
-        run_gateway("shared-cache", short_path / "b#?%41", storage_devices=device_list(cards)) as second,
+        run_gateway("shared-cache", short_path / "ü #?%41", storage_devices=device_list(cards)) as second,
     ):
         first.wait_cards(2)
         second.wait_cards(2)
