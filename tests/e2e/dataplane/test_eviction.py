@@ -88,6 +88,7 @@ def usable(client: Client, chains: Sequence[list[bytes]], size: int = BLOCK) -> 
         pytest.param("appends", 400, 4 * KIB, 1, (), id="three-times-capacity"),
         pytest.param("refills", 160, 4 * KIB, 1, (), id="evicted-blocks-stored-again"),
         pytest.param("appends", 200, 4 * KIB, 3, (), id="three-cards"),
+        pytest.param("omits prefix", 140, 4 * KIB, 2, (), id="no-prefix"),
         pytest.param("appends", 140, BLOCK, 1, SEGMENTED, id="segmented"),
     ],
 )

@@ -394,10 +394,12 @@ class Router::PutOperation final : public RequestOperation {
 void Router::execute(const std::shared_ptr<Request>& request) {
   switch (request->op) {
     case Op::put:
+      if (request->prefix.empty()) request->prefix = lookups_.prefix_of(*request);
       return std::make_shared<PutOperation>(*this, request)->start();
     case Op::get:
       return std::make_shared<GetOperation>(context_, copier_, request)->start();
     case Op::exists:
+      if (request->header.status == wire::kPrefixOnly) lookups_.remember(*request);
       return std::make_shared<ExistsOperation>(context_, copier_, request)->start();
     case Op::remove:
       return std::make_shared<DeleteOperation>(context_, copier_, request)->start();

@@ -7,6 +7,7 @@
 
 #include "gateway/placement/operation.hpp"
 #include "gateway/placement/prefix_copier.hpp"
+#include "gateway/placement/recent_lookups.hpp"
 #include "gateway/placement/request.hpp"
 
 namespace akv::gateway {
@@ -24,6 +25,7 @@ class Router {
 
   const OperationContext& context_;
   PrefixCopier& copier_;
+  RecentLookups lookups_;
   std::unordered_map<std::uint64_t, std::weak_ptr<PutOperation>>
       running_puts_;  // by the hash of the last key
 };
