@@ -37,4 +37,4 @@ def test_model_derives_the_same_card_keys() -> None:
 def test_envelopes_contain_the_namespace_id() -> None:
     for row in load("envelope")["values"]:
         expected = blake2b(b"akv-ns-1\0" + row["namespace"].encode(), digest_size=16).digest()[:4]
-        assert all(bytes.fromhex(segment["envelope"])[12:16] == expected for segment in row["segments"])
+        assert all(bytes.fromhex(segment["envelope"])[48:52] == expected for segment in row["segments"])
