@@ -18,7 +18,7 @@ readonly commands=(awide-cluster clustercli akv-card-exporter akv-ping-exporter 
   akv-dataplane akv-softcard akv-nvme akv-agent)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
-readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/log/adp /srv/docker/awide/monitoring)
+readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/lib/awide-prometheus /var/log/adp /srv/docker/awide/monitoring)
 
 action=install
 root=
