@@ -1,0 +1,10 @@
+# Two vLLM replicas that use a card cluster over NVMe/TCP.
+replicas: 2
+engine:
+  image: vllm/vllm-openai:v0.35.0
+  model: HuggingFaceTB/SmolLM2-135M-Instruct
+  resources:
+    limits: {nvidia.com/gpu: 1}
+cluster:
+  hosts: [storage-1, storage-2, witness-1]
+  tlsSecret: akv-tls

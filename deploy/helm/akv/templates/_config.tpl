@@ -1,0 +1,60 @@
+{{- define "akv.softcards.nqnPrefix" -}}
+nqn.2026-01.example.akv:{{ .Release.Namespace }}:{{ include "akv.name" . }}
+{{- end }}
+
+{{/* The keys of gateway.yaml that follow from the pod's layout and the source of cards. */}}
+{{- define "akv.managedConfig" -}}
+{{- if ne 1 (list .Values.softcards.enabled .Values.cluster.hosts .Values.storageDevices | compact | len) }}
+{{- fail "choose one source of cards: set exactly one of softcards.enabled, cluster.hosts and storageDevices" }}
+{{- end -}}
+client_socket: /run/akv/gateway.sock
+client_socket_group: {{ int64 .Values.podSecurityContext.fsGroup }}
+dataplane_socket: /var/lib/akv/dataplane.sock
+state_dir: /var/lib/akv
+status_file: /var/lib/akv/status.prom
+{{- if eq .Values.profile "spdk" }}
+storage_backend: kv-spdk
+hugepages_size: {{ mul .Values.spdk.hugepagesGiB 1073741824 | min .Values.gateway.config.shared_memory_size }}
+{{- end }}
+{{- if .Values.gateway.namespaceSecrets }}
+namespace_secrets: /etc/akv/namespaces/secrets.yaml
+{{- end }}
+{{- if include "akv.dhchap.volumes" . }}
+dhchap_secret_file: /etc/akv/dhchap/key
+{{- end }}
+{{- if .Values.cluster.hosts }}
+cluster_hostname: {{ join "," .Values.cluster.hosts | quote }}
+cluster_ca: /etc/akv/tls/ca.pem
+cluster_cert: /etc/akv/tls/cert.pem
+cluster_key: /etc/akv/tls/key.pem
+{{- else if .Values.storageDevices }}
+storage_devices: {{ toJson .Values.storageDevices }}
+{{- else }}
+{{- $cards := printf "%s-card" (include "akv.name" .) }}
+storage_devices:
+  {{- range until (int .Values.softcards.replicas) }}
+  - serial: card-{{ . }}
+    nqn: {{ include "akv.softcards.nqnPrefix" $ }}:{{ . }}
+    traddr: {{ $cards }}-{{ . }}.{{ $cards }}.{{ $.Release.Namespace }}.svc
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* gateway.yaml */}}
+{{- define "akv.config" -}}
+{{- $managed := include "akv.managedConfig" . | fromYaml }}
+{{- range keys .Values.gateway.config }}
+{{- if hasKey $managed . }}
+{{- fail (printf "gateway.config.%s is set by the chart; remove it" .) }}
+{{- end }}
+{{- end }}
+{{- $listeners := dict
+  "metrics" (printf "0.0.0.0:%d" (int .Values.gateway.control.port))
+  "dataplane_probes" (printf "0.0.0.0:%d" (int .Values.gateway.dataplane.port)) }}
+{{- merge (deepCopy .Values.gateway.config) $managed $listeners | toYaml }}
+{{- end }}
+
+{{/* Changes when the pods must be replaced. A running gateway reloads the omitted keys. */}}
+{{- define "akv.configChecksum" -}}
+{{- omit (include "akv.config" . | fromYaml) "log_level" "log_format" "storage_devices" | toJson | sha256sum }}
+{{- end }}

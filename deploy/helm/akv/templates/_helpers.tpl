@@ -1,0 +1,65 @@
+{{/* Short enough for the suffixes of a StatefulSet's pods and revisions. */}}
+{{- define "akv.name" -}}
+{{- ternary .Release.Name (printf "%s-akv" .Release.Name) (contains "akv" .Release.Name) | trunc 45 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "akv.selectorLabels" -}}
+app.kubernetes.io/name: akv
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "akv.labels" -}}
+{{ include "akv.selectorLabels" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- end }}
+
+{{/* Fields of every container that runs the gateway image. */}}
+{{- define "akv.container" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* Fields of an init container that only writes files. Its limits do not lower the pod's QoS class. */}}
+{{- define "akv.initContainer" -}}
+{{ include "akv.container" . }}
+securityContext: {{- toYaml .Values.gateway.securityContext | nindent 2 }}
+resources:
+  limits: {cpu: 500m, memory: 128Mi}
+{{- end }}
+
+{{/* Takes (list RESOURCES MIB). Adds a memory request of MIB unless RESOURCES has a memory request or limit. */}}
+{{- define "akv.resources" -}}
+{{- $resources := deepCopy (first .) }}
+{{- if not (dig "limits" "memory" "" $resources) }}
+{{- $resources = merge $resources (dict "requests" (dict "memory" (printf "%dMi" (last .)))) }}
+{{- end }}
+{{- toYaml $resources }}
+{{- end }}
+
+{{/* Provides the volume akv-dhchap, in which the file `key` is the DH-HMAC-CHAP key. */}}
+{{- define "akv.dhchap.volumes" -}}
+{{- if .Values.dhchap.existingSecret -}}
+- name: akv-dhchap
+  secret: {secretName: {{ .Values.dhchap.existingSecret | quote }}, defaultMode: 0440}
+{{- else if .Values.softcards.enabled -}}
+- name: akv-dhchap-seed
+  secret: {secretName: {{ include "akv.name" . }}-dhchap, defaultMode: 0440}
+- name: akv-dhchap
+  emptyDir: {medium: Memory}
+{{- end }}
+{{- end }}
+
+{{/* A key ends with a CRC-32, which templates cannot compute. */}}
+{{- define "akv.dhchap.initContainers" -}}
+{{- if and .Values.softcards.enabled (not .Values.dhchap.existingSecret) -}}
+- name: akv-dhchap
+  {{- include "akv.initContainer" . | nindent 2 }}
+  command: [sh, -ec, "umask 027; rm -f /out/key; akv-nvme gen-dhchap-key --secret-file /in/seed >/out/key"]
+  volumeMounts:
+    - {name: akv-dhchap-seed, mountPath: /in, readOnly: true}
+    - {name: akv-dhchap, mountPath: /out}
+{{- end }}
+{{- end }}

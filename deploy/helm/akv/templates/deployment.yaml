@@ -1,0 +1,96 @@
+{{- if .Values.engine.enabled }}
+{{- $engine := .Values.engine }}
+{{- $hostIPC := eq .Values.profile "spdk" }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "akv.name" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+spec:
+  {{- if hasKey .Values "replicas" }}
+  replicas: {{ .Values.replicas }}
+  {{- end }}
+  {{- with .Values.strategy }}
+  strategy: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  selector:
+    matchLabels:
+      {{- include "akv.selectorLabels" . | nindent 6 }}
+      app.kubernetes.io/component: engine
+  template:
+    metadata:
+      labels:
+        {{- include "akv.selectorLabels" . | nindent 8 }}
+        app.kubernetes.io/component: engine
+        akv-gateway: {{ .Release.Name | quote }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations:
+        checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
+        kubectl.kubernetes.io/default-container: {{ $engine.name }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- with .Values.podSpec }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      {{- include "akv.gateway.podSpec" . | nindent 6 }}
+      containers:
+        - name: {{ $engine.name }}
+          image: {{ required "set engine.image, or engine.enabled=false to patch your own Deployment" $engine.image | quote }}
+          imagePullPolicy: {{ $engine.imagePullPolicy }}
+          {{- if not $engine.command }}
+          command:
+            - vllm
+            - serve
+            - {{ required "set engine.model for vLLM, or engine.command for another engine" $engine.model | quote }}
+            - --port={{ $engine.port }}
+            - --kv-transfer-config
+            - {{ include "akv.engine.kvTransferConfig" . | quote }}
+          {{- end }}
+          {{- range $key := list "command" "args" "resources" "securityContext" "startupProbe" "readinessProbe" "livenessProbe" }}
+          {{- with get $engine $key }}
+          {{ $key }}: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          {{- end }}
+          {{- /* PyTorch and model caches need a user name and a home, which the image may lack for this uid. */}}
+          {{- $defaults := list (dict "name" "HOME" "value" "/home/engine") (dict "name" "USER" "value" "engine") }}
+          {{- $overridden := dict }}
+          {{- range $engine.env }}
+          {{- $_ := set $overridden .name true }}
+          {{- end }}
+          env:
+            {{- range concat (include "akv.engine.env" . | fromYamlArray) $defaults }}
+            {{- if not (hasKey $overridden .name) }}
+            - {name: {{ .name }}, value: {{ .value }}}
+            {{- end }}
+            {{- end }}
+            {{- with $engine.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: http, containerPort: {{ $engine.port }}}
+          volumeMounts:
+            {{- include "akv.engine.volumeMounts" . | nindent 12 }}
+            - {name: engine-home, mountPath: /home/engine}
+            {{- if not $hostIPC }}
+            - {name: engine-shm, mountPath: /dev/shm}
+            {{- end }}
+            {{- with $engine.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        {{- include "akv.gateway.volumes" . | nindent 8 }}
+        - name: engine-home
+          emptyDir: {}
+        {{- if not $hostIPC }}
+        - name: engine-shm
+          emptyDir: {medium: Memory}
+        {{- end }}
+        {{- with .Values.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- end }}

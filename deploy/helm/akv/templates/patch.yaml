@@ -1,0 +1,25 @@
+{{- if not .Values.engine.enabled }}
+# A strategic merge patch that adds the gateway to a Deployment or StatefulSet.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "akv.name" . }}-patch
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+data:
+  patch: |
+    spec:
+      template:
+        metadata:
+          labels:
+            akv-gateway: {{ .Release.Name | quote }}
+          annotations:
+            checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
+        spec:
+          {{- include "akv.gateway.podSpec" . | nindent 10 }}
+          containers:
+            - name: {{ .Values.engine.name }}
+              env: {{- include "akv.engine.env" . | nindent 16 }}
+              volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 16 }}
+          volumes: {{- include "akv.gateway.volumes" . | nindent 12 }}
+{{- end }}

@@ -1,0 +1,138 @@
+# See docs/deploy/kubernetes.md. Choose one source of cards: softcards.enabled, cluster.hosts or storageDevices.
+
+# The gateway image from `make images`. It is not published, so push it to your own registry.
+image:
+  repository: localhost/akv-gateway
+  tag: ""  # defaults to the chart's appVersion
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# tcp: non-root, within the `restricted` Pod Security level.
+# spdk: kv-spdk in a privileged dataplane, with the host's network and IPC, hugepages and RDMA devices.
+profile: tcp
+spdk:
+  hugepagesGiB: 3  # in 2 MiB pages, for the clients' part of shared_memory_size
+
+cluster:
+  hosts: []  # cluster hosts, tried in order
+  tlsSecret: ""  # Secret with ca.pem, cert.pem and key.pem; all replicas share it
+
+# A fixed list of cards, in the format of `storage_devices` in gateway.yaml.
+storageDevices: []
+
+softcards:
+  enabled: false
+  replicas: 2
+  capacityMiB: 1024  # of each card
+  # Without persistence, blocks are kept in memory.
+  persistence:
+    enabled: false
+    storageClassName: ""
+  extraArgs: []  # for `akv-softcard serve`
+  # The memory request defaults to 256 MiB, plus the capacity of a card in memory.
+  resources:
+    requests: {cpu: 500m}
+  nodeSelector: {}
+  tolerations: []
+
+dhchap:
+  # Secret with the cards' DH-HMAC-CHAP key (DHHC-1:...) under `key`. Without it, software cards get a random key.
+  # Set it if you render with `helm template` or Argo CD, which would generate another key each time.
+  existingSecret: ""
+
+gateway:
+  # Further keys of gateway.yaml; see docs/reference/settings-gateway.md.
+  config:
+    core_list: auto
+    shared_memory_size: 2147483648  # 256 MiB for each engine worker; the read cache may use half
+  namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
+  control:
+    port: 9557  # metrics and probes
+    env: []
+    resources:
+      requests: {cpu: 50m, memory: 128Mi}
+  dataplane:
+    port: 9558  # probes
+    env: []
+    # The memory request defaults to shared_memory_size plus 256 MiB.
+    resources:
+      requests: {cpu: "1"}
+  # Also applies to the software cards and the init containers.
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    allowPrivilegeEscalation: false
+    readOnlyRootFilesystem: true
+    capabilities: {drop: [ALL]}
+    seccompProfile: {type: RuntimeDefault}
+
+engine:
+  # With false, the chart renders a patch that adds the sidecars to a Deployment of your own.
+  enabled: true
+  name: engine  # of the container
+  # Copy akv_client from the gateway image and set PYTHONPATH. Turn it off if the engine's image has akv-client.
+  injectClient: true
+  image: ""
+  imagePullPolicy: IfNotPresent
+  # The default command is `vllm serve MODEL` with AkvConnector. `command` replaces it; `args` follow either.
+  model: ""
+  connector: {}  # kv_connector_extra_config, such as {namespace: llama-70b}
+  command: []
+  args: []
+  env: []
+  port: 8000
+  resources: {}
+  volumeMounts: []
+  startupProbe:
+    httpGet: {path: /health, port: http}
+    periodSeconds: 5
+    timeoutSeconds: 5
+    failureThreshold: 360
+  readinessProbe:
+    httpGet: {path: /health, port: http}
+    timeoutSeconds: 5
+  livenessProbe:
+    httpGet: {path: /health, port: http}
+    timeoutSeconds: 5
+    failureThreshold: 6
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 1000
+    runAsGroup: 1000
+    allowPrivilegeEscalation: false
+    capabilities: {drop: [ALL]}
+    seccompProfile: {type: RuntimeDefault}
+
+# The engine's Deployment and Service.
+replicas: 1
+strategy: {}
+service:
+  type: ClusterIP
+  port: 8000
+podAnnotations: {}
+podLabels: {}
+# fsGroup lets the engine open the gateway's socket, and the gateway read its Secrets.
+podSecurityContext:
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+# Further fields of the pod, such as nodeSelector, tolerations, runtimeClassName or hostAliases.
+podSpec:
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: 60  # the engine stops first; then the dataplane needs up to 10 s
+volumes: []
+
+monitoring:
+  # These two need the Prometheus Operator.
+  podMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  # The rules and the dashboard cover all releases, so enable them in only one.
+  prometheusRule:
+    enabled: false
+    labels: {}
+  dashboard:
+    enabled: false
+    labels: {grafana_dashboard: "1"}
