@@ -5,6 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
+.PHONY: images test-chart test-k8s
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -61,6 +62,20 @@ test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and 
 test-engines: setup ## The connectors against real vLLM on CPU
 	@tools/setup-engines
 	@$(BIN)/python -m pytest --timeout 1800 --durations 12 tests/engines
+
+test-chart: setup ## Lint the Helm chart and check what it renders
+	@tools/setup-k8s helm
+	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" $(BIN)/python -m pytest tests/k8s/test_chart.py
+
+test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd, as root (MODEL=DIR adds vLLM)
+	@tools/setup k8s
+	@tools/setup-k8s
+	@$(if $(MODEL),tools/setup-engines)
+	@tools/sandbox --host-network tests/k8s/build-images
+	@AKV_TEST_MODEL="$(MODEL)" tools/sandbox $(BIN)/python -m pytest -v -raP --timeout 1200 tests/k8s
+
+images: ## Build the gateway and cluster images (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker)
+	@tools/images gateway cluster
 
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/native-tests asan

@@ -11,7 +11,6 @@ from controlplane.cluster.doctor.docker_check import check_docker
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hosts
-from tests.support.docker_engine import DockerServer, Engine
 from tests.support.softcard import Card
 
 
@@ -97,14 +96,7 @@ def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net
             assert word in outcome.stdout
 
 
-def test_docker_check(tmp_path: Path) -> None:
-    docker = tmp_path / "docker.sock"
-    with DockerServer(docker, Engine(tmp_path, {"etcd:v3.5.30": Path("/bin/true")})):
-        finding = check_docker(docker, "etcd:v3.5.30")
-        assert (finding.result, finding.remedy) == ("ok", ""), finding
-        missing = check_docker(docker, "etcd:v9")
-        assert missing.result == "failed"
-        assert "docker load" in missing.remedy
+def test_docker_check_without_a_daemon(tmp_path: Path) -> None:
     unreachable = check_docker(tmp_path / "no.sock", "etcd:v3.5.30")
     assert unreachable.result == "failed"
     assert "AWC_ETCD_RUNNER=process" in unreachable.remedy

@@ -1,0 +1,33 @@
+"""The API server validates what the test node cannot run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.k8s.commands import CommandError, Namespace
+from tests.support.k8s.release import render
+
+pytestmark = pytest.mark.usefixtures("kubernetes")
+
+
+def dry_run(namespace: Namespace, example: str, *settings: str) -> None:
+    for manifest in render(example, *settings).values():
+        manifest["metadata"]["namespace"] = namespace.name
+        namespace.apply(manifest, "--dry-run=server", "--validate=strict")
+
+
+def test_spdk_profile_is_valid_and_needs_the_privileged_level() -> None:
+    namespace = Namespace("spdk", "privileged")
+    dry_run(namespace, "spdk")
+    spec = render("spdk")["Deployment/akv"]["spec"]["template"]["spec"]
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "spdk"}, "spec": spec}
+    namespace.apply(pod, "--dry-run=server")
+    [resources] = [item["resources"] for item in spec["initContainers"] if item["name"] == "akv-dataplane"]
+    assert resources["requests"]["hugepages-2Mi"] == resources["limits"]["hugepages-2Mi"] == "3Gi"
+    with pytest.raises(CommandError, match=r"hostNetwork=true, hostIPC=true.*akv-infiniband.*privileged"):
+        Namespace("baseline", "baseline").apply(pod, "--dry-run=server")
+
+
+def test_tcp_profile_with_optional_volumes_is_restricted() -> None:
+    settings = ("softcards.persistence.enabled=true", "dhchap.existingSecret=a", "gateway.namespaceSecrets=b")
+    dry_run(Namespace("options"), "shared-cache", *settings)

@@ -1,0 +1,82 @@
+"""What the Helm chart renders. These tests need only Helm."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+from controlplane.base.config.gateway import load_gateway_config
+from tests.support.k8s.commands import CommandError, run
+from tests.support.k8s.release import CHART, render
+from tests.support.paths import REPO_ROOT
+
+
+@pytest.mark.parametrize("example", sorted(CHART.glob("examples/*.yaml")), ids=lambda path: path.stem)
+def test_example_passes_lint_and_renders_a_valid_gateway_config(example: Path, tmp_path: Path) -> None:
+    run("helm", "lint", "--strict", CHART, "--values", example)
+    file = tmp_path / "gateway.yaml"
+    file.write_text(render(example.stem)["ConfigMap/akv-config"]["data"]["gateway.yaml"])
+    assert load_gateway_config(file).storage_backend == ("kv-spdk" if example.stem == "spdk" else "kv-nvme")
+
+
+def test_default_image_tag_is_the_project_version() -> None:
+    version = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["version"]
+    assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "cluster.hosts=null",
+        "cluster.tlsSecret=",
+        "engine.image=",
+        "engine.model=",
+        "gateway.config.shared_memory_size=8Gi",
+        "gateway.config.state_dir=/tmp",
+        "profile=rdma",
+        "softcards.enabled=true",
+        "softcards.replicas=9",
+        "softcards.misspelled=1",
+    ],
+)
+def test_invalid_value_is_named(setting: str) -> None:
+    key = setting.partition("=")[0].rpartition(".")[2]
+    with pytest.raises(CommandError, match=f"(?s)Error:.*{key}"):
+        render("card-cluster", setting)
+
+
+@pytest.mark.parametrize(
+    ("setting", "replaces_pods"),
+    [
+        ("softcards.replicas=3", False),
+        ("gateway.config.log_level=debug", False),
+        ("gateway.config.port=1", True),
+    ],
+)
+def test_only_settings_that_need_a_restart_replace_the_pods(setting: str, replaces_pods: bool) -> None:
+    before, after = render("shared-cache"), render("shared-cache", setting)
+    assert (before["Deployment/akv"] != after["Deployment/akv"]) == replaces_pods
+
+
+def test_engine_mounts_neither_secrets_nor_the_control_socket() -> None:
+    manifests = render("card-cluster", "dhchap.existingSecret=cards", "gateway.namespaceSecrets=tenants")
+    [engine] = manifests["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
+    mounts = {mount["name"]: mount.get("readOnly", False) for mount in engine["volumeMounts"]}
+    assert mounts == {"akv-socket": True, "akv-client": True, "engine-home": False, "engine-shm": False}
+
+
+def test_monitoring_resources_match_the_pod_and_the_shipped_files() -> None:
+    settings = [f"monitoring.{name}.enabled=true" for name in ("podMonitor", "prometheusRule", "dashboard")]
+    manifests = render("shared-cache", *settings)
+    pod, monitor = manifests["Deployment/akv"]["spec"]["template"], manifests["PodMonitor/akv"]["spec"]
+    assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    assert monitor["podMetricsEndpoints"][0]["port"] == pod["spec"]["initContainers"][-1]["ports"][0]["name"]
+    assert manifests["PrometheusRule/akv"]["spec"] == yaml.safe_load(
+        (CHART / "files/alerts.yaml").read_text()
+    )
+    dashboard = manifests["ConfigMap/akv-dashboard"]["data"]["akv.json"]
+    assert json.loads(dashboard) == json.loads((CHART / "files/dashboard.json").read_text())

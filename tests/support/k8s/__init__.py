@@ -1,0 +1,1 @@
+"""Kubernetes, Helm and podman for tests/k8s."""

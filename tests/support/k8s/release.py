@@ -1,0 +1,157 @@
+"""A release of the Helm chart, and its pods."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import shutil
+import uuid
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import psutil
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.k8s import engine
+from tests.support.k8s.commands import TIMEOUT, Namespace, image, run, wait_for
+from tests.support.k8s.node import CTR
+from tests.support.paths import REPO_ROOT
+
+CHART = REPO_ROOT / "deploy/helm/akv"
+SIDECARS = ("akv-control", "akv-dataplane")
+# The image has Python but no akv, so the client comes from the chart.
+TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(engine.__file__).read_text()]}
+
+_METRICS_PORT = 9557
+_LOW_CPU = {"resources": {"requests": {"cpu": "10m"}}}
+_TEST_VALUES = {
+    "image": {"tag": "test"},
+    # Without a read cache, every hit comes from a card.
+    "gateway": {"dataplane": _LOW_CPU, "config": {"read_cache_size": 0}},
+    "softcards": _LOW_CPU,
+}
+
+
+def render(example: str, *settings: str) -> dict[str, Any]:
+    """Render an example with `--set` overrides. Returns the manifests by `Kind/name`."""
+    options = [f"--set={setting}" for setting in settings]
+    output = run("helm", "template", "akv", CHART, f"--values={CHART}/examples/{example}.yaml", *options)
+    return {f"{item['kind']}/{item['metadata']['name']}": item for item in yaml.safe_load_all(output) if item}
+
+
+class Pod:
+    """A pod with an engine and a gateway."""
+
+    def __init__(self, namespace: Namespace, name: str, address: str) -> None:
+        self._namespace = namespace
+        self._address = address
+        self.name = name
+
+    def containers(self) -> dict[str, Any]:
+        """Return the status of each container."""
+        status = self._namespace.get("pod", self.name)["status"]
+        return {item["name"]: item for item in status["initContainerStatuses"] + status["containerStatuses"]}
+
+    def restarts(self) -> dict[str, int]:
+        return {name: status["restartCount"] for name, status in self.containers().items()}
+
+    def process(self, container: str) -> psutil.Process:
+        pids = dict(line.split()[:2] for line in run(*CTR, "tasks", "list").splitlines())
+        container_id = self.containers()[container]["containerID"].removeprefix("containerd://")
+        return psutil.Process(int(pids[container_id]))
+
+    @contextmanager
+    def expect_restart(self, *names: str) -> Iterator[None]:
+        """On exit, wait until these containers have restarted and are ready. No others may restart."""
+        expected = {name: count + (name in names) for name, count in self.restarts().items()}
+        yield
+
+        def restarted() -> bool:
+            statuses = self.containers().items()
+            return all(item["restartCount"] >= expected[name] and item["ready"] for name, item in statuses)
+
+        wait_for(restarted, f"{names} restarted")
+        assert self.restarts() == expected
+
+    def call(self, path: str, body: object = None) -> Any:
+        """Call the engine's JSON API."""
+        return json.loads(self._request(engine.PORT, path, json.dumps(body) if body else None))
+
+    def metric(self, name: str, port: int = _METRICS_PORT) -> float | None:
+        """Return the sum of a metric's series, or None if there are none."""
+        families = text_string_to_metric_families(self._request(port, "/metrics"))
+        values = [sample.value for family in families for sample in family.samples if sample.name == name]
+        return sum(values) if values else None
+
+    def wait_hit(self, prompt: str) -> None:
+        wait_for(lambda: self.call(f"/get/{prompt}") == engine.BLOCKS, f"{self.name} reads {prompt}")
+
+    def store_prompt(self) -> str:
+        prompt = uuid.uuid4().hex
+        wait_for(lambda: self.call(f"/put/{prompt}") == engine.BLOCKS, f"{self.name} stores a prompt")
+        return prompt
+
+    def _request(self, port: int, path: str, body: str | None = None) -> str:
+        with closing(http.client.HTTPConnection(self._address, port, timeout=TIMEOUT)) as connection:
+            connection.request("POST" if body else "GET", path, body, {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            text = response.read().decode()
+        assert response.status == http.client.OK, text
+        return text
+
+
+class Release:
+    """The release `akv` in a namespace."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.namespace = namespace
+
+    def helm(self, *arguments: object, stdin: str = "") -> str:
+        options = ["--namespace", self.namespace.name, "--wait", f"--timeout={TIMEOUT}s"]
+        return run("helm", *arguments, *options, stdin=stdin)
+
+    def upgrade(self, setting: str) -> None:
+        self.helm("upgrade", "akv", CHART, "--reuse-values", "--set", setting)
+
+    def pods(self) -> list[Pod]:
+        return [
+            Pod(self.namespace, item["metadata"]["name"], item["status"]["podIP"])
+            for item in self.namespace.get("pods", "--selector=akv-gateway=akv")["items"]
+            if "deletionTimestamp" not in item["metadata"]
+        ]
+
+    def ready_endpoints(self) -> int:
+        """Return the number of pods in the engine's Service."""
+        slices = self.namespace.get("endpointslices", "--selector=kubernetes.io/service-name=akv")["items"]
+        return sum(endpoint["conditions"]["ready"] for item in slices for endpoint in item["endpoints"])
+
+    def wait_metric(self, name: str, value: float) -> None:
+        pods = self.pods()
+        wait_for(lambda: {pod.metric(name) for pod in pods} == {value}, f"{name} is {value} in every pod")
+
+    def wait_cards(self, count: int) -> None:
+        self.wait_metric("xkv_gateway_storage_groups_active", count)
+
+    def assert_pods_share_blocks(self) -> None:
+        first, second = self.pods()
+        second.wait_hit(first.store_prompt())
+        first.wait_hit(second.store_prompt())
+        for totals in (first.call("/health"), second.call("/health")):
+            assert (totals["wrong"], totals["errors"]) == (0, 0)
+
+
+@contextmanager
+def install(namespace: Namespace, values: dict[str, Any], log_dir: Path) -> Iterator[Release]:
+    """Install the chart. On exit, save the pods' logs and events and delete the namespace."""
+    release = Release(namespace)
+    defaults = f"--set-json={json.dumps(_TEST_VALUES)}"
+    try:
+        release.helm("install", "akv", CHART, defaults, "--values=-", stdin=json.dumps(values))
+        yield release
+    finally:
+        (log_dir / f"{namespace.name}.txt").write_text(namespace.kubectl("describe", "all"))
+        shutil.copytree("/var/log/pods", log_dir / "pods", dirs_exist_ok=True)
+        namespace.kubectl("delete", "namespace", namespace.name, "--wait=false")
