@@ -35,6 +35,10 @@ nav:
   - Engines:
       - vllm.md
   - Deploy:
+      - deploy/modes.md
+      - deploy/sizing.md
+      - deploy/images.md
+      - deploy/kubernetes.md
       - deploy/install.md
       - deploy/security.md
       - deploy/card-authentication.md
