@@ -113,6 +113,8 @@ lab: ## A real engine under the agent; Linux nvmet and soft RoCE in virtual mach
 soak: setup ## Random faults on network namespaces, as root (FAULTS=200 SEED=N)
 	@AKV_FAULT_FULL=1 AKV_FAULTS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_random.py
+	@AKV_TENANT_KILLS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
+	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_tenant_soak.py
 
 lock: setup ## Regenerate requirements*.lock from pyproject.toml
 	@tools/lock

@@ -15,6 +15,7 @@ from bench.options import Options
 from bench.results import BenchmarkError, Result
 from bench.suites import (
     backends,
+    encryption,
     eviction,
     faults,
     idle,
@@ -35,6 +36,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "trace": trace.run,
     "eviction": eviction.run,
     "read-cache": read_cache.run,
+    "encryption": encryption.run,
     "faults": faults.run,
     "idle": idle.run,
     "initiator": initiator.run,

@@ -20,7 +20,11 @@ def run(options: Options, result: Result) -> None:
     """Throughput of GETs that hit the gateway's read cache."""
     seconds, working_set = (0.1, 64 << 20) if options.quick else (1.0, 512 << 20)
     result.conditions = {"working_set_bytes": working_set, "seconds_per_sample": seconds}
-    with LocalCluster(capacity=4 * working_set) as cluster, cluster.gateway.connect(timeout=60.0) as client:
+    settings = {"read_cache_ttl_ms": 3_600_000}  # An expiry would mix reads from the card into a sample.
+    with (
+        LocalCluster(capacity=4 * working_set, settings=settings) as cluster,
+        cluster.gateway.connect(timeout=60.0) as client,
+    ):
         for size, batch in _SHAPES:
             batches = [[os.urandom(32) for _ in range(batch)] for _ in range(working_set // (size * batch))]
             for keys in batches:

@@ -400,6 +400,9 @@ class GatewayConfig(_Strict):
             return None
         return CredentialFiles(Path(self.cluster_ca), Path(self.cluster_cert), Path(self.cluster_key))
 
+    def encrypted_namespaces(self) -> set[str]:
+        return {name for name, settings in self.namespaces.items() if settings.encrypt}
+
     def cache_bytes(self) -> int:
         """Return the read cache limit, which defaults to half of `shared_memory_size`."""
         return self.shared_memory_size // 2 if self.read_cache_size is None else self.read_cache_size
@@ -512,8 +515,7 @@ def _path_problems(config: GatewayConfig) -> list[str]:
     if not config.namespace_secrets:
         problems += [
             f"namespaces: {name!r} has encrypt: true, which needs a secret; set namespace_secrets"
-            for name, settings in config.namespaces.items()
-            if settings.encrypt
+            for name in sorted(config.encrypted_namespaces())
         ]
     if "," in config.dataplane_socket:
         # gRPC splits an address at commas after removing its escapes.

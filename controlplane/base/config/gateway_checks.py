@@ -198,10 +198,14 @@ def check_secrets_file(config: GatewayConfig) -> list[str]:
     if config.namespace_secrets is None:
         return []
     try:
-        load_namespace_secrets(Path(config.namespace_secrets))
+        secrets = load_namespace_secrets(Path(config.namespace_secrets))
     except ConfigError as error:
         return [f"namespace_secrets: {problem}" for problem in error.problems]
-    return []
+    # A misspelt name would leave the real namespace unencrypted.
+    return [
+        f"namespaces: {name!r} has encrypt: true but no secret; correct it or add it to namespace_secrets"
+        for name in sorted(config.encrypted_namespaces() - secrets.keys())
+    ]
 
 
 CONTROL_CHECKS: tuple[Check, ...] = (

@@ -70,6 +70,9 @@ class ConfigSource:
 
     async def _reload(self, apply: Apply) -> None:
         loaded = load_gateway_config(self.path)
+        # Otherwise a new secret would admit a namespace whose values are then stored as plaintext.
+        if pending := sorted(loaded.encrypted_namespaces() - self.config.encrypted_namespaces()):
+            raise ConfigError(self.path.name, [f"namespaces: restart the gateway to encrypt {pending}"])
         changed = {key for key, value in loaded if value != getattr(self.config, key)}
         applied = changed & RELOADABLE
         if "cluster_hostname" in changed:

@@ -6,11 +6,13 @@
 #include <functional>
 #include <list>
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
 #include "arena/region.hpp"
 #include "gateway/cache/block_id.hpp"
+#include "kv/cipher.hpp"
 #include "kv/envelope.hpp"
 #include "kv/keys.hpp"
 #include "kv/segments.hpp"
@@ -27,19 +29,20 @@ enum class Outcome : std::uint8_t {
   too_small,   // the value does not fit the GET's buffer
   bad_buffer,  // the buffer is outside the session's memory
   not_found,
-  invalid,       // the value failed verification
-  incomplete,    // one of the value's segments is missing
-  no_card,       // no card is usable
-  too_large,     // above max_value, or more than the card accepts
-  no_space,      // the card is full and does not evict
-  timeout,       // the card did not answer in time
-  disconnected,  // the card left service
-  card_error,    // any other NVMe error
-  deadline,      // the deadline passed before the command was sent
-  cancelled,     // by CANCEL, or because the session closed
-  quarantined,   // a late command may still access the buffer
-  memory_lost,   // the client truncated the file behind the buffer
-  rate_limited,  // the namespace exceeded its write rate
+  invalid,        // the value failed verification
+  not_authentic,  // the value of an encrypted namespace failed authentication
+  incomplete,     // one of the value's segments is missing
+  no_card,        // no card is usable
+  too_large,      // above max_value, or more than the card accepts
+  no_space,       // the card is full and does not evict
+  timeout,        // the card did not answer in time
+  disconnected,   // the card left service
+  card_error,     // any other NVMe error
+  deadline,       // the deadline passed before the command was sent
+  cancelled,      // by CANCEL, or because the session closed
+  quarantined,    // a late command may still access the buffer
+  memory_lost,    // the client truncated the file behind the buffer, or the heap is exhausted
+  rate_limited,   // the namespace exceeded its write rate
 };
 
 enum class ServedBy : std::uint8_t { card, cache, concurrent_get };
@@ -49,7 +52,12 @@ struct Keyspace {
   kv::KeyDeriver keys;
   KeyspaceId id;
   std::uint32_t namespace_id;
-  bool randomized_values{false};  // every PUT of a block has different bytes, as with encryption
+  std::optional<kv::ValueCipher> cipher{};
+
+  // Bytes that a value grows by on a card, not counting envelopes.
+  [[nodiscard]] std::uint32_t overhead() const noexcept {
+    return cipher ? kv::ValueCipher::kOverheadBytes : 0;
+  }
 };
 
 // One key with its buffer and its result.
@@ -101,6 +109,8 @@ struct BatchEntry : Entry {
   PutStep put_step{PutStep::store_if_new};
   kv::Link link;  // PUT: set by the submitter; GET: set if read from the card
   std::unique_ptr<Segments> segments;
+  // Transferred in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
+  std::shared_ptr<std::byte[]> ciphertext;
 };
 
 // A batch is created on its home worker and executed on a worker that has a queue to the card. The home
@@ -152,6 +162,7 @@ struct Completions {
   void resolve(const EntryRef& target, Outcome outcome) {
     Batch& batch = *target.batch;
     target.entry().outcome = outcome;
+    target.entry().ciphertext.reset();
     if (target.entry().leader) {
       leaders.push_back(target);
       ++batch.sharing;

@@ -81,10 +81,10 @@ bool CachedReads::unchanged_since_read(const BlockId& id) const {
   return generations_.current(id.key_hash) == singleflights_.at(id.key_hash).generation;
 }
 
-CachedReads::Fill CachedReads::begin_fill(const EntryRef& target, std::uint32_t length) {
+CachedReads::Fill CachedReads::begin_fill(const EntryRef& target, std::span<const std::byte> source) {
   const bool cacheable = target.entry().leader && unchanged_since_read(id_of(target));
-  return {.source = target.entry().buffer.first(length),
-          .slot = cacheable ? cache_.reserve(length) : std::nullopt};
+  return {.source = source,
+          .slot = cacheable ? cache_.reserve(static_cast<std::uint32_t>(source.size())) : std::nullopt};
 }
 
 void CachedReads::advance(Fill& fill, std::size_t end) {

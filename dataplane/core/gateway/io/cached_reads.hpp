@@ -45,7 +45,7 @@ class CachedReads {
     std::size_t processed{0};
     Crc32c crc{};
   };
-  [[nodiscard]] Fill begin_fill(const EntryRef& target, std::uint32_t length);
+  [[nodiscard]] Fill begin_fill(const EntryRef& target, std::span<const std::byte> source);
   // Processes the value up to byte offset `end`.
   void advance(Fill& fill, std::size_t end);
   // Publishes the copy of a verified value.

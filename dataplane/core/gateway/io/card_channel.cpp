@@ -316,6 +316,7 @@ Command& CardChannel::acquire() {
 
 void CardChannel::recycle(Command& command) noexcept {
   command.target = {};
+  command.ciphertext.reset();
   free_commands_.push_back(&command);
 }
 

@@ -5,6 +5,8 @@
 
 #include <array>
 #include <cstdint>
+#include <memory>
+#include <new>
 #include <optional>
 #include <span>
 
@@ -24,6 +26,19 @@ class Command : public card::IoRequest {
   [[nodiscard]] BatchEntry& entry() const noexcept { return target.entry(); }
   [[nodiscard]] const Keyspace& keyspace() const noexcept { return *target.batch->keyspace; }
 
+  // The whole value as the card sees it: the client's buffer, or the ciphertext once that is allocated.
+  [[nodiscard]] std::span<std::byte> value() const noexcept {
+    return keyspace().cipher ? std::span(entry().ciphertext.get(), value_bytes()) : entry().buffer;
+  }
+  [[nodiscard]] std::size_t value_bytes() const noexcept {
+    return entry().buffer.size() + keyspace().overhead();
+  }
+  // Returns false if the heap is exhausted.
+  [[nodiscard]] bool allocate_ciphertext() const {
+    entry().ciphertext.reset(new (std::nothrow) std::byte[value_bytes()]);
+    return entry().ciphertext != nullptr;
+  }
+
   // Sets the opcode and the card key of `segment`, without data.
   void set_op(card::IoOp opcode) {
     op = opcode;
@@ -41,14 +56,15 @@ class Command : public card::IoRequest {
   // never verified in memory that a client can write.
   void set_payload(std::span<std::byte> payload) noexcept {
     envelope = {};
+    ciphertext = entry().ciphertext;
     vectors_ = {iovec{envelope.data(), envelope.size()}, iovec{payload.data(), payload.size()}};
     headroom = entry().headroom && payload.data() == entry().buffer.data() ? kv::kEnvelopeBytes : 0;
     data = std::span(vectors_).first(payload.empty() ? 1 : 2);
   }
-  // The part of the entry's buffer that belongs to `segment`.
+  // The part of value() that belongs to `segment`.
   [[nodiscard]] std::span<std::byte> segment_payload() const noexcept {
     const kv::Split& split = entry().segments->split;
-    return entry().buffer.subspan(split.offset(segment), split.length(segment));
+    return value().subspan(split.offset(segment), split.length(segment));
   }
   // Has the channel submit the entry's remaining segments, or segment 0 if none remain.
   void queue_segments() const { target.batch->segmented.push_back(target.index); }
@@ -56,7 +72,8 @@ class Command : public card::IoRequest {
   EntryRef target;
   std::uint16_t segment{0};
   kv::EnvelopeBytes envelope{};
-  std::optional<CachedReads::Fill> fill;  // GET: checksum and cache copy in progress
+  std::shared_ptr<std::byte[]> ciphertext;  // kept until the card releases the command
+  std::optional<CachedReads::Fill> fill;    // GET: checksum and cache copy in progress
 
  protected:
   ~Command() = default;

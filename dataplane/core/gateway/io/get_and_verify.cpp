@@ -12,10 +12,26 @@ Outcome reject(Command& command, kv::Mismatch mismatch) {
   return Outcome::invalid;
 }
 
-// Runs once the whole value is in the entry's buffer.
-Outcome verify_payload(Command& command, const kv::Envelope& first, CachedReads& reads) {
+// Decrypts in the gateway's own memory, so that the client sees only authentic bytes and cannot alter the
+// cached copy.
+Outcome decrypt_payload(Command& command, const kv::Envelope& first, CachedReads& reads) {
   BatchEntry& entry = command.entry();
-  if (!command.fill) command.fill = reads.begin_fill(command.target, first.total_length);
+  if (!command.keyspace().cipher->decrypt_in_place(entry.key, command.value().first(first.total_length)))
+    return Outcome::not_authentic;
+  const auto plaintext = command.value().first(entry.value_length);
+  command.fill = reads.begin_fill(command.target, plaintext);
+  reads.advance(*command.fill, plaintext.size());
+  entry.value_crc = command.fill->crc.value();
+  reads.commit(*command.fill, command.target);
+  std::ranges::copy(plaintext, entry.buffer.begin());
+  return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
+}
+
+// Runs once the whole value has arrived.
+Outcome verify_payload(Command& command, const kv::Envelope& first, CachedReads& reads) {
+  if (command.keyspace().cipher) return decrypt_payload(command, first, reads);
+  BatchEntry& entry = command.entry();
+  if (!command.fill) command.fill = reads.begin_fill(command.target, entry.buffer.first(first.total_length));
   reads.advance(*command.fill, first.total_length);
   if (command.fill->crc.value() != first.value_crc) {
     return entry.memory_lost() ? Outcome::memory_lost : reject(command, kv::Mismatch::payload_crc);
@@ -44,23 +60,25 @@ kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size, k
 Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
   if (max_value_bytes <= kv::kEnvelopeBytes) return Outcome::too_large;
   command.set_op(card::IoOp::retrieve);
-  const auto buffer = command.entry().buffer;
+  if (command.keyspace().cipher && command.segment == 0 && !command.allocate_ciphertext())
+    return Outcome::memory_lost;
+  const auto buffer = command.value();
   command.set_payload(command.segment != 0
                           ? command.segment_payload()
                           : buffer.first(std::min(buffer.size(), max_value_bytes - kv::kEnvelopeBytes)));
   return Outcome::pending;
 }
 
-// Segments arrive in any order, so segmented values are checksummed at the end instead.
+// Segments arrive in any order, so segmented values are checksummed at the end, like encrypted ones.
 void checksum_received(Command& command, std::uint32_t received, CachedReads& reads) {
-  if (command.segment != 0 || received < kv::kEnvelopeBytes) return;
+  if (command.segment != 0 || received < kv::kEnvelopeBytes || command.keyspace().cipher) return;
   if (!command.fill) {
     kv::Envelope envelope;
     if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return;
     if (envelope.segment_count != 1 || !fits_command(command, envelope)) return;
     const auto value_size = static_cast<std::uint32_t>(kv::kEnvelopeBytes + envelope.payload_length());
     if (verify_envelope(command, value_size, envelope) != kv::Mismatch::none) return;
-    command.fill = reads.begin_fill(command.target, envelope.payload_length());
+    command.fill = reads.begin_fill(command.target, command.value().first(envelope.payload_length()));
   }
   reads.advance(*command.fill, std::min(received - kv::kEnvelopeBytes, command.fill->source.size()));
 }
@@ -79,8 +97,9 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size,
     return entry.segments->finish_one() ? verify_payload(command, entry.segments->first, reads)
                                         : Outcome::pending;
   }
-  entry.value_length = envelope.total_length;
-  if (envelope.total_length > entry.buffer.size()) return Outcome::too_small;
+  if (envelope.total_length < command.keyspace().overhead()) return Outcome::not_authentic;
+  entry.value_length = envelope.total_length - command.keyspace().overhead();
+  if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
   // The writer's connection allowed larger transfers than this one does.
   if (!fits_command(command, envelope)) return Outcome::too_large;
   if (envelope.segment_count == 1) return verify_payload(command, envelope, reads);

@@ -19,7 +19,7 @@ kv::Envelope first_envelope(const Command& command, const kv::Split& split) {
           .segment_index = 0,
           .segment_count = split.count(),
           .total_length = split.total(),
-          .value_crc = crc32c(command.entry().buffer),
+          .value_crc = crc32c(command.value()),
           .link = command.entry().link};
 }
 
@@ -43,9 +43,16 @@ bool is_mapped(const Entry& entry) {
   return !entry.memory_lost();
 }
 
+bool encrypt(const Command& command) {
+  const BatchEntry& entry = command.entry();
+  return command.allocate_ciphertext() &&
+         command.keyspace().cipher->encrypt(entry.key, entry.buffer, command.value());
+}
+
 Outcome continue_with(Command& command, PutStep step) {
   command.entry().put_step = step;
   command.entry().segments.reset();
+  command.entry().ciphertext.reset();
   command.target.batch->retries.push_back(command.target.index);
   return Outcome::pending;
 }
@@ -55,15 +62,16 @@ Outcome accept_duplicate(BatchEntry& entry) {
   return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
 }
 
-// A stored value that is different, unreadable or gone by now is replaced.
+// A stored value that is different, unreadable or gone by now is replaced. Ciphertexts always differ, so only
+// their lengths are compared.
 Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_size) {
   if (result == Outcome::timeout || result == Outcome::disconnected) return result;
   BatchEntry& entry = command.entry();
   kv::Envelope stored;
   const bool same = result == Outcome::ok &&
                     verify_envelope(command, value_size, stored) == kv::Mismatch::none &&
-                    stored.total_length == entry.buffer.size() &&
-                    (command.keyspace().randomized_values || stored.value_crc == crc32c(entry.buffer));
+                    stored.total_length == command.value_bytes() &&
+                    (command.keyspace().cipher || stored.value_crc == crc32c(entry.buffer));
   if (!same) return continue_with(command, PutStep::store);
   if (stored.segment_count == 1) return accept_duplicate(entry);
   entry.put_step = PutStep::check_segments;
@@ -93,17 +101,21 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
     prepare_segment(command);
     return Outcome::pending;
   }
-  const auto split = kv::split_for(static_cast<std::uint32_t>(entry.buffer.size()), max_value_bytes);
+  const auto split = kv::split_for(static_cast<std::uint32_t>(command.value_bytes()), max_value_bytes);
   if (!split) return Outcome::too_large;
   // Segment 0 is stored last, so a condition on it would come too late.
   if (split->count() > 1 && entry.put_step == PutStep::store_if_new) entry.put_step = PutStep::compare;
   if (entry.put_step == PutStep::compare) {
     command.set_op(card::IoOp::retrieve);
     command.set_payload({});
+  } else if (command.keyspace().cipher && !encrypt(command)) {
+    return Outcome::memory_lost;
   } else if (split->count() == 1) {
     command.set_op(card::IoOp::store);
     if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
-    command.set_payload(entry.buffer);
+    command.set_payload(command.value());
+    // An entry that fails drops its ciphertext, possibly before the command is sent.
+    if (command.keyspace().cipher) seal_put(command);
   } else {
     entry.segments = std::make_unique<Segments>(first_envelope(command, *split));
     command.segment = entry.segments->next++;
@@ -119,7 +131,7 @@ void seal_put(Command& command) {
   const BatchEntry& entry = command.entry();
   if (command.op != card::IoOp::store || command.envelope != kv::EnvelopeBytes{}) return;
   const kv::Envelope envelope =
-      first_envelope(command, kv::Split(static_cast<std::uint32_t>(entry.buffer.size()), 1));
+      first_envelope(command, kv::Split(static_cast<std::uint32_t>(command.value_bytes()), 1));
   if (!entry.memory_lost()) command.envelope = kv::encode(envelope);
 }
 

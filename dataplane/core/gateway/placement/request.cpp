@@ -37,6 +37,8 @@ FailureCounters failure_counters(const Entry& entry) noexcept {
       return {.get = Counter::miss_not_found};
     case Outcome::invalid:
       return {.get = mismatch_counter(entry.mismatch)};
+    case Outcome::not_authentic:
+      return {.get = Counter::miss_authentication};
     case Outcome::incomplete:
       return {.get = Counter::miss_incomplete};
     case Outcome::too_large:

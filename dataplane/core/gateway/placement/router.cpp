@@ -186,7 +186,8 @@ class GetOperation final : public RequestOperation {
     for (const BatchEntry& result : batch.entries) {
       copy_result(result);
       if (result.outcome == Outcome::ok || result.outcome == Outcome::too_small) continue;
-      const bool invalid = result.outcome == Outcome::invalid || result.outcome == Outcome::incomplete;
+      const bool invalid = result.outcome == Outcome::invalid || result.outcome == Outcome::not_authentic ||
+                           result.outcome == Outcome::incomplete;
       if (invalid && result.served_by == ServedBy::card) invalid_.push_back({slot, result.tag});
       tried_[result.tag] |= mask_of(slot);
       const bool buffer_usable = !result.late && result.outcome != Outcome::memory_lost;

@@ -43,6 +43,23 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
   return {arena::make_sealed_memfd(bytes), arena::Reservation()};
 }
 
+std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
+                                              bool encrypt) {
+  // With their own card keys, encrypted values never meet a gateway that would read them as plaintext.
+  if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
+  kv::KeyDeriver keys(name, secret, num_dbs);
+  const KeyspaceId id = keys.value_key({});
+  const auto cipher = encrypt ? std::optional(kv::ValueCipher(secret)) : std::nullopt;
+  return std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(name), cipher});
+}
+
+void conceal_keys(Request& request, const kv::ValueCipher& cipher) {
+  for (kv::EngineKey& key : request.prefix)
+    key = cipher.conceal(key);
+  for (Entry& entry : request.entries)
+    entry.key = cipher.conceal(entry.key);
+}
+
 }  // namespace
 
 Session::Session(const SessionContext& context, UniqueFd socket, bool local)
@@ -559,10 +576,8 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   const std::uint32_t num_dbs = context_.host.num_dbs();
   const std::uint64_t generation = namespace_->generation();
   if (keyspace_ == nullptr || keyspace_dbs_ != num_dbs || keyspace_generation_ != generation) {
-    kv::KeyDeriver keys(namespace_name_, kv::generation_secret(secret_, generation), num_dbs);
-    const KeyspaceId id = keys.value_key({});
-    keyspace_ =
-        std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(namespace_name_)});
+    keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
+                              namespace_->policy().encrypt);
     keyspace_dbs_ = num_dbs;
     keyspace_generation_ = generation;
   }
@@ -575,6 +590,7 @@ void Session::start(const std::shared_ptr<Request>& request, std::uint64_t bytes
   outstanding_.push_back(request.get());
   outstanding_entries_ += request->entries.size();
   outstanding_inline_bytes_ += request->inline_bytes();
+  if (const auto& cipher = request->keyspace->cipher) conceal_keys(*request, *cipher);
   context_.router.execute(request);
 }
 

@@ -1,0 +1,174 @@
+"""Encrypted namespaces against an attacker who can read and write the card."""
+
+from __future__ import annotations
+
+import os
+import signal
+import struct
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+
+import pytest
+from akv_client import Client, Status
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tests.support.blocks import count_hits, random_keys, region_buffers, store_blocks
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.nvme_tcp import Queue
+from tests.support.nvme_wire import crc32c
+from tests.support.procs import Program
+from tests.support.softcard import Card
+
+SECRET = bytes(range(32))
+MAX_VALUE = 64 << 10
+ENVELOPE, OVERHEAD = 64, 28
+
+
+@pytest.fixture(scope="module")
+def card(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Card]:
+    with Card(tmp_path_factory.mktemp("card"), "127.0.0.1", extra=["--max-value", str(MAX_VALUE)]) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def dataplane(card: Card, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dataplane]:
+    directory = tmp_path_factory.mktemp("gateway")
+    secrets = directory / "secrets.yaml"
+    secrets.touch(0o600)
+    secrets.write_text(f'vault: "{SECRET.hex()}"\nrl: "{SECRET.hex()}"\n')
+    with Dataplane(
+        directory,
+        storage_backend="kv-nvme",
+        namespace_secrets=str(secrets),
+        namespaces={"vault": {"encrypt": True}, "rl": {"encrypt": True}},
+        read_cache_ttl_ms=600_000,
+    ) as started:
+        started.apply([TestCard.of(card)])
+        yield started
+
+
+@pytest.fixture
+def client(dataplane: Dataplane) -> Iterator[Client]:
+    with dataplane.client("vault", secret=SECRET) as connected:
+        yield connected
+
+
+@pytest.fixture
+def attacker(card: Card) -> Iterator[Queue]:
+    with card.host() as host:
+        yield host.queue()
+
+
+def put_and_intercept(client: Client, attacker: Queue, key: bytes, value: bytes) -> tuple[bytes, bytes]:
+    """Store a block, and return its card key and the bytes on the card."""
+    before = set(attacker.list_keys(buffer=MAX_VALUE))
+    assert client.put([key], [value]) == [Status.OK]
+    (card_key,) = set(attacker.list_keys(buffer=MAX_VALUE)) - before
+    return card_key, attacker.retrieve(card_key, MAX_VALUE).data
+
+
+def with_payload(stored: bytes, payload: bytes) -> bytes:
+    """Replace a value's payload, and repair its length and both checksums."""
+    envelope = stored[:52] + struct.pack("<II", len(payload), crc32c(payload))
+    return envelope + struct.pack("<I", crc32c(envelope)) + payload
+
+
+def derive(secret: bytes, *fields: bytes) -> bytes:
+    data = b"".join(struct.pack("<I", len(field)) + field for field in fields)
+    return blake2b(data, key=secret, digest_size=32).digest()
+
+
+@pytest.mark.parametrize(
+    "size", [1, 5000, MAX_VALUE - ENVELOPE - OVERHEAD, MAX_VALUE - ENVELOPE, 5 * MAX_VALUE + 3]
+)
+def test_values_round_trip_on_every_path(dataplane: Dataplane, client: Client, card: Card, size: int) -> None:
+    blocks = store_blocks(client, 3, size)
+    keys, values = list(blocks), list(blocks.values())
+    assert client.match_prefix(keys) == 3
+    if size > 1:
+        (short,) = client.get(keys[:1], [bytearray(size - 1)])
+        assert (short.status, short.length) == (Status.TOO_SMALL, size)
+
+    buffers = region_buffers(client, 6, size + 10)  # Each key twice, so that one GET serves another.
+    assert {(result.status, result.length) for result in client.get(keys * 2, buffers)} == {(Status.OK, size)}
+    assert [bytes(buffer) for buffer in buffers] == [value + bytes(10) for value in values * 2]
+    cache_hits = dataplane.counter("cache_hits")
+    with dataplane.client("vault", secret=SECRET, tcp=True) as inline:
+        assert count_hits(inline, blocks) == 3
+    assert dataplane.counter("cache_hits") == cache_hits + 3
+
+    stored = card.stats()["keys"]
+    assert client.put(keys, values) == [Status.OK] * 3
+    assert card.stats()["keys"] == stored
+    assert all(client.delete(keys))
+    assert count_hits(client, blocks) == 0
+
+
+def test_the_card_holds_the_documented_ciphertext_and_nothing_else(client: Client, attacker: Queue) -> None:
+    key, value = os.urandom(32), os.urandom(1000)
+    _, stored = put_and_intercept(client, attacker, key, value)
+    assert not any(part in stored for part in (key[:8], value[:8], struct.pack("<I", crc32c(value))))
+    secret = derive(SECRET, b"akv-encrypted-1", b"vault")
+    name = derive(secret, b"akv-name-1", key)
+    nonce, sealed = stored[-OVERHEAD:-16], stored[ENVELOPE:-OVERHEAD] + stored[-16:]
+    assert AESGCM(derive(secret, b"akv-value-1", name)).decrypt(nonce, sealed, None) == value
+
+    client.delete([key])
+    assert nonce not in put_and_intercept(client, attacker, key, value)[1]
+
+
+def flip(payload: bytes, index: int) -> bytes:
+    changed = bytearray(payload)
+    changed[index] ^= 1
+    return bytes(changed)
+
+
+FORGERIES: dict[str, Callable[[bytes, bytes], bytes]] = {
+    "ciphertext": lambda own, _: flip(own, 5),
+    "nonce": lambda own, _: flip(own, -20),
+    "tag": lambda own, _: flip(own, -1),
+    "shortened": lambda own, _: own[:100] + own[-OVERHEAD:],
+    "no room for a tag": lambda own, _: own[:10],
+    "another block": lambda _, other: other,
+}
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_a_forged_value_is_a_counted_miss_and_can_be_stored_again(
+    client: Client, attacker: Queue, forgery: str
+) -> None:
+    (key, other_key), value = random_keys(2), os.urandom(1000)
+    card_key, stored = put_and_intercept(client, attacker, key, value)
+    _, other = put_and_intercept(client, attacker, other_key, os.urandom(1000))
+    assert with_payload(stored, stored[ENVELOPE:]) == stored
+    attacker.store(card_key, with_payload(stored, FORGERIES[forgery](stored[ENVELOPE:], other[ENVELOPE:])))
+
+    misses, buffers = client.stats()["miss_authentication"], region_buffers(client, 1, 1000)
+    assert client.get([key], buffers)[0].status == Status.MISS
+    assert buffers[0] == bytes(1000)
+    assert client.stats()["miss_authentication"] == misses + 1
+    client.put([key], [value])
+    assert count_hits(client, {key: value}) == 1
+
+
+def test_values_cannot_be_replayed_across_a_clear_or_a_namespace(
+    dataplane: Dataplane, client: Client, attacker: Queue
+) -> None:
+    key = os.urandom(32)
+    with dataplane.client("rl", secret=SECRET) as victim:
+        recorded = [put_and_intercept(writer, attacker, key, b"old")[1] for writer in (client, victim)]
+        victim.delete([key])
+        for old in recorded:
+            card_key, stored = put_and_intercept(victim, attacker, key, b"new")
+            attacker.store(card_key, with_payload(stored, old[ENVELOPE:]))
+            assert count_hits(victim, {key: b"new"}) == 0
+            victim.clear_namespace()
+
+
+def test_a_request_for_encryption_is_never_silently_ignored(dataplane: Dataplane) -> None:
+    dataplane.settings["namespaces"]["valut"] = {"encrypt": True}
+    with Program(dataplane.command(), name="akv-dataplane") as misspelt:
+        assert misspelt.wait_exit() == 2
+        assert "'valut'" in misspelt.tail()
+    os.kill(dataplane.running.pid, signal.SIGHUP)
+    assert "'valut'" in dataplane.running.wait_event("Reload failed")["problems"][0]
