@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from controlplane.base.config.namespace_secrets import check_namespace_name
+from controlplane.base.namespaces import check_namespace_name
 
 # Every poll of every gateway reads all of them.
 MAX_CLEARED_NAMESPACES = 1024

@@ -125,6 +125,11 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
             context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the test holds this answer")
         return dataplane_pb2.GetPlanResponse(plan=self.plan, unsettled=self.unsettled)
 
+    def WaitForClear(
+        self, request: dataplane_pb2.WaitForClearRequest, context: grpc.ServicerContext
+    ) -> dataplane_pb2.WaitForClearResponse:
+        context.abort(grpc.StatusCode.UNIMPLEMENTED, "this dataplane has no clients")
+
     def GetStatus(
         self, request: dataplane_pb2.GetStatusRequest, context: grpc.ServicerContext
     ) -> dataplane_pb2.GetStatusResponse:

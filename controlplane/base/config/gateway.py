@@ -23,9 +23,9 @@ from controlplane.base.addresses import (
 )
 from controlplane.base.config.environment import apply_overrides, name_overrides
 from controlplane.base.config.errors import ConfigError, explain
-from controlplane.base.config.namespace_secrets import check_namespace_name
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
 from controlplane.base.logging import LogFormat, LogLevel
+from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.nvme import Nqn, Serial, is_uuid
 from controlplane.base.security.credentials import CredentialFiles
 

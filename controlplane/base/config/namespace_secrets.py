@@ -7,9 +7,9 @@ from pathlib import Path
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
 from controlplane.base.files import permission_problem
+from controlplane.base.namespaces import MAX_NAME_BYTES, is_namespace_name
 
 SECRET_BYTES = 32
-MAX_NAME_BYTES = 128
 
 
 def load_namespace_secrets(path: Path) -> dict[str, bytes]:
@@ -36,20 +36,9 @@ def load_namespace_secrets(path: Path) -> dict[str, bytes]:
     return {name: bytes.fromhex(value) for name, value in document.items()}
 
 
-def check_namespace_name(name: str) -> str:
-    """Return `name`, or raise ValueError if a client could not use it."""
-    if not _is_name(name):
-        raise ValueError(f"is not a namespace; write 1 to {MAX_NAME_BYTES} bytes without NUL")
-    return name
-
-
-def _is_name(name: str) -> bool:
-    return 1 <= len(name.encode()) <= MAX_NAME_BYTES and "\0" not in name
-
-
 def _problem(name: str, value: object) -> str | None:
     """Describe an invalid entry without revealing its value, or return None."""
-    if not _is_name(name):
+    if not is_namespace_name(name):
         return f"{name[:40]!r}: a namespace has 1 to {MAX_NAME_BYTES} bytes; shorten it"
     remedy = (
         f"write {2 * SECRET_BYTES} hexadecimal digits in quotes, e.g. from `openssl rand -hex {SECRET_BYTES}`"

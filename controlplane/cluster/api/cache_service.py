@@ -11,7 +11,7 @@ import grpc
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
 
-from controlplane.base.config.namespace_secrets import check_namespace_name
+from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
 from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner

@@ -1,0 +1,14 @@
+"""The rule for names of cache namespaces, as HELLO enforces it."""
+
+MAX_NAME_BYTES = 128
+
+
+def is_namespace_name(name: str) -> bool:
+    return 1 <= len(name.encode()) <= MAX_NAME_BYTES and "\0" not in name
+
+
+def check_namespace_name(name: str) -> str:
+    """Return `name`, or raise ValueError if a client could not use it."""
+    if not is_namespace_name(name):
+        raise ValueError(f"is not a namespace; write 1 to {MAX_NAME_BYTES} bytes without NUL")
+    return name
