@@ -15,6 +15,7 @@ from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
 from controlplane.base.logging import get_logger
+from controlplane.base.security.credentials import CredentialsValidityError
 from controlplane.base.security.tls import TLS_OPTIONS
 from controlplane.store.endpoints import CredentialsSource
 
@@ -189,7 +190,10 @@ async def _call(
 def _channel(target: str, credentials: CredentialsSource | None) -> grpc.aio.Channel:
     if credentials is None:
         return grpc.aio.insecure_channel(target, options=_OPTIONS)
-    return grpc.aio.secure_channel(target, credentials(), options=(*_OPTIONS, *TLS_OPTIONS))
+    try:
+        return grpc.aio.secure_channel(target, credentials(), options=(*_OPTIONS, *TLS_OPTIONS))
+    except CredentialsValidityError as error:
+        raise MembersError(str(error)) from error
 
 
 def _describe(error: grpc.aio.AioRpcError, seconds: float) -> str:

@@ -13,6 +13,7 @@ from akv.etcd import etcd_pb2, etcd_pb2_grpc
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff, Random
 from controlplane.base.logging import get_logger
+from controlplane.base.security.credentials import CredentialsValidityError
 from controlplane.base.security.tls import TLS_OPTIONS
 from controlplane.store.errors import Refusal, classify_error
 
@@ -33,6 +34,8 @@ HAS_LEADER = (("hasleader", "true"),)
 PROBE_SECONDS = 0.3
 PROBES_BEFORE_NEW_CHANNEL = 4
 CLOSE_GRACE_SECONDS = 10.0
+# A target that cannot exist. Its name appears in the errors of calls.
+_NO_VALID_CERTIFICATE = "unix:/dev/null/no-valid-certificate"
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
@@ -46,7 +49,7 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 T = TypeVar("T")
-# Called for each new channel, so that rotated certificates take effect.
+# Called for each new channel, so that rotated certificates take effect. Raises CredentialsValidityError.
 CredentialsSource = Callable[[], grpc.ChannelCredentials]
 
 
@@ -88,12 +91,18 @@ class Endpoint:
         self._credentials = credentials
         self._open()
 
-    def _open(self) -> None:
+    def _new_channel(self) -> grpc.aio.Channel:
         if self._credentials is None:
-            self.channel = grpc.aio.insecure_channel(self.address, options=_OPTIONS)
-        else:
-            options = (*_OPTIONS, *TLS_OPTIONS)
-            self.channel = grpc.aio.secure_channel(self.address, self._credentials(), options=options)
+            return grpc.aio.insecure_channel(self.address, options=_OPTIONS)
+        try:
+            credentials = self._credentials()
+        except CredentialsValidityError:
+            # Calls fail as for a member that is down, until `renew` finds a valid certificate.
+            return grpc.aio.insecure_channel(_NO_VALID_CERTIFICATE, options=_OPTIONS)
+        return grpc.aio.secure_channel(self.address, credentials, options=(*_OPTIONS, *TLS_OPTIONS))
+
+    def _open(self) -> None:
+        self.channel = self._new_channel()
         self.auth: AuthAsyncStub = etcd_pb2_grpc.AuthStub(self.channel)
         self.kv: KVAsyncStub = etcd_pb2_grpc.KVStub(self.channel)
         self.lease: LeaseAsyncStub = etcd_pb2_grpc.LeaseStub(self.channel)

@@ -12,8 +12,13 @@ import grpc
 
 from controlplane.base.files import file_version
 from controlplane.base.logging import get_logger
-from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
-from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role, identity_of
+from controlplane.base.security.credentials import (
+    CredentialFiles,
+    Credentials,
+    CredentialsError,
+    CredentialsValidityError,
+)
+from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role, identity_of, utc_now
 
 # Required on every channel that uses `channel_credentials`.
 TLS_OPTIONS: tuple[tuple[str, str], ...] = (("grpc.ssl_target_name_override", HOST_DNS_NAME),)
@@ -53,18 +58,27 @@ class ReloadingCredentials:
     def __init__(self, files: CredentialFiles) -> None:
         self._files = files
         self._last = grpc.ssl_channel_credentials()
+        self._last_expiry = 0.0
         self._last_warning = ""
 
     def __call__(self) -> grpc.ChannelCredentials:
-        """Return the latest valid credentials, logging each load error once."""
+        """Return the latest valid credentials, logging each load error once.
+
+        Raises:
+            CredentialsValidityError: The certificate has expired, and so has any earlier one. Do not connect:
+                gRPC logs every failed handshake on both sides, out of reach of our rate limits.
+        """
         try:
             loaded = self._files.load()
         except CredentialsError as error:
             if str(error) != self._last_warning:
                 self._last_warning = str(error)
                 log.warning("cannot load credentials", reason=str(error))
+            if isinstance(error, CredentialsValidityError) and utc_now().timestamp() > self._last_expiry:
+                raise
             return self._last
         self._last = channel_credentials(loaded)
+        self._last_expiry = loaded.certificate.not_valid_after_utc.timestamp()
         self._last_warning = ""
         return self._last
 

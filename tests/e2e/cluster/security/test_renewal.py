@@ -10,6 +10,7 @@ import pytest
 
 from controlplane.base.security import pki
 from controlplane.base.security.credentials import CredentialFiles
+from controlplane.store.endpoints import PROBES_BEFORE_NEW_CHANNEL
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import key_paths, write_config
 from tests.support.cli import run_cli
@@ -88,6 +89,9 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         wait_until(lambda: not certificate_alarms(first), "no alarms", TIMEOUT, every=0.5)
         for program in (gateway, agent):
             assert len(program.events("Certificate unusable")) == 1
+        # Only a channel that was opened just before the expiry may still have tried a handshake.
+        assert gateway.tail(10_000).count("CERTIFICATE_EXPIRED") <= PROBES_BEFORE_NEW_CHANNEL
+        assert "certificate has expired" not in first.running.tail(10_000)
 
 
 def test_renew_rejects_revoked_names_and_foreign_certificates(
