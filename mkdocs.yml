@@ -58,7 +58,6 @@ nav:
       - operate/fleet.md
       - operate/agent.md
       - operate/fabrics.md
-      - runbooks/fabric.md
       - operate/tuning.md
   - Runbooks:
       - runbooks/alarms.md
@@ -68,6 +67,7 @@ nav:
       - runbooks/etcd-nospace.md
       - runbooks/peer-connectivity.md
       - runbooks/identity-conflict.md
+      - runbooks/fabric.md
   - Troubleshoot:
       - troubleshoot/alerts.md
       - troubleshoot/cluster.md

@@ -281,7 +281,7 @@ def _remove_overdue(view: QuorumView) -> Step | None:
     for learner in view.learners:
         if not learner.overdue or _promotable(view, learner):
             continue
-        if learner.link_problem and not _addable_joins(view):
+        if learner.caught_up and learner.link_problem and not _addable_joins(view):
             continue  # a new member would have the same problem
         reason = _overdue_reason(learner)
         if learner.started and not learner.responsive and not _addable_joins(view):
@@ -297,7 +297,9 @@ def _overdue_reason(learner: MemberView) -> str:
         return "its etcd member never started within AWC_LEARNER_SECONDS"
     if not learner.responsive:
         return "its etcd member was unresponsive for AWC_LEARNER_SECONDS"
-    return learner.link_problem or "its etcd member did not catch up within AWC_LEARNER_SECONDS"
+    if learner.caught_up and learner.link_problem:
+        return learner.link_problem
+    return "its etcd member did not catch up within AWC_LEARNER_SECONDS"
 
 
 def _addable_joins(view: QuorumView) -> list[JoinRequest]:

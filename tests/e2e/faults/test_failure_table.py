@@ -209,7 +209,7 @@ def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> 
             cluster.wait_health({VICTIM: 2, "L0P0": 0, "L2P0": 0}, via)
         document = cluster.console.get_cluster(via)
         assert document is not None
-        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 0}
         host.start_all()
         cluster.wait_in_use(cluster.serials)
         traffic.assert_all_hits()

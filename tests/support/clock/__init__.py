@@ -30,6 +30,10 @@ class SkewedClock:
             self.set(0)
         return {"LD_PRELOAD": str(_library()), "AKV_TEST_CLOCK": str(self.file)}
 
+    @property
+    def is_skewed(self) -> bool:
+        return any(self.file.read_bytes())
+
     def set(self, seconds: float) -> None:
         """Set the offset. Running processes see it immediately."""
         with self.file.open("r+b" if self.file.exists() else "wb") as file:

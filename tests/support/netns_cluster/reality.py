@@ -33,7 +33,9 @@ def assert_cli_agrees(cluster: ClusterFixture, fault: Fault) -> None:
 
 
 def _disagreements(cluster: ClusterFixture, viewer: StorageHost, fault: Fault) -> Iterator[str]:
-    down = {host.name for host in cluster.members if not cluster.console.etcd_healthy(host)}
+    # A host whose clock is ahead signs a certificate that fails the check, while its open connections work.
+    checkable = [host for host in cluster.members if not host.clock.is_skewed]
+    down = {host.name for host in checkable if not cluster.console.etcd_healthy(host)}
     members = cluster.console.get_members(viewer)
     if members is None:
         yield "get_members fails"

@@ -38,6 +38,7 @@ def calls_without_deadline(tree: ast.AST) -> list[int]:
         for call in calls
         if isinstance(call.func, ast.Attribute)
         and call.func.attr in UNARY
+        and not ast.unparse(call.func.value).endswith("_pb2")  # a message that is named like a method
         and not any(keyword.arg == "timeout" for keyword in call.keywords)
     ]
 

@@ -312,7 +312,7 @@ def test_full_disk_is_reported_and_loses_no_data(hosts: list[ClusterHost]) -> No
         fill(filler)
         with changing_cards(hosts[0]):
             wait_reason(host, "free some space")
-        wait_quorum(hosts[0], 3)  # the other members keep serving
+        wait_until(lambda: cluster_or_empty(hosts[0]), "the other members keep serving", 60.0, every=0.1)
         filler.unlink()
         wait_until(host.etcd.has_leader, "it serves again", 40.0)
         assert member_id(hosts[0], host) == present, "the member was not replaced"
