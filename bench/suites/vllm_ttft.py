@@ -36,7 +36,9 @@ def run(options: Options, result: Result) -> None:
         configs = {
             _BASELINE: None,
             _CONNECTOR: connector_config(socket=socket),
-            _TIER: tier_config(_POOL_BYTES, socket=socket, model_id=SMOLLM2, direct_loads=True),
+            _TIER: tier_config(
+                _POOL_BYTES, socket=socket, model_id=SMOLLM2, direct_loads=True, clear_on_reset=False
+            ),
             _FS_TIER: offloading_config(_POOL_BYTES, type="fs", root_dir=cluster.directory / "fs"),
         }
         engines = {

@@ -17,6 +17,7 @@ from pathlib import Path
 
 _WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf", ".tensors"}
 _READ_BYTES = 4 << 20
+_PROVENANCE_FIELDS = {"_name_or_path", "_commit_hash", "transformers_version"}
 
 
 def _encode(value: object) -> object:
@@ -28,6 +29,13 @@ def _encode(value: object) -> object:
 def fingerprint(description: object) -> bytes:
     """Hash JSON-like data regardless of dictionary order. Other objects contribute their `repr`."""
     return hashlib.sha256(json.dumps(description, sort_keys=True, default=_encode).encode()).digest()
+
+
+def describe_hf_config(config_json: str) -> object:
+    """Parse a Hugging Face model configuration, without the fields that only record where it came from."""
+    return json.loads(
+        config_json, object_hook=lambda part: {k: v for k, v in part.items() if k not in _PROVENANCE_FIELDS}
+    )
 
 
 def block_hash(parent: bytes, tokens: Sequence[int], extra: object = None) -> bytes:

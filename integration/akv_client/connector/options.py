@@ -24,6 +24,7 @@ class ConnectorOptions:
         io_timeout: Seconds for one batch of reads or writes.
         transfer_timeout: Seconds for a whole load or store, including its time in the queue.
         staging_bytes: Shared memory per worker for blocks on their way to or from the device.
+        clear_on_reset: Clear the namespace when the engine resets its external cache.
     """
 
     socket: str | None = None
@@ -34,6 +35,7 @@ class ConnectorOptions:
     io_timeout: float = 2.0
     transfer_timeout: float = 10.0
     staging_bytes: int = 256 << 20
+    clear_on_reset: bool = True
 
     @classmethod
     def parse(cls, values: Mapping[str, Any]) -> ConnectorOptions:
@@ -46,7 +48,10 @@ class ConnectorOptions:
         for name, value in values.items():
             if name not in defaults:
                 raise ValueError(f"unknown akv option {name!r}; the options are {', '.join(defaults)}")
-            if isinstance(defaults[name], (int, float)):
+            if isinstance(defaults[name], bool):
+                if type(value) is not bool:
+                    raise ValueError(f"akv option {name!r} must be true or false, not {value!r}")
+            elif isinstance(defaults[name], (int, float)):
                 if type(value) not in (int, float) or not 0 < value < math.inf:
                     raise ValueError(f"akv option {name!r} must be a positive number, not {value!r}")
             elif not isinstance(value, str) or not value:

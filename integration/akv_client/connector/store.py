@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from functools import lru_cache
+from typing import Any, TypeAlias, TypeVar
 
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.stats import Stats
@@ -14,6 +17,33 @@ from akv_client.values import Status
 logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+
+Block: TypeAlias = memoryview | list[memoryview]
+"""The memory of one key. A list of pieces that are not adjacent costs one copy."""
+
+_BATCH_BYTES = 32 << 20
+_RELEASE_POLL_SECONDS = 0.01
+_RELEASE_WARNING_SECONDS = 30.0
+
+
+@lru_cache(maxsize=64)
+def _array_type(size: int) -> Any:
+    return ctypes.c_ubyte * size
+
+
+def memory_at(address: int, size: int) -> memoryview:
+    """Return a view of memory that an engine describes by address. The engine must keep it mapped."""
+    return memoryview(_array_type(size).from_address(address))
+
+
+def _size(block: Block) -> int:
+    return sum(piece.nbytes for piece in block) if isinstance(block, list) else block.nbytes
+
+
+def _batches(blocks: Sequence[Block], start: int) -> list[slice]:
+    """Split `blocks[start:]` into batches that are small enough to finish within `io_timeout`."""
+    count = max(1, _BATCH_BYTES // max(map(_size, blocks), default=1))
+    return [slice(first, first + count) for first in range(start, len(blocks), count)]
 
 
 class BlockStore:
@@ -31,6 +61,7 @@ class BlockStore:
         self.options = options
         self.client = options.connect(arena_bytes)
         self.stats = Stats()
+        self._closed = threading.Event()
 
     @property
     def available(self) -> bool:
@@ -53,21 +84,21 @@ class BlockStore:
         found = self._call("lookup", lambda timeout: self.client.exists(keys, timeout=timeout), deadline)
         return found or [False] * len(keys)
 
-    def load(self, keys: Sequence[bytes], buffers: Sequence[memoryview], deadline: float) -> int:
+    def load(self, keys: Sequence[bytes], buffers: Sequence[Block], deadline: float) -> int:
         """Read blocks and return the number of leading ones that arrived and filled their buffer exactly."""
         results = self._call(
             "load", lambda timeout: self.client.get(keys, buffers, timeout=timeout), deadline
         )
         loaded = 0
         for result, buffer in zip(results or (), buffers, strict=False):
-            if result.status is not Status.OK or result.length != buffer.nbytes:
+            if result.status is not Status.OK or result.length != _size(buffer):
                 break
             loaded += 1
-        self.stats.record("load_bytes", sum(buffer.nbytes for buffer in buffers[:loaded]))
+        self.stats.record("load_bytes", sum(map(_size, buffers[:loaded])))
         return loaded
 
     def store(
-        self, keys: Sequence[bytes], buffers: Sequence[memoryview], prefix: Sequence[bytes], deadline: float
+        self, keys: Sequence[bytes], buffers: Sequence[Block], prefix: Sequence[bytes], deadline: float
     ) -> int:
         """Write the blocks that follow `prefix` and return the number of leading ones that were stored."""
         statuses = self._call(
@@ -78,8 +109,64 @@ class BlockStore:
             if status is not Status.OK:
                 break
             stored += 1
-        self.stats.record("store_bytes", sum(buffer.nbytes for buffer in buffers[:stored]))
+        self.stats.record("store_bytes", sum(map(_size, buffers[:stored])))
         return stored
+
+    def load_chain(self, keys: Sequence[bytes], buffers: Sequence[Block], deadline: float) -> int:
+        """Like `load`, for any amount of data."""
+        loaded = 0
+        for batch in _batches(buffers, 0):
+            loaded += self.load(keys[batch], buffers[batch], deadline)
+            if loaded < batch.stop:
+                break
+        return loaded
+
+    def store_chain(
+        self, keys: Sequence[bytes], buffers: Sequence[Block], prefix: Sequence[bytes], deadline: float
+    ) -> int:
+        """Like `store`, for any amount of data. Leading blocks that are already stored are not sent."""
+        stored = self.match_prefix([keys], deadline)
+        for batch in _batches(buffers, stored):
+            stored += self.store(keys[batch], buffers[batch], [*prefix, *keys[: batch.start]], deadline)
+            if stored < batch.stop:
+                break
+        return stored
+
+    def is_busy(self, buffers: Sequence[Block]) -> bool:
+        """Return True if the gateway may still access any of the buffers of a failed transfer."""
+        return any(map(self.client.is_busy, buffers))
+
+    def wait_until_released(self, buffers: Sequence[Block]) -> bool:
+        """Wait until `is_busy` is False, and return False if the store is closed first.
+
+        There is no deadline, because reusing the memory earlier could corrupt a block. The wait ends when the
+        card answers or is disconnected, or when the gateway exits.
+        """
+        warn_at = time.monotonic() + _RELEASE_WARNING_SECONDS
+        while self.is_busy(buffers):
+            if self._closed.wait(_RELEASE_POLL_SECONDS):
+                return False
+            if time.monotonic() > warn_at:
+                warn_at += _RELEASE_WARNING_SECONDS
+                logger.warning(
+                    "akv: the gateway still holds memory of a failed transfer; restart the gateway"
+                )
+        return True
+
+    def reset(self) -> None:
+        """Clear the namespace, unless `clear_on_reset` is off. Waits for at most `io_timeout`."""
+        if not self.options.clear_on_reset:
+            return
+        if self.client.clear_namespace(timeout=self.options.io_timeout):
+            logger.info("akv: cleared namespace %s", self.options.namespace)
+        else:
+            logger.warning(
+                "akv: namespace %s will be cleared when the gateway is back", self.options.namespace
+            )
+
+    def close(self) -> None:
+        self.client.close()
+        self._closed.set()
 
     def _call(self, operation: str, call: Callable[[float], _T], deadline: float) -> _T | None:
         """Run `call(timeout)` unless the gateway is unavailable or the deadline has passed."""

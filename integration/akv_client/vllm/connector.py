@@ -50,7 +50,7 @@ class AkvConnector(KVConnectorBase_V1):
         self._kv_transfer_config.kv_load_failure_policy = "recompute"
         self._store = BlockStore(ConnectorOptions.parse(self._kv_transfer_config.kv_connector_extra_config))
         self._cleanup = ExitStack()
-        self._cleanup.callback(self._store.client.close)
+        self._cleanup.callback(self._store.close)
 
     def shutdown(self) -> None:
         self._cleanup.close()
@@ -113,10 +113,15 @@ class AkvConnector(KVConnectorBase_V1):
         return self._scheduler.will_free_blocks
 
     def reset_cache(self) -> bool:
-        """Switch to private keys: vLLM resets its connector when the weights may have changed."""
-        logger.warning("akv: cache reset; this engine shares no blocks with others until it restarts")
-        self._scheduler.reset()
-        return True
+        """Clear the namespace. Returns False if stores that began before the reset could outlive it."""
+        options = self._store.options
+        # The weights may be about to change. Their hash would then no longer describe this engine's blocks.
+        private_keys = options.model_id is None or not options.clear_on_reset
+        if private_keys:
+            logger.warning("akv: cache reset; this engine shares no blocks with others until it restarts")
+        self._scheduler.reset(private_keys)
+        self._store.reset()
+        return not self._scheduler.has_pending_stores
 
     # Worker hooks
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,19 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.request import Request
 
-from akv_client.connector.keys import AdapterFingerprints, block_hash, fingerprint, hash_files, weight_files
+from akv_client.connector.keys import (
+    AdapterFingerprints,
+    block_hash,
+    describe_hf_config,
+    fingerprint,
+    hash_files,
+    weight_files,
+)
 
 logger = init_logger("vllm.akv")
 
 # By name, because vLLM 0.35 splits FullAttentionSpec into AttentionSpec and the group's manager.
 _SUPPORTED_KINDS = {"FullAttentionSpec", "MLAAttentionSpec", "AttentionSpec", "FullAttentionManager"}
-_PROVENANCE_FIELDS = {"_name_or_path", "_commit_hash", "transformers_version"}
 
 
 class UnsupportedLayoutError(ValueError):
@@ -96,9 +101,7 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, Any]:
     return {
         "weights": model_id or _identify_weights(model),
         "random_weights_seed": model.seed if config.load_config.load_format == "dummy" else None,
-        "hf_config": json.loads(
-            hf_config, object_hook=lambda part: {k: v for k, v in part.items() if k not in _PROVENANCE_FIELDS}
-        ),
+        "hf_config": describe_hf_config(hf_config),
         "code": [model.model_impl, model.code_revision],
         "dtype": [model.dtype, config.cache_config.cache_dtype],
         "quantization": [model.quantization, model.quantization_config],

@@ -189,9 +189,10 @@ class TransferScheduler:
         """True if a store holds the last reference to a block."""
         return any(pending.pinned[-1].ref_cnt == 1 for pending in self._pending_stores.values())
 
-    def reset(self) -> None:
-        """Stop using all blocks stored so far."""
-        self._hasher.randomize()
+    def reset(self, private_keys: bool) -> None:
+        """Forget all lookups, and optionally switch to keys that no other engine uses."""
+        if private_keys:
+            self._hasher.randomize()
         self._admissions.clear()
 
     def close(self) -> None:

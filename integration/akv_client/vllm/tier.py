@@ -31,7 +31,6 @@ from akv_client.vllm.identity import describe_platform
 logger = init_logger("vllm.akv")
 
 _THREADS = 4
-_BATCH_BYTES = 32 << 20
 # Newer vLLM releases can fail a load at once and reuse its memory later.
 _CAN_DEFER_RELEASE = "deferred_release" in JobResult.__dataclass_fields__
 
@@ -121,7 +120,6 @@ class AkvTier(SecondaryTierManager):
             )
         self._fingerprint = fingerprint([self._options.model_id, _describe_chunks(offloading_spec)])
         self._pool = primary_kv_view.cast("B")
-        self._batch_chunks = max(1, _BATCH_BYTES // self.block_size_bytes)
         self._store = self._loader = BlockStore(self._options)
         for mapping in _split_by_mapping(self._pool):
             self._store.client.register(mapping)
@@ -168,36 +166,16 @@ class AkvTier(SecondaryTierManager):
     def submit_load(self, job_metadata: TransferJob) -> None:
         keys, buffers = self._cache_keys(job_metadata.keys), self._buffers(job_metadata)
         deadline = time.monotonic() + self._options.transfer_timeout
-        future = self._load_threads.submit(self._load_chunks, keys, buffers, deadline)
+        future = self._load_threads.submit(self._loader.load_chain, keys, buffers, deadline)
         self._running.append(_RunningJob(job_metadata, buffers, future))
-
-    def _load_chunks(self, keys: list[bytes], buffers: list[memoryview], deadline: float) -> int:
-        loaded = 0
-        for start in range(0, len(keys), self._batch_chunks):
-            end = start + self._batch_chunks
-            loaded += self._loader.load(keys[start:end], buffers[start:end], deadline)
-            if loaded < end:
-                break
-        return loaded
 
     def submit_store(self, job_metadata: TransferJob) -> None:
         state = job_metadata.req_context.get_state(_RequestState)
         keys, buffers = self._cache_keys(job_metadata.keys), self._buffers(job_metadata)
         deadline = time.monotonic() + self._options.transfer_timeout
-        future = self._store_thread.submit(self._store_chunks, keys, buffers, state.prefix, deadline)
+        future = self._store_thread.submit(self._store.store_chain, keys, buffers, state.prefix, deadline)
         state.prefix = state.prefix + keys
         self._running.append(_RunningJob(job_metadata, buffers, future))
-
-    def _store_chunks(
-        self, keys: list[bytes], buffers: list[memoryview], prefix: list[bytes], deadline: float
-    ) -> int:
-        stored = [*self._store.exists(keys, deadline), False].index(False)
-        for start in range(stored, len(keys), self._batch_chunks):
-            end = start + self._batch_chunks
-            stored += self._store.store(keys[start:end], buffers[start:end], prefix + keys[:start], deadline)
-            if stored < end:
-                break
-        return stored
 
     def get_finished_jobs(self) -> list[JobResult]:
         self._poll()
@@ -238,7 +216,9 @@ class AkvTier(SecondaryTierManager):
         return True
 
     def drain_jobs(self) -> None:
-        """Wait until the gateway no longer accesses the pool.
+        """Wait until the gateway no longer accesses the pool, then clear the namespace.
+
+        A tier has no reset hook, but vLLM calls this method only when it resets the connector.
 
         Raises:
             TimeoutError: The gateway is frozen. Resetting the pool now could corrupt it.
@@ -249,12 +229,15 @@ class AkvTier(SecondaryTierManager):
                 raise TimeoutError("the akv gateway has not released vLLM's host pool; restart the gateway")
             time.sleep(0.001)
             self._poll()
+        # If the gateway is absent, either client may be the first to reconnect.
+        for store in dict.fromkeys((self._store, self._loader)):
+            store.reset()
 
     def shutdown(self) -> None:
         for threads in (self._lookup_threads, self._load_threads, self._store_thread):
             threads.shutdown()
-        self._loader.client.close()
-        self._store.client.close()
+        self._loader.close()
+        self._store.close()
         self._pool.release()
 
     def _cache_keys(self, offload_keys: Iterable[bytes]) -> list[bytes]:
@@ -265,4 +248,4 @@ class AkvTier(SecondaryTierManager):
         return [self._pool[chunk * size : (chunk + 1) * size] for chunk in map(int, job.chunk_ids)]
 
     def _is_busy(self, running: _RunningJob) -> bool:
-        return self._store.client.is_busy(running.buffers)
+        return self._store.is_busy(running.buffers)
