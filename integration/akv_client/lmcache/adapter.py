@@ -1,0 +1,225 @@
+"""akv as an L2 adapter of LMCache's multiprocess server."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import compress
+from typing import Any, TypeVar
+
+from lmcache.lmcache_native import Bitmap
+from lmcache.logging import init_logger
+from lmcache.v1.distributed.api import MemoryLayoutDesc, MemoryResidency, MemorySegment, MemoryTags, ObjectKey
+from lmcache.v1.distributed.internal_api import L1MemoryDesc, L2StoreResult
+from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
+from lmcache.v1.memory_management import MemoryObj
+
+from akv_client.connector.chains import ChainIndex
+from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.stats import COUNTERS
+from akv_client.connector.store import BlockStore, memory_at
+from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard
+from akv_client.lmcache.keys import KeyGroup, group_keys
+from akv_client.lmcache.tasks import TaskQueue
+
+logger = init_logger(__name__)
+
+_T = TypeVar("_T")
+
+
+def _bitmap(size: int, positions: Iterable[int]) -> Bitmap:
+    bitmap = Bitmap(size)
+    bitmap.batched_set(list(positions))
+    return bitmap
+
+
+class AkvL2Adapter(L2AdapterInterface):
+    """Moves chunks between LMCache's L1 pool and akv. No `submit_*` method waits for the gateway.
+
+    Args:
+        options: The plugin's `adapter_params`: the fields of `ConnectorOptions`; `model_id` is required.
+        l1_memory_desc: The L1 pool. If it is shared memory, chunks are transferred without a copy.
+
+    Raises:
+        ValueError: An option is invalid or `model_id` is missing.
+    """
+
+    def __init__(self, options: Mapping[str, Any], l1_memory_desc: L1MemoryDesc | None = None) -> None:
+        super().__init__()
+        self._options = ConnectorOptions.parse(options)
+        if self._options.model_id is None:
+            raise ValueError(
+                'AkvL2Adapter needs the option "model_id", because LMCache does not pass it the revision, '
+                "quantization or config overrides of the model; choose a name that changes whenever they do"
+            )
+        self._model_id = self._options.model_id
+        self._store = BlockStore(self._options, int(self._options.staging_bytes))
+        self._chains = ChainIndex()
+        self._lookups: TaskQueue[Bitmap] = TaskQueue("lookup")
+        self._loads: TaskQueue[Bitmap] = TaskQueue("load")
+        self._stores: TaskQueue[L2StoreResult] = TaskQueue("store")
+        self._late_releases = ThreadPoolExecutor(1, "akv-release")
+        self._totals = dict.fromkeys(COUNTERS, 0)
+        self._totals_lock = threading.Lock()
+        self._guard = install_memory_guard()
+        install_clear_hook(AkvL2Adapter)
+        direct = l1_memory_desc is not None and self._share(l1_memory_desc)
+        logger.info(
+            "akv: namespace %s, gateway %s, transfers are %s",
+            self._options.namespace,
+            "connected" if self._store.available else "not connected yet",
+            "direct" if direct else "copied; use --no-l1-use-lazy and --shm-name",
+        )
+
+    def _share(self, pool: L1MemoryDesc) -> bool:
+        try:
+            self._store.client.register(memory_at(pool.ptr, pool.size))
+        except ValueError:  # The pool is private memory.
+            return False
+        return True
+
+    # Lookups
+
+    def get_lookup_and_lock_event_fd(self) -> int:
+        return self._lookups.event_fd
+
+    def submit_lookup_and_lock_task(
+        self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
+    ) -> int:
+        deadline = time.monotonic() + self._options.lookup_timeout
+        return self._lookups.submit(
+            partial(self._look_up, keys, group_layout_descs, deadline), Bitmap(len(keys))
+        )
+
+    def _look_up(
+        self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc], deadline: float
+    ) -> Bitmap:
+        cache_keys, positions = [], []
+        for group in group_keys(self._model_id, keys, (layouts[key.object_group_id] for key in keys)):
+            self._chains.record(group.hashes)  # Only lookups carry a whole prompt.
+            cache_keys += group.cache_keys(group.hashes)
+            positions += group.positions
+        # Not a prefix match: L1 may hold the chunks in a gap, and a sliding window needs only the last ones.
+        found = self._store.exists(cache_keys, deadline)
+        self._count(lookup_blocks=len(keys), hit_blocks=sum(found))
+        return _bitmap(len(keys), compress(positions, found))
+
+    def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
+        return self._lookups.take(task_id)
+
+    def submit_unlock(self, keys: list[ObjectKey]) -> None:
+        """Do nothing: a lookup pins nothing, and a chunk that is evicted before its load is a miss."""
+
+    # Loads
+
+    def get_load_event_fd(self) -> int:
+        return self._loads.event_fd
+
+    def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        return self._loads.submit(self._prepare_transfer(self._load_chunks, keys, objects), Bitmap(len(keys)))
+
+    def _load_chunks(self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float) -> Bitmap:
+        loaded = []
+        for group in groups:
+            targets = [buffers[position] for position in group.positions]
+            count = self._store.load_chain(group.cache_keys(group.hashes), targets, deadline)
+            loaded += group.positions[:count]
+        self._count(load_failed_blocks=len(buffers) - len(loaded))
+        return _bitmap(len(buffers), loaded)
+
+    def query_load_result(self, task_id: int) -> Bitmap | None:
+        return self._loads.take(task_id)
+
+    # Stores
+
+    def get_store_event_fd(self) -> int:
+        return self._stores.event_fd
+
+    def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        task = self._prepare_transfer(self._store_chunks, keys, objects)
+        # A rank's stores run in order, because the gateway places chunks on the card that holds their prefix.
+        return self._stores.submit(task, L2StoreResult(False, 0), order_key=keys[0].kv_rank if keys else 0)
+
+    def _store_chunks(
+        self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float
+    ) -> L2StoreResult:
+        stored = 0
+        for group in groups:
+            for chain in self._chains.split(group.hashes):
+                keys = group.cache_keys(group.hashes[index] for index in chain.positions)
+                sources = [buffers[group.positions[index]] for index in chain.positions]
+                stored += self._store.store_chain(keys, sources, group.cache_keys(chain.prefix), deadline)
+        self._count(store_failed_blocks=len(buffers) - stored)
+        return L2StoreResult(stored == len(buffers), sum(buffer.nbytes for buffer in buffers))
+
+    def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
+        return self._stores.take_all()
+
+    # Ownership of L1 memory
+
+    def _prepare_transfer(
+        self,
+        transfer: Callable[[list[KeyGroup], list[memoryview], float], _T],
+        keys: list[ObjectKey],
+        objects: list[MemoryObj],
+    ) -> Callable[[], _T]:
+        """Return a task for `transfer`. The objects stay allocated until the gateway is done with them."""
+        deadline = time.monotonic() + self._options.transfer_timeout
+        buffers = [obj.byte_array for obj in objects]
+        self._guard.hold(objects)
+
+        def release() -> None:
+            if self._store.wait_until_released(buffers):
+                self._guard.release(objects)
+
+        def task() -> _T:
+            try:
+                layouts = (MemoryLayoutDesc(obj.get_shapes(), obj.get_dtypes()) for obj in objects)
+                return transfer(group_keys(self._model_id, keys, layouts), buffers, deadline)
+            finally:
+                if self._store.is_busy(buffers):
+                    self._late_releases.submit(release)
+                else:
+                    self._guard.release(objects)
+
+        return task
+
+    # Management
+
+    def clear(self) -> None:
+        """Clear the namespace, after the queued stores, which would otherwise bring old chunks back."""
+        self._stores.flush()
+        self._store.reset()
+
+    def delete(self, keys: list[ObjectKey]) -> None:
+        """Refuse, because the inherited method would report success. A key alone lacks the chunk's layout."""
+        raise NotImplementedError("akv cannot delete single LMCache chunks; clear the cache instead")
+
+    def get_memory_tags(self) -> MemoryTags:
+        return MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE)
+
+    def report_status(self) -> dict[str, object]:
+        return {
+            "type": type(self).__name__,
+            "is_healthy": True,  # LMCache keeps serving without the gateway.
+            "gateway_connected": self._store.available,
+            **self._totals,
+            **self._store.client.counters,
+        }
+
+    def _count(self, **increments: int) -> None:
+        """Add `increments` and the block store's own counts to the totals."""
+        samples = self._store.stats.drain()
+        with self._totals_lock:
+            for name in COUNTERS:
+                self._totals[name] += increments.get(name, 0) + int(sum(samples.get(name, ())))
+
+    def close(self) -> None:
+        """Finish the queued tasks, which takes at most `transfer_timeout`, and disconnect."""
+        for tasks in (self._lookups, self._loads, self._stores):
+            tasks.close()
+        self._store.close()
+        self._late_releases.shutdown()

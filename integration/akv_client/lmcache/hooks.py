@@ -1,0 +1,74 @@
+"""Two hooks that LMCache's adapter interface lacks, added by wrapping one LMCache method each."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any
+
+from lmcache.v1.distributed.memory_manager.l1_memory_manager import L1MemoryManager
+from lmcache.v1.distributed.storage_manager import StorageManager
+from lmcache.v1.memory_management import MemoryObj
+
+
+class MemoryGuard:
+    """Postpones freeing the L1 objects that a transfer may still access.
+
+    LMCache frees an object when its load has failed, when its lock has expired, and in a forced clear,
+    whatever its reference count. A late read would then overwrite another chunk, and a late write would
+    store another chunk's bytes.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # Both by the object's id(), which is unique while its holder keeps a reference.
+        self._holds: Counter[int] = Counter()
+        self._postponed: dict[int, Callable[[], object]] = {}
+
+    def hold(self, objects: Sequence[MemoryObj]) -> None:
+        with self._lock:
+            self._holds.update(map(id, objects))
+
+    def release(self, objects: Sequence[MemoryObj]) -> None:
+        """Undo `hold`, and free the objects that LMCache has given up in the meantime."""
+        with self._lock:
+            self._holds -= Counter(map(id, objects))
+            due = [self._postponed.pop(key) for key in self._postponed.keys() - self._holds.keys()]
+        for free in due:
+            free()
+
+    def free(self, objects: Sequence[MemoryObj], free_now: Callable[[list[MemoryObj]], object]) -> object:
+        with self._lock:
+            self._postponed |= {
+                id(obj): partial(free_now, [obj]) for obj in objects if id(obj) in self._holds
+            }
+            unused = [obj for obj in objects if id(obj) not in self._holds]
+        return free_now(unused)
+
+
+@cache
+def install_memory_guard() -> MemoryGuard:
+    """Route `L1MemoryManager.free` through this process's guard, and return the guard."""
+    guard, original = MemoryGuard(), L1MemoryManager.free
+
+    def free(manager: L1MemoryManager, mem_objs: list[MemoryObj]) -> object:
+        return guard.free(mem_objs, partial(original, manager))
+
+    L1MemoryManager.free = free
+    return guard
+
+
+@cache
+def install_clear_hook(adapter_type: type[Any]) -> None:
+    """Make `StorageManager.clear`, which only clears L1, also call `clear` on its adapters of one type."""
+    original = StorageManager.clear
+
+    def clear(manager: StorageManager, force: bool = False) -> None:
+        original(manager, force)
+        for _, adapter in manager.l2_adapters():
+            if isinstance(adapter, adapter_type):
+                adapter.clear()
+
+    StorageManager.clear = clear

@@ -1,0 +1,85 @@
+"""Describes what determines a page's bytes, apart from the request, which SGLang's page hash covers."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Any
+
+import sglang
+from huggingface_hub import try_to_load_from_cache
+from sglang.srt import runtime_context
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+
+from akv_client.connector.keys import describe_hf_config, hash_files, weight_files
+
+logger = logging.getLogger(__name__)
+
+
+def _identify_weights(source: str, revision: str | None = None) -> object:
+    if files := weight_files(Path(source)):
+        logger.info("akv: hashing the weights in %s; set the model_id option to skip this", source)
+        return hash_files(files)
+    if "://" not in source and not Path(source).exists():
+        for name in ("config.json", "adapter_config.json"):
+            if isinstance(cached := try_to_load_from_cache(source, name, revision=revision), str):
+                return [source, Path(cached).parent.name]  # The Hub cache has one directory per commit.
+    raise ValueError(
+        f"akv cannot identify the weights of {source}: found neither local files nor a Hub commit; "
+        'set the option "model_id" to a name that changes whenever the weights do'
+    )
+
+
+def _identify_all_weights(model: Any) -> list[object]:
+    speculative = runtime_context.get_spec()
+    draft = speculative.speculative_draft_model_path
+    # Page hashes cover only the name and path of these adapters. Those loaded later get a random id.
+    adapters = runtime_context.get_lora().lora_paths or ()
+    return [
+        _identify_weights(runtime_context.get_model().model_path, model.revision),
+        draft and _identify_weights(draft, speculative.speculative_draft_model_revision),
+        {adapter.lora_name: _identify_weights(adapter.lora_path) for adapter in adapters},
+    ]
+
+
+def describe_model(model_id: str | None) -> dict[str, object]:
+    """Describe the weights and the server settings that change the KV computed from a prompt.
+
+    Raises:
+        ValueError: The weights cannot be identified and `model_id` is None.
+    """
+    model, settings = runtime_context.process_model_config(), runtime_context.get_model()
+    hf_config = model.hf_config.to_json_string(use_diff=False)
+    return {
+        "sglang": sglang.__version__,
+        "weights": model_id or _identify_all_weights(model),
+        "random_weights_seed": settings.load_format == "dummy" and runtime_context.get_device().random_seed,
+        "hf_config": describe_hf_config(hf_config),
+        "code": [settings.model_impl, runtime_context.get_exec().kernel.attention_backend],
+        "dtype": [model.dtype, settings.kv_cache_dtype],
+        "quantization": [model.quantization, settings.quantization_param_path],
+        # LongRoPE chooses its scaling factors by the configured context length.
+        "rope_length": model.context_len if "long_factor" in hf_config else None,
+        "multimodal": runtime_context.get_mm().mm_process_config,
+        "speculative": runtime_context.get_spec().speculative_algorithm,
+    }
+
+
+def describe_rank(config: HiCacheStorageConfig) -> dict[str, object]:
+    """Describe this rank's slice of a page. Tensor-parallel ranks with identical KV (MLA) share one."""
+    return {
+        "tensor": None if config.is_rank_replicated else [config.tp_rank, config.tp_size],
+        "pipeline": [config.pp_rank, config.pp_size],
+        "context": [config.attn_cp_rank, config.attn_cp_size],
+    }
+
+
+class WeightUpdates:
+    """Follows weight updates in the running server, about which SGLang does not notify its backend."""
+
+    def __init__(self) -> None:
+        self._initial_path = runtime_context.get_model().model_path
+
+    def describe(self) -> list[object]:
+        path = runtime_context.get_model().model_path
+        return [None if path == self._initial_path else path, runtime_context.get_serving().weight_version]

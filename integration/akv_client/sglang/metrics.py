@@ -1,0 +1,49 @@
+"""Exports connector statistics through SGLang's `/metrics`, which sums them over all ranks."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import cache
+
+from prometheus_client import Counter, Histogram
+
+from akv_client.connector.stats import COUNTERS, HISTOGRAMS, LATENCY_BUCKETS
+from akv_client.connector.store import BlockStore
+
+_CLIENT_COUNTERS = {
+    "direct_values": "Values transferred directly to or from the host pool.",
+    "staged_values": "Values copied through the gateway's shared memory.",
+    "inline_values": "Values copied through the gateway's socket.",
+}
+
+
+@cache
+def _recorders() -> dict[str, Callable[[float], None]]:
+    """Create the metrics once per process, because a backend can be detached and attached again."""
+    counters = COUNTERS | _CLIENT_COUNTERS
+    return {
+        **{name: Counter(f"sglang:akv_{name}", text).inc for name, text in counters.items()},
+        **{
+            name: Histogram(f"sglang:akv_{name}", text, buckets=LATENCY_BUCKETS).observe
+            for name, text in HISTOGRAMS.items()
+        },
+    }
+
+
+class MetricsExporter:
+    def __init__(self, store: BlockStore) -> None:
+        self._store = store
+        self._recorders = _recorders()
+        self._lock = threading.Lock()
+        self._exported = store.client.counters
+
+    def export(self) -> None:
+        """Move the statistics recorded since the previous call into the metrics. Thread-safe."""
+        samples = self._store.stats.drain()
+        with self._lock:
+            previous, self._exported = self._exported, self._store.client.counters
+            samples |= {name: [self._exported[name] - previous[name]] for name in _CLIENT_COUNTERS}
+        for name, values in samples.items():
+            for value in values:
+                self._recorders[name](value)
