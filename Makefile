@@ -59,8 +59,8 @@ test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and 
 	@$(PYTEST) -n $$(($(TEST_WORKERS) - 1)) tests/e2e
 	@tools/native-tests asan
 
-test-engines: setup ## The connectors against real vLLM on CPU
-	@tools/setup-engines
+test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU
+	@tools/setup-engines --all
 	@$(BIN)/python -m pytest --timeout 1800 --durations 12 tests/engines
 
 test-chart: setup ## Lint the Helm chart and check what it renders

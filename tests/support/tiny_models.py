@@ -46,6 +46,12 @@ if __name__ == "__main__":
     write_model(root / "retrained/llama", "llama", seed=2, num_key_value_heads=2)
     write_model(root / "sliding", "mistral", seed=3, num_key_value_heads=2, sliding_window=128)
     write_model(
-        root / "mla", "deepseek_v2", seed=4, q_lora_rank=None, first_k_dense_replace=2, num_experts_per_tok=2
+        root / "mla",
+        "deepseek_v2",
+        seed=4,
+        q_lora_rank=None,
+        first_k_dense_replace=2,
+        num_experts_per_tok=2,
+        moe_layer_freq=1,
     )
     write_adapter(root / "adapter")

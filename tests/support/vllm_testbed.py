@@ -2,36 +2,24 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from bench.vllm.server import Completion, VllmServer, connector_config
 from controlplane.local import LocalCard, LocalCluster
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
 
 BLOCK = 32
 # K and V x 2 layers x 2 heads x 32 dimensions x float32.
 BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
-# Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
-TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "transfer_timeout": 60}
 
 
-def assert_same_output(actual: Completion, expected: Completion, tolerance: float = 1e-3) -> None:
-    assert actual.token_ids == expected.token_ids
-    assert actual.logprobs == pytest.approx(expected.logprobs, abs=tolerance)
-
-
-class VllmTestbed:
+class VllmTestbed(EngineTestbed):
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
-        self.cluster = cluster
-        self.directory = directory
-        self.random = random.Random()
-        self._fault_counts: dict[LocalCard, int] = {}
+        super().__init__(cluster, directory)
         self.reference = self.server("reference", no_enable_prefix_caching=True)
 
     def server(self, name: str, model: str = "llama", gateway: int = 0, **flags: Any) -> VllmServer:
@@ -50,13 +38,12 @@ class VllmTestbed:
         }
         return VllmServer(name, self.directory / model, self.directory, environment, **defaults | flags)
 
-    def connector_server(self, name: str, **flags: Any) -> VllmServer:
+    def connector_server(
+        self, name: str, options: dict[str, object] | None = None, **flags: Any
+    ) -> VllmServer:
         """Return a server with `AkvConnector`. A batch of its transfers holds only three blocks."""
-        config = connector_config(staging_bytes=24 * BLOCK_BYTES, **TIMEOUTS)
+        config = connector_config(staging_bytes=24 * BLOCK_BYTES, **TIMEOUTS, **(options or {}))
         return self.server(name, kv_transfer_config=config, **flags)
-
-    def tokens(self, count: int) -> list[int]:
-        return self.random.choices(range(512), k=count)
 
     def verify(self, server: VllmServer, prompt: list[int], max_tokens: int = 8, **fields: Any) -> Completion:
         """Run a completion and assert that its output equals that of the server without a cache."""
@@ -77,31 +64,6 @@ class VllmTestbed:
         server.drop_local_cache(reset_connector="OffloadingConnector" in str(server.command))
         self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "copies between cards")
 
-    def counter(self, name: str) -> int:
-        return self.cluster.gateway.status().counters[name]
-
-    @contextmanager
-    def card_fault(self, fault: str) -> Iterator[None]:
-        """Inject a fault, such as "retrieve hang", into all cards."""
-        for card in self.cluster.cards:
-            card.control(f"fault {fault}")
-        self._fault_counts = {card: card.stats()["faults"] for card in self.cluster.cards}
-        try:
-            yield
-        finally:
-            for card in self.cluster.cards:
-                if card.running:
-                    card.control("fault clear")
-
-    def wait_for_fault(self) -> LocalCard:
-        """Wait until the injected fault affects a command, and return that command's card."""
-
-        def affected() -> list[LocalCard]:
-            return [card for card, count in self._fault_counts.items() if card.stats()["faults"] > count]
-
-        self.cluster.wait_until(affected, "a command to reach a card")
-        return affected()[0]
-
     @contextmanager
     def during_load(self, server: VllmServer, prompt: list[int]) -> Iterator[LocalCard]:
         """Run the body while a card delays the prompt's load, then require the request to succeed."""
@@ -112,13 +74,7 @@ class VllmTestbed:
 
     def wait_until_caching(self, server: VllmServer) -> None:
         """Restart failed cards and gateways, and wait until the server stores and loads blocks again."""
-        for card in self.cluster.cards:
-            if not card.running:
-                card.start()
-        if not self.cluster.gateway.dataplane.running:
-            self.cluster.gateway.start()
-        self.cluster.gateway.dataplane.resume()
-        self.cluster.wait_active()
+        self.recover()
 
         def loads_blocks() -> bool:
             prompt, hits = self.stored_prompt(server, blocks=2), self.counter("hits")

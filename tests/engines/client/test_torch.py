@@ -3,7 +3,7 @@
 import subprocess
 
 from bench.vllm.server import ENGINE_PYTHON
-from controlplane.local import LocalCluster
+from tests.support.engine_testbed import EngineTestbed
 
 CHECKS = """
 import sys, unittest
@@ -36,6 +36,5 @@ for unsupported in (source.T, torch.empty(4, device="meta")):
 """
 
 
-def test_cpu_tensors() -> None:
-    with LocalCluster() as cluster:
-        subprocess.run([ENGINE_PYTHON, "-c", CHECKS, cluster.gateway.socket], check=True, timeout=300)
+def test_cpu_tensors(testbed: EngineTestbed) -> None:
+    subprocess.run([ENGINE_PYTHON, "-c", CHECKS, testbed.cluster.gateway.socket], check=True, timeout=300)

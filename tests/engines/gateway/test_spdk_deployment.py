@@ -16,11 +16,12 @@ from controlplane.local.gateway import LocalGateway
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cluster_hosts import ClusterHost, cards_of, cli_json, cluster_hosts, get_cluster, join_all
+from tests.support.engine_testbed import TIMEOUTS, assert_same_output
 from tests.support.gateway_yaml import changed
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import wait_until
 from tests.support.softcard import Card, list_cards
-from tests.support.vllm_testbed import BLOCK, TIMEOUTS, assert_same_output
+from tests.support.vllm_testbed import BLOCK
 
 pytestmark = needs_spdk
 CARDS = 2

@@ -1,36 +1,23 @@
 """The cluster and the vLLM servers that all tests share, because a server takes long to start."""
 
 import re
-import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from bench.vllm.server import ENGINE_PYTHON, VllmServer, tier_config
+from bench.vllm.server import VllmServer, tier_config
 from controlplane.local import LocalCluster
-from tests.support.paths import REPO_ROOT
-from tests.support.vllm_testbed import BLOCK_BYTES, TIMEOUTS, VllmTestbed
-
-# Without the read cache, every load reaches a card.
-GATEWAY_SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
+from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS
+from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed
 
 
 @pytest.fixture(scope="session")
-def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[VllmTestbed]:
-    directory = tmp_path_factory.mktemp("vllm")
+def testbed(models: Path) -> Iterator[VllmTestbed]:
     with LocalCluster(cards=4, gateways=2, settings=GATEWAY_SETTINGS) as cluster:
-        testbed = VllmTestbed(cluster, directory)
-        subprocess.run(
-            [ENGINE_PYTHON, "-m", "tests.support.tiny_models", directory], cwd=REPO_ROOT, check=True
-        )
+        testbed = VllmTestbed(cluster, models)
         with testbed.reference:
             yield testbed
-
-
-@pytest.fixture(autouse=True)
-def seed_prompts(testbed: VllmTestbed, request: pytest.FixtureRequest) -> None:
-    """Give each test its own prompts, the same in every run."""
-    testbed.random.seed(request.node.name)
 
 
 @pytest.fixture(scope="session")
@@ -41,7 +28,8 @@ def connector_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
 
 @pytest.fixture(scope="session")
 def tier_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    config = tier_config(64 * BLOCK_BYTES, model_id="tiny", **TIMEOUTS)
+    # The tests reset the connector to empty its host pool.
+    config = tier_config(64 * BLOCK_BYTES, model_id="tiny", clear_on_reset=False, **TIMEOUTS)
     with testbed.server("tier", kv_transfer_config=config) as server:
         yield server.wait_ready()
 

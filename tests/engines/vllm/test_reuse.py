@@ -7,7 +7,8 @@ import psutil
 import pytest
 
 from bench.vllm.server import VllmServer
-from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed, assert_same_output
+from tests.support.engine_testbed import assert_same_output
+from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
 
 connector_and_tier = pytest.mark.parametrize("engine", ["connector", "tier"], indirect=True)
 
@@ -59,17 +60,11 @@ def test_two_engines_share_a_prefix_through_different_gateways(
 
 @connector_and_tier
 def test_chat_stays_on_one_card(testbed: VllmTestbed, engine: VllmServer) -> None:
-    before = testbed.cluster.gateway.puts_by_card()
     chat = testbed.tokens(8 * BLOCK + 5)
-    for _ in range(6):
-        chat += testbed.tokens(BLOCK)
-        testbed.verify(engine, chat)
-    engine.wait_idle()
-
-    def whole_on_one_card() -> bool:
-        return any(puts - before[card] >= 14 for card, puts in testbed.cluster.gateway.puts_by_card().items())
-
-    testbed.cluster.wait_until(whole_on_one_card, "one card to hold the chat")
+    with testbed.stores_on_one_card(14):
+        for _ in range(6):
+            chat += testbed.tokens(BLOCK)
+            testbed.verify(engine, chat)
 
 
 def test_generated_blocks_are_stored(testbed: VllmTestbed, engine: VllmServer) -> None:

@@ -1,0 +1,30 @@
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from controlplane.local import LocalCluster
+from tests.support.engine_process import engine_command
+from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed
+
+
+@pytest.fixture(scope="session")
+def models(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the checkpoints of `tests.support.tiny_models`."""
+    directory = tmp_path_factory.mktemp("models")
+    subprocess.run(engine_command("tests.support.tiny_models", directory), check=True, timeout=600)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]:
+    with LocalCluster(cards=4, settings=GATEWAY_SETTINGS) as cluster:
+        yield EngineTestbed(cluster, tmp_path_factory.mktemp("engine"))
+
+
+@pytest.fixture(autouse=True)
+def seed_prompts(request: pytest.FixtureRequest) -> None:
+    """Give each test its own prompts, the same in every run."""
+    if "testbed" in request.fixturenames:
+        request.getfixturevalue("testbed").random.seed(request.node.name)

@@ -1,0 +1,168 @@
+"""Real SGLang servers restore prompts from the cards, with the same output as when they compute them."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from controlplane.local.process import wait_until
+from tests.support.engine_testbed import EngineTestbed, assert_same_output
+from tests.support.sglang_server import PAGE, SglangServer
+
+PAGES = 24  # SGLang does not prefetch fewer than 256 tokens.
+TOKENS = PAGES * PAGE
+
+
+class StoredPrompt:
+    """A new prompt whose pages are on the cards but not in the server's memory."""
+
+    def __init__(self, testbed: EngineTestbed, server: SglangServer) -> None:
+        self._server = server
+        self.tokens = testbed.tokens(TOKENS + 5)
+        self._computed = server.complete(self.tokens)
+        assert self._computed.cached_tokens == 0
+        server.evict()
+
+    def repeat(self, **fields: object) -> int:
+        """Require the same output again, and return the number of cached tokens."""
+        completion = self._server.complete(self.tokens, 4, **fields)
+        assert_same_output(completion, self._computed)
+        return completion.cached_tokens
+
+
+@pytest.fixture(scope="module")
+def server(testbed: EngineTestbed, models: Path) -> Iterator[SglangServer]:
+    with SglangServer(testbed, models / "llama") as process:
+        yield process.wait_ready()
+
+
+@pytest.fixture
+def engine(testbed: EngineTestbed, server: SglangServer) -> Iterator[SglangServer]:
+    """The shared server. After the test it must release all pages and cache again, without exceptions."""
+    log_length = len(server.read_log())
+    yield server
+    testbed.recover()
+    wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
+    server.evict()
+    assert "Traceback" not in server.read_log()[log_length:]
+
+
+@pytest.fixture
+def prompt(testbed: EngineTestbed, engine: SglangServer) -> StoredPrompt:
+    return StoredPrompt(testbed, engine)
+
+
+def test_long_prompt_and_chats_survive_a_restart(testbed: EngineTestbed, engine: SglangServer) -> None:
+    long_prompt = testbed.tokens(1900)
+    computed = engine.complete(long_prompt)
+    chats: list[list[int]] = [[] for _ in range(4)]
+    for turn_tokens in (70, 130, 190):
+        for chat in chats:
+            chat.extend(testbed.tokens(turn_tokens))
+            chat.extend(engine.complete(chat, max_tokens=20).token_ids)
+    engine.evict()
+
+    engine.kill()
+    engine.start()
+    restored = engine.wait_ready().complete(long_prompt)
+
+    assert restored.cached_tokens == len(long_prompt) // PAGE * PAGE
+    assert_same_output(restored, computed)
+    for chat in chats:
+        next_turn = chat + testbed.tokens(50)
+        restored = engine.complete(next_turn)
+        assert restored.cached_tokens == len(chat) // PAGE * PAGE
+        assert_same_output(restored, engine.complete(next_turn, cache_salt="recompute"))
+
+
+def test_pages_are_transferred_without_a_copy(testbed: EngineTestbed, engine: SglangServer) -> None:
+    expected = {"direct_values": 4 * PAGES, "staged_values": 0, "inline_values": 0, "hit_blocks": PAGES}
+    before = {name: engine.metric(f"akv_{name}_total") for name in expected}
+    assert StoredPrompt(testbed, engine).repeat() == TOKENS
+    assert {name: engine.metric(f"akv_{name}_total") - before[name] for name in expected} == expected
+
+
+def test_chat_stays_on_one_card(testbed: EngineTestbed, engine: SglangServer) -> None:
+    chat = testbed.tokens(TOKENS + 5)
+    with testbed.stores_on_one_card(2 * (PAGES + 6)):
+        for _ in range(6):
+            chat += testbed.tokens(PAGE)
+            engine.complete(chat)
+        engine.evict()
+    assert "akv: set" not in engine.read_log()
+
+
+def test_salt_and_extra_key(engine: SglangServer, prompt: StoredPrompt) -> None:
+    for cached in (0, TOKENS):
+        for fields in ({"cache_salt": "alice"}, {"cache_salt": "bob"}, {"extra_key": "alice"}):
+            assert prompt.repeat(**fields) == cached
+            engine.evict()
+
+
+@pytest.mark.parametrize("fault", ["error", "error after=41", "corrupt after=41 count=1"])
+def test_failed_retrieve_is_recomputed(
+    testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt, fault: str
+) -> None:
+    StoredPrompt(testbed, engine)  # Overwrites the host pages that still hold the right bytes.
+    failures = engine.metric("akv_load_failed_blocks_total")
+    with testbed.card_fault(f"retrieve {fault}"):
+        assert prompt.repeat() < TOKENS
+    assert engine.metric("akv_load_failed_blocks_total") > failures
+
+
+def test_failed_prefetches_leave_no_pages_pinned(
+    testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
+) -> None:
+    others = [StoredPrompt(testbed, engine) for _ in range(6)]  # More than SGLang lets prefetches hold.
+    with testbed.card_fault("retrieve error"):
+        assert [other.repeat() for other in others] == [0] * 6
+    testbed.recover()
+    assert prompt.repeat() == TOKENS
+
+
+@pytest.mark.parametrize("victim", ["card", "gateway"])
+def test_killed_during_a_prefetch(testbed: EngineTestbed, prompt: StoredPrompt, victim: str) -> None:
+    with testbed.card_fault("retrieve hang"), ThreadPoolExecutor() as pool:
+        cached = pool.submit(prompt.repeat)
+        card = testbed.wait_for_fault()
+        (card if victim == "card" else testbed.cluster.gateway.dataplane).kill()
+        assert cached.result() == 0
+
+
+def test_gateway_frozen_during_a_prefetch(
+    testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
+) -> None:
+    with testbed.card_fault("retrieve delay ms=3000"), ThreadPoolExecutor() as pool:
+        cached = pool.submit(prompt.repeat)
+        testbed.wait_for_fault()
+        testbed.cluster.gateway.dataplane.suspend()
+        assert cached.result() == 0
+    assert engine.complete(testbed.tokens(TOKENS)).cached_tokens == 0
+    testbed.recover()
+    engine.evict()
+    assert prompt.repeat() == TOKENS
+
+
+def test_clear(engine: SglangServer, prompt: StoredPrompt) -> None:
+    engine.call("POST", "/hicache/storage-backend/clear")
+    assert prompt.repeat() == 0
+
+
+def test_weight_update_changes_the_keys(engine: SglangServer, prompt: StoredPrompt, models: Path) -> None:
+    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/retrained/llama"})
+    assert engine.complete(prompt.tokens).cached_tokens == 0
+    engine.evict()
+    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
+    assert prompt.repeat() == TOKENS
+    engine.evict()
+    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama", "weight_version": "2"})
+    assert prompt.repeat() == 0
+
+
+def test_mla_is_written_once_per_pipeline_stage(testbed: EngineTestbed, models: Path) -> None:
+    with SglangServer(testbed, models / "mla", "--tp-size=2", "--pp-size=2") as server:
+        puts, hits = testbed.counter("puts"), testbed.counter("hits")
+        assert StoredPrompt(testbed, server.wait_ready()).repeat() == TOKENS
+        assert testbed.counter("puts") - puts == 2 * PAGES
+        assert testbed.counter("hits") - hits == 4 * PAGES

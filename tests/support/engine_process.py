@@ -1,0 +1,97 @@
+"""Servers that run in the engines' environment, which the test process cannot import."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import secrets
+import xmlrpc.client
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, Self
+
+import psutil
+
+from bench.vllm.server import ENGINE_PYTHON
+from controlplane.local.process import Process, free_port, wait_until
+from tests.support.engine_testbed import EngineTestbed
+from tests.support.paths import REPO_ROOT
+
+HOST = "127.0.0.1"
+ADMIN_KEY = secrets.token_hex()
+_HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
+_TIMEOUT = 600.0
+_ENVIRONMENT = {
+    "DO_NOT_TRACK": 1,
+    "GLOO_SOCKET_IFNAME": "lo",
+    "OMP_NUM_THREADS": 1,
+    "PATH": f"{ENGINE_PYTHON.parent}:{os.environ['PATH']}",
+    "PYTHONDONTWRITEBYTECODE": "",
+    "PYTHONPATH": REPO_ROOT,
+    "SGLANG_HOST_IP": HOST,
+    "TORCHDYNAMO_DISABLE": 1,
+    "TORCH_EXTENSIONS_DIR": REPO_ROOT / "build/engines/torch-extensions",  # SGLang compiles its page hash.
+}
+
+
+def engine_command(module: str, *arguments: object, **environment: object) -> list[str]:
+    variables = [f"{name}={value}" for name, value in (_ENVIRONMENT | environment).items()]
+    return ["/usr/bin/env", *variables, str(ENGINE_PYTHON), "-m", module, *map(str, arguments)]
+
+
+class EngineProcess(Process):
+    """Runs `python -m module arguments... PORT`, which must serve HTTP on that loopback port."""
+
+    def __init__(self, testbed: EngineTestbed, name: str, module: str, *arguments: object) -> None:
+        self.port = free_port(HOST)
+        command = engine_command(
+            module, *arguments, self.port, AKV_GATEWAY_SOCKET=testbed.cluster.gateway.socket
+        )
+        super().__init__(name, command, testbed.directory / f"{name}.log")
+
+    def stop(self) -> None:
+        """Kill the process, because the engines take seconds to shut down."""
+        self.kill()
+
+    def kill(self) -> None:
+        """Also remove the files that the killed processes leave in /dev/shm."""
+        paths: set[str] = set()
+        if self.running:
+            parent = psutil.Process(self.pid)
+            for process in (parent, *parent.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    paths.update(mapping.path for mapping in process.memory_maps())
+        super().kill()
+        for path in paths:
+            if path.startswith("/dev/shm/"):
+                Path(path).unlink(missing_ok=True)
+
+    def wait_ready(self) -> Self:
+        def responds() -> bool:
+            try:
+                self._request("GET", "/", None)
+            except OSError:
+                return False
+            return True
+
+        wait_until(responds, f"{self.name} to start (see {self.log_file})", _TIMEOUT, [self])
+        return self
+
+    def call(self, method: str, path: str, body: object = None) -> str:
+        """Send an HTTP request that must succeed, and return the response."""
+        status, text = self._request(method, path, body)
+        assert status == http.client.OK, f"{text}; see {self.log_file}"
+        return text
+
+    @property
+    def rpc(self) -> Any:
+        """A new proxy for the methods of a driver, which serves XML-RPC."""
+        return xmlrpc.client.ServerProxy(f"http://{HOST}:{self.port}", allow_none=True)
+
+    def _request(self, method: str, path: str, body: object) -> tuple[int, str]:
+        with closing(http.client.HTTPConnection(HOST, self.port, timeout=_TIMEOUT)) as connection:
+            payload = None if body is None else json.dumps(body)
+            connection.request(method, path, payload, _HEADERS)
+            response = connection.getresponse()
+            return response.status, response.read().decode()

@@ -1,0 +1,82 @@
+"""What the tests of all engines share: a local cluster with fault injection, and random prompts."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from bench.vllm.server import Completion
+from controlplane.local import LocalCard, LocalCluster
+
+# Without the read cache, every load reaches a card.
+GATEWAY_SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
+# Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
+TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "transfer_timeout": 60}
+
+
+def assert_same_output(actual: Completion, expected: Completion, tolerance: float = 1e-3) -> None:
+    assert actual.token_ids == expected.token_ids
+    assert actual.logprobs == pytest.approx(expected.logprobs, abs=tolerance)
+
+
+class EngineTestbed:
+    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
+        self.cluster = cluster
+        self.directory = directory
+        self.random = random.Random()
+        self._fault_counts: dict[LocalCard, int] = {}
+
+    def tokens(self, count: int) -> list[int]:
+        return self.random.choices(range(512), k=count)
+
+    def counter(self, name: str) -> int:
+        return self.cluster.gateway.status().counters[name]
+
+    @contextmanager
+    def card_fault(self, fault: str) -> Iterator[None]:
+        """Inject a fault, such as "retrieve hang", into all cards."""
+        for card in self.cluster.cards:
+            card.control(f"fault {fault}")
+        self._fault_counts = {card: card.stats()["faults"] for card in self.cluster.cards}
+        try:
+            yield
+        finally:
+            for card in self.cluster.cards:
+                if card.running:
+                    card.control("fault clear")
+
+    def wait_for_fault(self) -> LocalCard:
+        """Wait until the injected fault affects a command, and return that command's card."""
+
+        def affected() -> list[LocalCard]:
+            return [card for card, count in self._fault_counts.items() if card.stats()["faults"] > count]
+
+        self.cluster.wait_until(affected, "a command to reach a card")
+        return affected()[0]
+
+    def recover(self) -> None:
+        """Restart or resume the cards and the gateway."""
+        for card in self.cluster.cards:
+            if not card.running:
+                card.start()
+        if not self.cluster.gateway.dataplane.running:
+            self.cluster.gateway.start()
+        self.cluster.gateway.dataplane.resume()
+        self.cluster.wait_active()
+
+    @contextmanager
+    def stores_on_one_card(self, count: int) -> Iterator[None]:
+        """Require that one card receives at least `count` values from the body."""
+        before = self.cluster.gateway.puts_by_card()
+        yield
+
+        def received() -> bool:
+            return any(
+                puts - before[card] >= count for card, puts in self.cluster.gateway.puts_by_card().items()
+            )
+
+        self.cluster.wait_until(received, "one card to hold the chat")

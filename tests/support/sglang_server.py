@@ -1,0 +1,61 @@
+"""A real SGLang server on CPU, with a tiny model and `AkvStorage`."""
+
+import json
+from pathlib import Path
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from bench.vllm.server import Completion
+from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed
+
+PAGE = 16
+BACKEND = {
+    "backend_name": "akv",
+    "module_path": "akv_client.sglang",
+    "class_name": "AkvStorage",
+    "interface_v1": 1,
+    "allocator": "shm",
+    **TIMEOUTS,
+}
+# A request outwaits io_timeout, so that a slow machine causes no miss.
+_HICACHE = {"hicache_storage_pass_prefix_keys": True, "prefetch_timeout_base": TIMEOUTS["io_timeout"] + 2}
+_FLAGS = [
+    *("--device=cpu", "--attention-backend=torch_native", "--dtype=float32", "--grammar-backend=none"),
+    *("--skip-tokenizer-init", "--skip-server-warmup", "--disable-overlap-schedule", "--sleep-on-idle"),
+    *(f"--host={HOST}", f"--page-size={PAGE}", "--max-total-tokens=2048", "--chunked-prefill-size=512"),
+    *("--enable-metrics", "--enable-hierarchical-cache", "--hicache-ratio=2", f"--admin-api-key={ADMIN_KEY}"),
+    *("--hicache-io-backend=direct", "--hicache-mem-layout=page_first_direct"),
+    *("--hicache-storage-backend=dynamic", "--hicache-storage-backend-extra-config"),
+    json.dumps(BACKEND | _HICACHE),
+]
+
+
+class SglangServer(EngineProcess):
+    def __init__(self, testbed: EngineTestbed, model: Path, *flags: str) -> None:
+        arguments = ["serve", f"--model-path={model}", *_FLAGS, *flags, "--port"]
+        super().__init__(testbed, f"sglang-{model.name}", "tests.support.sglang_cpu", *arguments)
+
+    def complete(self, prompt: list[int], max_tokens: int = 4, **fields: object) -> Completion:
+        """Run a greedy completion. `fields` are added to the request body."""
+        sampling = {"temperature": 0, "max_new_tokens": max_tokens, "ignore_eos": True}
+        body = {"input_ids": prompt, "sampling_params": sampling, "return_logprob": True, **fields}
+        reply = json.loads(self.call("POST", "/generate", body))
+        assert len(reply["output_ids"]) == max_tokens
+        return Completion(
+            token_ids=reply["output_ids"],
+            logprobs=[entry[0] for entry in reply["meta_info"]["output_token_logprobs"]],
+            cached_tokens=reply["meta_info"]["cached_tokens"],
+        )
+
+    def evict(self) -> None:
+        """Wait until no transfer holds a page, then empty the device pool and the host pool."""
+        self.call("POST", "/flush_cache?timeout=120")
+
+    def metric(self, name: str) -> float:
+        """Return the sum of all series of `sglang:<name>`."""
+        lines = [
+            line for line in self.call("GET", "/metrics").splitlines() if line.startswith(f"sglang:{name}")
+        ]
+        families = text_string_to_metric_families("\n".join(lines))
+        return sum(sample.value for family in families for sample in family.samples)
