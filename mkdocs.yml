@@ -34,6 +34,8 @@ nav:
       - get-started/three-hosts.md
   - Engines:
       - vllm.md
+      - sglang.md
+      - lmcache.md
   - Deploy:
       - deploy/modes.md
       - deploy/sizing.md
