@@ -32,7 +32,7 @@ from tests.support.waiting import eventually
 
 @dataclass
 class FleetFixture:
-    """A leader and its agents. Fake programs go in `tools`, which is first on PATH."""
+    """A leader and its agents. Fake programs go in `tools`, which is the whole PATH."""
 
     folder: Path
     host: FleetHost
@@ -68,7 +68,10 @@ async def fleet(
 ) -> AsyncIterator[FleetFixture]:
     tools = tmp_path / "tools"
     tools.mkdir()
-    monkeypatch.setenv("PATH", f"{tools}:/usr/bin:/bin")
+    for program in ("/usr/bin/setpriv", "/usr/bin/iperf3"):
+        (tools / Path(program).name).symlink_to(program)
+    (tools / "python3").symlink_to(sys.executable)
+    monkeypatch.setenv("PATH", str(tools))  # hides a real ib_write_bw
     # The service runs in this process. Keep its log out of clustercli's captured stdout.
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     async with leading(etcd, timeouts=FAST) as host, AsyncExitStack() as stack:
