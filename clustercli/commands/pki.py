@@ -59,7 +59,7 @@ def issue(
     _refuse_existing(files)
     key, identity = new_key(), _identity(role, name)
     request = pki_pb2.IssueCertificateRequest(
-        role=role.value, name=name, request_pem=make_request(key, identity).decode(), days=days
+        role=role.value, name=name, request_pem=make_request(key, identity).decode(), days=days or 0
     )
     response = session.call("pki issue", request)
     document = _save_credentials(files, response, key_pem(key), identity)
