@@ -129,10 +129,13 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
             tuple(request.unreachable_serials),
         )
         await cache_records.write_report(client, request.gateway_id, report)
-        _check_clearable(request.clears, snapshot)
-        for name, generation in request.clears.items():
-            await cache_records.advance_generation(client, name, partial(max, generation))
-            self._events.record("namespace", name, "was cleared by a client")
+        # Known namespaces go first, so that a new one over the limit does not hold back their clears.
+        known = request.clears.keys() & snapshot.generations.keys()
+        for names in (known, request.clears.keys() - known):
+            _check_clearable(names, snapshot)
+            for name in sorted(names):
+                await cache_records.advance_generation(client, name, partial(max, request.clears[name]))
+                self._events.record("namespace", name, "was cleared by a client")
         return pb.ReportGatewayResponse()
 
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import json
 import os
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
+import grpc
 import pytest
+from akv.v1 import cache_pb2, cache_pb2_grpc
 from akv_client import Client, Status
 
 from controlplane.local.cluster import LocalCluster
+from controlplane.model.namespaces import MAX_CLEARED_NAMESPACES
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import Outcome, run_cli
 
@@ -96,6 +100,15 @@ def test_a_clients_clear_reaches_the_other_gateway(cluster: LocalCluster, cluste
         service.start()
         cluster.wait_until(lambda: count_hits(remote, fresh) == 4, "the clear to spread")
         assert count_hits(remote, blocks) == 0
+
+
+def test_clears_over_the_limit_do_not_hold_back_a_known_namespace(cluster: LocalCluster) -> None:
+    generation = query(cluster, "namespace", "clear", "known")["generation"] + 1
+    clears = dict.fromkeys(["known", *map(str, range(MAX_CLEARED_NAMESPACES))], generation)
+    report = cache_pb2.ReportGatewayRequest(gateway_id=str(uuid.uuid4()), clears=clears)
+    with grpc.insecure_channel(cluster.hosts[0].endpoint) as channel, pytest.raises(grpc.RpcError):
+        cache_pb2_grpc.CacheServiceStub(channel).ReportGateway(report, timeout=60)
+    wait_listed(cluster, "known", generation=generation)
 
 
 @pytest.mark.parametrize(
