@@ -55,13 +55,13 @@ class GatewayPlacement : public GatewayTransfer {
 
   const Keys dialog = key_range(0, 10);
 
- private:
   static kv::EngineKey engine_key(unsigned number) {
     kv::EngineKey key;
     std::ranges::copy(key_of(number), key.begin());
     return key;
   }
 
+ private:
   kv::KeyDeriver deriver_{"default", {}, kNumDbs};
 };
 
@@ -384,6 +384,90 @@ TEST_F(GatewayPrefixCopy, BlockDeletedDuringTheWriteIsRemoved) {
   queue(1).resume();
   wait_for_copies();
   EXPECT_EQ(holders({0}), 0U);
+}
+
+TEST_F(GatewayPlacement, WritesNeverLookLikeDeletions) {
+  Generations& generations = harness.shared.generations;
+  const Keys keys = key_range(0, 10'000);
+  for (const unsigned key : keys)
+    generations.begin_write(generations.hash(engine_key(key)));
+  for (const unsigned key : keys)
+    ASSERT_TRUE(generations.current(generations.deletion_hash(engine_key(key))).has_value());
+}
+
+// The dialog was looked up once while card 0 drains, and its copy to card 1 is waiting for its Retrieves.
+class GatewayEvacuation : public GatewayPlacement {
+ protected:
+  void SetUp() override {
+    GatewayPlacement::SetUp();
+    store_on(0, dialog, kLength);
+    drain({"C0", "C1"}, mask_of(0));
+    queue(0).hold_op = card::IoOp::retrieve;
+    ASSERT_TRUE(client.call(keys_frame(Opcode::exists, dialog, 1)));
+    wait_held(dialog.size());
+  }
+  void drain(const std::vector<std::string>& serials, SlotMask draining) {
+    const auto routing = make_routing(serials);
+    routing->draining = draining;
+    harness.worker.set_routing(routing);
+  }
+  void advance_to_store() {
+    queue(1).hold_op = card::IoOp::store;
+    queue(0).resume();
+    wait_held(dialog.size(), 1);
+  }
+  // Has the effect of a write to another key that shares the counter.
+  void advance_generation(std::uint64_t hash) {
+    harness.shared.generations.begin_write(hash);
+    harness.shared.generations.end_write(hash);
+  }
+  void expect_result(SlotMask cards, std::uint64_t failures = 0) {
+    queue(0).drain();
+    queue(1).drain();
+    wait_for_copies();
+    EXPECT_EQ(holders(dialog), cards);
+    EXPECT_EQ(harness.counter(Counter::drain_failures), failures);
+  }
+
+  static constexpr std::uint32_t kLength = 5000;  // more than the first read allows for
+};
+
+TEST_F(GatewayEvacuation, StoresInPromptOrder) {
+  advance_to_store();
+  queue(1).complete(0);
+  EXPECT_TRUE(contains(holders({0}), 1));
+}
+
+TEST_F(GatewayEvacuation, SurvivesAnUnrelatedWriteDuringTheRead) {
+  for (std::size_t i = 0; i < dialog.size(); ++i)
+    queue(0).complete(0);
+  wait_held(dialog.size());
+  advance_generation(harness.shared.generations.hash(engine_key(3)));
+  expect_result(mask_of(0) | mask_of(1));
+}
+
+TEST_F(GatewayEvacuation, SurvivesAnUnrelatedDeleteDuringTheStore) {
+  advance_to_store();
+  advance_generation(harness.shared.generations.deletion_hash(engine_key(3)));
+  expect_result(mask_of(0) | mask_of(1));
+}
+
+TEST_F(GatewayEvacuation, DoesNotBringBackADeletedBlock) {
+  advance_to_store();
+  EXPECT_EQ(remove(3), EntryStatus::ok);
+  expect_result(0);
+}
+
+TEST_F(GatewayEvacuation, RetriesWithTheCardsThatAreWritableByThen) {
+  drain({"C0", "C1", "C2"}, mask_of(0) | mask_of(1));
+  queue(0).time_out(0);
+  expect_result(mask_of(0) | mask_of(2));
+}
+
+TEST_F(GatewayEvacuation, CountsOneFailureIfTheCardStopsEarly) {
+  queue(0).is_ready = false;
+  queue(0).fail(0, card::IoStatus::timeout);
+  expect_result(mask_of(0), 1);
 }
 
 }  // namespace

@@ -15,7 +15,7 @@ std::uint64_t Generations::hash(const kv::EngineKey& key) const noexcept {
   std::array<std::byte, crypto_shorthash_BYTES> digest;
   crypto_shorthash(reinterpret_cast<unsigned char*>(digest.data()),
                    reinterpret_cast<const unsigned char*>(key.data()), key.size(), hash_key_.data());
-  return load_le<std::uint64_t>(digest.data());
+  return load_le<std::uint64_t>(digest.data()) & ~std::uint64_t{1};
 }
 
 }  // namespace akv::gateway

@@ -35,9 +35,10 @@ class Generations {
  public:
   Generations();
 
-  // SipHash with a random key, so that clients cannot craft collisions.
+  // SipHash with a random key, so that clients cannot craft collisions. Always even.
   [[nodiscard]] std::uint64_t hash(const kv::EngineKey& key) const noexcept;
-  // Selects a second counter for the key, which DELETE requests advance and PUTs do not.
+  // Selects a second counter for the key, which DELETE requests advance and PUTs do not. It is odd, so a
+  // PUT of another key is never taken for a deletion.
   [[nodiscard]] std::uint64_t deletion_hash(const kv::EngineKey& key) const noexcept { return ~hash(key); }
 
   // Returns nullopt while a write is in progress.
@@ -54,7 +55,7 @@ class Generations {
   }
 
  private:
-  static constexpr std::size_t kCounters = std::size_t{1} << 19U;
+  static constexpr std::size_t kCounters = std::size_t{1} << 20U;
   // The low 44 bits are the generation, enough for half a year at a million writes per second to one key.
   // The high bits count the writes in progress.
   static constexpr std::uint64_t kOneWriter = std::uint64_t{1} << 44U;

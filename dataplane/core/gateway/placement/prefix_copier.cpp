@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <chrono>
 #include <optional>
 #include <utility>
 
@@ -15,6 +16,8 @@ namespace {
 constexpr std::size_t kMaxJobs = 64;
 constexpr std::size_t kMaxEvacuationJobs = 65'536;
 constexpr std::size_t kMaxQueuedKeys = std::size_t{1} << 22U;
+constexpr unsigned kMaxEvacuationRetries = 5;
+constexpr std::chrono::milliseconds kFirstRetryDelay{50};  // doubles with each retry
 constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
 constexpr std::size_t kChunkBlocks = 256;
 // No session has this id, so copies get one session's share of a card.
@@ -36,8 +39,8 @@ std::uint64_t job_hash(const CopyJob& job) noexcept {
 // Finds the blocks that the target lacks, then reads and writes them one chunk at a time.
 class PrefixCopier::CopyOperation final : public Operation {
  public:
-  CopyOperation(PrefixCopier& copier, const CopyJob& job)
-      : Operation(copier.context_, job.cards, job.keyspace, kCopySession, /*use_cache=*/false),
+  CopyOperation(PrefixCopier& copier, const CopyJob& job, UsableCards usable)
+      : Operation(copier.context_, std::move(usable), job.keyspace, kCopySession, /*use_cache=*/false),
         copier_(copier),
         job_(job),
         block_bytes_(job.block_bytes) {}
@@ -52,7 +55,9 @@ class PrefixCopier::CopyOperation final : public Operation {
  private:
   void plan_evacuation() {
     const SlotMask writable = cards().writable() & lookup().responsive();
-    failed_ = writable == 0 || (cards().draining() & ~lookup().responsive()) != 0;
+    // Includes a draining card that has disconnected since the job was queued.
+    const SlotMask draining = (cards().mask | job_.cards.mask) & cards().routing->draining;
+    failed_ = writable == 0 || (draining & ~lookup().responsive()) != 0;
     if (failed_) return finish();
     const SlotMask tail = lookup().holders(job_.keys.size() - 1) & writable;
     job_.target = choose_card(hash_of(job_.keys.back()), tail != 0 ? tail : writable, *cards().routing,
@@ -107,6 +112,8 @@ class PrefixCopier::CopyOperation final : public Operation {
 
     set_timeout(2 * default_timeout(context().limits, count * block_bytes_));
     chunk_.clear();
+    // Prompt order, because a full card evicts blocks whose parent it does not have.
+    if (!std::ranges::is_sorted(missing_)) std::ranges::sort(missing_);
     for (std::uint32_t i = 0; i < count; ++i) {
       const std::uint32_t index = missing_.front();
       missing_.pop_front();
@@ -135,7 +142,9 @@ class PrefixCopier::CopyOperation final : public Operation {
     for (const Block& block : chunk_) {
       // Do not bring back a value that was deleted or replaced during the read.
       const bool unchanged = block.generation && block.generation == generation_of(block.index);
-      if (block.value.empty() || !unchanged) continue;
+      if (block.value.empty()) continue;
+      skipped_ = skipped_ || !unchanged;
+      if (!unchanged) continue;
       BatchEntry& copy = batch_for(job_.target, Op::put).add(job_.keys[block.index], block.index);
       copy.buffer = block.value;
       copy.link = block.link;
@@ -147,7 +156,10 @@ class PrefixCopier::CopyOperation final : public Operation {
   void remove_deleted() {
     for (const Block& block : chunk_) {
       const bool deleted = !block.deletions || block.deletions != deletions_of(block.index);
-      if (deleted) batch_for(job_.target, Op::remove).add(job_.keys[block.index], block.index);
+      if (!deleted) continue;
+      skipped_ = true;
+      batch_for(job_.target, Op::remove).add(job_.keys[block.index], block.index);
+      context().hints.remember(hash_of(job_.keys[block.index]), job_.sources[block.index]);
     }
     run_round([](Slot, const Batch&) {}, [this] { read_chunk(); });
   }
@@ -165,8 +177,7 @@ class PrefixCopier::CopyOperation final : public Operation {
   }
 
   void on_finished(std::optional<Outcome> abort_reason) override {
-    if (failed_ || abort_reason) context().counters.add(failure_counter(job_));
-    copier_.job_finished();
+    copier_.job_finished(failed_ || abort_reason || (skipped_ && job_.evacuation));
   }
 
   PrefixCopier& copier_;
@@ -176,6 +187,8 @@ class PrefixCopier::CopyOperation final : public Operation {
   std::vector<Block> chunk_;
   std::shared_ptr<HeapBuffer> buffer_;
   bool failed_{false};
+  // A block seemed to change during its copy. Keys share generations, so it may well still be needed.
+  bool skipped_{false};
 };
 
 PrefixCopier::PrefixCopier(const OperationContext& context, arena::Budget& memory,
@@ -211,14 +224,26 @@ void PrefixCopier::evacuate(const UsableCards& cards, std::shared_ptr<const Keys
 }
 
 void PrefixCopier::start_next() {
-  std::make_shared<CopyOperation>(*this, jobs_.front())->start();
+  const CopyJob& job = jobs_.front();
+  if (!job.evacuation) return std::make_shared<CopyOperation>(*this, job, job.cards)->start();
+  // An evacuation can wait for minutes, during which other cards may fail or begin to drain.
+  static_cast<void>(context_.reactor.call_at(std::max(job.not_before, context_.reactor.now()), [this] {
+    std::make_shared<CopyOperation>(*this, jobs_.front(), context_.dispatcher.usable_cards())->start();
+  }));
 }
 
-void PrefixCopier::job_finished() {
-  job_hashes_.erase(job_hash(jobs_.front()));
-  queued_keys_ -= jobs_.front().keys.size();
+void PrefixCopier::job_finished(bool failed) {
+  CopyJob job = std::move(jobs_.front());
   jobs_.pop_front();
-  pending_.fetch_sub(1, std::memory_order_relaxed);
+  if (failed && job.evacuation && job.retries < kMaxEvacuationRetries) {
+    job.not_before = context_.reactor.now() + kFirstRetryDelay * (1U << job.retries++);
+    jobs_.push_back(std::move(job));
+  } else {
+    if (failed) context_.counters.add(failure_counter(job));
+    job_hashes_.erase(job_hash(job));
+    queued_keys_ -= job.keys.size();
+    pending_.fetch_sub(1, std::memory_order_relaxed);
+  }
   if (!jobs_.empty()) start_next();
 }
 

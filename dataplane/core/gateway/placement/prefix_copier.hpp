@@ -23,10 +23,12 @@ struct CopyJob {
   std::vector<Slot> sources;        // one per key
   std::size_t block_bytes{0};       // an estimate, because Exist reports no length
   bool evacuation{false};           // `target` and `sources` are chosen when the job runs
+  unsigned retries{0};
+  TimePoint not_before{};
 };
 
 // Runs one job at a time in the background. Copies are best effort: a dialog that is split over cards is
-// still found, and its next PUT queues the copy again. One per worker.
+// still found, and its next PUT queues the copy again. Only evacuations are retried. One per worker.
 class PrefixCopier {
  public:
   // Bounce buffers are charged to `memory`. `pending` counts the queued and running jobs of all workers.
@@ -42,7 +44,7 @@ class PrefixCopier {
   class CopyOperation;
 
   void start_next();
-  void job_finished();
+  void job_finished(bool failed);
 
   const OperationContext& context_;
   arena::Budget& memory_;
