@@ -7,6 +7,7 @@ export PATH=/bin:/sbin:/usr/bin:/usr/sbin
 set -e
 trap 'poweroff -f' EXIT
 mount -t proc proc /proc
+dmesg -n 7
 
 while read -r module; do insmod "$module"; done </modules/order
 mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000,cache=loose,ro host /host

@@ -10,3 +10,9 @@ import pytest
 def pytest_runtest_setup() -> None:
     if os.environ.get("AKV_ROCE_GUEST") != "1":
         pytest.skip("needs the soft-RoCE guest: run `tools/lab roce`")
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Show a failure at once, because a later crash of the guest would lose the summary."""
+    if report.failed:
+        print(f"\n{report.longreprtext}")

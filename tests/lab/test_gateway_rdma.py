@@ -22,7 +22,7 @@ from tests.support.roce import RDMA_PATH
 from tests.support.softcard import Card
 
 SERIAL = "L0P0"
-WAIT_SECONDS = 240
+WAIT_SECONDS = 120
 POLL_SECONDS = 0.5
 
 

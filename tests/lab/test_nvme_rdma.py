@@ -83,8 +83,16 @@ def test_initiator_against_hostile_target() -> None:
     run_native("HostileTarget")
 
 
-def test_card_against_linux_initiator(card: Card) -> None:
+@pytest.fixture
+def linux_controller(card: Card) -> Iterator[None]:
     Path("/dev/nvme-fabrics").write_text(f"transport=rdma,traddr={RDMA_PATH.traddr},nqn={card.nqn}")
+    yield
+    Path("/sys/class/nvme/nvme0/delete_controller").write_text("1")
+    card.wait_connections(0)
+
+
+@pytest.mark.usefixtures("linux_controller")
+def test_card_against_linux_initiator() -> None:
     namespace = Path("/dev/ng0n1")
     wait_until(namespace.exists, "the namespace's character device")
     size = 100_000
@@ -97,11 +105,11 @@ def test_card_against_linux_initiator(card: Card) -> None:
             )
             assert fcntl.ioctl(device, NVME_IOCTL_IO_CMD, bytearray(command)) == 0
     assert read_back.raw == value.raw
-    Path("/sys/class/nvme/nvme0/delete_controller").write_text("1")
-    card.wait_connections(0)
 
 
 async def test_card_against_hostile_host(card: Card) -> None:
+    await IDENTIFIER.identify(RDMA_PATH, card.nqn)  # the first connection opens the devices
+    card.wait_connections(0)
     descriptors = card.descriptors()
     run_native("HostileHost", trsvcid=RDMA_PATH.trsvcid)
     assert (await IDENTIFIER.identify(RDMA_PATH, card.nqn)).serial == card.serial

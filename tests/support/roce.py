@@ -67,11 +67,13 @@ def link_failure() -> Iterator[Callable[[], None]]:
 
     def cut() -> None:
         wait_until(lambda: link_bytes() - before > 32 << 10, "a transfer to start")
-        run("ip link set roce1 down")
+        # Not `ip link set down`: a soft-RoCE device that sends a management packet while its interface is
+        # down never connects again (Linux 6.1).
+        for interface in INTERFACES:
+            run(f"tc qdisc replace dev {interface} root netem loss 100%")
 
     try:
         yield cut
     finally:
         for interface in INTERFACES:
             run(f"tc qdisc delete dev {interface} root")
-        restore_link()

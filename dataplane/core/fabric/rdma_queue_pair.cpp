@@ -129,8 +129,10 @@ RdmaQueuePair::RdmaQueuePair(Reactor& reactor, QueuePairConfig config, QueuePair
 void RdmaQueuePair::start() {
   try {
     connection_.open();
+    // The kernel can miss a fast ARP reply and notice it only when this expires, so leave time to connect.
+    const int resolve_ms = std::min(timeout_ms() / 3, 1000);
     auto* const address = const_cast<sockaddr*>(config_.address.get());
-    verbs::check(::rdma_resolve_addr(connection_.id(), nullptr, address, timeout_ms()), "rdma_resolve_addr");
+    verbs::check(::rdma_resolve_addr(connection_.id(), nullptr, address, resolve_ms), "rdma_resolve_addr");
   } catch (const std::system_error& error) {
     return fail(classify_error(error.code().value()), error.what());
   }

@@ -97,7 +97,7 @@ class RawPeer final : private verbs::ConnectionHandler {
   }
 
  private:
-  static constexpr int kResolveMs = 30'000;
+  static constexpr int kResolveMs = 2000;
   static constexpr std::uint32_t kReceives = 8;  // never replenished
 
   rdma_conn_param prepare() {

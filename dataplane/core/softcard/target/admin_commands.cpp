@@ -16,6 +16,7 @@ using nvme::AdminOpcode;
 using nvme::Feature;
 
 constexpr std::uint32_t kMaxLogBytes = 4096;
+constexpr std::uint32_t kCommandsLog = 5;
 
 void reject(Connection& connection, const Request& request, nvme::Status status) {
   connection.respond(request.sqe.cid, nvme::dnr(status));
@@ -91,13 +92,31 @@ void keep_alive(Connection& connection, const Request& request) {
   connection.respond(request.sqe.cid, nvme::kSuccess);
 }
 
+// Commands Supported and Effects (5.16.1.6). Linux attaches a KV namespace only if it can read this log.
+void describe_commands(std::byte* log) {
+  using enum AdminOpcode;
+  using nvme::KvOpcode;
+  constexpr std::byte supported{1};
+  constexpr std::byte changes_content{2};
+  constexpr std::size_t io_commands = 1024;
+  const auto entry = [](auto opcode) { return 4 * static_cast<std::size_t>(opcode); };
+  for (const auto opcode :
+       {get_log_page, identify, abort, set_features, get_features, async_event_request, keep_alive})
+    log[entry(opcode)] = supported;
+  for (const auto opcode : {KvOpcode::retrieve, KvOpcode::list, KvOpcode::exist})
+    log[io_commands + entry(opcode)] = supported;
+  for (const auto opcode : {KvOpcode::store, KvOpcode::remove})
+    log[io_commands + entry(opcode)] = supported | changes_content;
+}
+
 // Get Log Page (5.16): Error Information, SMART / Health and Firmware Slot, all with constant healthy
-// contents.
+// contents, and Commands Supported and Effects.
 void get_log_page(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
   const auto page = sqe.cdw10 & 0xFFU;
   const std::uint64_t dwords = (std::uint64_t{sqe.cdw11 & 0xFFFFU} << 16U | sqe.cdw10 >> 16U) + 1;
-  if (page < 1 || page > 3) return reject(connection, request, nvme::kInvalidLogPage);
+  if (page < 1 || (page > 3 && page != kCommandsLog))
+    return reject(connection, request, nvme::kInvalidLogPage);
   if (dwords * 4 > kMaxLogBytes || sqe.cdw12 != 0 || sqe.cdw13 != 0) {
     return reject(connection, request, nvme::kInvalidField);
   }
@@ -112,6 +131,7 @@ void get_log_page(Connection& connection, const Request& request) {
     data[4] = std::byte{10};   // available spare threshold
   }
   if (page == 3) data[0] = std::byte{1};  // slot 1 is active
+  if (page == kCommandsLog) describe_commands(data.get());
   const std::span<const std::byte> view(data.get(), bytes);
   connection.respond_data(sqe.cid, {.owner = std::move(data), .bytes = view});
 }
