@@ -40,7 +40,7 @@ def draw_hit_ratios(result: Result, path: Path) -> None:
     for case, systems in result.samples["% hits"].items():
         workload, size = case.rsplit(", ", 1)
         panels.setdefault(workload, {})[size] = {name: systems[name] for name in ("akv", "LRU", "optimum")}
-    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 8}):
+    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 7}):
         figure = Figure(figsize=(10, 3.2), layout="constrained")
         grid = figure.subplots(1, len(panels), squeeze=False).flatten()
         for axes, (title, samples) in zip(grid, panels.items(), strict=True):
