@@ -70,10 +70,11 @@ class Traffic:
         unplaced = {keys[-1]: dialog for dialog, keys in enumerate(self.dialogs)}
         client, hits = self.replayer.client, []
         for keys in self._prompts:
+            before = gateway.puts_by_card()
             hits.append(self.replayer.serve(keys).hit_blocks)
             wait_until(lambda: not client.stats().get("prefix_copies_pending"), "prefix copies to finish")
             if keys[-1] in unplaced:
-                self.dialogs_by_card.setdefault(self._locate(keys[-1], gateway), set()).add(
+                self.dialogs_by_card.setdefault(self._locate(before, gateway), set()).add(
                     unplaced.pop(keys[-1])
                 )
         self.read_only = {
@@ -105,18 +106,15 @@ class Traffic:
         if self._loop.done():
             self._loop.result()
 
-    def _locate(self, key: bytes, gateway: GatewayMonitor) -> str:
-        """Find the card of a new block by its hit counter. The first read cannot come from the read cache."""
-        before = {card.serial: card.hits for card in gateway.status().cards}
-        self.replayer.client.get([key], [bytearray(self.replayer.block_bytes)])
-        serials: list[str] = []
+    @staticmethod
+    def _locate(before: dict[str, int], gateway: GatewayMonitor) -> str:
+        """Find the card of a new prompt by its store counter. Read counters include background refreshes."""
 
-        def counted() -> bool:
-            serials.extend(card.serial for card in gateway.status().cards if card.hits > before[card.serial])
-            return bool(serials)
+        def written() -> list[str]:
+            return [serial for serial, puts in gateway.puts_by_card().items() if puts > before[serial]]
 
-        wait_until(counted, "a card to serve a block that was just stored", 10)
-        return serials[0]
+        wait_until(written, "a card to count the blocks that were just stored", 10)
+        return written()[0]
 
     def _run(self) -> None:
         for dialog, keys in cycle(enumerate(self.dialogs)):
