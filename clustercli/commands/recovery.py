@@ -91,9 +91,10 @@ def recover(context: typer.Context, yes: Yes = False) -> None:
         typer.echo("Checking that the quorum is lost", err=True)
         plan = session.call("recover", pb.RecoverClusterRequest(dry_run=True), RECOVERY_SECONDS).result
         _confirm(
-            f"Cluster {plan.cluster_name} has no quorum. "
+            f"{plan.host} reaches no quorum of cluster {plan.cluster_name}. "
             f"Not responding: {', '.join(plan.missing_hosts) or 'none'}.\n"
-            f"This makes {plan.host} the only voter. Changes that have not reached it are lost.",
+            f"This makes {plan.host} the only voter. Changes that have not reached it are lost,\n"
+            "even if the other hosts are only cut off from it and still have a quorum.",
             plan.cluster_name,
         )
     typer.echo("Rebuilding the quorum", err=True)

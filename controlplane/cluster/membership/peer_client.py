@@ -10,7 +10,13 @@ from akv.v1 import cluster_pb2, cluster_pb2_grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
-from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
+from controlplane.base.request_errors import (
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    RequestError,
+    Unavailable,
+)
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
@@ -23,7 +29,6 @@ _PERMANENT_ERRORS = frozenset(
     {
         grpc.StatusCode.FAILED_PRECONDITION,
         grpc.StatusCode.INVALID_ARGUMENT,
-        grpc.StatusCode.PERMISSION_DENIED,
         grpc.StatusCode.UNAUTHENTICATED,
     }
 )
@@ -127,6 +132,8 @@ def _as_cluster_error(target: str, error: grpc.aio.AioRpcError) -> RequestError:
     details = error.details() or error.code().name
     if error.code() is grpc.StatusCode.NOT_FOUND:
         return NotFound(details)
+    if error.code() is grpc.StatusCode.PERMISSION_DENIED:
+        return PermissionDenied(details)
     if error.code() in _PERMANENT_ERRORS:
         return RequestError(details)
     return Unavailable(f"{target} is unavailable ({details})")

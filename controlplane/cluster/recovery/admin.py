@@ -19,7 +19,13 @@ from akv.v1 import recovery_pb2 as pb
 
 from controlplane.base import backup_archive
 from controlplane.base.backup_archive import MAX_ARCHIVE_BYTES, SNAPSHOT_FILE, ArchiveError, Manifest
-from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
+from controlplane.base.request_errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    PermissionDenied,
+    RequestError,
+    Unavailable,
+)
 from controlplane.base.security import pki
 from controlplane.base.security.credentials import CA_FILE
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, require_cluster
@@ -163,6 +169,12 @@ class RecoveryAdmin:
         async def has_quorum(peer: PeerHost) -> bool:
             try:
                 response = await peer_client.members_of(self._credentials, peer.api)
+            except PermissionDenied as error:
+                # A revoked host sees no quorum even if the cluster is healthy.
+                raise RequestError(
+                    f"{peer.host} rejects this host ({error}), so nothing was changed: "
+                    f"see clustercli alarms on {peer.host}"
+                ) from error
             except RequestError:
                 return False
             return response.current and response.cluster_uuid == membership.cluster_uuid

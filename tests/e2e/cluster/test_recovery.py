@@ -43,6 +43,21 @@ def test_restarted_learner_recovers_and_the_only_voter_returns(
         assert roles == {voter.name: True, learner.name: False}
 
 
+def test_revoked_host_cannot_recover(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    """It sees no quorum, and a recovery would replace the healthy cluster's data with its own."""
+    with cluster_hosts(tmp_path, loopback_net, 2, secure=True) as (host, retired):
+        join_all([host, retired])
+        retired.running.wait_event("card written", TIMEOUT)
+        retired.running.kill()
+        cli_json(host, "remove_node", "-n", retired.name)
+        cli_json(host, "pki", "revoke", "--name", retired.name)
+        host.running.wait_event("revoked names", TIMEOUT)
+        retired.start()
+        outcome = run_cli("--host", retired.cli_target, "recover", "--yes")
+        assert outcome.returncode == 1
+        assert "revoked" in outcome.stderr
+
+
 def test_unsuitable_restores_change_nothing(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 2) as (host, other):
         backup, truncated = tmp_path / "backup.zip", tmp_path / "truncated.zip"
