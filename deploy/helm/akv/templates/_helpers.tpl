@@ -22,12 +22,12 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
-{{/* Fields of an init container that only writes files. Its limits do not lower the pod's QoS class. */}}
+{{/* Fields of an init container that only writes files. Without limits, the pod could not be Guaranteed. */}}
 {{- define "akv.initContainer" -}}
 {{ include "akv.container" . }}
 securityContext: {{- toYaml .Values.gateway.securityContext | nindent 2 }}
 resources:
-  limits: {cpu: 500m, memory: 128Mi}
+  limits: {cpu: 100m, memory: 128Mi}
 {{- end }}
 
 {{/* Takes (list RESOURCES MIB). Adds a memory request of MIB unless RESOURCES has a memory request or limit. */}}
