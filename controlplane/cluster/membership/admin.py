@@ -50,6 +50,8 @@ POLL_SECONDS = 0.2
 RETRY_SECONDS = 10.0
 MAX_ADDRESSES = 16
 MAX_ADDRESS_LENGTH = 256
+# A host may take its name to a new address once its old member has been silent for this long.
+MOVED_AFTER_SECONDS = 5.0
 
 log = get_logger("hosts")
 
@@ -70,6 +72,7 @@ class HostsAdmin:
         self._events = events
         self._secure = secure
         self._rejected = RejectedIdentities()
+        self._silent_since: dict[str, tuple[int, float]] = {}  # by host: member ID and first failed probe
 
     def alarms(self) -> list[Alarm]:
         return self._rejected.alarms(time.monotonic())
@@ -158,7 +161,7 @@ class HostsAdmin:
         claimed = [
             member
             for member in members
-            if not _is_previous_member(member, request) or await probe_member(self._connection.client, member)
+            if not _is_previous_member(member, request) or await self._still_runs(member, request)
         ]
         try:
             _check_conflicts(request, snapshot, claimed)
@@ -166,6 +169,24 @@ class HostsAdmin:
             remedy = f"correct or stop the joining host at {request.peer_url}"
             self._rejected.record(request.host, str(error), remedy, time.monotonic())
             raise
+
+    async def _still_runs(self, member: Member, request: cluster_pb2.JoinClusterRequest) -> bool:
+        """Probe the member that a rejoining host wants to replace.
+
+        Raises:
+            Unavailable: It is at another address and may only be starting or slow. The host retries.
+        """
+        if await probe_member(self._connection.client, member):
+            self._silent_since.pop(request.host, None)
+            return True
+        now = time.monotonic()
+        silent_id, since = self._silent_since.get(request.host, (None, now))
+        if silent_id != member.id:
+            since = now
+            self._silent_since[request.host] = member.id, since
+        if request.peer_url not in member.peer_urls and now - since < MOVED_AFTER_SECONDS:
+            raise Unavailable(f"checking that {request.host} no longer runs at its previous address")
+        return False
 
     async def _record_join_request(
         self, request: cluster_pb2.JoinClusterRequest, lost: Member | None, members: list[Member]
