@@ -197,7 +197,7 @@ class ClusterService:
             CacheServicer(settings.host, self._supervisor, self._connection, self._events).register,
             PkiServicer(settings.host, self._issuer).register,
         )
-        self._revocations = Revocations(self._connection)
+        self._revocations = Revocations(self._connection, settings.state_dir / "revoked")
         self._authorizer = Authorizer(settings.host, self._revocations, secure=self._credentials.secure)
         endpoint = HostPort(settings.address, settings.enroll_port)
         preflight = partial(run_preflight, self._credentials, queries.get_cluster)

@@ -8,10 +8,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from pathlib import Path
 
 from akv.v1 import pki_pb2
 
 from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (
     InvalidRequest,
@@ -333,11 +335,18 @@ def _decode_secret(secret: str) -> bytes:
 
 
 class Revocations:
-    """Cached set of revoked names. Keeps its last value while etcd is unavailable."""
+    """Cached set of revoked names. Keeps its last value while etcd is unavailable.
 
-    def __init__(self, connection: EtcdConnection) -> None:
+    The set is saved in `file`, because a restarted host serves recovery calls before it can read etcd.
+    """
+
+    def __init__(self, connection: EtcdConnection, file: Path) -> None:
         self._connection = connection
+        self._file = file
         self.names: frozenset[str] = frozenset()
+        with suppress(FileNotFoundError):
+            self.names = frozenset(file.read_text(encoding="utf-8", errors="replace").split())
+        self._saved = self.names
 
     def __contains__(self, name: object) -> bool:
         return name in self.names
@@ -352,3 +361,9 @@ class Revocations:
         if names != self.names:
             log.info("revoked names", names=sorted(names))
         self.names = names
+        if names != self._saved:
+            try:
+                write_atomically(self._file, "\n".join(sorted(names)), 0o600, durable=True)
+                self._saved = names
+            except OSError as error:
+                log.warning("cannot save the revoked names", file=str(self._file), reason=error.strerror)

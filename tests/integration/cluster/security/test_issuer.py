@@ -159,10 +159,12 @@ async def test_invalid_roles_and_names_are_rejected(
         await signer.issuer.issue(role, name, request, 0)
 
 
-async def test_revocation_is_immediate_in_etcd_and_permanent(signer: SigningHost, etcd: TlsEtcd) -> None:
+async def test_revocation_is_immediate_in_etcd_and_permanent(
+    signer: SigningHost, etcd: TlsEtcd, tmp_path: Path
+) -> None:
     _, request = request_of(Identity(Role.GATEWAY, "pod-9"))
     await signer.issuer.issue("gateway", "pod-9", request, 0)
-    revocations = Revocations(signer.connection)
+    revocations = Revocations(signer.connection, tmp_path / "revoked")
     async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-9"), 15.0) as client:
         await read_snapshot(client)
         assert (await signer.issuer.revoke("pod-9")).role == "gateway"
@@ -172,6 +174,7 @@ async def test_revocation_is_immediate_in_etcd_and_permanent(signer: SigningHost
     assert "pod-9" not in revocations
     await revocations.cycle()
     assert "pod-9" in revocations
+    assert "pod-9" in Revocations(signer.connection, tmp_path / "revoked"), "lost by a restart"
     assert "pod-1" not in revocations
     for attempt in (
         signer.issuer.issue("gateway", "pod-9", request, 0),
@@ -192,13 +195,15 @@ async def test_enabled_host_and_unknown_name_cannot_be_revoked(signer: SigningHo
         await signer.issuer.revoke("nobody")
 
 
-async def test_removed_host_can_be_revoked(enrolling_signer: SigningHost, etcd: TlsEtcd) -> None:
+async def test_removed_host_can_be_revoked(
+    enrolling_signer: SigningHost, etcd: TlsEtcd, tmp_path: Path
+) -> None:
     """It loses etcd access, and its name cannot be reused."""
     await enroll(enrolling_signer.settings.address, await enrolling_signer.token(), "stolen", "192.0.2.7")
     await update_host(
         enrolling_signer.connection.client, "stolen", lambda _: HostRecord("stolen", False, False, {})
     )
-    revocations = Revocations(enrolling_signer.connection)
+    revocations = Revocations(enrolling_signer.connection, tmp_path / "revoked")
     async with etcd.client(etcd.authority.issue(Role.HOST, "stolen"), 15.0) as client:
         await read_snapshot(client)
         assert (await enrolling_signer.issuer.revoke("stolen")).role == "host"
