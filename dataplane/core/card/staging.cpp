@@ -40,8 +40,8 @@ StagedData Staging::stage(const IoRequest& request) {
     for_each_piece(staged, request, staged.copied,
                    [](void* to, const void* own, std::size_t length) { std::memcpy(to, own, length); });
   } else {
-    // RDMA does not report how much the card wrote, so an earlier envelope must not pass for a new one.
-    std::memset(staged.vectors[0].iov_base, 0, std::min(staged.copied, request.data.front().iov_len));
+    // RDMA does not report how much the card wrote, and a reused buffer may hold another tenant's value.
+    std::memset(staged.vectors[0].iov_base, 0, staged.copied);
   }
   return staged;
 }
