@@ -37,6 +37,10 @@ def test_default_image_tag_is_the_project_version() -> None:
         "engine.model=",
         "gateway.config.shared_memory_size=8Gi",
         "gateway.config.state_dir=/tmp",
+        "gateway.config.log_level=verbose",
+        "gateway.config.log_format=xml",
+        "engine.port=9557",
+        "podLabels.akv-gateway=other",
         "profile=rdma",
         "softcards.enabled=true",
         "softcards.replicas=9",
@@ -80,3 +84,11 @@ def test_monitoring_resources_match_the_pod_and_the_shipped_files() -> None:
     )
     dashboard = manifests["ConfigMap/akv-dashboard"]["data"]["akv.json"]
     assert json.loads(dashboard) == json.loads((CHART / "files/dashboard.json").read_text())
+
+
+def test_the_users_python_path_and_shared_memory_combine_with_the_charts() -> None:
+    env = "engine.env[0].name=PYTHONPATH,engine.env[0].value=/plugins"
+    mount = "engine.volumeMounts[0].name=own,engine.volumeMounts[0].mountPath=/dev/shm"
+    (engine,) = render("card-cluster", env, mount)["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
+    assert [e["value"] for e in engine["env"] if e["name"] == "PYTHONPATH"] == ["/plugins:/opt/akv/python"]
+    assert [m["name"] for m in engine["volumeMounts"] if m["mountPath"] == "/dev/shm"] == ["own"]

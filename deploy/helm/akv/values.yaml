@@ -41,7 +41,7 @@ dhchap:
   existingSecret: ""
 
 gateway:
-  # Further keys of gateway.yaml; see docs/reference/settings-gateway.md.
+  # Further keys of gateway.yaml; see docs/operate/gateway.md.
   config:
     core_list: auto
     shared_memory_size: 2147483648  # 256 MiB for each engine worker; the read cache may use half

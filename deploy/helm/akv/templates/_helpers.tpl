@@ -1,6 +1,7 @@
-{{/* Short enough for the suffixes of a StatefulSet's pods and revisions. */}}
+{{/* A valid Service name, short enough for the suffixes of a StatefulSet's pods and revisions. */}}
 {{- define "akv.name" -}}
-{{- ternary .Release.Name (printf "%s-akv" .Release.Name) (contains "akv" .Release.Name) | trunc 45 | trimSuffix "-" -}}
+{{- $release := regexReplaceAll "^([0-9])" (replace "." "-" .Release.Name) "akv-${1}" -}}
+{{- ternary $release (printf "%s-akv" $release) (contains "akv" $release) | trunc 45 | trimSuffix "-" -}}
 {{- end }}
 
 {{- define "akv.selectorLabels" -}}

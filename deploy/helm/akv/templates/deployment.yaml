@@ -1,6 +1,18 @@
 {{- if .Values.engine.enabled }}
 {{- $engine := .Values.engine }}
-{{- $hostIPC := eq .Values.profile "spdk" }}
+{{- /* The SPDK profile shares the host's /dev/shm. */}}
+{{- $hasShm := eq .Values.profile "spdk" }}
+{{- range $engine.volumeMounts }}
+{{- $hasShm = or $hasShm (eq .mountPath "/dev/shm") }}
+{{- end }}
+{{- if has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port)) }}
+{{- fail "engine.port is used by a gateway container; choose another port" }}
+{{- end }}
+{{- range list "akv-gateway" "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
+{{- if hasKey ($.Values.podLabels | default dict) . }}
+{{- fail (printf "podLabels.%s is set by the chart; remove it" .) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -61,6 +73,9 @@ spec:
           {{- $overridden := dict }}
           {{- range $engine.env }}
           {{- $_ := set $overridden .name true }}
+          {{- if and $engine.injectClient (eq .name "PYTHONPATH") .value }}
+          {{- $_ := set . "value" (printf "%s:/opt/akv/python" .value) }}
+          {{- end }}
           {{- end }}
           env:
             {{- range concat (include "akv.engine.env" . | fromYamlArray) $defaults }}
@@ -76,7 +91,7 @@ spec:
           volumeMounts:
             {{- include "akv.engine.volumeMounts" . | nindent 12 }}
             - {name: engine-home, mountPath: /home/engine}
-            {{- if not $hostIPC }}
+            {{- if not $hasShm }}
             - {name: engine-shm, mountPath: /dev/shm}
             {{- end }}
             {{- with $engine.volumeMounts }}
@@ -86,7 +101,7 @@ spec:
         {{- include "akv.gateway.volumes" . | nindent 8 }}
         - name: engine-home
           emptyDir: {}
-        {{- if not $hostIPC }}
+        {{- if not $hasShm }}
         - name: engine-shm
           emptyDir: {medium: Memory}
         {{- end }}

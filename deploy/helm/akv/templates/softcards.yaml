@@ -88,7 +88,8 @@ spec:
           livenessProbe:
             exec: {command: [akv-softcard, ctl, --id=card, stats]}
             timeoutSeconds: 5
-          {{- $memoryMiB := add 256 (ternary 0 $capacityMiB $persistent) }}
+          {{- /* A persistent card keeps only its index in memory. */}}
+          {{- $memoryMiB := add 256 (ternary (div $capacityMiB 450) $capacityMiB $persistent) }}
           resources: {{- include "akv.resources" (list $cards.resources $memoryMiB) | nindent 12 }}
           securityContext: {{- toYaml .Values.gateway.securityContext | nindent 12 }}
           volumeMounts:
