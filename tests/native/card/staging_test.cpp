@@ -48,6 +48,8 @@ TEST_P(StagingLayouts, RoundTripCopiesThePayloadOnlyIfForced) {
   staged = staging.stage(request);
   staged.copy_back(request, stored.size());
   EXPECT_EQ(envelope, std::vector<std::byte>(64)) << "a card that writes nothing must not yield an envelope";
+  EXPECT_EQ(std::count(memory->begin() + 64, memory->begin() + 5064, std::byte{0}) == 5000, staged.bounced)
+      << "a bounce buffer must not reveal its previous value";
   std::memset(vectors[1].iov_base, 0, vectors[1].iov_len);
   const std::byte* position = stored.data();
   for (const iovec& vector : staged.data(request)) {
