@@ -136,7 +136,7 @@ async def serve(source: ConfigSource, engine: Engine) -> None:
             )
             work = [source.watch(partial(_reload_secrets, engine))]
             if config.start_clean:
-                work.append(erase_cards(engine))
+                work.append(erase_cards(engine, {card.serial for card in config.storage_devices or ()}))
             await run_until(stop, work)
             log.info("Dataplane stopping")
 

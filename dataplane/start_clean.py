@@ -16,14 +16,22 @@ PROGRESS_SECONDS = 10.0
 log = get_logger("dataplane")
 
 
-async def erase_cards(engine: Engine) -> None:
-    """Erase cards as they connect, until cancelled. The engine routes nothing to a card before that."""
+async def erase_cards(engine: Engine, serials: set[str]) -> None:
+    """Erase cards as they connect, until cancelled. The engine routes nothing to a card before that.
+
+    Only `serials`, the cards configured at startup, are erased. One that a later plan adds may be shared, so
+    it stays unused.
+    """
     backoff = Backoff(POLL_SECONDS, 30.0)
     deleted: Counter[str] = Counter()
+    skipped: set[str] = set()
     while True:
         cards = await asyncio.to_thread(engine.status)
-        pending = [card.serial for card in cards if card.needs_erase and card.state == "live"]
-        if all([await _erase(engine, serial, deleted) for serial in pending]):
+        pending = {card.serial for card in cards if card.needs_erase and card.state == "live"}
+        for serial in pending - serials - skipped:
+            skipped.add(serial)
+            log.warning("Card unused until the dataplane restarts", serial=serial, reason="start_clean")
+        if all([await _erase(engine, serial, deleted) for serial in pending & serials]):
             backoff.reset()
         await asyncio.sleep(backoff.next())
 

@@ -21,6 +21,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import ClusterHost, cluster_hosts, join_all
+from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_yaml import DEVICE
 from tests.support.grpc_peers import RecordingDataplane, serials
 from tests.support.kubelet import mount_secret, probe
@@ -96,6 +97,24 @@ def mount_certificate(host: ClusterHost, name: str, days: int, secret: Path) -> 
     options = ("--role", "gateway", "--name", name, "--days", str(days), "--out", str(out))
     assert run_cli("--host", host.cli_target, "pki", "issue", *options).returncode == 0
     mount_secret(secret, {file.name: file.read_bytes() for file in out.glob("*.pem")})
+
+
+def test_start_clean_spares_a_card_that_is_added_later(short_path: Path) -> None:
+    settings = {
+        "cluster_hostname": None,
+        "storage_devices": [DEVICE],
+        "shared_storage": False,
+        "start_clean": 1,
+    }
+    with (
+        Card(short_path / "card", "127.0.0.1", serial="SHARED") as card,
+        Dataplane(short_path, None, storage_backend="kv-nvme", **settings) as dataplane,
+    ):
+        with card.host() as host:
+            assert host.queue().store(b"key", b"from another gateway").code == 0
+        dataplane.apply([TestCard.of(card)], wait_active=False)
+        dataplane.running.wait_event("Card unused until the dataplane restarts")
+        assert card.stats()["keys"] == 1
 
 
 def test_one_card_starts_clean(short_path: Path) -> None:
