@@ -45,6 +45,14 @@ def test_growing_chats_survive_an_engine_restart(testbed: VllmTestbed, engine: V
 def test_two_engines_share_a_prefix_through_different_gateways(
     testbed: VllmTestbed, engine: VllmServer
 ) -> None:
+    # Other tests clear the namespace on the first gateway, and there is no cluster to pass that on.
+    first, second = testbed.cluster.gateways
+    second.dataplane.stop()
+    for generations in first.directory.glob("namespace_generations"):
+        shutil.copy(generations, second.directory)
+    second.start()
+    testbed.cluster.wait_active()
+
     shutil.copytree(testbed.directory / "llama", testbed.directory / "same-weights")
     prefix = testbed.stored_prompt(engine, blocks=6)
     prompt = prefix + testbed.tokens(3 * BLOCK)
