@@ -88,7 +88,7 @@ class LinkRecord:
 
 @dataclass(frozen=True, slots=True)
 class FabricRecord:
-    """What the next leader cannot learn from a scan: a fabric's name, its identifying GUIDs, its faults."""
+    """State that a scan cannot rebuild: a fabric's name, its identifying GUIDs, its faults."""
 
     name: str
     guids: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""What each host observes locally, stored at `/host_reports/<host>`. Gateways do not read it.
+"""Each host's local observations, stored at `/host_reports/<host>`. Gateways do not read it.
 
 Functions raise `StoreError` if etcd fails.
 """

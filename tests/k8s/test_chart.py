@@ -1,4 +1,4 @@
-"""What the Helm chart renders. These tests need only Helm."""
+"""The Helm chart's rendered output. These tests need only Helm."""
 
 from __future__ import annotations
 

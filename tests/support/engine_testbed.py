@@ -1,4 +1,4 @@
-"""What the tests of all engines share: a local cluster with fault injection, and random prompts."""
+"""Shared by all engine tests: a local cluster with fault injection, and random prompts."""
 
 from __future__ import annotations
 

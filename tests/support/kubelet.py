@@ -1,4 +1,4 @@
-"""What a kubelet does to a container: HTTP probes and Secret volumes."""
+"""HTTP probes and Secret volumes, as a kubelet provides them."""
 
 from __future__ import annotations
 

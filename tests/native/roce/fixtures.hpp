@@ -22,7 +22,7 @@ template <typename Condition>
   return true;
 }
 
-// How the initiator exposes a buffer.
+// Ways to expose a buffer to the target.
 enum class Access : std::uint8_t { window, region };
 
 inline std::string access_name(const ::testing::TestParamInfo<Access>& info) {

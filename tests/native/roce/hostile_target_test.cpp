@@ -1,4 +1,4 @@
-// What a faulty or malicious target can do to the initiator's memory.
+// Protection of the initiator's memory from a faulty or malicious target.
 #include "roce/fixtures.hpp"
 
 namespace akv::lab {

@@ -92,7 +92,7 @@ struct Segments {
   std::uint16_t finished{0};
 };
 
-// How far a PUT is in finding out whether the card already has its value.
+// Steps of a PUT's check for a duplicate on the card.
 enum class PutStep : std::uint8_t {
   store_if_new,    // Store, unless the key exists
   compare,         // Retrieve the stored envelope
