@@ -106,7 +106,7 @@ class Leader:
 
     async def _cycle(self) -> str:
         membership = self._supervisor.membership
-        if membership is None or not membership.has_run:
+        if membership is None or not membership.has_run or self._supervisor.address_changed:
             await self.resign()
             return "not leading: this host has no etcd member"
         if self._leadership is not None and self._leadership.term < membership.epoch:

@@ -224,7 +224,7 @@ class CardDiscovery:
     async def cycle(self) -> None:
         """Run the card CLI and update etcd. Errors are logged and retried in the next cycle."""
         membership = self._supervisor.membership
-        if membership is None or membership.phase != "member":
+        if membership is None or membership.phase != "member" or self._supervisor.address_changed:
             return
         cards = await self._list_cards()
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -99,6 +100,14 @@ class MemberSupervisor:
         """The current membership, or None if the host is not in a cluster."""
         return self._membership
 
+    @property
+    def address_changed(self) -> bool:
+        """True while member.json names another peer URL than the settings do.
+
+        The host has moved or is a clone, so it must not write under its name until it has a new member.
+        """
+        return self._membership is not None and self._membership.peer_url != self._settings.peer_url
+
     def start_fresh(self, membership: Membership) -> None:
         """Switch to a new membership. etcd restarts without its present data. Raises OSError."""
         self._set(replace(membership, fresh=True))
@@ -187,17 +196,28 @@ class MemberSupervisor:
             self._set(replace(membership, fresh=False))
             # A fenced host is still in phase `member`, and has yet to request its new member.
             return None if membership.phase == "member" else self._membership
-        if membership.peer_url != self._settings.peer_url:
+        return membership if await self._check_data(membership) else None
+
+    async def _check_data(self, membership: Membership) -> bool:
+        """Return True if etcd can start on the existing data. Otherwise take one step to repair it."""
+        data_dir = self._settings.data_dir
+        if self.address_changed:
             await self._replace_member(membership, self._moved_message(membership))
-            return None
+            return False
+        if not membership.has_run and membership.phase != "restoring" and has_data(data_dir):
+            # An interrupted first start can leave a log without members, on which etcd waits forever.
+            # Nothing is lost: records are written, and a learner is promoted, only after it has responded.
+            await self._runner.stop()
+            shutil.rmtree(data_dir / "member")
+            return False
         if membership.phase != "creating" and not has_data(data_dir):
             await self._replace_member(membership, "etcd data is missing")
-            return None
+            return False
         if (ids := read_member_ids(data_dir)) is not None and _ids_mismatch(membership, ids):
             self._report(_mismatch_message(membership, ids))
             archive_data(data_dir)
-            return None
-        return membership
+            return False
+        return True
 
     def _disk_is_full(self) -> bool:
         """Report a full disk, which postpones both the start and any diagnosis of the data."""

@@ -46,7 +46,7 @@ class HostReporter:
     async def cycle(self) -> None:
         """Observe, probe and write. Failures are logged once and retried in the next cycle."""
         membership = self._supervisor.membership
-        if membership is None or membership.phase != "member":
+        if membership is None or membership.phase != "member" or self._supervisor.address_changed:
             return
         try:
             await self._report(membership)

@@ -75,13 +75,16 @@ def test_unsuitable_restores_change_nothing(tmp_path: Path, loopback_net: Loopba
         assert host.member_file.read_text() == membership
 
 
-def test_cloned_host_raises_an_alarm(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+def test_cloned_host_raises_an_alarm_and_writes_nothing(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 3) as (first, original, clone):
         join_all([first, original])
+        original.running.wait_event("card written", TIMEOUT)
         clone.running.stop()
         shutil.copy(original.member_file, clone.member_file)
         clone.configure(AWC_HOST=original.name)
         clone.start()
         conflict = ("identity-conflict", original.name)
         wait_until(lambda: conflict in get_alarms(original), "the alarm", TIMEOUT, every=0.3)
+        clone.running.wait_line("not leading", TIMEOUT)
+        assert "card written" not in {event["event"] for event in clone.running.events()}
         assert [host["addresses"]["api"] for host in get_cluster(first)["hosts"]] == [first.api, original.api]

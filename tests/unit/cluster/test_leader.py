@@ -41,7 +41,9 @@ def leader_of(tmp_path: Path, *, health_fails: bool = False, etcd_down: bool = F
 
     environment = {"AWC_HOST": "h1", "AWC_SECURITY": "insecure-loopback"}
     parts: list[Any] = [
-        SimpleNamespace(membership=SimpleNamespace(has_run=True, bootstrapping=False, epoch=0)),
+        SimpleNamespace(
+            membership=SimpleNamespace(has_run=True, bootstrapping=False, epoch=0), address_changed=False
+        ),
         SimpleNamespace(snapshot=snapshot, client=Client()),
         FakeHealthUpdater(health_fails),
         SimpleNamespace(record=lambda *_: None),

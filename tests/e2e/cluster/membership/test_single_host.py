@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.support.addresses import LoopbackNet
-from tests.support.cli import run_cli
-from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_members
+from tests.support.cli import run_cli, run_program
+from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_members, wait_voters
 from tests.support.procs import wait_until
 
 
@@ -61,3 +62,19 @@ def test_data_loss_does_not_create_an_empty_cluster(pair: list[ClusterHost]) -> 
     assert len(host.running.events("etcd started")) == starts
     assert not list(Path(host.data_dir).glob("member/wal/*"))
     assert host.member_file.exists(), "member.json is kept"
+
+
+def test_etcd_killed_before_its_first_log_entry(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    """The log then lists no members, so etcd would wait for a leader forever. Covers creating and joining."""
+
+    def kill_once_the_log_exists(host: ClusterHost) -> None:
+        wait_until((host.data_dir / "member" / "wal").exists, "etcd creates its log", 120, every=0.0005)
+        host.kill_etcd()
+
+    with cluster_hosts(tmp_path, loopback_net, 2) as hosts, ThreadPoolExecutor() as pool:
+        commands = [("create_cluster", "--name", "kv-cache"), ("add_node", "-n", hosts[0].api)]
+        for host, command in zip(hosts, commands, strict=True):
+            killed = pool.submit(kill_once_the_log_exists, host)
+            cli_json(host, *command, run=run_program)
+            killed.result()
+        assert len(wait_voters(hosts[0], 1)["members"]) == 2
