@@ -6,7 +6,7 @@ add_library(akv_gateway STATIC
             placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
             placement/request.cpp placement/router.cpp placement/use_reporter.cpp
             session/listener.cpp session/region_table.cpp session/replies.cpp session/session.cpp
-            session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
+            session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
             card_eraser.cpp engine.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena
                       PRIVATE PkgConfig::SODIUM)

@@ -1,0 +1,409 @@
+// The protocol side of a session: the handshake, and each request from admission to reply.
+#include <algorithm>
+#include <cstring>
+#include <utility>
+
+#include "base/bytes.hpp"
+#include "base/events.hpp"
+#include "gateway/session/replies.hpp"
+#include "gateway/session/session.hpp"
+
+namespace akv::gateway {
+namespace {
+
+using wire::FrameStatus;
+
+void cancel(const Request& request) {
+  if (const auto operation = request.operation.lock()) operation->abort(Outcome::cancelled);
+}
+
+// Returns an arena's memfd and its share of the hugepages. Falls back to ordinary pages. Throws RegionError.
+std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, arena::Budget& hugepages) {
+  if (hugepages.limit() != 0) {
+    const std::uint64_t pages = (bytes + arena::kHugepageBytes - 1) / arena::kHugepageBytes;
+    std::string reason = "too little of hugepages_size is left; raise it";
+    try {
+      if (auto share = hugepages.reserve(pages * arena::kHugepageBytes))
+        return {arena::make_hugepage_memfd(pages * arena::kHugepageBytes), std::move(share)};
+    } catch (const arena::RegionError& error) {
+      reason = error.text;
+    }
+    log_event(Level::warning, "arena_without_hugepages", {{"bytes", bytes}, {"reason", reason}});
+  }
+  return {arena::make_sealed_memfd(bytes), arena::Reservation()};
+}
+
+std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
+                                              bool encrypt) {
+  // With their own card keys, encrypted values never meet a gateway that would read them as plaintext.
+  if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
+  kv::KeyDeriver keys(name, secret, num_dbs);
+  const KeyspaceId id = keys.value_key({});
+  const auto cipher = encrypt ? std::optional(kv::ValueCipher(secret)) : std::nullopt;
+  return std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(name), cipher});
+}
+
+void conceal_keys(Request& request, const kv::ValueCipher& cipher) {
+  for (kv::EngineKey& key : request.prefix)
+    key = cipher.conceal(key);
+  for (Entry& entry : request.entries)
+    entry.key = cipher.conceal(entry.key);
+}
+
+}  // namespace
+
+void Session::abandon_requests() noexcept {
+  for (Request* const request : std::exchange(unreleased_, {}))
+    request->sink = nullptr;
+  for (Request* const request : std::exchange(outstanding_, {})) {
+    request->sink = nullptr;
+    cancel(*request);
+  }
+}
+
+void Session::handle(const Frame& frame) {
+  if (state_ == State::hello) return handle_hello(frame);
+  const bool has_reply = !frame.header.is(wire::Opcode::cancel) && !frame.header.is(wire::Opcode::report);
+  if (shutting_down_ && has_reply)
+    return refuse(frame.header, FrameStatus::shutting_down, "the gateway is shutting down");
+  if (frame.dropped) return refuse(frame.header, FrameStatus::busy, "no memory for a frame of this size");
+  try {
+    dispatch(frame);
+  } catch (const wire::BadBody& error) {
+    context_.counters.add(Counter::bad_requests);
+    send_error(frame.header.request_id, FrameStatus::bad_request, error.text);
+  }
+}
+
+void Session::dispatch(const Frame& frame) {
+  switch (static_cast<wire::Opcode>(frame.header.opcode)) {
+    case wire::Opcode::hello:
+      throw wire::BadBody{"duplicate HELLO"};
+    case wire::Opcode::cancel:
+      return handle_cancel(frame);
+    case wire::Opcode::report:
+      return handle_report(frame);
+    case wire::Opcode::put:
+      return handle_transfer(frame, Op::put);
+    case wire::Opcode::get:
+      return handle_transfer(frame, Op::get);
+    case wire::Opcode::exists:
+      return handle_keys(frame, Op::exists);
+    case wire::Opcode::remove:
+      return handle_keys(frame, Op::remove);
+    case wire::Opcode::clear:
+      return handle_clear(frame);
+    case wire::Opcode::stats:
+      return handle_stats(frame);
+    case wire::Opcode::register_region:
+      if (regions_granted_) return handle_register(frame);
+      break;
+    case wire::Opcode::unregister_region:
+      if (regions_granted_) return handle_unregister(frame);
+      break;
+    case wire::Opcode::released:
+      break;
+  }
+  context_.counters.add(Counter::bad_requests);
+  send_error(frame.header.request_id, FrameStatus::unsupported,
+             "unsupported opcode " + std::to_string(frame.header.opcode));
+}
+
+void Session::handle_hello(const Frame& frame) {
+  const std::uint64_t request_id = frame.header.request_id;
+  if (!frame.header.is(wire::Opcode::hello))
+    return fail_stream("the first request must be HELLO", request_id);
+  wire::Hello hello;
+  try {
+    hello = wire::decode_hello(frame.body);
+  } catch (const wire::BadBody& error) {
+    return fail_stream(error.text, request_id);
+  }
+  const HelloOutcome outcome = handshake_.receive(hello);
+  switch (outcome.status) {
+    case FrameStatus::ok:
+      return open(frame, hello, outcome);
+    case FrameStatus::auth_required:
+      append_refusal(request_id, frame.header.opcode, outcome.status, outcome.server_nonce, output_);
+      return flush_.request();
+    case FrameStatus::auth_failed:
+      context_.counters.add(Counter::auth_failures);
+      refuse(frame.header, outcome.status, outcome.text);
+      return begin_closing();
+    default:
+      return fail_stream(outcome.text, request_id, outcome.status);
+  }
+}
+
+void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome) {
+  namespace_name_ = hello.namespace_name;
+  namespace_counters_ = &context_.shared.namespace_metrics.counters(namespace_name_);
+  secret_ = outcome.secret;
+  namespace_ = context_.shared.namespaces.open(namespace_name_);
+  wire::Welcome welcome{.max_regions = limits().max_regions,
+                        .credits = limits().credits,
+                        .max_frame = limits().max_frame(),
+                        .max_value = limits().max_value,
+                        .max_entries = limits().max_session_entries,
+                        .session_id = id_,
+                        .server_mac = outcome.server_mac};
+  const auto requested = [&](std::uint32_t feature) { return local_ && (hello.features & feature) != 0; };
+  regions_granted_ = requested(wire::kFeatureRegions) && limits().max_regions != 0;
+  if (regions_granted_) welcome.features |= wire::kFeatureRegions;
+
+  std::vector<int> descriptors;
+  const auto arena_file = std::make_shared<UniqueFd>();
+  if (requested(wire::kFeatureArena)) *arena_file = grant_arena(hello.arena_bytes, welcome);
+  if (*arena_file) descriptors.push_back(arena_file->get());
+  if (requested(wire::kFeaturePidfd) && context_.shared.pidfd) {
+    welcome.features |= wire::kFeaturePidfd;
+    descriptors.push_back(context_.shared.pidfd.get());
+  }
+  if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), arena_file);
+
+  wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
+  reader_.set_max_body(limits().max_frame());
+  state_ = State::open;
+}
+
+// Allocates an arena of up to `requested` bytes and records its size in `welcome`. Returns its memfd, if any.
+UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
+  arena::Budget& budget = *context_.shared.arena;
+  auto reservation =
+      budget.reserve_up_to(std::min(requested, budget.limit()) + arena::kPageBytes - 1, arena::kPageBytes);
+  const std::uint64_t granted = reservation.bytes();
+  if (granted < requested) {
+    context_.counters.add(Counter::no_memory);
+    log_event(Level::warning, "arena_reduced",
+              {{"requested", requested}, {"granted", granted}, {"fix", "raise shared_memory_size"}});
+  }
+  if (granted == 0) return {};
+  context_.host.trim_caches();
+  try {
+    auto [file, hugepages] = make_arena_file(granted, *context_.shared.hugepages);
+    regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation),
+                                                 std::move(hugepages)));
+    welcome.features |= wire::kFeatureArena;
+    welcome.arena_bytes = granted;
+    return std::move(file);
+  } catch (const arena::RegionError& error) {
+    context_.counters.add(Counter::no_memory);
+    log_event(Level::warning, "arena_refused", {{"reason", error.text}});
+    return {};
+  }
+}
+
+void Session::handle_transfer(const Frame& frame, Op op) {
+  TransferBody body = decode_transfers(frame, limits(), regions_granted_);
+  const auto request = admit(frame, op);
+  if (request == nullptr) return;
+  request->prefix = std::move(body.prefix);
+  std::span<std::byte> values;
+  if (body.is_inline) {
+    values = inline_values(*request, body, frame);
+    if (values.empty()) return refuse(frame.header, FrameStatus::busy, "no memory for inline values");
+  }
+  for (std::size_t i = 0; i < body.entries.size(); ++i) {
+    const wire::TransferEntry& location = body.entries[i];
+    Entry& entry = request->entries[i];
+    std::memcpy(entry.key.data(), location.key, entry.key.size());
+    if (body.is_inline) {
+      entry.buffer = values.first(location.length);
+      values = values.subspan(location.length);
+    } else {
+      regions_.bind(*request, entry, location);
+    }
+    if (op == Op::put && entry.buffer.size() > limits().max_value) entry.outcome = Outcome::too_large;
+  }
+  if (op == Op::put) limit_write_rate(*request);
+  // GET buffers can be far larger than any value, which must not stretch the deadline.
+  start(request, std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
+}
+
+// Excess blocks are dropped rather than delayed, which would hold the engine's memory. They are the last
+// ones, so the stored blocks are still a usable prefix.
+void Session::limit_write_rate(Request& request) {
+  const TimePoint now = context_.reactor.now();
+  for (Entry& entry : request.entries) {
+    if (!entry.resolved() && !namespace_->admit_write(static_cast<std::uint32_t>(entry.buffer.size()), now))
+      entry.outcome = Outcome::rate_limited;
+  }
+}
+
+// Returns the buffer of an inline request, filled with the values for a PUT. Empty if out of memory.
+std::span<std::byte> Session::inline_values(Request& request, const TransferBody& body, const Frame& frame) {
+  if (request.op == Op::put && frame.owner != nullptr) {
+    request.inline_values = frame.owner;
+    return frame.owner->bytes().subspan(body.values_offset);
+  }
+  request.inline_values = HeapBuffer::make(*context_.shared.inline_memory, body.total_bytes);
+  if (request.inline_values == nullptr) return {};
+  std::ranges::copy(frame.body.subspan(body.values_offset), request.inline_values->bytes().begin());
+  return request.inline_values->bytes();
+}
+
+void Session::handle_keys(const Frame& frame, Op op) {
+  const auto keys = decode_keys(frame);
+  const auto request = admit(frame, op);
+  if (request == nullptr) return;
+  for (std::size_t i = 0; i < keys.size(); ++i)
+    request->entries[i].key = keys[i];
+  start(request, 0);
+}
+
+void Session::handle_cancel(const Frame& frame) {
+  if (!frame.body.empty()) throw wire::BadBody{"CANCEL takes no body"};
+  if (const Request* const request = find_outstanding(frame.header.request_id)) cancel(*request);
+}
+
+void Session::handle_report(const Frame& frame) {
+  const ReportBody report = decode_report(frame);
+  context_.counters.add(Counter::hits_discarded, report.hits_discarded);
+  context_.counters.add(Counter::puts, report.puts_too_large);
+  context_.counters.add(Counter::puts_too_large, report.puts_too_large);
+}
+
+void Session::handle_clear(const Frame& frame) {
+  if (!frame.body.empty()) throw wire::BadBody{"CLEAR takes no body"};
+  // Closing the session keeps the requests behind this one from reading the old blocks.
+  if (!context_.shared.namespaces.clear(namespace_name_))
+    return fail_stream("too many namespaces were cleared; use a new namespace instead");
+  context_.counters.add(Counter::namespace_clears);
+  reply(frame.header, 0);
+}
+
+void Session::handle_stats(const Frame& frame) {
+  if (!frame.body.empty()) throw wire::BadBody{"STATS takes no body"};
+  const std::string text = stats_json(context_.shared);
+  std::ranges::copy(as_byte_span(text), reply(frame.header, text.size()).begin());
+}
+
+void Session::handle_register(const Frame& frame) {
+  if (descriptors_.empty()) throw wire::BadBody{"REGISTER without a descriptor"};
+  const UniqueFd file = std::move(descriptors_.front());
+  descriptors_.pop_front();
+  const RegisterBody body = decode_register(frame);
+  const auto out_of_resources = [&](std::string_view message) {
+    context_.counters.add(Counter::regions_refused);
+    refuse(frame.header, FrameStatus::no_memory, message);
+  };
+  if (!file) return out_of_resources("the gateway is out of file descriptors");
+  const auto number = regions_.free_number(limits().max_regions);
+  if (!number) return out_of_resources("too many regions in this session; raise client_regions");
+  auto reservation = context_.shared.regions->reserve(body.length);
+  if (!reservation) return out_of_resources("too much registered memory; raise client_regions_size");
+  try {
+    regions_.add(std::make_shared<arena::Region>(*number, file.get(), body.offset, std::move(reservation)));
+  } catch (const arena::RegionError& error) {
+    if (error.out_of_resources) return out_of_resources(error.text);
+    context_.counters.add(Counter::regions_refused);
+    throw wire::BadBody{error.text};
+  }
+  context_.counters.add(Counter::regions_registered);
+  store_le(reply(frame.header, wire::kRegionBytes).data(), *number);
+}
+
+void Session::handle_unregister(const Frame& frame) {
+  if (regions_.unregister(decode_unregister(frame), frame.header)) return acknowledge_unregistered();
+  refuse(frame.header, FrameStatus::no_such_region, "no such region");
+}
+
+void Session::acknowledge_unregistered() {
+  for (const wire::Header& request : regions_.collect_unregistered())
+    reply(request, 0);
+}
+
+Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
+  for (Request* const request : outstanding_) {
+    if (request->header.request_id == request_id) return request;
+  }
+  return nullptr;
+}
+
+// Creates the request, or replies BUSY and returns null if the session has no credit for it.
+std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
+  if (find_outstanding(frame.header.request_id) != nullptr) {
+    throw wire::BadBody{"request id " + std::to_string(frame.header.request_id) + " is already in use"};
+  }
+  if (outstanding_.size() >= limits().credits ||
+      outstanding_entries_ + frame.header.count > limits().max_session_entries) {
+    refuse(frame.header, FrameStatus::busy, "too many outstanding requests");
+    return nullptr;
+  }
+  auto request = std::make_shared<Request>();
+  request->header = frame.header;
+  request->op = op;
+  request->received = context_.reactor.now();
+  request->session_id = id_;
+  request->keyspace = keyspace();
+  request->entries.resize(frame.header.count);
+  request->sink = this;
+  return request;
+}
+
+const std::shared_ptr<const Keyspace>& Session::keyspace() {
+  const std::uint32_t num_dbs = context_.host.num_dbs();
+  const std::uint64_t generation = namespace_->generation();
+  if (keyspace_ == nullptr || keyspace_dbs_ != num_dbs || keyspace_generation_ != generation) {
+    keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
+                              namespace_->policy().encrypt);
+    keyspace_dbs_ = num_dbs;
+    keyspace_generation_ = generation;
+  }
+  return keyspace_;
+}
+
+void Session::start(const std::shared_ptr<Request>& request, std::uint64_t bytes) {
+  const std::chrono::milliseconds requested(request->header.timeout_ms);
+  request->timeout = requested.count() != 0 ? requested : default_timeout(limits(), bytes);
+  outstanding_.push_back(request.get());
+  outstanding_entries_ += request->entries.size();
+  outstanding_inline_bytes_ += request->inline_bytes();
+  if (const auto& cipher = request->keyspace->cipher) conceal_keys(*request, *cipher);
+  context_.router.execute(request);
+}
+
+void Session::request_finished(Request& request) {
+  std::erase(outstanding_, &request);
+  unreleased_.push_back(&request);
+  outstanding_entries_ -= request.entries.size();
+  outstanding_inline_bytes_ -= request.inline_bytes();
+  if (const arena::Region* const region = request.broken_region()) {
+    // Close the session, because truncation invalidates every buffer in the region.
+    context_.counters.add(Counter::regions_broken);
+    return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated",
+                       request.header.request_id);
+  }
+  context_.shared.latency.observe(request.op, Clock::now() - request.received);
+  namespace_counters_->count(request);
+  regions_.quarantine(request);
+  append_result(request, output_);
+  flush_.request();
+}
+
+void Session::request_released(Request& request) {
+  std::erase(unreleased_, &request);
+  if (regions_.release(request)) {
+    reply({.opcode = static_cast<std::uint16_t>(wire::Opcode::released),
+           .request_id = request.header.request_id},
+          0);
+  }
+  acknowledge_unregistered();
+}
+
+std::span<std::byte> Session::reply(const wire::Header& request, std::size_t body_bytes) {
+  flush_.request();
+  return append_reply(request, body_bytes, output_);
+}
+
+void Session::refuse(const wire::Header& request, FrameStatus status, std::string_view message) {
+  if (status == FrameStatus::busy) context_.counters.add(Counter::busy);
+  append_refusal(request.request_id, request.opcode, status, as_byte_span(message), output_);
+  flush_.request();
+}
+
+void Session::send_error(std::uint64_t request_id, FrameStatus status, std::string_view message) {
+  refuse({.opcode = wire::kErrorOpcode, .request_id = request_id}, status, message);
+}
+
+}  // namespace akv::gateway
