@@ -41,7 +41,7 @@ def test_files_are_private(card: Card) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--listen", "10.0.0.1:4420"), "not a loopback address"),
+        (("--listen", "10.0.0.1:4420"), "--insecure-no-auth"),
         (("--listen", "127.0.0.1"), "listen '127.0.0.1' has no port"),
         (("--listen", "fc://127.0.0.1:1"), "must be tcp or rdma"),
         (("--listen", "::1:4420"), "must use brackets"),

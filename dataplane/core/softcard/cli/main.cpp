@@ -170,7 +170,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
     if (!is_loopback(endpoint) && arguments.dhchap_secret_files.empty() && !arguments.insecure_no_auth) {
       throw std::invalid_argument(
           "listen " + endpoint.text() +
-          " is not a loopback address; add --dhchap-secret-file (see `akv-nvme gen-dhchap-key`), or "
+          " is open to other hosts; add --dhchap-secret-file (see `akv-nvme gen-dhchap-key`), or "
           "--insecure-no-auth to let anyone read and write the card");
     }
   }
