@@ -26,7 +26,9 @@ def test_restarted_learner_recovers_and_the_only_voter_returns(
     """The old voter is a quorum by itself, so it must not start its old data at all."""
     with cluster_hosts(tmp_path, loopback_net, 2) as (voter, learner):
         join_all([voter, learner])
-        learner.running.wait_event("card written", TIMEOUT)
+        # Recovery reads the learner's database file, which lags behind the voter's acknowledgements.
+        database, keys = learner.data_dir / "member/snap/db", (b"/cluster/cards/L0P1", b"/cluster/cards/L0P2")
+        wait_until(lambda: all(key in database.read_bytes() for key in keys), "it has both cards", TIMEOUT)
         wait_until(lambda: learner.name in voter.member_file.read_text(), "the peer is saved", TIMEOUT)
         plan = get_cluster(voter)["fingerprint"]
         voter.running.kill()

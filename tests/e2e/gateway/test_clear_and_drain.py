@@ -53,6 +53,11 @@ def wait_drained(cluster: LocalCluster, serial: str, blocks_moved: int) -> None:
         return bool(drain["gateways"] == 2 and drain["progress"] == progress)
 
     cluster.wait_until(settled, f"both gateways to drain {serial}")
+    # The reports may be left over from an earlier drain of this card.
+    cluster.wait_until(
+        lambda: all(serial in gateway.status().draining_serials for gateway in cluster.gateways),
+        f"both dataplanes to drain {serial}",
+    )
 
 
 def extend(client: Client, dialog: Dialog, blocks: int) -> Dialog:

@@ -80,7 +80,8 @@ def test_sighup_applies_what_it_can_and_survives_an_invalid_file(cluster: LocalC
     assert gateway.plan().num_dbs == 128
     for process in processes.values():
         assert "log_level: 'loud' is not allowed" in process.read_log()
-        [line] = [line for line in process.read_log().splitlines() if 'event="Restart required"' in line]
+        # The file watcher may reload just before the signal does.
+        line, *_ = [line for line in process.read_log().splitlines() if 'event="Restart required"' in line]
         assert "num_dbs" in line
 
 

@@ -6,6 +6,7 @@ import json
 import math
 import re
 import urllib.request
+from functools import partial
 from pathlib import Path
 from string import Template
 from urllib.parse import urlencode, urlsplit
@@ -29,6 +30,11 @@ def query(address: str, expression: str) -> list[float]:
         f"http://{address}:{PORT}/api/v1/query?{parameters}", timeout=DEFAULT_TIMEOUT
     ) as response:
         return [float(series["value"][1]) for series in json.load(response)["data"]["result"]]
+
+
+def has_data(address: str, expression: str) -> bool:
+    values = query(address, expression)
+    return bool(values) and all(map(math.isfinite, values))
 
 
 def dashboard_queries() -> list[str]:
@@ -61,10 +67,9 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
 
             wait_until(traffic_is_visible, "Prometheus sees the traffic", START_TIMEOUT, every=0.5)
             scrape_checked(target)
+            # A card reports its fill later than the traffic, and each rate needs two samples of its own.
             for expression in dashboard_queries():
-                values = query(address, expression)
-                assert values, expression
-                assert all(map(math.isfinite, values)), expression
+                wait_until(partial(has_data, address, expression), expression, every=0.5)
 
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
             # `akv up` has no certificates. tests/e2e/gateway/test_modes.py covers their metric.

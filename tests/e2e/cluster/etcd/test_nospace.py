@@ -176,6 +176,8 @@ def test_recovery_in_every_membership_state(tmp_path: Path, loopback_net: Loopba
         third.running.wait_event("etcd member running", 180)
         wait_voters(first, 3, 180)
         wait_recovered(first, second, third)
+        # Only a registered card can go missing, and the alarms may have delayed its registration.
+        wait_until(lambda: "L0P3" in run_cli("--host", first.api, "plan").stdout, "its card", 180, every=0.3)
         third.set_cards(card(7))
         wait_until(lambda: ("card-missing", "L0P3") in get_alarms(first), "writes work", 180, every=0.3)
 
@@ -209,6 +211,7 @@ def test_every_view_shows_a_lasting_alarm(tmp_path: Path, loopback_net: Loopback
         assert "junk" in runbook.step(variables)
         runbook.step(variables)
         wait_until(lambda: get_alarms(host) == {("card-sick", "L0P1")}, "health is current", 180, every=0.3)
+        wait_until(lambda: "etcd was out of space" in cli("events").stdout, "the event", every=0.3)
         assert "etcd was out of space" in runbook.step()
 
 

@@ -71,7 +71,10 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
             host.running.stop()
         for program in (gateway, agent):
             assert "pki renew --dir" in program.wait_event("Certificate unusable", TIMEOUT)["reason"]
-            assert len(program.events("Certificate expires soon")) == 1
+            # An attempt before the last renewal may have timed out, which is logged too.
+            newest_first = [event["event"] for event in reversed(program.events())]
+            since_renewal = newest_first[: newest_first.index("Certificate renewed")]
+            assert since_renewal.count("Certificate expires soon") == 1
         own = CredentialFiles.in_directory(second.pki_dir).load(allow_expired=True).certificate
         wait_until(lambda: pki.utc_now() > own.not_valid_after_utc, "the host's expiry", TIMEOUT)
         for host in hosts:
