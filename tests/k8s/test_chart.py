@@ -39,6 +39,8 @@ def test_default_image_tag_is_the_project_version() -> None:
         "gateway.config.state_dir=/tmp",
         "gateway.config.log_level=verbose",
         "gateway.config.log_format=xml",
+        "gateway.config.metrics=0.0.0.0:9000",
+        "gateway.config.dataplane_probes=127.0.0.1:9558",
         "engine.port=9557",
         "podLabels.akv-gateway=other",
         "profile=rdma",
@@ -64,6 +66,12 @@ def test_invalid_value_is_named(setting: str) -> None:
 def test_only_settings_that_need_a_restart_replace_the_pods(setting: str, replaces_pods: bool) -> None:
     before, after = render("shared-cache"), render("shared-cache", setting)
     assert (before["Deployment/akv"] != after["Deployment/akv"]) == replaces_pods
+
+
+def test_listeners_follow_the_probe_ports_and_may_use_ipv6() -> None:
+    settings = ("gateway.control.port=9000", "gateway.config.dataplane_probes=[::]:9558")
+    config = yaml.safe_load(render("card-cluster", *settings)["ConfigMap/akv-config"]["data"]["gateway.yaml"])
+    assert (config["metrics"], config["dataplane_probes"]) == ("0.0.0.0:9000", "[::]:9558")
 
 
 def test_engine_mounts_neither_secrets_nor_the_control_socket() -> None:

@@ -48,9 +48,15 @@ storage_devices:
 {{- fail (printf "gateway.config.%s is set by the chart; remove it" .) }}
 {{- end }}
 {{- end }}
-{{- $listeners := dict
-  "metrics" (printf "0.0.0.0:%d" (int .Values.gateway.control.port))
-  "dataplane_probes" (printf "0.0.0.0:%d" (int .Values.gateway.dataplane.port)) }}
+{{- $listeners := dict }}
+{{- range $key, $sidecar := dict "metrics" "control" "dataplane_probes" "dataplane" }}
+{{- $port := int (get $.Values.gateway $sidecar).port }}
+{{- $_ := set $listeners $key (printf "0.0.0.0:%d" $port) }}
+{{- $probed := list (get $listeners $key) (printf "[::]:%d" $port) }}
+{{- if and (hasKey $.Values.gateway.config $key) (not (has (get $.Values.gateway.config $key) $probed)) }}
+{{- fail (printf "gateway.config.%s would fail the probes on port %d; set gateway.%s.port instead" $key $port $sidecar) }}
+{{- end }}
+{{- end }}
 {{- merge (deepCopy .Values.gateway.config) $managed $listeners | toYaml }}
 {{- end }}
 
