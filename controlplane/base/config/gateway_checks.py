@@ -1,7 +1,8 @@
-"""Checks of `gateway.yaml` against this build and machine.
+"""Checks of `gateway.yaml` against this machine.
 
-Each check returns one message per problem. `--validate-config` runs them all. At startup each process runs
-only its own, because the two may have different cpusets and the dataplane holds the port.
+Each check returns one message per problem. At startup each process runs only its own, because the two may
+have different cpusets and the dataplane holds the port. `--validate-config` runs every check in this module.
+Only `akv-dataplane` adds those of the backend, hugepages and RDMA, which are in `dataplane.resources`.
 """
 
 from __future__ import annotations
