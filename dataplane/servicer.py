@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from contextlib import suppress
 
 import grpc
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import take_event
 from controlplane.base.version import package_version
 from dataplane._native import COUNTER_NAMES, LATENCY_BOUNDS, CardView, Engine, LatencySnapshot
 from dataplane.plans import (
@@ -123,10 +123,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     async def WaitForClear(
         self, request: dataplane_pb2.WaitForClearRequest, context: _Context
     ) -> dataplane_pb2.WaitForClearResponse:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._cleared.wait(), LONG_POLL_SECONDS)
-        cleared = self._cleared.is_set()
-        self._cleared.clear()
+        cleared = await take_event(self._cleared, LONG_POLL_SECONDS)
         return dataplane_pb2.WaitForClearResponse(cleared=cleared)
 
     def _on_clear(self) -> None:

@@ -22,8 +22,8 @@ async def run_until(stop: asyncio.Event, work: Iterable[Coroutine[Any, Any, None
         await asyncio.gather(stopped, *tasks, return_exceptions=True)
 
 
-async def take_event(event: asyncio.Event, seconds: float) -> bool:
-    """Wait up to `seconds` for the event, and clear it. Returns True if it was set."""
+async def take_event(event: asyncio.Event, seconds: float | None) -> bool:
+    """Wait up to `seconds` (None: no limit) for the event, and clear it. Returns True if it was set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

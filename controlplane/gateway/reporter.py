@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 import grpc
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import take_event
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.members import MembersError, MemberSource
 from controlplane.model.namespaces import REPORT_SECONDS
@@ -76,10 +76,7 @@ class GatewayReporter:
         backoff = Backoff(MIN_INTERVAL_SECONDS, 5.0)
         failing = False
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(REPORT_SECONDS if _has_content(self._report) else None):
-                    await self._changed.wait()
-            self._changed.clear()
+            await take_event(self._changed, REPORT_SECONDS if _has_content(self._report) else None)
             try:
                 await hosts.call_current(self._send)
             except MembersError as error:
