@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import importlib
 import math
 import os
 import resource
@@ -18,6 +17,7 @@ from akv.v1 import plan_pb2
 
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
+from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
 from dataplane._native import BACKENDS
 
 log = get_logger("dataplane")
@@ -73,7 +73,7 @@ def rdma_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:
     return (
         _device_node_problems(root)
         or memlock_problems(config, raise_memlock_limit(), root)
-        or _verbs_problems()
+        or verbs_problems(load_pyverbs())
     )
 
 
@@ -88,26 +88,19 @@ def _device_node_problems(root: Path) -> list[str]:
     return []
 
 
-def _verbs_problems() -> list[str]:
-    """Open the devices, which finds missing providers and device cgroup rules. Needs the optional pyverbs."""
-    try:
-        verbs = importlib.import_module("pyverbs.device")
-        verbs_error = importlib.import_module("pyverbs.pyverbs_error").PyverbsError
-    except ImportError:
+def verbs_problems(verbs: Verbs | None) -> list[str]:
+    """Require one adapter that opens, which finds missing providers and device cgroup rules."""
+    if verbs is None:
         return []
-    reason = "libibverbs lists none"
     try:
-        names = [device.name.decode() for device in verbs.get_device_list()]
-    except verbs_error as error:
-        names, reason = [], str(error)
-    for name in names:
-        try:
-            with verbs.Context(name=name) as context:
-                context.query_device()
-        except verbs_error as error:
-            reason = f"{name}: {error}"
-        else:
+        names = [device.name.decode() for device in verbs.list_devices()]
+    except verbs.error as error:
+        reason = str(error)
+    else:
+        problems = adapter_problems(verbs, names)
+        if len(problems) < len(names):
             return []
+        reason = problems[0] if problems else "libibverbs lists none"
     return [
         f"RDMA needs 1 device that can be opened, but found 0 ({reason}); install ibverbs-providers, and "
         "give the container access to the device"

@@ -15,8 +15,6 @@ from akv.v1.cluster_pb2 import HostCheck
 from controlplane.agent.discovery.infiniband import (
     ETHERNET,
     active_mtu,
-    adapter_problems,
-    load_pyverbs,
     read_ports,
     roce_v2_gid,
 )
@@ -25,6 +23,7 @@ from controlplane.agent.tasks import in_thread
 from controlplane.base.addresses import HostPort
 from controlplane.base.identify import CardIdentifier, IdentifyError
 from controlplane.base.nvme import CardPath
+from controlplane.base.verbs import adapter_problems, load_pyverbs
 
 MAX_CONNECTIONS = 16
 FULL_RDMA_MTU = 4096

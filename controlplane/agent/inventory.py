@@ -20,9 +20,7 @@ from controlplane.agent.commands import FEATURES
 from controlplane.agent.discovery.gpus import GpuReader, read_imex
 from controlplane.agent.discovery.host import memory_total, operating_system, read_cpu, read_storage
 from controlplane.agent.discovery.infiniband import (
-    adapter_problems,
     assign_fabrics,
-    load_pyverbs,
     read_ports,
 )
 from controlplane.agent.discovery.subnet_managers import query_subnet_managers
@@ -32,6 +30,7 @@ from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.roots import read_weights
 from controlplane.base.logging import get_logger
+from controlplane.base.verbs import adapter_problems, load_pyverbs
 from controlplane.base.version import DISTRIBUTION, program_version
 
 STUCK_SECONDS = 30.0

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import importlib
 import re
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import Any
 
 import psutil
 from akv.v1 import agent_pb2
 
 from controlplane.agent.discovery.sysfs import entries, read_number, read_text
+from controlplane.base.verbs import Verbs
 
 ETHERNET = "Ethernet"
 # These counters are in units of four bytes.
@@ -160,38 +158,6 @@ def assign_fabrics(
         )
         for name, members in sorted(by_fabric.items())
     ]
-
-
-@dataclass(frozen=True, slots=True)
-class Verbs:
-    """The pyverbs Context class and base exception."""
-
-    context: Any
-    error: type[Exception]
-
-
-def load_pyverbs() -> Verbs | None:
-    """Import the optional pyverbs package, or return None."""
-    try:
-        device = importlib.import_module("pyverbs.device")
-        errors = importlib.import_module("pyverbs.pyverbs_error")
-    except ImportError:
-        return None
-    return Verbs(device.Context, errors.PyverbsError)
-
-
-def adapter_problems(verbs: Verbs | None, hcas: Iterable[str]) -> list[str]:
-    """Report adapters that cannot be opened, for example in a container without their device nodes."""
-    if verbs is None:
-        return []
-    problems = []
-    for hca in sorted(set(hcas)):
-        try:
-            with verbs.context(name=hca) as context:
-                context.query_device()
-        except (verbs.error, OSError) as error:
-            problems.append(f"adapter {hca} can't be opened: {error}")
-    return problems
 
 
 def active_mtu(verbs: Verbs | None, port: agent_pb2.IbPort) -> int | None:

@@ -22,17 +22,17 @@ from controlplane.agent.discovery.host import (
     read_storage,
 )
 from controlplane.agent.discovery.infiniband import (
-    Verbs,
-    adapter_problems,
     assign_fabrics,
     read_ports,
     roce_v2_gid,
 )
 from controlplane.agent.fabric.bandwidth import PerftestOutputError, parse_bandwidth
 from controlplane.agent.procfs import count_connections, is_listening
+from controlplane.base.verbs import adapter_problems
 from tests.support.nvml import Driver, fake_gpu
 from tests.support.paths import REPO_ROOT
 from tests.support.sysfs import infiniband, write_tree
+from tests.support.verbs import fake_verbs
 
 DATA = REPO_ROOT / "tests" / "data" / "agent"
 
@@ -129,24 +129,7 @@ def test_subnet_manager_query_failures(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_inaccessible_adapter_is_reported() -> None:
-    class VerbsError(Exception):
-        pass
-
-    class Context:
-        def __init__(self, name: str) -> None:
-            if name == "mlx5_1":
-                raise VerbsError("Permission denied")
-
-        def __enter__(self) -> Context:
-            return self
-
-        def __exit__(self, *_: object) -> None:
-            pass
-
-        def query_device(self) -> None:
-            pass
-
-    verbs = Verbs(Context, VerbsError)
+    verbs = fake_verbs(["mlx5_0", "mlx5_1"], denied={"mlx5_1"})
     assert adapter_problems(verbs, ["mlx5_0", "mlx5_1"]) == [
         "adapter mlx5_1 can't be opened: Permission denied"
     ]

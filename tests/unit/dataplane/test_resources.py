@@ -8,9 +8,16 @@ from structlog.testing import capture_logs
 
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.gateway.dataplane import plan_to_message
-from dataplane.resources import PathChecker, backend_problems, hugepage_problems, memlock_problems
+from dataplane.resources import (
+    PathChecker,
+    backend_problems,
+    hugepage_problems,
+    memlock_problems,
+    verbs_problems,
+)
 from tests.support.blocks import MIB
 from tests.support.dataplane import TestCard, make_plan
+from tests.support.verbs import fake_verbs
 
 
 def write(file: Path, content: object) -> None:
@@ -49,6 +56,19 @@ def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:
     assert not memlock_problems(config, resource.RLIM_INFINITY, tmp_path)
     write(tmp_path / "proc/self/status", "CapEff:\t4000")
     assert not memlock_problems(config, 8 * MIB, tmp_path)
+
+
+def test_verbs_check_passes_with_one_usable_adapter_or_without_pyverbs() -> None:
+    assert not verbs_problems(fake_verbs(["mlx5_0", "mlx5_1"], denied={"mlx5_0"}))
+    assert not verbs_problems(None)
+
+
+@pytest.mark.parametrize(
+    ("adapters", "reason"), [(None, "devices list"), ([], "lists none"), (["mlx5_0"], "Permission denied")]
+)
+def test_verbs_check_says_why_no_adapter_opens(adapters: list[str] | None, reason: str) -> None:
+    [problem] = verbs_problems(fake_verbs(adapters, denied={"mlx5_0"}))
+    assert all(part in problem for part in (reason, "ibverbs-providers"))
 
 
 def test_rdma_path_without_devices_is_logged_once(tmp_path: Path) -> None:
