@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,11 +17,22 @@ from controlplane.local import LocalCard, LocalCluster
 GATEWAY_SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
 TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "transfer_timeout": 60}
+_MAX_TRACEBACK_LINES = 80
 
 
 def assert_same_output(actual: Completion, expected: Completion, tolerance: float = 1e-3) -> None:
     assert actual.token_ids == expected.token_ids
     assert actual.logprobs == pytest.approx(expected.logprobs, abs=tolerance)
+
+
+def assert_no_exception(log: str, marker: str = r"akv:? .*failed$") -> None:
+    """Fail if a line matches `marker`, and show only the line before it and the traceback that follows."""
+    lines = log.splitlines()
+    for number, line in enumerate(lines):
+        if re.search(marker, line):
+            excerpt = "\n".join(lines[max(0, number - 1) : number + _MAX_TRACEBACK_LINES])
+            last_line = re.search(r"(?s:Traceback.*?)(Error|Exception)(: .*)?$", excerpt, re.MULTILINE)
+            pytest.fail(excerpt[: last_line.end()] if last_line else excerpt, pytrace=False)
 
 
 class EngineTestbed:

@@ -2,12 +2,14 @@
 
 import json
 from pathlib import Path
+from typing import Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from bench.vllm.server import Completion
+from controlplane.local.process import wait_until
 from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
-from tests.support.engine_testbed import TIMEOUTS, EngineTestbed
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 
 PAGE = 16
 BACKEND = {
@@ -35,6 +37,27 @@ class SglangServer(EngineProcess):
     def __init__(self, testbed: EngineTestbed, model: Path, *flags: str) -> None:
         arguments = ["serve", f"--model-path={model}", *_FLAGS, *flags, "--port"]
         super().__init__(testbed, f"sglang-{model.name}", "tests.support.sglang_cpu", *arguments)
+        self._log_offset = 0
+
+    def wait_ready(self) -> Self:
+        """Wait for the end of startup, and exclude it from `check_log`. Call it once after each start.
+
+        SGLang sends itself /freeze_gc at startup, and logs a harmless traceback if it is not yet listening.
+        """
+        super().wait_ready()
+        wait_until(
+            lambda: "ready to roll" in self.read_log()[self._log_offset :],
+            "SGLang to start",
+            processes=[self],
+        )
+        self._log_offset = len(self.read_log())
+        return self
+
+    def check_log(self) -> None:
+        """Fail if the server has logged an exception since its startup or the last check."""
+        unchecked = self.read_log()[self._log_offset :]
+        self._log_offset += len(unchecked)
+        assert_no_exception(unchecked, "Traceback")
 
     def complete(self, prompt: list[int], max_tokens: int = 4, **fields: object) -> Completion:
         """Run a greedy completion. `fields` are added to the request body."""

@@ -1,7 +1,6 @@
 """`AkvL2Adapter` below LMCache's real storage manager. The driver verifies every retrieved byte."""
 
 import json
-import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -11,7 +10,7 @@ import pytest
 
 from controlplane.local.process import free_port, wait_until
 from tests.support.engine_process import HOST, EngineProcess
-from tests.support.engine_testbed import TIMEOUTS, EngineTestbed
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 
 CHUNK_BYTES = 16 << 10
 PLUGIN = {"type": "plugin", "module_path": "akv_client.lmcache", "class_name": "AkvL2Adapter"}
@@ -58,12 +57,13 @@ def driver(testbed: EngineTestbed) -> Iterator[Lmcache]:
 def cache(testbed: EngineTestbed, driver: Lmcache) -> Iterator[Lmcache]:
     """A new storage manager. After the test it must hold no lock or memory, and cache again."""
     driver.open()
+    log_length = len(driver.read_log())
     yield driver
     testbed.recover()
     driver.wait_connected()
     prompt = testbed.tokens(3)
     wait_until(lambda: driver.serve(prompt) == 3, "LMCache to use akv")
-    assert not re.search(r"akv \w+ failed", driver.read_log())
+    assert_no_exception(driver.read_log()[log_length:])
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """The cluster and the vLLM servers that all tests share, because a server takes long to start."""
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,7 +7,7 @@ import pytest
 
 from bench.vllm.server import VllmServer, tier_config
 from controlplane.local import LocalCluster
-from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS
+from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception
 from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed
 
 
@@ -48,4 +47,4 @@ def engine(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[Vll
     log_length = len(server.read_log())
     yield server
     testbed.wait_until_caching(server)
-    assert not re.search(r"akv:? .*failed$", server.read_log()[log_length:], re.MULTILINE)
+    assert_no_exception(server.read_log()[log_length:])
