@@ -188,8 +188,12 @@ class VllmServer(Process):
             reset_connector: Also reset the connector, which empties the host pool of `OffloadingConnector`.
         """
         self.wait_idle()
-        path = f"/reset_prefix_cache?reset_external={reset_connector}"
-        wait_until(lambda: json.loads(self._call("POST", path))["success"], "vLLM to reset its prefix cache")
+        wait_until(lambda: self.try_reset(reset_connector=reset_connector), "vLLM to reset its prefix cache")
+
+    def try_reset(self, *, reset_connector: bool) -> bool:
+        """Ask once for a reset of the prefix cache. Returns False if blocks are in use."""
+        reply = self._call("POST", f"/reset_prefix_cache?reset_external={reset_connector}")
+        return bool(json.loads(reply)["success"])
 
     def _call(self, method: str, path: str) -> str:
         with closing(self._request(method, path)) as connection:

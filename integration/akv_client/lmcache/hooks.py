@@ -50,7 +50,10 @@ class MemoryGuard:
 
 @cache
 def install_memory_guard() -> MemoryGuard:
-    """Route `L1MemoryManager.free` through this process's guard, and return the guard."""
+    """Route `L1MemoryManager.free` through this process's guard, and return the guard.
+
+    This covers DRAM and Device-DAX. LMCache never gives an adapter the objects of a GDS L1.
+    """
     guard, original = MemoryGuard(), L1MemoryManager.free
 
     def free(manager: L1MemoryManager, mem_objs: list[MemoryObj]) -> object:

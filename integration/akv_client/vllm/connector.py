@@ -113,15 +113,18 @@ class AkvConnector(KVConnectorBase_V1):
         return self._scheduler.will_free_blocks
 
     def reset_cache(self) -> bool:
-        """Clear the namespace. Returns False if stores that began before the reset could outlive it."""
+        """Clear the namespace. Returns False, without clearing, while a request or a store holds blocks."""
         options = self._store.options
         # The weights may be about to change. Their hash would then no longer describe this engine's blocks.
         private_keys = options.model_id is None or not options.clear_on_reset
         if private_keys:
             logger.warning("akv: cache reset; this engine shares no blocks with others until it restarts")
         self._scheduler.reset(private_keys)
+        # vLLM has then refused its own reset, so the caller retries. A pending store would outlive a clear.
+        if self._kv_cache_manager.usage:
+            return False
         self._store.reset()
-        return not self._scheduler.has_pending_stores
+        return True
 
     # Worker hooks
 

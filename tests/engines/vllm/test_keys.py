@@ -47,6 +47,12 @@ def test_changed_weights(testbed: VllmTestbed, engine: VllmServer) -> None:
     with testbed.connector_server("retrained", model="retrained/llama") as server:
         assert_miss_then_hit(server.wait_ready(), prompt)
 
+        clears = testbed.counter("namespace_clears")
+        with testbed.card_fault("store delay ms=3000"):
+            server.complete(testbed.tokens(2 * BLOCK))
+            succeeded = server.try_reset(reset_connector=True)  # Fails while the store is pending.
+        assert testbed.counter("namespace_clears") == clears + succeeded
+
         server.drop_local_cache(reset_connector=True)  # As vLLM does for a weight update in place.
         assert_miss_then_hit(server, prompt)
         assert "shares no blocks with others" in server.read_log()
