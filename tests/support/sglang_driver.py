@@ -74,6 +74,14 @@ class Driver:
     def load(self, keys: list[str], pages: list[int]) -> Any:
         return self._backend.batch_get_v1(keys, token_slots(pages))
 
+    def allocate_all(self, flush: bool) -> list[int]:
+        """Return all pages that the pool hands out, and free them again."""
+        if flush:
+            self._pool.clear()
+        slots = self._pool.alloc(self._pool.available_size())
+        self._pool.free(slots)
+        return [slot // PAGE for slot in slots[::PAGE].tolist()]
+
     def checksums(self) -> list[str]:
         """Hash each page, as SGLang itself delimits it."""
         pages = (self._pool.get_data_page(page * PAGE) for page in range(PAGES))

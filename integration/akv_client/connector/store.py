@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -40,12 +41,6 @@ def _size(block: Block) -> int:
     return sum(piece.nbytes for piece in block) if isinstance(block, list) else block.nbytes
 
 
-def _batches(blocks: Sequence[Block], start: int) -> list[slice]:
-    """Split `blocks[start:]` into batches that are small enough to finish within `io_timeout`."""
-    count = max(1, _BATCH_BYTES // max(map(_size, blocks), default=1))
-    return [slice(first, first + count) for first in range(start, len(blocks), count)]
-
-
 class BlockStore:
     """Blocking, thread-safe block operations for a connector's background threads.
 
@@ -55,12 +50,16 @@ class BlockStore:
     Args:
         options: The gateway's address and the timeouts.
         arena_bytes: Gateway memory for staging buffers that are not registered with `client`.
+
+    Attributes:
+        max_batch_blocks: The most blocks that `load_chain` or `store_chain` has in flight.
     """
 
     def __init__(self, options: ConnectorOptions, arena_bytes: int = 0) -> None:
         self.options = options
         self.client = options.connect(arena_bytes)
         self.stats = Stats()
+        self.max_batch_blocks = sys.maxsize
         self._closed = threading.Event()
 
     @property
@@ -115,7 +114,7 @@ class BlockStore:
     def load_chain(self, keys: Sequence[bytes], buffers: Sequence[Block], deadline: float) -> int:
         """Like `load`, for any amount of data."""
         loaded = 0
-        for batch in _batches(buffers, 0):
+        for batch in self._batches(buffers, 0):
             loaded += self.load(keys[batch], buffers[batch], deadline)
             if loaded < batch.stop:
                 break
@@ -126,7 +125,7 @@ class BlockStore:
     ) -> int:
         """Like `store`, for any amount of data. Leading blocks that are already stored are not sent."""
         stored = self.match_prefix([keys], deadline)
-        for batch in _batches(buffers, stored):
+        for batch in self._batches(buffers, stored):
             stored += self.store(keys[batch], buffers[batch], [*prefix, *keys[: batch.start]], deadline)
             if stored < batch.stop:
                 break
@@ -167,6 +166,11 @@ class BlockStore:
     def close(self) -> None:
         self.client.close()
         self._closed.set()
+
+    def _batches(self, blocks: Sequence[Block], start: int) -> list[slice]:
+        """Split `blocks[start:]` into batches that are small enough to finish within `io_timeout`."""
+        count = max(1, min(self.max_batch_blocks, _BATCH_BYTES // max(map(_size, blocks), default=1)))
+        return [slice(first, first + count) for first in range(start, len(blocks), count)]
 
     def _call(self, operation: str, call: Callable[[float], _T], deadline: float) -> _T | None:
         """Run `call(timeout)` unless the gateway is unavailable or the deadline has passed."""

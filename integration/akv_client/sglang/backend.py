@@ -9,17 +9,18 @@ from typing import Any, NoReturn
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, HiCacheStorageExtraInfo
-from sglang.srt.runtime_context import get_memory
 
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import Block, BlockStore
+from akv_client.connector.store import BlockStore
+from akv_client.sglang.guard import Direction, PageGuard
 from akv_client.sglang.identity import WeightUpdates, describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
 from akv_client.sglang.pool import HostPages
 
 logger = logging.getLogger(__name__)
 
+_RELEASE_POLL_SECONDS = 0.01
 _SGLANG_OPTIONS = {"backend_name", "module_path", "class_name", "interface_v1", "allocator"}
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 
@@ -44,21 +45,23 @@ class AkvStorage(HiCacheStorage):
             {name: value for name, value in config.extra_config.items() if name not in _SGLANG_OPTIONS}
         )
         self._identity = [describe_model(self._options.model_id), describe_rank(config)]
-        self._weight_updates = WeightUpdates()
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
+        self._guard: PageGuard | None = None
         self._warned_about_prefix = False
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         super().register_mem_pool_host(mem_pool_host)
         self._pages = HostPages(mem_pool_host)
         self._fingerprint = fingerprint([self._identity, self._pages.layout])
+        self._weight_updates = WeightUpdates(mem_pool_host)
+        if self._pages.shareable:  # Even if this rank copies, because all ranks must reserve the same spares.
+            self._guard = PageGuard(mem_pool_host, self._store.is_busy)
+            self._store.max_batch_blocks = self._guard.batch_pages * self._pages.values_per_page
         if not self._pages.contiguous:
             transfers = "copied; use a page-first --hicache-mem-layout"
-        elif get_memory().hicache_storage_prefetch_policy == "wait_complete":
-            # A direct load cannot be abandoned, so a frozen gateway would stall its request.
-            transfers = "copied; use --hicache-storage-prefetch-policy timeout"
-        elif self._pages.share(self._store.client):
+        elif self._pages.shareable:
+            self._pages.share(self._store.client)
             transfers = "direct"
         else:
             transfers = 'copied; set "allocator": "shm"'
@@ -92,9 +95,13 @@ class AkvStorage(HiCacheStorage):
     def batch_get_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
-        values = self._pages.values(host_indices)
         deadline = time.monotonic() + self._options.transfer_timeout
-        return self._finish("load", values, self._store.load_chain(self._cache_keys(keys), values, deadline))
+        loaded = 0
+        if self._wait_for_spares("load"):
+            loaded = self._store.load_chain(
+                self._cache_keys(keys), self._pages.values(host_indices), deadline
+            )
+        return self._finish("load", host_indices, loaded)
 
     def batch_set_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
@@ -103,12 +110,15 @@ class AkvStorage(HiCacheStorage):
         if prefix is None and not self._warned_about_prefix:
             self._warned_about_prefix = True
             logger.warning('akv: set "hicache_storage_pass_prefix_keys": true to keep each chat on one card')
-        values = self._pages.values(host_indices)
         deadline = time.monotonic() + self._options.transfer_timeout
-        stored = self._store.store_chain(
-            self._cache_keys(keys), values, self._cache_keys(prefix or ()), deadline
-        )
-        return self._finish("store", values, stored)
+        # Derived before the check, so that an update in between cannot give old pages the new keys.
+        cache_keys, prefix_keys = self._cache_keys(keys), self._cache_keys(prefix or ())
+        stored = 0
+        if not self._weight_updates.needs_flush() and self._wait_for_spares("store"):
+            stored = self._store.store_chain(
+                cache_keys, self._pages.values(host_indices), prefix_keys, deadline
+            )
+        return self._finish("store", host_indices, stored)
 
     def clear(self) -> None:
         self._store.reset()
@@ -122,14 +132,23 @@ class AkvStorage(HiCacheStorage):
         parts = range(self._pages.values_per_page)
         return [root + f"{page}/{part}".encode() for page in page_hashes for part in parts]
 
-    def _finish(self, operation: str, values: list[Block], transferred: int) -> list[bool]:
+    def _wait_for_spares(self, direction: Direction) -> bool:
+        """Wait up to `io_timeout` for the release of the last failed batch. Returns False if it is busy."""
+        deadline = time.monotonic() + self._options.io_timeout
+        while self._guard and self._guard.busy_pages(direction):
+            if not self._store.available or time.monotonic() > deadline:
+                return False
+            time.sleep(_RELEASE_POLL_SECONDS)
+        return True
+
+    def _finish(self, direction: Direction, token_slots: torch.Tensor, transferred: int) -> list[bool]:
         """Return the result of each page, given the number of leading values that were transferred."""
         succeeded = transferred // self._pages.values_per_page
-        failed = len(values) // self._pages.values_per_page - succeeded
-        self._store.stats.record(f"{operation}_failed_blocks", failed)
+        failed: int = len(token_slots) // self.mem_pool_host.page_size - succeeded
+        if failed and self._guard:
+            self._guard.hold(direction, self._pages.values_by_page(token_slots))
+        self._store.stats.record(f"{direction}_failed_blocks", failed)
         self._metrics.export()
-        # SGLang reuses the pages as soon as the call returns. Its prefetch timeout lets the request go on.
-        self._store.wait_until_released(values[transferred:])
         return [True] * succeeded + [False] * failed
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:

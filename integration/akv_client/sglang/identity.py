@@ -75,10 +75,28 @@ def describe_rank(config: HiCacheStorageConfig) -> dict[str, object]:
 
 
 class WeightUpdates:
-    """Follows weight updates in the running server, about which SGLang does not notify its backend."""
+    """Follows weight updates in the running server, about which SGLang does not notify its backend.
 
-    def __init__(self) -> None:
+    Args:
+        pool: The host pool. Its `clear` is wrapped to observe cache flushes.
+    """
+
+    def __init__(self, pool: Any) -> None:
         self._initial_path = runtime_context.get_model().model_path
+        self._at_last_flush: list[object] | None = self.describe()
+        self._original_clear = pool.clear
+        pool.clear = self._clear
+
+    def needs_flush(self) -> bool:
+        """Return True if SGLang may still hold pages that earlier weights computed."""
+        if self._at_last_flush not in (None, self.describe()):
+            self._at_last_flush = None
+            logger.warning("akv: the weights have changed; no page is stored until the cache is flushed")
+        return self._at_last_flush is None
+
+    def _clear(self) -> None:
+        self._original_clear()
+        self._at_last_flush = self.describe()
 
     def describe(self) -> list[object]:
         path = runtime_context.get_model().model_path

@@ -27,6 +27,7 @@ class HostPages:
     Attributes:
         values_per_page: The number of keys under which a page is stored.
         contiguous: True if each value is one buffer, which can be transferred without a copy.
+        shareable: True if the pool comes from SGLang's shm allocator and its pages stay in place.
         layout: Describes the arrangement of a page's bytes.
 
     Raises:
@@ -39,7 +40,11 @@ class HostPages:
                 f"akv does not support this {type(pool).__name__}, which does not hold whole KV pages; "
                 "turn off KV cache sharding and host deduplication, or use another storage backend"
             )
+        if pool.dcp_size > 1:
+            raise ValueError("akv does not support decode context parallelism; use another storage backend")
         self._pool = pool
+        # A pool with a shared allocation domain moves its pages when it compacts them.
+        self.shareable = bool(getattr(pool.allocator, "fds", None)) and pool.shared_allocation_domain is None
         sizes = [piece.nbytes for piece in self._pieces(torch.arange(pool.page_size))]
         self._pieces_per_page = len(sizes)
         self.contiguous = len(sizes) <= _MAX_SMALL_PIECES or min(sizes) >= _LARGE_PIECE_BYTES
@@ -50,14 +55,11 @@ class HostPages:
             "page": [pool.page_size, sizes, self.values_per_page],
         }
 
-    def share(self, client: Client) -> bool:
-        """Register the pool with the gateway. Returns False unless it comes from SGLang's shm allocator."""
+    def share(self, client: Client) -> None:
+        """Register a shareable pool with the gateway."""
         allocator = self._pool.allocator
-        if not getattr(allocator, "fds", None):
-            return False
         for mapping, fd in zip(allocator.mms, allocator.fds, strict=True):
             client.register(mapping, fd)
-        return True
 
     def values(self, token_slots: torch.Tensor) -> list[Block]:
         """Return `values_per_page` values for each page in `token_slots`."""
@@ -65,6 +67,10 @@ class HostPages:
         if self.contiguous:
             return [*pieces]
         return [pieces[start : start + count] for start in range(0, len(pieces), count)]
+
+    def values_by_page(self, token_slots: torch.Tensor) -> dict[int, list[Block]]:
+        """Return the values of each page, by its first token slot."""
+        return {int(page[0]): self.values(page) for page in token_slots.reshape(-1, self._pool.page_size)}
 
     def _pieces(self, token_slots: torch.Tensor) -> list[memoryview]:
         addresses, sizes = self._pool.get_page_buffer_meta(token_slots)

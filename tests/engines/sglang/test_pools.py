@@ -44,7 +44,7 @@ def keys(testbed: EngineTestbed) -> list[str]:
         ({"layout": "page_head"}, 12, 0),
         ({"layout": "layer_first"}, 0, 6),
         ({"allocator": "default"}, 0, 12),
-        ({"flags": ["--hicache-storage-prefetch-policy=wait_complete"]}, 0, 12),
+        ({"flags": ["--hicache-storage-prefetch-policy=wait_complete"]}, 12, 0),
     ],
 )
 def test_pages_are_restored_into_other_slots(
@@ -106,25 +106,29 @@ def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: l
 
 
 @pytest.mark.parametrize(("operation", "command"), [("load", "retrieve"), ("store", "store")])
-def test_pages_are_not_returned_while_the_gateway_may_access_them(
+def test_pages_are_not_reused_while_the_gateway_may_access_them(
     testbed: EngineTestbed, backend: Backend, keys: list[str], operation: str, command: str
 ) -> None:
     backend.open(io_timeout=4)
-    backend.rpc.store(keys[:2], [0, 1])
-    log_length = len(backend.read_log())
+    free = backend.rpc.allocate_all(False)
+    if operation == "load":
+        backend.rpc.store(keys, free[:3])
+    transfer = getattr(backend.rpc, operation)
     with ThreadPoolExecutor() as pool, testbed.card_fault(f"{command} delay ms=3000"):
-        result = pool.submit(getattr(backend.rpc, operation), keys, [0, 1, 2])
+        result = pool.submit(transfer, keys, free[:3])
         testbed.wait_for_fault()
         testbed.cluster.gateway.dataplane.suspend()
         try:
-            # The client logs this some time after the transfer has timed out.
-            testbed.cluster.wait_until(
-                lambda: "not responding" in backend.read_log()[log_length:], "a timeout"
-            )
-            assert not result.done()
+            busy = free[result.result(timeout=120).index(False)]
+            for flush in (False, False, True):
+                pages = backend.rpc.allocate_all(flush)
+                assert busy not in pages
+                assert len(set(pages)) == len(free)  # As on the ranks whose transfers did not fail.
+            assert transfer(keys, pages[:3]) == [False] * 3
         finally:
             testbed.recover()
-    assert not all(result.result())
+    testbed.cluster.wait_until(lambda: backend.rpc.allocate_all(True) == free, "the page to be released")
+    testbed.cluster.wait_until(lambda: all(transfer(keys, free[:3])), "transfers to resume")
 
 
 def test_unsupported_configuration_is_refused_by_name(backend: Backend) -> None:

@@ -40,12 +40,11 @@ def server(testbed: EngineTestbed, models: Path) -> Iterator[SglangServer]:
 @pytest.fixture
 def engine(testbed: EngineTestbed, server: SglangServer) -> Iterator[SglangServer]:
     """The shared server. After the test it must release all pages and cache again, without exceptions."""
-    log_length = len(server.read_log())
     yield server
     testbed.recover()
     wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
     server.evict()
-    assert "Traceback" not in server.read_log()[log_length:]
+    server.check_log()
 
 
 @pytest.fixture
@@ -62,6 +61,7 @@ def test_long_prompt_and_chats_survive_a_restart(testbed: EngineTestbed, engine:
             chat.extend(testbed.tokens(turn_tokens))
             chat.extend(engine.complete(chat, max_tokens=20).token_ids)
     engine.evict()
+    engine.check_log()
 
     engine.kill()
     engine.start()
@@ -138,8 +138,14 @@ def test_gateway_frozen_during_a_prefetch(
         testbed.wait_for_fault()
         testbed.cluster.gateway.dataplane.suspend()
         assert cached.result() == 0
-    assert engine.complete(testbed.tokens(TOKENS)).cached_tokens == 0
+    engine.evict()  # SGLang exits if a flush finds its backend blocked.
+    other = testbed.tokens(TOKENS + 5)
+    computed = engine.complete(other)
+    engine.complete(testbed.tokens(2000))  # Leaves `other` only in the host pool.
     testbed.recover()
+    restored = engine.complete(other)
+    assert restored.cached_tokens == TOKENS
+    assert_same_output(restored, computed)
     engine.evict()
     assert prompt.repeat() == TOKENS
 
@@ -158,6 +164,22 @@ def test_weight_update_changes_the_keys(engine: SglangServer, prompt: StoredProm
     engine.evict()
     engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama", "weight_version": "2"})
     assert prompt.repeat() == 0
+
+
+def test_pages_of_old_weights_are_not_stored_under_new_keys(
+    testbed: EngineTestbed, engine: SglangServer, models: Path
+) -> None:
+    chat = testbed.tokens(TOKENS + 5)
+    engine.complete(chat[: TOKENS // 2])
+    update = {"model_path": f"{models}/retrained/llama", "flush_cache": False}
+    engine.call("POST", "/update_weights_from_disk", update)
+    assert engine.complete(chat).cached_tokens == TOKENS // 2  # The second half builds on old pages.
+    engine.evict()
+    engine.complete(chat[: TOKENS // 2])
+    engine.evict()
+    assert_same_output(engine.complete(chat), engine.complete(chat, cache_salt="recompute"))
+    engine.evict()
+    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
 
 
 def test_mla_is_written_once_per_pipeline_stage(testbed: EngineTestbed, models: Path) -> None:

@@ -1,0 +1,89 @@
+"""Keeps SGLang from reusing host pages that the gateway may still access."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, TypeAlias
+
+import torch
+
+from akv_client.connector.store import Block
+
+Direction: TypeAlias = Literal["load", "store"]
+
+_MAX_BATCH_TOKENS = 2048
+_MIN_BATCHES_PER_POOL = 32
+
+
+class PageGuard:
+    """Wraps a host pool's `alloc`, to hand out a spare page in place of one that is still busy.
+
+    SGLang frees the pages of a failed transfer as soon as the backend returns. A late read would then
+    overwrite another page, and a late write would store another page's bytes. The backend cannot wait,
+    because SGLang exits if a cache flush finds it blocked. Nor can it just withhold the pages, because an
+    allocation must succeed on all ranks or on none. So every rank reserves the same number of spares.
+
+    The spares cover one failed batch in each direction. They stay reserved after the backend is detached.
+
+    Args:
+        pool: SGLang's host pool.
+        is_busy: Returns True while the gateway may access any of the given values.
+
+    Attributes:
+        batch_pages: The most pages that may be in flight in one direction.
+
+    Raises:
+        ValueError: The pool has no room for the spares.
+    """
+
+    def __init__(self, pool: Any, is_busy: Callable[[list[Block]], bool]) -> None:
+        self.batch_pages: int = max(
+            1, min(_MAX_BATCH_TOKENS, pool.size // _MIN_BATCHES_PER_POOL) // pool.page_size
+        )
+        self._pool = pool
+        self._is_busy = is_busy
+        # A page is identified by its first token slot.
+        self._held: dict[Direction, dict[int, list[Block]]] = {"load": {}, "store": {}}
+        self._original_alloc, self._original_clear = pool.alloc, pool.clear
+        self._spares = self._reserve_spares()
+        pool.alloc, pool.clear = self._alloc, self._clear
+
+    def hold(self, direction: Direction, pages: Mapping[int, list[Block]]) -> None:
+        """Keep the pages of a failed transfer out of allocations for as long as their values are busy."""
+        with self._pool.lock:
+            self._held[direction].update(pages)
+
+    def busy_pages(self, direction: Direction) -> set[int]:
+        """Return the held pages that are still busy. No transfer may start in `direction` until none is."""
+        with self._pool.lock:
+            held = {page: values for page, values in self._held[direction].items() if self._is_busy(values)}
+            self._held[direction] = held
+            return set(held)
+
+    def _reserve_spares(self) -> set[int]:
+        # A batch that starts between the K and the V of a page touches one page more.
+        slots = self._original_alloc(len(self._held) * (self.batch_pages + 1) * self._pool.page_size)
+        if slots is None:
+            raise ValueError("akv needs free pages in the host pool; call /flush_cache before attaching it")
+        return set(slots[:: self._pool.page_size].tolist())
+
+    def _alloc(self, need_size: int) -> torch.Tensor | None:
+        with self._pool.lock:
+            slots = self._original_alloc(need_size)
+            busy = self.busy_pages("load") | self.busy_pages("store")
+            if slots is None or not busy:
+                return slots
+            pages = slots.reshape(-1, self._pool.page_size).clone()
+            usable_spares = self._spares - busy
+            for index, page in enumerate(pages[:, 0].tolist()):
+                if page in busy:
+                    spare = usable_spares.pop()
+                    self._spares.remove(spare)
+                    self._spares.add(page)
+                    pages[index] += spare - page
+            return pages.flatten()
+
+    def _clear(self) -> None:
+        with self._pool.lock:
+            self._original_clear()
+            self._spares = self._reserve_spares()
