@@ -314,7 +314,7 @@ class ClusterSettings(BaseModel):
     enroll_port: _Port = _setting(5001, "Port where new hosts exchange a join token for a certificate.")
     certificate_seconds: int = _setting(
         CERTIFICATE_DAYS * DAY_SECONDS,
-        "Lifetime of the certificates that this host issues or renews. Use the same value on every host.",
+        "Default lifetime of certificates, and the limit for renewals. Use the same value on every host.",
         ge=20,
         le=MAX_DAYS * DAY_SECONDS,
     )

@@ -291,14 +291,15 @@ def identity_of(pem: bytes) -> Identity:
     return identity
 
 
+def lifetime(certificate: x509.Certificate) -> timedelta:
+    """Return the time from issue to expiry, which excludes the backdating by `CLOCK_SKEW`."""
+    validity = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return validity - CLOCK_SKEW if validity > CLOCK_SKEW else validity
+
+
 def needs_renewal(certificate: x509.Certificate, now: datetime) -> bool:
     """Return True in the last third of the certificate's lifetime."""
-    end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
-    if end - begin > CLOCK_SKEW:
-        begin += (
-            CLOCK_SKEW  # counting the backdating would make a short certificate due as soon as it is issued
-        )
-    return now > end - (end - begin) / 3
+    return now > certificate.not_valid_after_utc - lifetime(certificate) / 3
 
 
 def utc_now() -> datetime:

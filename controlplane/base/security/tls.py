@@ -139,16 +139,20 @@ def peer_identity(context: ServerContext) -> Identity:
     Raises:
         NoPeerError: The caller has no certificate, or it carries no valid identity.
     """
-    properties = context.auth_context()
-    kind = b"".join(properties.get("transport_security_type", ()))
-    if kind == b"local":
+    if b"".join(context.auth_context().get("transport_security_type", ())) == b"local":
         return LOCAL_ADMIN
+    try:
+        return identity_of(peer_certificate_pem(context))
+    except PkiError as error:
+        raise NoPeerError(f"invalid client certificate: {error}") from error
+
+
+def peer_certificate_pem(context: ServerContext) -> bytes:
+    """Return the caller's verified certificate. Raises NoPeerError if it has none."""
+    properties = context.auth_context()
     chain = properties.get("x509_pem_cert", ())
-    if kind != b"ssl" or len(chain) != 1:
+    if b"".join(properties.get("transport_security_type", ())) != b"ssl" or len(chain) != 1:
         raise NoPeerError(
             "a TLS client certificate is required: pass --ca, --cert and --key, from clustercli pki issue"
         )
-    try:
-        return identity_of(bytes(chain[0]))
-    except PkiError as error:
-        raise NoPeerError(f"invalid client certificate: {error}") from error
+    return bytes(chain[0])

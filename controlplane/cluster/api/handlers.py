@@ -11,7 +11,8 @@ from akv.v1 import cluster_pb2, cluster_pb2_grpc, pki_pb2, pki_pb2_grpc
 
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import PermissionDenied, RequestError
-from controlplane.base.security.tls import NoPeerError, peer_identity
+from controlplane.base.security import pki
+from controlplane.base.security.tls import NoPeerError, peer_certificate_pem, peer_identity
 from controlplane.cluster.api.queries import WAIT_LIMIT_SECONDS, ClusterQueries
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.usage import CardUsageReader
@@ -214,9 +215,10 @@ class PkiServicer(pki_pb2_grpc.PkiServiceServicer):
         async def operation(_: float) -> pki_pb2.RenewCertificateResponse:
             try:
                 identity = peer_identity(context)
+                current = pki.load_certificate(peer_certificate_pem(context))
             except NoPeerError as error:
                 raise PermissionDenied(str(error)) from error
-            return await self._issuer.renew(identity, request.request_pem)
+            return await self._issuer.renew(identity, request.request_pem, pki.lifetime(current))
 
         return await self._run(context, PKI_SECONDS, operation)
 

@@ -7,7 +7,7 @@ import binascii
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from akv.v1 import pki_pb2
@@ -107,11 +107,17 @@ class Issuer:
             certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
         )
 
-    async def renew(self, identity: Identity, request_pem: str) -> pki_pb2.RenewCertificateResponse:
-        """Issue a new certificate for the caller's existing identity. Raises RequestError."""
+    async def renew(
+        self, identity: Identity, request_pem: str, lifetime: timedelta
+    ) -> pki_pb2.RenewCertificateResponse:
+        """Issue a new certificate for the caller's existing identity. Raises RequestError.
+
+        It lasts for `lifetime`, that of the caller's current certificate, but no longer than the default.
+        """
         if identity.role is Role.HOST:
             raise InvalidRequest("host certificates are renewed automatically")
-        certificate = await self._sign(identity, request_pem, self._settings.certificate_days)
+        days = min(lifetime / timedelta(days=1), self._settings.certificate_days)
+        certificate = await self._sign(identity, request_pem, days)
         return pki_pb2.RenewCertificateResponse(
             certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
         )

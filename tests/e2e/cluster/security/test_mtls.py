@@ -278,6 +278,19 @@ def test_gateway_renews_its_own_certificate(hosts: list[ClusterHost], tmp_path: 
     assert after.certificate.serial_number != before.certificate.serial_number
 
 
+@pytest.mark.parametrize(("days", "renewed_days"), [(2, 2), (800, 365)])
+def test_renewal_never_lengthens_the_lifetime(
+    hosts: list[ClusterHost], tmp_path: Path, days: int, renewed_days: int
+) -> None:
+    options = ("--role", "gateway", "--name", f"pod-{days}d", "--days", str(days))
+    cli_json(hosts[0], "pki", "issue", *options, "--out", str(tmp_path))
+    files = CredentialFiles.in_directory(tmp_path)
+    own = ("--ca", str(files.ca), "--cert", str(files.certificate), "--key", str(files.key))
+    for _ in range(2):
+        assert run_cli("--host", hosts[0].api, *own, "pki", "renew").returncode == 0
+        assert pki.lifetime(files.load().certificate) == timedelta(days=renewed_days)
+
+
 def refuses(host: ClusterHost, issued: Issued) -> bool:
     return run_as(host, issued, "get_members").returncode == 1
 

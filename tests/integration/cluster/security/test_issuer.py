@@ -178,7 +178,7 @@ async def test_revocation_is_immediate_in_etcd_and_permanent(
     assert "pod-1" not in revocations
     for attempt in (
         signer.issuer.issue("gateway", "pod-9", request, 0),
-        signer.issuer.renew(Identity(Role.GATEWAY, "pod-9"), request),
+        signer.issuer.renew(Identity(Role.GATEWAY, "pod-9"), request, timedelta(days=1)),
     ):
         with pytest.raises(RequestError, match="the name pod-9 was revoked: choose another"):
             await attempt
@@ -217,10 +217,10 @@ async def test_removed_host_can_be_revoked(
 
 async def test_renewal_keeps_the_callers_identity(signer: SigningHost) -> None:
     _, request = request_of(Identity(Role.ADMIN, "eve"))
-    response = await signer.issuer.renew(Identity(Role.AGENT, "gpu-2"), request)
+    response = await signer.issuer.renew(Identity(Role.AGENT, "gpu-2"), request, timedelta(days=1))
     assert pki.identity_of(response.certificate_pem.encode()) == Identity(Role.AGENT, "gpu-2")
     with pytest.raises(InvalidRequest, match="renewed automatically"):
-        await signer.issuer.renew(Identity(Role.HOST, HOST), request)
+        await signer.issuer.renew(Identity(Role.HOST, HOST), request, timedelta(days=1))
 
 
 async def test_token_is_single_use(enrolling_signer: SigningHost) -> None:
