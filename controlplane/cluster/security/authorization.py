@@ -46,7 +46,7 @@ _METHODS: dict[str, frozenset[Role]] = {
     f"{_OPERATOR}ListCards": _READERS,
     f"{_OPERATOR}ShowPlan": _READERS,
     f"{_OPERATOR}ListEvents": _HOSTS,
-    f"{_OPERATOR}ListAlarms": _HOSTS,
+    f"{_OPERATOR}ListAlarms": _READERS,
     f"{_OPERATOR}CheckPeer": _HOSTS,
     f"{_PKI}RenewCertificate": _EVERYONE,
     _AGENT_STREAM: frozenset({Role.AGENT}),

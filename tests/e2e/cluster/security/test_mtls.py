@@ -250,7 +250,9 @@ def test_gateway_is_denied_admin_commands(hosts: list[ClusterHost], gateway: Iss
         outcome = run_as(hosts[0], gateway, *command)
         assert outcome.returncode == 1, outcome
         assert "requires role admin, but the caller is gateway pod-1" in outcome.stderr
-    assert run_as(hosts[0], gateway, "get_members").returncode == 0
+    for listing in ("get_members", "get_cluster", "cards", "plan"):
+        outcome = run_as(hosts[0], gateway, listing)
+        assert (outcome.returncode, "requires role" in outcome.stdout + outcome.stderr) == (0, False)
     assert audit(hosts[0], "RemoveNode", "gateway pod-1")["result"] == "PERMISSION_DENIED"
 
 

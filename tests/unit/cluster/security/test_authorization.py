@@ -27,6 +27,7 @@ GATEWAY_MAY = {
     "/akv.v1.ClusterService/GetCluster",
     "/akv.v1.OperatorService/ListCards",
     "/akv.v1.OperatorService/ShowPlan",
+    "/akv.v1.OperatorService/ListAlarms",
     "/akv.v1.PkiService/RenewCertificate",
 }
 AGENT_MAY = {"/akv.v1.AgentService/Connect", "/akv.v1.PkiService/RenewCertificate"}
