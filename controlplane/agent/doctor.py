@@ -75,7 +75,9 @@ class NodeDoctor:
                 found = await self.identifier.identify(target, card.nqn)
         except IdentifyError as error:
             remedy = "check the card, the route and firewall to it, and the agent's dhchap_secret_file"
-            return _check(name, "failed", f"{address}: {error}", remedy)
+            # akv-nvme may name the address itself, once for each layer that passes the error on.
+            reason = str(error).rpartition(f":{path.trsvcid}: ")[2]
+            return _check(name, "failed", f"{address}: {reason}", remedy)
         if found.serial != card.serial:
             return _check(
                 name, "failed", f"{address} is card {found.serial}", "look for a duplicate IP address"

@@ -45,4 +45,7 @@ async def test_working_path_dead_path_and_wrong_serial(
         stream = await leader.stream()
         stream.send(doctor_request=request)
         response = await stream.wait("doctor_response")
-    assert [check.result for check in response.checks if check.name.startswith("card")] == results
+    checks = [check for check in response.checks if check.name.startswith("card")]
+    assert [check.result for check in checks] == results
+    assert all(check.text.count("127.0.0.1") == 1 for check in checks), checks
+    assert "refused" in checks[1].text
