@@ -76,6 +76,7 @@ class MemberSource:
         self._deprioritized: set[HostPort] = set()
         self._epoch = 0
         self._survey_order = itertools.cycle(self._hosts)
+        self._surveyed = False
 
     def __len__(self) -> int:
         return len(self._hosts)
@@ -116,8 +117,17 @@ class MemberSource:
         return await _call(self._current, self._seconds, self.credentials, rpc)
 
     async def survey(self, cluster_uuid: str | None) -> None:
-        """Ask the next host in turn for its epoch, so that `find` leaves hosts that missed a recovery."""
-        host = next(self._survey_order)
+        """Ask other hosts for their epoch, so that `find` leaves hosts that missed a recovery.
+
+        The first survey asks all, in case the gateway started on such a host. Later ones ask one each.
+        """
+        if cluster_uuid is None:
+            return
+        hosts = (next(self._survey_order),) if self._surveyed else self._hosts
+        self._surveyed = True
+        await asyncio.gather(*(self._learn_epoch(host, cluster_uuid) for host in hosts))
+
+    async def _learn_epoch(self, host: HostPort, cluster_uuid: str) -> None:
         if host == self._current:
             return
         with suppress(MembersError):

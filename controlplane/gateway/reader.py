@@ -145,6 +145,7 @@ class ClusterReader:
 
     async def run_member_refresh(self, pause: float) -> None:
         """Refresh the members every REFRESH_SECONDS, or `pause` seconds apart while reads fail."""
+        self._refresh.set()  # the first host that responded may have missed a recovery
         while True:
             await asyncio.sleep(pause)
             with suppress(TimeoutError):

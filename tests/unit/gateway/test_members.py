@@ -104,8 +104,9 @@ async def test_plaintext_requires_a_loopback_host() -> None:
 
 async def test_host_that_missed_a_recovery_is_left_for_good(member_hosts: list[ClusterHost]) -> None:
     old, recovered = member_hosts
-    recovered.epoch = 7
     source = MemberSource(list(map(address_of, member_hosts)), 15.0)
+    await source.survey(UUID)
+    recovered.epoch = 7
     assert (await source.find(check_uuid)).members.host == address_of(old)
     for _ in member_hosts:
         await source.survey(UUID)
@@ -113,3 +114,12 @@ async def test_host_that_missed_a_recovery_is_left_for_good(member_hosts: list[C
     recovered.stop()
     with pytest.raises(MembersError, match="missed a recovery"):
         await source.find(check_uuid)
+
+
+async def test_first_survey_finds_an_earlier_recovery(member_hosts: list[ClusterHost]) -> None:
+    member_hosts[1].epoch = 7
+    source = MemberSource(list(map(address_of, member_hosts)), 15.0)
+    await source.survey(None)
+    await source.find(check_uuid)
+    await source.survey(UUID)
+    assert (await source.find(check_uuid)).members.host == address_of(member_hosts[1])
