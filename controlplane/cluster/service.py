@@ -172,7 +172,7 @@ class ClusterService:
             settings, self._supervisor, self._credentials, self._issuer, self._connection
         )
         monitor = QuorumMonitor(self._connection)
-        queries = ClusterQueries(self._supervisor, self._connection, monitor)
+        queries = ClusterQueries(self._supervisor, self._connection, monitor, self._credentials)
         hosts = HostsAdmin(self._supervisor, self._connection, self._events, secure=self._credentials.secure)
         self._operations = HostOperations(queries, self._joiner, hosts)
         alarms = [self._discovery.alarms, hosts.alarms, *(plugin.alarms for plugin in plugins)]

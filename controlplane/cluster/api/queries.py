@@ -15,8 +15,16 @@ from controlplane.base.request_errors import InvalidRequest, Unavailable
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.supervisor import MemberSupervisor
-from controlplane.cluster.status.alarms import card_alarms, certificate_alarms, gateway_alarms, quorum_alarms
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.status.alarms import (
+    card_alarms,
+    certificate_alarms,
+    gateway_alarms,
+    quorum_alarms,
+    service_alarm,
+)
 from controlplane.cluster.status.quorum import QuorumMonitor, QuorumState
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
@@ -34,6 +42,7 @@ from controlplane.store.pki_records import read_names
 
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
+SERVICE_PROBE_SECONDS = 2.0
 ETCD_UNAVAILABLE = "etcd is unavailable (quorum may be lost)"
 
 WAIT_LIMIT_SECONDS = 30.0
@@ -44,8 +53,13 @@ class ClusterQueries:
     """Serves queries from etcd on any host, leader or not."""
 
     def __init__(
-        self, supervisor: MemberSupervisor, connection: EtcdConnection, monitor: QuorumMonitor
+        self,
+        supervisor: MemberSupervisor,
+        connection: EtcdConnection,
+        monitor: QuorumMonitor,
+        host_credentials: HostCredentials,
     ) -> None:
+        self._credentials = host_credentials
         self._monitor = monitor
         self._supervisor = supervisor
         self._connection = connection
@@ -101,6 +115,7 @@ class ClusterQueries:
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         alarms += quorum_alarms(state)
+        alarms += await self._service_alarms(state, membership.host)
         if problem := self._supervisor.problem:
             alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
         return cluster_pb2.ListAlarmsResponse(
@@ -132,6 +147,16 @@ class ClusterQueries:
         return cluster_pb2.ListEventsResponse(
             cluster_uuid=membership.cluster_uuid, events=map(_event, newest)
         )
+
+    async def _service_alarms(self, state: QuorumState, own_host: str) -> list[Alarm]:
+        """Probe the other hosts whose etcd works. It outlives a hung service and, in Docker, a dead one."""
+        names = {member.name for member in state.live_members} - {own_host}
+        hosts = state.snapshot.hosts if state.snapshot is not None else ()
+        apis = {r.host: r.addresses["api"] for r in hosts if r.host in names and "api" in r.addresses}
+        results = await asyncio.gather(
+            *(peer_client.is_up(self._credentials, api, SERVICE_PROBE_SECONDS) for api in apis.values())
+        )
+        return [service_alarm(host, apis[host]) for host, up in zip(apis, results, strict=True) if not up]
 
     async def _probe_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:
         state = await self._monitor.observe(membership)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import compress
 from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2 as pb
@@ -65,12 +66,17 @@ class HostDoctor:
         findings += await asyncio.to_thread(check_disk, settings.data_dir)
         card_findings, cards = await check_cards(settings, self._cli)
         findings += card_findings
-        if membership is not None and not via:
-            via = next((peer.api for peer in membership.peers), "")
+        if membership is not None and membership.peers and not via:
+            via = await self._first_responding([peer.api for peer in membership.peers])
         findings += await self._check_cluster(via, join_token, cards, is_member=membership is not None)
         if membership is not None:
             findings += await self._alarms()
         return pb.CheckHostResponse(host=settings.host, checks=map(_to_proto, findings))
+
+    async def _first_responding(self, apis: list[str]) -> str:
+        """Choose a peer that is up, or else this host, so that one dead peer does not prevent the checks."""
+        results = await asyncio.gather(*(peer_client.is_up(self._credentials, api) for api in apis))
+        return next(compress(apis, results), self._settings.api_endpoint)
 
     async def _alarms(self) -> list[Finding]:
         """Report each standing alarm. A critical one is a failure."""

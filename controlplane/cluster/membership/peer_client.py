@@ -104,12 +104,14 @@ async def check_peer(
             raise _as_cluster_error(target, error) from None
 
 
-async def is_up(host_credentials: HostCredentials, target: str) -> bool:
+async def is_up(
+    host_credentials: HostCredentials, target: str, seconds: float = HEALTH_CHECK_SECONDS
+) -> bool:
     """Return True if `target` passes a gRPC health check."""
     request = health_pb2.HealthCheckRequest()
     try:
         async with host_credentials.channel(target) as channel:
-            response = await health_pb2_grpc.HealthStub(channel).Check(request, timeout=HEALTH_CHECK_SECONDS)
+            response = await health_pb2_grpc.HealthStub(channel).Check(request, timeout=seconds)
     except (RequestError, grpc.aio.AioRpcError):
         return False
     return bool(response.status == health_pb2.HealthCheckResponse.SERVING)

@@ -83,6 +83,12 @@ def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
             yield from report.leader_alarms
 
 
+def service_alarm(host: str, api: str) -> Alarm:
+    """Return the alarm for a host whose etcd member responds while its service does not."""
+    text = f"its etcd member is running, but awide-cluster does not respond at {api}"
+    return Alarm("warning", "service-unreachable", host, text, "restart it there, or open that port")
+
+
 def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Iterator[Alarm]:
     """Yield the alarms about cards, choosing among conflicting records exactly as a gateway does."""
     enabled = {record.host for record in snapshot.hosts if record.enabled}

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import socket
 from pathlib import Path
 from typing import Any
@@ -10,7 +12,8 @@ from typing import Any
 from controlplane.cluster.doctor.docker_check import check_docker
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
-from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hosts
+from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hosts, get_alarms, join_all
+from tests.support.procs import suspend, wait_until
 from tests.support.softcard import Card
 
 
@@ -94,6 +97,18 @@ def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net
         assert outcome.returncode == 1
         for word in ("duplicate-xdp7", "fix", "not ready"):
             assert word in outcome.stdout
+
+
+def test_hung_peer_is_an_alarm_and_the_checks_still_run(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    alarm = ("service-unreachable", "host-1")
+    with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
+        join_all([first, second])
+        suspend(first.running.pid)  # its etcd keeps running
+        wait_until(lambda: alarm in get_alarms(second), "the alarm")
+        _, checks = report(second)
+        assert (checks["cluster"]["result"], checks["from-host-1"]["result"]) == ("ok", "warning")
+        os.kill(first.running.pid, signal.SIGCONT)
+        wait_until(lambda: alarm not in get_alarms(second), "the alarm clears")
 
 
 def test_docker_check_without_a_daemon(tmp_path: Path) -> None:
