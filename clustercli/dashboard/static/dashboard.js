@@ -96,11 +96,15 @@ function quorum({ members, leader, current }) {
 }
 
 // A host reports a stopped card before the leader marks it sick, so it must not count as healthy meanwhile.
-function cardStates(place) {
+// Neither does a hung card, which only the gateways notice.
+function cardStates(card, place, { status }) {
   if (!place) return ["missing"];
   if (!place.in_use) return [place.check];
   const health = HEALTH[place.health_xdp];
-  if (place.state === "running") return [health];
+  const unreachable = status.data?.alarms.some(
+    ({ name, subject }) => name === "card-unreachable" && subject === card.xdp_serial,
+  );
+  if (place.state === "running") return [unreachable && health === "healthy" ? "unreachable" : health];
   return health === "sick" ? [health, place.state] : [place.state];
 }
 
@@ -117,8 +121,9 @@ function fill(serial, source) {
 function cards({ cards }, state) {
   const rows = cards.flatMap((card) =>
     (card.places.length ? card.places : [null]).map((place) => {
-      const states = cardStates(place);
-      const reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
+      const states = cardStates(card, place, state);
+      let reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
+      if (states[0] === "unreachable") reason = "a gateway cannot use it";
       return [
         bold(card.xdp_serial),
         card.slot < 0 ? "none" : card.slot,
@@ -267,8 +272,9 @@ function quorumTile({ members, current }, { cluster }) {
   );
 }
 
-function cardsTile({ cards }) {
-  return ratio(cards, (card) => card.places.some((place) => cardStates(place)[0] === "healthy"), "healthy");
+function cardsTile({ cards }, state) {
+  const isHealthy = (card) => card.places.some((place) => cardStates(card, place, state)[0] === "healthy");
+  return ratio(cards, isHealthy, "healthy");
 }
 
 function fillTile({ cards }) {

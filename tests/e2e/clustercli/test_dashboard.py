@@ -128,6 +128,13 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
     for panel in ("#alarms", "#events"):
         expect(page.locator(panel)).to_contain_text("L0P1")
 
+    # A hung card keeps its stored health, and only has this alarm.
+    state = page.request.get(f"{page.url}state.json").json()
+    state["status"]["data"]["alarms"].append({"name": "card-unreachable", "subject": "L0P0"})
+    page.route("**/state.json", lambda route: route.fulfill(json=state))
+    expect(filled).to_contain_text("unreachable")
+    expect(page.locator(".tile", has_text="Cards")).to_contain_text("0 of 2")
+
 
 def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Path) -> None:
     cables = [
