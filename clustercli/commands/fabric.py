@@ -122,8 +122,9 @@ class _BandwidthTest:
     def run_all(self) -> Document:
         nodes = self._nodes()
         if len(nodes) < 2:
+            listing = "fabrics" if self.fabric else "nodes"
             raise CallError(
-                f"fabric-test: --all needs two nodes and found {len(nodes)}; see clustercli nodes",
+                f"fabric-test: --all needs two nodes and found {len(nodes)}; see clustercli {listing}",
                 EXIT_FAILED,
             )
         pairs = []

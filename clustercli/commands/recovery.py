@@ -31,7 +31,7 @@ def backup(
     context: typer.Context,
     file: Annotated[Path, typer.Argument(dir_okay=False, help="File to write, with mode 0600.")],
 ) -> None:
-    """Save etcd's data and the CA, including its private key, to a file on this machine."""
+    """Save etcd's data and the CA, including its unencrypted private key, to a file on this machine."""
     session = session_of(context)
     try:
         # An earlier backup at this path survives unless the new one is complete.

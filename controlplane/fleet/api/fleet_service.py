@@ -61,7 +61,7 @@ class Forwarder:
             AioRpcError: The call failed on the leader.
         """
         if not leader_api:
-            raise Unavailable("no leader is elected: retry in a few seconds")
+            raise Unavailable("no leader is elected: retry in a few seconds, or see clustercli alarms")
         channel = await self._channel_to(leader_api)
         stub = fleet_pb2_grpc.FleetServiceStub(channel)
         forwarded = ((FORWARDED_METADATA, self._host),)
@@ -260,7 +260,9 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
 
     async def _forward(self, method: str, request: Any, context: Any, seconds: float) -> Any:
         if any(key == FORWARDED_METADATA for key, _ in context.invocation_metadata()):
-            raise Unavailable(f"{self._host} is not the leader: retry in a few seconds")
+            raise Unavailable(
+                f"{self._host} is not the leader: retry in a few seconds, or see clustercli alarms"
+            )
         return await self._forwarder.call(self._leader_api(), method, request, seconds)
 
     def _authorize(self, context: Any) -> None:
