@@ -34,7 +34,7 @@ class EtcdConnection:
         self._client: EtcdClient | None = None
         self._local_client: EtcdClient | None = None
         self._uuid = ""
-        self._epoch = 0
+        self._epoch = self._member_id = 0
 
     @property
     def client(self) -> EtcdClient:
@@ -44,7 +44,11 @@ class EtcdConnection:
         return self._client
 
     async def sync_membership(self, membership: Membership | None) -> None:
-        """Reconnect if the host's cluster or epoch has changed. None disconnects."""
+        """Reconnect if the host's cluster, epoch or member has changed. None disconnects.
+
+        A member list from the old quorum may arrive after the epoch has changed, and omit the only voter. The
+        replacement member is a learner, which cannot correct that, so it starts from the known peers again.
+        """
         if membership is None or membership.cluster_uuid != self._uuid:
             await self._disconnect()
         if membership is None:
@@ -52,9 +56,13 @@ class EtcdConnection:
         urls = [self._local_url, *(peer.client_url for peer in membership.peers if peer.client_url)]
         if self._client is None:
             self._client = EtcdClient(urls, call_seconds=CALL_SECONDS, credentials=self._credentials)
-        elif membership.epoch != self._epoch or membership.bootstrapping:
+        elif (membership.epoch, membership.member_id) != (
+            self._epoch,
+            self._member_id,
+        ) or membership.bootstrapping:
             self._client.set_endpoints(urls)
         self._uuid, self._epoch = membership.cluster_uuid, membership.epoch
+        self._member_id = membership.member_id
 
     def update_endpoints(self, members: Iterable[Member]) -> None:
         """Replace the client's endpoints with those of `members` and the local member."""

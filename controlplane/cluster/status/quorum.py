@@ -113,11 +113,11 @@ class QuorumMonitor:
         try:
             snapshot = await self._connection.snapshot(membership, READ_SECONDS)
             self._members = tuple(await list_members(client, seconds=READ_SECONDS))
+            self._connection.update_endpoints(self._members)
             leader = await read_leader(client, seconds=READ_SECONDS)
             reports = await read_reports(client, seconds=READ_SECONDS)
         except (StoreError, Unavailable) as error:
             return QuorumState(None, self._members, error=str(error))
-        self._connection.update_endpoints(self._members)
         return QuorumState(snapshot, self._members, leader.name if leader is not None else "", reports)
 
     async def _probe(self, member: Member) -> tuple[MemberState, frozenset[str]]:
