@@ -9,7 +9,6 @@
 #include <cstring>
 #include <utility>
 
-
 namespace akv::gateway {
 namespace {
 
