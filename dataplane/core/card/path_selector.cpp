@@ -7,9 +7,9 @@ namespace akv::card {
 
 bool PathSelector::set_paths(std::vector<CardPath> paths, const std::optional<CardPath>& in_use) {
   paths_ = std::move(paths);
-  const auto others =
-      std::ranges::stable_partition(paths_, [](const CardPath& path) { return path.transport == "rdma"; });
-  rdma_paths_ = paths_.size() - others.size();
+  const auto others = std::stable_partition(paths_.begin(), paths_.end(),
+                                            [](const CardPath& path) { return path.transport == "rdma"; });
+  rdma_paths_ = static_cast<std::size_t>(others - paths_.begin());
   current_ = failures_ = candidate_ = 0;
   good_probes_ = 0;
   const auto kept = std::find(paths_.begin(), paths_.end(), in_use);
