@@ -54,12 +54,10 @@ class EtcdConnection:
         if membership is None:
             return
         urls = [self._local_url, *(peer.client_url for peer in membership.peers if peer.client_url)]
+        replaced = (membership.epoch, membership.member_id) != (self._epoch, self._member_id)
         if self._client is None:
             self._client = EtcdClient(urls, call_seconds=CALL_SECONDS, credentials=self._credentials)
-        elif (membership.epoch, membership.member_id) != (
-            self._epoch,
-            self._member_id,
-        ) or membership.bootstrapping:
+        elif replaced or membership.bootstrapping:
             self._client.set_endpoints(urls)
         self._uuid, self._epoch = membership.cluster_uuid, membership.epoch
         self._member_id = membership.member_id
