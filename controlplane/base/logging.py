@@ -59,7 +59,8 @@ def configure_logging(
     structlog.configure(
         processors=[*filters, *shared, _renderer(fmt)],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
-        logger_factory=structlog.PrintLoggerFactory(target),
+        # print() would write the newline separately, and output of native threads could split the line.
+        logger_factory=structlog.WriteLoggerFactory(target),
         cache_logger_on_first_use=False,
     )
     _route_standard_logging(filters, shared, _renderer(fmt), threshold, target)

@@ -93,3 +93,19 @@ def test_repeated_lines_are_limited_without_hiding_others() -> None:
     log.warning("failed", serial="B", attempt=0)
     counts = Counter(json.loads(line)["event"] for line in stream.getvalue().splitlines())
     assert counts == {"failed": 11, "recovered": 10, "progress": 50, "bad request": 10}
+
+
+@pytest.mark.parametrize("fmt", ["json", "keyvalue"])
+def test_each_line_is_one_write(fmt: LogFormat) -> None:
+    """gRPC's threads share stderr, which PYTHONUNBUFFERED leaves without a line buffer."""
+    writes: list[str] = []
+
+    class RecordingStream(io.StringIO):
+        def write(self, text: str) -> int:
+            writes.append(text)
+            return len(text)
+
+    configure_logging("test", fmt=fmt, stream=RecordingStream())
+    get_logger("part").info("from structlog")
+    logging.getLogger("library").info("from logging")
+    assert [text[-1] for text in writes] == ["\n", "\n"]
