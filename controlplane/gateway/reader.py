@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import take_event
 from controlplane.gateway.members import Members, MembersError, MemberSource
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.view import Decision, GatewayView
@@ -148,10 +148,7 @@ class ClusterReader:
         self._refresh.set()  # the first host that responded may have missed a recovery
         while True:
             await asyncio.sleep(pause)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_SECONDS):
-                    await self._refresh.wait()
-            self._refresh.clear()
+            await take_event(self._refresh, REFRESH_SECONDS)
             await self._source.survey(self._view.cluster_uuid)
             await self.refresh_members()
 
