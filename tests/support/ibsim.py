@@ -27,6 +27,7 @@ class SimulatedFabric:
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._folder = folder
         self._stack = stack
+        self._managers: dict[str, Program] = {}
         self._socket = f"IBSIM_SOCKNAME=akv-{uuid.uuid4().hex[:12]}"
         os.mkfifo(folder / "console")
         script = "exec stdbuf -oL ibsim -s topology <>console"
@@ -49,16 +50,42 @@ class SimulatedFabric:
     def port_guid(self, host: str) -> str:
         return self.run(host, "ibstat", "-p").strip().removeprefix("0x")
 
-    def start_manager(self, host: str, priority: int) -> Program:
+    def start_manager(self, host: str, priority: int) -> None:
         """Start opensm, and wait until the master lists it."""
         state = self._folder / f"opensm-{priority}"
         state.mkdir(exist_ok=True)
         command = self._on(host, "opensm", "-F", "opensm.conf", "-f", f"{state}/log", "-p", str(priority))
-        manager = Program(["env", f"OSM_TMP_DIR={state}", f"OSM_CACHE_DIR={state}", *command], name="opensm")
-        self._stack.callback(manager.kill)  # a clean exit takes ten seconds
         guid = self.port_guid(host)
-        wait_until(lambda: guid in self.run(host, "saquery", "SMIR"), f"opensm runs on {host}", every=0.3)
-        return manager
+        with self._managers_suspended():
+            manager = Program(
+                ["env", f"OSM_TMP_DIR={state}", f"OSM_CACHE_DIR={state}", *command], name="opensm"
+            )
+            self._stack.callback(manager.kill)  # a clean exit takes ten seconds
+            self._wait_manager_responds(host)
+        self._managers[host] = manager
+        wait_until(lambda: guid in self.run(host, "saquery", "SMIR"), f"the master lists {host}", every=0.3)
+
+    def kill_manager(self, host: str) -> None:
+        manager = self._managers.pop(host)
+        with self._managers_suspended():
+            self._wait_manager_responds(host)  # so it has also answered their last requests
+            manager.kill()
+
+    @contextmanager
+    def _managers_suspended(self) -> Iterator[None]:
+        """Keep the running managers from querying one that is starting or dying.
+
+        ibsim never times out a request that it has delivered, so an unanswered one blocks all further sweeps.
+        """
+        with ExitStack() as stack:
+            for manager in self._managers.values():
+                manager.suspend()
+                stack.callback(manager.resume)
+            yield
+
+    def _wait_manager_responds(self, host: str) -> None:
+        guid = f"sm guid {int(self.port_guid(host), 16):#x},"
+        wait_until(lambda: guid in self.run(host, "sminfo", "-D", "0"), f"opensm runs on {host}", every=0.1)
 
     def start_agent(self, host: str, cluster: str) -> Program:
         """Start an agent whose adapter is the simulated host's. ibsim has no lasting sysfs, so write one."""

@@ -12,7 +12,7 @@ import pytest
 from controlplane.local import LocalCluster
 from tests.support.cli import Outcome, run_cli
 from tests.support.ibsim import SimulatedFabric, simulated_fabric
-from tests.support.procs import Program, wait_until
+from tests.support.procs import wait_until
 
 CABLES = [
     ("leaf-1", 1, "gpu-1", 1),
@@ -28,7 +28,6 @@ CABLES = [
 class Site:
     cluster: LocalCluster
     fabric: SimulatedFabric
-    managers: list[Program]
 
     def cli(self, *arguments: str) -> Outcome:
         return run_cli("--host", self.cluster.hosts[0].endpoint, *arguments)
@@ -66,7 +65,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         LocalCluster(cards=2, hosts=1, gateways=0) as cluster,
         simulated_fabric(tmp_path_factory.mktemp("ibsim"), CABLES) as fabric,
     ):
-        site = Site(cluster, fabric, [fabric.start_manager("sm-a", 9), fabric.start_manager("sm-b", 5)])
+        site = Site(cluster, fabric)
+        fabric.start_manager("sm-a", 9)
+        fabric.start_manager("sm-b", 5)
         for host in ("gpu-1", "gpu-2"):
             fabric.start_agent(host, cluster.hosts[0].endpoint)
         site.wait_agents()
@@ -127,7 +128,7 @@ def test_lost_link_outlives_the_leader_until_it_is_forgotten(site: Site) -> None
 
 def test_identity_survives_failover_and_the_loss_of_all_managers(site: Site) -> None:
     name, standby = site.scan()["name"], site.fabric.port_guid("sm-b")
-    site.managers[0].kill()
+    site.fabric.kill_manager("sm-a")
     wait_until(
         lambda: (
             [(one["guid"], one["state"]) for one in site.scan()["subnet_managers"]] == [(standby, "master")]
@@ -137,7 +138,7 @@ def test_identity_survives_failover_and_the_loss_of_all_managers(site: Site) -> 
     )
     site.wait_event(f"{name}: subnet managers changed to master {standby}")
     site.wait_problems()
-    site.managers[1].kill()
+    site.fabric.kill_manager("sm-b")
     site.wait_problems("sminfo")
     assert site.scan()["name"] == name
 
