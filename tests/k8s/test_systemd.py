@@ -107,6 +107,15 @@ def test_killed_unit_is_restarted(unit: str) -> None:
     wait_hit()
 
 
+@pytest.mark.parametrize("unit", GATEWAY_UNITS)
+def test_reload_during_startup_leaves_the_unit_running(unit: str) -> None:
+    # The reload command itself may fail if it kills the process.
+    shell(f"systemctl restart {unit}; systemctl reload {unit} || true")
+    status = f"/proc/$(systemctl show --value --property MainPID {unit})/status"
+    wait_command(f"grep '^SigCgt:.*[13579bdf]$' {status}")  # The lowest bit is SIGHUP's handler.
+    wait_hit()
+
+
 def test_agent_joins_the_cluster() -> None:
     shell("clustercli pki issue --role agent --name node-1 --out /etc/akv/agent")
     shell("sed -i '/^node_id:/s/:.*/: node-1/; /^cluster_hostname:/s/:.*/: 127.0.0.1/' /etc/akv/agent.yaml")
