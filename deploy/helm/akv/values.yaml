@@ -41,10 +41,10 @@ dhchap:
   existingSecret: ""
 
 gateway:
-  # Further keys of gateway.yaml; see docs/operate/gateway.md.
+  # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
     core_list: auto
-    shared_memory_size: 2147483648  # 256 MiB for each engine worker; the read cache may use half
+    shared_memory_size: 2147483648  # the read cache may use half; see docs/deploy/sizing.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
   control:
     port: 9557  # metrics and probes
