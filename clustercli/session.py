@@ -132,7 +132,7 @@ class Session:
         else:
             width = None if sys.stdout.isatty() else PIPE_COLUMNS
             rendered = table(escape_document(document))
-            Console(width=width, highlight=False, markup=False).print(rendered)
+            Console(width=width, highlight=False, markup=False, emoji=False).print(rendered)
 
     def present(
         self,

@@ -9,6 +9,7 @@ import pytest
 
 from clustercli.commands import nodes
 from clustercli.output import escape_controls, escape_document, escape_log_line
+from clustercli.render import cache as render_cache
 from clustercli.session import Output, Session
 from clustercli.target import Target
 
@@ -54,3 +55,12 @@ def test_log_follow_skips_pause_while_backlogged(
         nodes._follow(Session(Target("h"), Output.TABLE, None), "gpu-1", "agent", "0")
     assert pauses == [1.0, 0.0, 0.0, 1.0]
     assert capsys.readouterr().out.splitlines()[-1] == "the end"
+
+
+@pytest.mark.parametrize("name", ["team:a:llama", "[2001:db8:100:cd::1]:4420", "[bold]chat[/bold]"])
+def test_names_are_printed_verbatim(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    session = Session(Target("h"), Output.TABLE, None)
+    namespace = {"name": name, "generation": 0, "gateways": 1, "gateways_behind": 0}
+    session.show({"namespaces": [namespace]}, render_cache.namespaces_table)
+    session.show(namespace, render_cache.cleared_text)
+    assert capsys.readouterr().out.count(name) == 2
