@@ -9,7 +9,7 @@ import math
 import os
 import resource
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 import psutil
@@ -58,14 +58,27 @@ def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
     problem = f"hugepages_size: {size} needs {needed} hugepages of 2 MiB, but"
     if found < needed:
         return [f"{problem} {found} are free; run `sysctl vm.nr_hugepages={total + needed - found}`"]
-    for file in ("hugetlb.2MB.max", "hugetlb/hugetlb.2MB.limit_in_bytes"):
-        limit = _read_int(root / "sys/fs/cgroup" / file)
+    for file in _hugetlb_limit_files(root):
+        limit = _read_int(file)
         if limit is not None and limit // _HUGEPAGE_BYTES < needed:
             return [
                 f"{problem} this container may use {limit // _HUGEPAGE_BYTES}; "
                 f"set its request and limit to hugepages-2Mi: {2 * needed}Mi"
             ]
     return []
+
+
+def _hugetlb_limit_files(root: Path) -> Iterator[Path]:
+    """Yield the limit files of this process's cgroup and its ancestors, for cgroup v2 and v1.
+
+    A privileged container shares the host's cgroup namespace, so its limit is not at the mount's root.
+    """
+    entries = [line.split(":", 2) for line in _read_text(root / "proc/self/cgroup").splitlines()]
+    groups = {controller: Path(path.lstrip("/")) for _, controller, path in entries}
+    for controller, name in (("", "hugetlb.2MB.max"), ("hugetlb", "hugetlb.2MB.limit_in_bytes")):
+        group = groups.get(controller, Path())
+        for directory in (group, *group.parents):
+            yield root / "sys/fs/cgroup" / controller / directory / name
 
 
 def rdma_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:
@@ -187,6 +200,13 @@ class PathChecker:
                 cores=remote,
                 fix=f"choose core_list from /sys/devices/system/node/node{min(nodes)}/cpulist",
             )
+
+
+def _read_text(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
 
 
 def _read_int(file: Path) -> int | None:

@@ -47,6 +47,25 @@ def test_hugepages_of_the_host_and_the_container(tmp_path: Path) -> None:
     assert all(part in problem for part in ("needs 8", "may use 0", "hugepages-2Mi: 16Mi"))
 
 
+@pytest.mark.parametrize(
+    ("membership", "file"),
+    [
+        ("0::/kubepods/pod1/gateway", "kubepods/pod1/gateway/hugetlb.2MB.max"),
+        ("0::/kubepods/pod1/gateway", "kubepods/pod1/hugetlb.2MB.max"),
+        ("4:hugetlb:/pod1/cri:gateway\n0::/", "hugetlb/pod1/cri:gateway/hugetlb.2MB.limit_in_bytes"),
+        ("4:hugetlb:/pod1/gateway\n0::/", "hugetlb/hugetlb.2MB.limit_in_bytes"),
+    ],
+)
+def test_hugepage_limit_in_the_hosts_cgroup_namespace(tmp_path: Path, membership: str, file: str) -> None:
+    write(tmp_path / "sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages", 100)
+    write(tmp_path / "proc/self/cgroup", membership)
+    write(tmp_path / "sys/fs/cgroup/kubepods/pod2/hugetlb.2MB.max", 0)
+    write(tmp_path / "sys/fs/cgroup" / file, 6 * MIB)
+    assert not hugepage_problems(6 * MIB, tmp_path)
+    [problem] = hugepage_problems(8 * MIB, tmp_path)
+    assert "may use 3" in problem
+
+
 def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:
     config = GatewayConfig(shared_memory_size=20 * MIB)
     write(tmp_path / "proc/self/status", "CapEff:\t0000")
