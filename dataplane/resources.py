@@ -134,11 +134,19 @@ def memlock_problems(config: GatewayConfig, limit: int, root: Path = _ROOT) -> l
     )
     status = (root / "proc/self/status").read_text(encoding="utf-8")
     capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
-    if limit == resource.RLIM_INFINITY or limit >= needed or capabilities >> _CAP_IPC_LOCK & 1:
+    # The kernel honours IPC_LOCK only in the initial user namespace, which maps every uid.
+    user_namespace = _read_text(root / "proc/self/uid_map").split() not in ([], ["0", "0", "4294967295"])
+    exempt = capabilities >> _CAP_IPC_LOCK & 1 and not user_namespace
+    if limit == resource.RLIM_INFINITY or limit >= needed or exempt:
         return []
+    fix = (
+        "raise it (`--ulimit memlock=-1`), because IPC_LOCK has no effect in a user namespace"
+        if user_namespace
+        else "set LimitMEMLOCK=infinity, or add the IPC_LOCK capability"
+    )
     return [
         f"RDMA needs to lock {math.ceil(needed / _MIB)} MiB plus the clients' regions, but the memlock "
-        f"limit is {limit / _MIB:g} MiB; set LimitMEMLOCK=infinity, or add the IPC_LOCK capability"
+        f"limit is {limit / _MIB:g} MiB; {fix}"
     ]
 
 

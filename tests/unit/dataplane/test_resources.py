@@ -77,6 +77,17 @@ def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:
     assert not memlock_problems(config, 8 * MIB, tmp_path)
 
 
+def test_the_capability_does_not_lift_the_memlock_limit_in_a_user_namespace(tmp_path: Path) -> None:
+    config = GatewayConfig(shared_memory_size=20 * MIB)
+    write(tmp_path / "proc/self/status", "CapEff:\t4000")
+    write(tmp_path / "proc/self/uid_map", "         0          0 4294967295")
+    assert not memlock_problems(config, 8 * MIB, tmp_path)
+    write(tmp_path / "proc/self/uid_map", "         0     100000      65536")
+    [problem] = memlock_problems(config, 8 * MIB, tmp_path)
+    assert "user namespace" in problem
+    assert not memlock_problems(config, 100 * MIB, tmp_path)
+
+
 def test_verbs_check_passes_with_one_usable_adapter_or_without_pyverbs() -> None:
     assert not verbs_problems(fake_verbs(["mlx5_0", "mlx5_1"], denied={"mlx5_0"}))
     assert not verbs_problems(None)
