@@ -189,6 +189,11 @@ class AkvL2Adapter(L2AdapterInterface):
 
     # Management
 
+    @property
+    def transfer_timeout(self) -> float:
+        """Seconds for which a load or store can hold its chunks."""
+        return self._options.transfer_timeout
+
     def clear(self) -> None:
         """Clear the namespace, after the queued stores, which would otherwise bring old chunks back."""
         self._stores.flush()

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
+from lmcache.logging import init_logger
 from lmcache.v1.distributed.memory_manager.l1_memory_manager import L1MemoryManager
 from lmcache.v1.distributed.storage_manager import StorageManager
 from lmcache.v1.memory_management import MemoryObj
+
+logger = init_logger(__name__)
+
+_UNLOCK_POLL_SECONDS = 0.01
 
 
 class MemoryGuard:
@@ -63,15 +69,34 @@ def install_memory_guard() -> MemoryGuard:
     return guard
 
 
+def _wait_until_unlocked(manager: StorageManager, timeout: float) -> None:
+    deadline = time.monotonic() + timeout
+    while locked := sum(l1.report_status()["read_locked_count"] for l1 in manager.l1_managers()):
+        if time.monotonic() > deadline:
+            logger.warning(
+                "akv: %d chunks are in use and stay in L1; pause the engines and clear again", locked
+            )
+            return
+        time.sleep(_UNLOCK_POLL_SECONDS)
+
+
 @cache
 def install_clear_hook(adapter_type: type[Any]) -> None:
-    """Make `StorageManager.clear`, which only clears L1, also call `clear` on its adapters of one type."""
+    """Make `StorageManager.clear`, which only clears L1, also call `clear` on its adapters of one type.
+
+    LMCache spares locked chunks, and a store locks its chunks. L1 is therefore cleared again, once the
+    locks are gone or the adapters' `transfer_timeout` has passed.
+    """
     original = StorageManager.clear
 
     def clear(manager: StorageManager, force: bool = False) -> None:
         original(manager, force)
-        for _, adapter in manager.l2_adapters():
-            if isinstance(adapter, adapter_type):
-                adapter.clear()
+        adapters = [adapter for _, adapter in manager.l2_adapters() if isinstance(adapter, adapter_type)]
+        if not adapters:
+            return
+        _wait_until_unlocked(manager, max(adapter.transfer_timeout for adapter in adapters))
+        original(manager, force)
+        for adapter in adapters:
+            adapter.clear()
 
     StorageManager.clear = clear

@@ -216,7 +216,7 @@ def test_clear_covers_queued_stores(
         for tokens in prompts:
             cache.rpc.store({"tokens": tokens})
         cache.rpc.clear()
-    cache.evict()
+    assert cache.status("total_object_count") == 0
     assert [cache.retrieve(tokens) for tokens in prompts] == [hits] * 3
 
 
