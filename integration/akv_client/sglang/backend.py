@@ -21,7 +21,14 @@ from akv_client.sglang.pool import HostPages
 logger = logging.getLogger(__name__)
 
 _RELEASE_POLL_SECONDS = 0.01
-_SGLANG_OPTIONS = {"backend_name", "module_path", "class_name", "interface_v1", "allocator"}
+_SGLANG_OPTIONS = {
+    "backend_name",
+    "module_path",
+    "class_name",
+    "interface_v1",
+    "allocator",
+    "file_storage_path",
+}
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 
 

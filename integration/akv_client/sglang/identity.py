@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,14 @@ def describe_rank(config: HiCacheStorageConfig) -> dict[str, object]:
     }
 
 
+def _stat_checkpoint(path: str) -> tuple[str, list[int]]:
+    """Return the path and its files' modification times, because trainers reuse checkpoint directories."""
+    try:
+        return path, [file.stat().st_mtime_ns for file in weight_files(Path(path))]
+    except OSError:  # Being replaced: use a value that matches no other checkpoint.
+        return path, [time.time_ns()]
+
+
 class WeightUpdates:
     """Follows weight updates in the running server, about which SGLang does not notify its backend.
 
@@ -82,7 +91,7 @@ class WeightUpdates:
     """
 
     def __init__(self, pool: Any) -> None:
-        self._initial_path = runtime_context.get_model().model_path
+        self._initial = self._checkpoint = _stat_checkpoint(runtime_context.get_model().model_path)
         self._at_last_flush: list[object] | None = self.describe()
         self._original_clear = pool.clear
         pool.clear = self._clear
@@ -99,5 +108,9 @@ class WeightUpdates:
         self._at_last_flush = self.describe()
 
     def describe(self) -> list[object]:
-        path = runtime_context.get_model().model_path
-        return [None if path == self._initial_path else path, runtime_context.get_serving().weight_version]
+        # Only a new path proves a load. Files that change under the same path may not have been loaded yet.
+        path, checkpoint = runtime_context.get_model().model_path, self._checkpoint
+        if path != checkpoint[0]:
+            checkpoint = self._checkpoint = _stat_checkpoint(path)
+        version = runtime_context.get_serving().weight_version
+        return [None if checkpoint == self._initial else checkpoint, version]

@@ -1,5 +1,6 @@
 """Real SGLang servers restore prompts from the cards, with the same output as when they compute them."""
 
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -164,6 +165,19 @@ def test_weight_update_changes_the_keys(engine: SglangServer, prompt: StoredProm
     engine.evict()
     engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama", "weight_version": "2"})
     assert prompt.repeat() == 0
+
+
+def test_overwritten_checkpoint_gets_new_keys(
+    testbed: EngineTestbed, engine: SglangServer, models: Path, tmp_path: Path
+) -> None:
+    chat = testbed.tokens(TOKENS + 5)
+    for weights in ("llama", "retrained/llama"):
+        shutil.copytree(models / weights, tmp_path, copy_function=shutil.copy, dirs_exist_ok=True)
+        engine.call("POST", "/update_weights_from_disk", {"model_path": str(tmp_path)})
+        for cached in (0, TOKENS):
+            assert engine.complete(chat).cached_tokens == cached
+            engine.evict()
+        engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
 
 
 def test_pages_of_old_weights_are_not_stored_under_new_keys(
