@@ -89,6 +89,19 @@ TEST_F(Policy, KeepsAClassThatIsReusedBeyondTheReachOfLru) {
   EXPECT_GT(hits, 1500);
 }
 
+TEST_F(Policy, SmallNamespacesLeaveTheirUnusedSharesToTheOthers) {
+  std::uint64_t block = 0;
+  for (std::uint32_t space = 10; space < 40; ++space)
+    add(++block, 0, space);
+  while (block < 60)
+    add(++block, 0, 7);
+  for (int step = 0; step < 300; ++step) {
+    add(++block);
+    if (policy.size() <= 100) continue;
+    ASSERT_GT(evict(1).front(), 60U);
+  }
+}
+
 TEST_F(Policy, IdleNamespaceLosesItsShare) {
   add(1, 0, 7);
   now += kDefaultShareTimeout / 2;

@@ -110,13 +110,20 @@ std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
   return total;
 }
 
-// There is always a victim: some namespace is idle or has at least the mean, and every tree has a leaf.
+// Of the active namespaces only the largest loses values, which converges to max-min fair shares. There is
+// always a victim: some namespace is idle or the largest has at least the mean, and every tree has a leaf.
 EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
   const auto active = [&](const auto& item) { return now - item.second.last_use < share_timeout_; };
-  const auto shares = static_cast<std::uint64_t>(std::ranges::count_if(namespaces_, active));
+  std::uint64_t shares = 0;
+  std::uint64_t largest = 0;
+  for (const auto& item : namespaces_) {
+    if (!active(item)) continue;
+    ++shares;
+    largest = std::max(largest, item.second.bytes);
+  }
   Candidate best;
   for (const auto& item : namespaces_) {
-    if (active(item) && item.second.bytes * shares < bytes_) continue;
+    if (active(item) && (item.second.bytes < largest || largest * shares < bytes_)) continue;
     const Candidate candidate = candidate_of(item.second);
     if (candidate.score > best.score) best = candidate;
   }
