@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,8 @@ from tests.support import roce
 from tests.support.backends import needs_spdk
 from tests.support.blocks import KIB, MIB, count_hits, random_keys, region_buffers, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import wait_until
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import python_environment, wait_until
 from tests.support.roce import RDMA_PATH
 from tests.support.softcard import Card
 
@@ -114,6 +116,27 @@ def test_values_are_copied_only_if_the_card_forces_it(
         wait_until(lambda: copies(*region) == region_copies, f"{region_copies} copies from a region")
         for other_size in (1, 4097, 600 * KIB):  # the last has three segments
             copies(bytearray(other_size), bytearray(other_size))
+
+
+def test_adapter_without_memory_windows(tmp_path: Path) -> None:
+    preload = REPO_ROOT / "build/release/tests/native/libhide_memory_windows.so"
+    gateway = Dataplane(tmp_path, storage_backend="kv-nvme", thread_pool_size=1, read_cache_size=0)
+    with ExitStack() as stack:
+        stack.callback(gateway.stop)
+        gateway.start(python_environment({"LD_PRELOAD": str(preload)}))
+        client = stack.enter_context(gateway.client())
+        for descriptors in ("1", "2"):
+            with roce.start_card(tmp_path, "--rdma-descriptors", descriptors):
+                attach(gateway)
+                blocks = store_blocks(client, 2, 100_001)
+                assert count_hits(client, blocks) == 2
+                buffers = region_buffers(client, 2, 100_001)
+                assert client.get(list(blocks), buffers) == [(Status.OK, 100_001)] * 2
+                assert list(map(bytes, buffers)) == list(blocks.values())
+            wait_for_transport(gateway, None)
+        status = Path(f"/proc/{gateway.running.pid}/status").read_text()
+        pinned = int(status.partition("VmPin:")[2].split()[0]) * KIB
+        assert pinned < 2 * 100_001, "without windows, memory is registered only during a command"
 
 
 def test_authentication(gateway: Dataplane, client: Client, secret: Path, tmp_path: Path) -> None:

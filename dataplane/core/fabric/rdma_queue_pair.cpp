@@ -148,7 +148,7 @@ void RdmaQueuePair::on_cm_event(const verbs::CmEvent& event) {
     case RDMA_CM_EVENT_ROUTE_RESOLVED:
       return connect();
     case RDMA_CM_EVENT_ESTABLISHED:
-      domain_ = config_.qid == 0 ? nullptr : connection_.device().window_domain();
+      domain_ = config_.qid == 0 ? nullptr : &connection_.device().dma_domain();
       reactor_.cancel(std::exchange(connect_timer_, 0));
       state_ = State::open;
       listener_.on_open();
@@ -257,7 +257,8 @@ nvme::KeyedBlock RdmaQueuePair::grant_access(Grant& grant, const iovec& buffer, 
   const auto length = static_cast<std::uint32_t>(buffer.iov_len);
   const bool writable = direction == Direction::controller_to_host;
   const unsigned access = writable ? IBV_ACCESS_REMOTE_WRITE : IBV_ACCESS_REMOTE_READ;
-  auto* const registered = static_cast<ibv_mr*>(domain_ == nullptr ? nullptr : domain_->find(buffer));
+  const bool windows = domain_ != nullptr && connection_.device().has_windows();
+  auto* const registered = static_cast<ibv_mr*>(windows ? domain_->find(buffer) : nullptr);
   if (registered == nullptr) {
     grant.region = connection_.device().register_memory({static_cast<std::byte*>(buffer.iov_base), length},
                                                         writable ? access | IBV_ACCESS_LOCAL_WRITE : access);

@@ -41,15 +41,19 @@ MemoryRegion Device::register_memory(std::span<const std::byte> bytes, unsigned 
   return MemoryRegion(checked(ibv_reg_mr(protection_domain_, start, bytes.size(), access), "ibv_reg_mr"));
 }
 
-DmaDomain* Device::window_domain() {
-  if ((attributes_.device_cap_flags & (IBV_DEVICE_MEM_WINDOW_TYPE_2A | IBV_DEVICE_MEM_WINDOW_TYPE_2B)) == 0)
-    return nullptr;
+bool Device::has_windows() const noexcept {
+  return (attributes_.device_cap_flags & (IBV_DEVICE_MEM_WINDOW_TYPE_2A | IBV_DEVICE_MEM_WINDOW_TYPE_2B)) !=
+         0;
+}
+
+DmaDomain& Device::dma_domain() {
   std::call_once(domain_created_, [this] {
     domain_ = &DmaDomain::create([this](std::span<std::byte> memory) -> std::shared_ptr<void> {
+      if (!has_windows()) return std::make_shared<std::byte>();
       return register_memory(memory, IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND);
     });
   });
-  return domain_;
+  return *domain_;
 }
 
 MemoryWindow Device::allocate_window() const {

@@ -55,9 +55,11 @@ class Device {
 
   // Pins `bytes`. `access` has IBV_ACCESS_* bits.
   [[nodiscard]] MemoryRegion register_memory(std::span<const std::byte> bytes, unsigned access) const;
+  // Returns true if the device has type 2 memory windows.
+  [[nodiscard]] bool has_windows() const noexcept;
   // Returns the domain in which all DmaMemory is registered, as ibv_mr, for binding windows but without
-  // remote access of its own. Returns null if the device has no type 2 memory windows.
-  [[nodiscard]] DmaDomain* window_domain();
+  // remote access of its own. Without windows it pins nothing and only records the memory.
+  [[nodiscard]] DmaDomain& dma_domain();
   // Returns an unbound type 2 window.
   [[nodiscard]] MemoryWindow allocate_window() const;
 
