@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 
 import grpc
 from akv.v1 import pki_pb2, pki_pb2_grpc
@@ -26,6 +27,7 @@ CALL_SECONDS = 5.0
 MIN_CHECK_SECONDS, MAX_CHECK_SECONDS = 1.0, 600.0
 CHECKS_BEFORE_EXPIRY = 10
 INVALID_CHECK_SECONDS = 5.0
+FILE_POLL_SECONDS = 5.0
 _OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1), *TLS_OPTIONS)
 
 log = get_logger("renewal")
@@ -42,12 +44,15 @@ class CertificateRenewer:
         self._files = files
         self._hosts = hosts
         self._last_problem: str | None = None
+        self._known_expiry: float | None = None
 
     async def run(self) -> None:
         """Check until cancelled. Jitter spreads the renewals of certificates issued together."""
         while True:
             seconds = await self.check()
-            await asyncio.sleep(seconds * random.uniform(0.5, 1.0))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds * random.uniform(0.5, 1.0)):
+                    await self._wait_replaced()
 
     async def check(self) -> float:
         """Renew if due, and return the seconds until the next check. A lasting problem is logged once."""
@@ -58,6 +63,7 @@ class CertificateRenewer:
                 log.error("Certificate unusable", reason=str(error))  # noqa: TRY400 - no traceback
             return INVALID_CHECK_SECONDS
         now, expiry = pki.utc_now(), current.certificate.not_valid_after_utc
+        self._known_expiry = expiry.timestamp()
         try:
             if current.renewal_due(now):
                 await self._renew(current)
@@ -68,6 +74,13 @@ class CertificateRenewer:
             self._last_problem = None
         seconds = (expiry - now).total_seconds() / CHECKS_BEFORE_EXPIRY
         return min(MAX_CHECK_SECONDS, max(MIN_CHECK_SECONDS, seconds))
+
+    async def _wait_replaced(self) -> None:
+        """Return once someone else has replaced the certificate. The new one may be due much sooner."""
+        while True:
+            await asyncio.sleep(FILE_POLL_SECONDS)
+            if (await asyncio.to_thread(self._files.expiry_times)).get("leaf") != self._known_expiry:
+                return
 
     async def _renew(self, current: Credentials) -> None:
         path = self._files.certificate
@@ -82,10 +95,9 @@ class CertificateRenewer:
             await asyncio.to_thread(replace_certificate, self._files, current, certificate_pem)
         except OSError as error:
             raise RenewalError(f"cannot write {path}: {error.strerror}") from error
-        log.info(
-            "Certificate renewed",
-            expires=pki.load_certificate(certificate_pem).not_valid_after_utc.isoformat(),
-        )
+        expiry = pki.load_certificate(certificate_pem).not_valid_after_utc
+        self._known_expiry = expiry.timestamp()
+        log.info("Certificate renewed", expires=expiry.isoformat())
 
     async def _request(self, current: Credentials) -> bytes:
         request = pki_pb2.RenewCertificateRequest(request_pem=current.signing_request())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import timedelta
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from controlplane.base.security import pki
 from controlplane.base.security.credentials import CredentialsError, replace_certificate
 from controlplane.renewal import CertificateRenewer
 from tests.support.pki import TestAuthority
+from tests.support.waiting import eventually
 
 
 async def test_mounted_secret_only_warns_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -23,6 +25,22 @@ async def test_mounted_secret_only_warns_once(tmp_path: Path, capsys: pytest.Cap
         await renewer.check()
     assert capsys.readouterr().out.count("not renewed automatically") == 1
     assert files.certificate.is_symlink()
+
+
+async def test_replaced_certificate_is_checked_on_its_own_schedule(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The pause that suits the first certificate outlasts the second."""
+    issued = pki.utc_now() - timedelta(days=300)
+    authority = TestAuthority(tmp_path, pki.create_authority("test", "uuid", issued))
+    files = authority.issue(pki.Role.GATEWAY, "pod-1", now=issued, days=365)
+    task = asyncio.create_task(CertificateRenewer(files, []).run())
+    try:
+        await eventually(lambda: "Certificate expires soon" in capsys.readouterr().out, "the first check")
+        authority.issue(pki.Role.GATEWAY, "pod-1", now=issued, days=1)
+        await eventually(lambda: "expired at" in capsys.readouterr().out, "the replacement is checked")
+    finally:
+        task.cancel()
 
 
 def test_short_certificate_is_due_only_in_its_last_third() -> None:
