@@ -42,6 +42,7 @@ def test_default_image_tag_is_the_project_version() -> None:
         "gateway.config.client_socket_mode=432",  # Helm reads an unquoted 0660 as this number.
         "gateway.config.metrics=0.0.0.0:9000",
         "gateway.config.dataplane_probes=127.0.0.1:9558",
+        "gateway.control.port=9558",
         "engine.port=9557",
         "podLabels.akv-gateway=other",
         "profile=rdma",

@@ -48,6 +48,9 @@ storage_devices:
 {{- fail (printf "gateway.config.%s is set by the chart; remove it" .) }}
 {{- end }}
 {{- end }}
+{{- if eq (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port) }}
+{{- fail "gateway.control.port and gateway.dataplane.port are equal; change one of them" }}
+{{- end }}
 {{- $listeners := dict }}
 {{- range $key, $sidecar := dict "metrics" "control" "dataplane_probes" "dataplane" }}
 {{- $port := int (get $.Values.gateway $sidecar).port }}
