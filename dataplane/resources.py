@@ -219,6 +219,6 @@ def _read_text(file: Path) -> str:
 
 def _read_int(file: Path) -> int | None:
     try:
-        return int(file.read_text(encoding="ascii"))
-    except (OSError, ValueError):
+        return int(_read_text(file))
+    except ValueError:
         return None
