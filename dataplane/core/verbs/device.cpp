@@ -49,6 +49,7 @@ bool Device::has_windows() const noexcept {
 DmaDomain& Device::dma_domain() {
   std::call_once(domain_created_, [this] {
     domain_ = &DmaDomain::create([this](std::span<std::byte> memory) -> std::shared_ptr<void> {
+      // Each command then registers its own buffers. A placeholder lets staging use the memory in place.
       if (!has_windows()) return std::make_shared<std::byte>();
       return register_memory(memory, IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND);
     });
