@@ -5,6 +5,7 @@ GET  /environment     PID, arguments and environment
 POST /v1/completions  responds after ?seconds=N, or with 503 while draining
 POST /drain           202 while requests are in flight, then 200
 POST /fail-health     makes /health return 500
+POST /log             responds after it has written ?lines=N lines of about 90 bytes
 POST /crash, /abort   exits with code 41, or by SIGABRT
 """
 
@@ -68,6 +69,10 @@ class Handler(BaseHTTPRequestHandler):
         elif parts.path == "/fail-health":
             self.server.sick = True
             self._respond(200)
+        elif parts.path == "/log":
+            for number in range(int(parse_qs(parts.query)["lines"][0])):
+                print(f"line {number} {'x' * 80}", flush=True)
+            self._respond(200)
         elif parts.path == "/crash":
             print("fatal: simulated crash", flush=True)
             os._exit(41)
@@ -100,11 +105,6 @@ class Handler(BaseHTTPRequestHandler):
         print(f"{self.command} {self.path}", flush=True)
 
 
-def _chatter(lines: int) -> None:
-    for number in range(lines):
-        print(f"line {number} {'x' * 80}", flush=True)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--host", default="127.0.0.1")
@@ -112,7 +112,6 @@ def main() -> None:
     parser.add_argument("--warm-up", type=float, default=0.0)
     parser.add_argument("--ignore-term", action="store_true")
     parser.add_argument("--spawn", action="store_true")
-    parser.add_argument("--chatter", type=int, default=0)
     options = parser.parse_args()
     if options.ignore_term:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -123,7 +122,6 @@ def main() -> None:
         print(f"worker {worker.pid}", flush=True)
     server = Engine(options.host, options.port, options.warm_up)
     print(f"serving on {options.host}:{server.server_address[1]}", flush=True)
-    threading.Thread(target=_chatter, args=(options.chatter,), daemon=True).start()
     server.serve_forever()
 
 

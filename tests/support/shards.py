@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.agent.files import DocumentError
+from controlplane.agent.logs import MAX_LINES, read_log
 from controlplane.agent.procfs import ProcessId, is_running
 from controlplane.agent.shards.probes import ProbeConfig
 from controlplane.agent.shards.shard import Shard, find_shim, kill_by_token
@@ -73,11 +74,8 @@ async def wait_phase(supervisor: Supervisor, shard_id: str, desired: Phase) -> S
 
 
 def log_text(shard: Shard) -> str:
-    """Read the current log file, which may lag behind the engine's output."""
-    try:
-        return shard.directory.log.read_text()
-    except FileNotFoundError:
-        return ""
+    """Read the end of the log across rotated files. It may lag behind the engine's output."""
+    return "".join(f"{line}\n" for line in read_log(shard.directory.log, MAX_LINES).lines)
 
 
 async def worker_of(shard: Shard) -> int:

@@ -26,13 +26,15 @@ pytestmark = [pytest.mark.usefixtures("quick_polls")]
 
 
 async def test_shard_survives_agent_restart(shard_root: Path, loopback_net: LoopbackNet) -> None:
-    spec = engine_spec(loopback_net, "m-0-0", "--chatter", "2000", log_bytes=64 * 1024, log_files=3)
+    spec = engine_spec(loopback_net, "m-0-0", log_bytes=64 * 1024, log_files=3)
     async with run_supervisor(shard_root) as supervisor:
         await supervisor.start(spec)
         pid = (await wait_phase(supervisor, "m-0-0", Phase.RUNNING)).engine
     assert pid is not None
     assert is_running(pid)
-    await get(spec, "/environment")  # logged while no agent runs
+    # More than a pipe holds, so the shim must copy and rotate it while no agent runs.
+    assert await post(spec, "/log?lines=2000") == 200
+    await get(spec, "/environment")
     async with run_supervisor(shard_root) as supervisor:
         shard = supervisor.find("m-0-0")
         assert shard is not None
