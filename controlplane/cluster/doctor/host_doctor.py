@@ -12,10 +12,13 @@ from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest
+from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.http_tls import HttpTls
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.local_checks import (
     check_cards,
     check_disk,
+    check_exporter,
     check_listening,
     check_port,
     check_runner,
@@ -109,7 +112,7 @@ class HostDoctor:
             raise InvalidRequest(str(error)) from None
 
     async def _monitoring(self) -> list[Finding]:
-        """Check that the exporter and, if configured, Prometheus are listening."""
+        """Check that the exporter can be scraped and that Prometheus, if configured, is listening."""
         settings = self._settings
         findings = [await self._exporter()]
         if settings.metrics == "prometheus" and self._supervisor.membership is None:
@@ -127,12 +130,9 @@ class HostDoctor:
             return skipped(
                 "exporter", "it listens only once create_cluster or add_node has issued a certificate"
             )
-        remedy = (
-            "start akv-card-exporter (akv-witness-exporter on a witness); card health is unknown without it"
-        )
-        return await check_listening(
-            "exporter", self._settings.exporter_endpoint, "card or witness exporter", remedy
-        )
+        files = CredentialFiles.in_directory(self._settings.pki_dir)
+        tls = HttpTls(files, server=False) if self._settings.exporter_tls else None
+        return await check_exporter(self._settings.exporter_endpoint, tls)
 
     def _ports(self, is_member: bool) -> list[Finding]:
         settings = self._settings

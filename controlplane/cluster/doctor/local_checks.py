@@ -1,4 +1,4 @@
-"""Checks of the local host: ports, disk, etcd binary, card CLI and serials."""
+"""Checks of the local host: ports, exporter, disk, etcd binary, card CLI and serials."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from pathlib import Path
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.identify import CardIdentifier, IdentifyError, SubsystemIdentity
+from controlplane.base.security.http_tls import HttpTls
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_etcd, install_hint
+from controlplane.cluster.monitoring.metric_sources import MAX_EXPORTER_BYTES, HttpReader, HttpReadError
 from controlplane.cluster.settings import DOCKER, ClusterSettings
 
 # etcd recommends a p99 fdatasync latency below 10 ms. Above its 100 ms heartbeat interval it loses leaders.
@@ -23,6 +25,7 @@ FSYNC_GOOD_MS, FSYNC_BAD_MS = 10.0, 100.0
 FSYNC_BYTES, FSYNC_WRITES, FSYNC_SECONDS = 2300, 200, 3.0
 MIN_FREE_BYTES = 4 << 30
 CONNECT_SECONDS = 2.0
+SCRAPE_SECONDS = 5.0
 
 
 def check_port(name: str, endpoint: HostPort, service: str) -> Finding:
@@ -48,6 +51,29 @@ async def check_listening(name: str, endpoint: str, service: str, remedy: str) -
         if reason
         else ok(name, f"{service} is listening on {endpoint}")
     )
+
+
+async def check_exporter(endpoint: str, tls: HttpTls | None) -> Finding:
+    """Warn unless the exporter at `endpoint` can be scraped, over HTTPS if `tls` is given."""
+    subject = f"card or witness exporter at {endpoint}"
+    if reason := await connect_error(endpoint):
+        remedy = (
+            "start akv-card-exporter (akv-witness-exporter on a witness); card health is unknown without it"
+        )
+        return warning("exporter", f"{subject}: {reason}", remedy)
+    scheme = "https" if tls else "http"
+    reader = HttpReader(SCRAPE_SECONDS, MAX_EXPORTER_BYTES, tls)
+    try:
+        await reader.get(f"{scheme}://{endpoint}/metrics")
+    except HttpReadError as error:
+        remedy = (
+            "see its log; it needs --tls-dir set to this host's AWC_PKI_DIR if AWC_EXPORTER_TLS=1, "
+            "and no --tls-dir otherwise"
+        )
+        return warning("exporter", f"{subject} is listening, but over {scheme} it {error}", remedy)
+    finally:
+        await reader.close()
+    return ok("exporter", f"{subject} serves metrics over {scheme}")
 
 
 async def connect_error(endpoint: str) -> str | None:

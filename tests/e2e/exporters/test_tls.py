@@ -12,6 +12,8 @@ import pytest
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.security.pki import Role
+from controlplane.cluster.doctor.findings import Finding
+from controlplane.cluster.doctor.local_checks import check_exporter
 from controlplane.cluster.monitoring.metric_sources import (
     ExporterSource,
     HostEndpoints,
@@ -80,6 +82,18 @@ def exporter(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exporter]:
 
 def test_cluster_host_can_scrape(exporter: Exporter) -> None:
     assert exporter.read(exporter.credentials).status == {"L0P0": 1.0}
+
+
+def test_doctor_reports_a_tls_mismatch(exporter: Exporter, tmp_path: Path) -> None:
+    def check(files: CredentialFiles | None) -> Finding:
+        tls = HttpTls(files, server=False) if files else None
+        return asyncio.run(check_exporter(exporter.endpoint, tls))
+
+    assert check(exporter.credentials).result == "ok"
+    for files in (None, TestAuthority(tmp_path).issue(Role.HOST, "s1")):
+        finding = check(files)
+        assert finding.result == "warning"
+        assert "--tls-dir" in finding.remedy
 
 
 def test_certificate_expiry_is_exported(exporter: Exporter) -> None:
