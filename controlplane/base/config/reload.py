@@ -13,7 +13,8 @@ from controlplane.base.tasks import take_event
 
 # Kubernetes replaces a mounted ConfigMap or Secret without sending a signal.
 WATCH_SECONDS = 5.0
-RELOADABLE = frozenset({"log_level", "log_format", "storage_devices"})
+_LOG_SETTINGS = frozenset({"log_level", "log_format"})
+RELOADABLE = _LOG_SETTINGS | {"storage_devices"}
 
 # Puts a configuration into effect, or raises ConfigError.
 Apply = Callable[[GatewayConfig], Awaitable[None]]
@@ -80,7 +81,8 @@ class ConfigSource:
         config = self.config.model_copy(update={key: getattr(loaded, key) for key in applied})
         await apply(config)
         self.config, self.reload_failed = config, False
-        self.configure_logging()
+        if applied & _LOG_SETTINGS:  # Reconfiguring forgets which lines are being rate-limited.
+            self.configure_logging()
         if changed != applied:
             log.warning("Restart required", settings=sorted(changed - applied))
         log.info("Configuration reloaded", settings=sorted(applied))

@@ -1,15 +1,20 @@
 """Log formats, levels and redaction."""
 
+import asyncio
 import io
 import json
 import logging
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import structlog
 
-from controlplane.base.logging import LogFormat, configure_logging, get_logger
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.reload import ConfigSource
+from controlplane.base.logging import REPEAT_BURST, LogFormat, configure_logging, get_logger
+from tests.support.gateway_yaml import EXAMPLE_YAML
 
 
 @pytest.fixture(autouse=True)
@@ -93,6 +98,20 @@ def test_repeated_lines_are_limited_without_hiding_others() -> None:
     log.warning("failed", serial="B", attempt=0)
     counts = Counter(json.loads(line)["event"] for line in stream.getvalue().splitlines())
     assert counts == {"failed": 11, "recovered": 10, "progress": 50, "bad request": 10}
+
+
+async def test_reload_keeps_the_repeat_limit(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = tmp_path / "gateway.yaml"
+    path.write_text(EXAMPLE_YAML)
+    source, applied = ConfigSource("test", path), asyncio.Queue[GatewayConfig]()
+    source.configure_logging()
+    watcher = asyncio.create_task(source.watch(applied.put))
+    for _ in range(2 * REPEAT_BURST):
+        get_logger("part").warning("failed")
+        source.request_reload()
+        await applied.get()
+    watcher.cancel()
+    assert capsys.readouterr().err.count("failed") == REPEAT_BURST
 
 
 @pytest.mark.parametrize("fmt", ["json", "keyvalue"])
