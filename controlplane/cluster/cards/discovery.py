@@ -260,7 +260,24 @@ class CardDiscovery:
             duplicates = remote_duplicates(listed, snapshot)
             self._checker.schedule([*listed, *duplicates.values()])
             await self._checker.wait_pending(min(CHECK_SECONDS, self._settings.cycle_seconds))
-            await self._write(self._plan(snapshot, listed, duplicates))
+            undecided = self._undecided_serials(snapshot, listed, duplicates)
+            decided = [record for record in listed if record.xdp_serial not in undecided]
+            await self._write(self._plan(snapshot, decided, duplicates))
+
+    def _undecided_serials(
+        self, snapshot: ClusterSnapshot, listed: list[CardRecord], duplicates: Mapping[str, CardRecord]
+    ) -> set[str]:
+        """Return the serials that are new on this host and still being compared with another host's card.
+
+        They must wait, because a record that has been written is kept even if it proves to be a duplicate.
+        """
+        written = {card.xdp_serial for card in snapshot.cards if card.host == self._settings.host}
+        pending = {
+            record.xdp_serial
+            for record in (*listed, *duplicates.values())
+            if record.state == "running" and not self._checker.has_results(record)
+        }
+        return (duplicates.keys() & pending) - written
 
     def _own_record(self, current: HostRecord | None) -> HostRecord | None:
         """Return the host record with current addresses, or None if the host has been removed."""

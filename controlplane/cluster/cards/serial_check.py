@@ -73,6 +73,10 @@ class SerialChecker:
         state = self._states.get(_key(record))
         return dict(state.results) if state is not None else {}
 
+    def has_results(self, record: CardRecord) -> bool:
+        """Return True once the check of every path has succeeded or failed at least once."""
+        return self.results(record).keys() >= set(record.paths)
+
     def pending_seconds(self, record: CardRecord) -> float:
         """Return the time since the card's first check, or 0 if it has none."""
         state = self._states.get(_key(record))

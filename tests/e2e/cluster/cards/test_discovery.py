@@ -13,9 +13,11 @@ from typing import Any
 import pytest
 
 from clustercli.call import CallError
+from controlplane.base.identify import find_program
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
+    CYCLE_SECONDS,
     ClusterHost,
     card,
     cards_of,
@@ -116,7 +118,9 @@ def test_wrong_serial_is_reported_once_with_the_remedy_and_never_registered(
         assert problem.startswith("host-1 xdp0 (HW-4711): mismatch")
         cycles = len(host.running.events("cycle"))
         wait_until(lambda: len(host.running.events("cycle")) >= cycles + 6, "six more cycles", TIMEOUT)
-        assert len(host.running.events("card check")) == 1
+        # A slow check is first reported as being in progress.
+        states = [event["state"] for event in host.running.events("card check")]
+        assert states in (["mismatch"], ["unchecked", "mismatch"])
         alarms = wait_until(
             lambda: [e for e in events(host) if e["kind"] == "alarm"], "the alarm is recorded"
         )
@@ -163,6 +167,7 @@ def test_unresponsive_card_is_registered_after_the_grace_period(
     with cluster_hosts(tmp_path, loopback_net, 1, AWC_CARD_CHECK_SECONDS="1") as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
         wait_until(lambda: cards_of(get_cluster(host)), "the card is registered", TIMEOUT, every=0.2)
+        host.running.wait_event("card check", where=lambda event: "in progress" not in event["reason"])
         place = wait_check(host, "L0P1", "unchecked")
         assert "serial not verified" in place["check_text"]
         assert place["in_use"]
@@ -203,10 +208,14 @@ def test_same_serial_on_two_hosts_is_one_card_only_if_namespaces_match(
     tmp_path: Path, loopback_net: LoopbackNet, one_card: bool
 ) -> None:
     uuids = [f"11111111-2222-3333-4444-{last:012d}" for last in (1, 1 if one_card else 2)]
+    # Each serial check outlasts a discovery cycle, which must not write the card in the meantime.
+    slow_check = tmp_path / "slow-check"
+    slow_check.write_text(f'sleep {2 * CYCLE_SECONDS}; exec {find_program("akv-nvme")} "$@"\n')
+    settings: dict[str, Any] = {"AWC_CARD_CHECK_SECONDS": "3600", "AWC_CARD_CHECK": f"sh {slow_check}"}
     with (
         Card(tmp_path / "a", loopback_net.host(11), serial="L0P0", extra=("--uuid", uuids[0])) as first_card,
         Card(tmp_path / "b", loopback_net.host(12), serial="L0P0", extra=("--uuid", uuids[1])) as second_card,
-        cluster_hosts(tmp_path / "hosts", loopback_net, 2, AWC_CARD_CHECK_SECONDS="3600") as (first, second),
+        cluster_hosts(tmp_path / "hosts", loopback_net, 2, **settings) as (first, second),
     ):
         first.set_cards(listed(first_card))
         second.set_cards()
