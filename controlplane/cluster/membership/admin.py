@@ -48,6 +48,8 @@ from controlplane.store.writes import delete_card
 
 POLL_SECONDS = 0.2
 RETRY_SECONDS = 10.0
+# A healthy member can miss one probe, which must not refuse a removal.
+QUORUM_PROBES = 3
 MAX_ADDRESSES = 16
 MAX_ADDRESS_LENGTH = 256
 # A host may take its name to a new address once its old member has been silent for this long.
@@ -253,11 +255,13 @@ class HostsAdmin:
         member = next((m for m in members if record.addresses.get("etcd_peer") in m.peer_urls), None)
         if member is None:
             return
-        if not removal_keeps_quorum(await observe(client, members), member.id):
-            raise RequestError(
-                f"cannot remove {record.host}: the quorum would be lost because too few other etcd members "
-                "respond; restore them or add a host first"
-            )
+        for _ in range(QUORUM_PROBES):
+            if removal_keeps_quorum(await observe(client, members), member.id):
+                return
+        raise RequestError(
+            f"cannot remove {record.host}: the quorum would be lost because too few other etcd members "
+            "respond; restore them or add a host first"
+        )
 
     async def _forget(
         self, client: EtcdClient, snapshot: ClusterSnapshot, host: str, forgotten: list[str]
