@@ -219,7 +219,9 @@ class RecoveryAdmin:
                 "the service keeps trying; see its log"
             ) from None
         self._events.record("membership", self._settings.host, event)
-        return await self._exchange_epochs()
+        result = await self._exchange_epochs()
+        # A host saves the new epoch before it responds, so a slow disk can make it miss the first call.
+        return await self._exchange_epochs() if result.missing_hosts else result
 
     async def _exchange_epochs(self) -> pb.RecoveryResult:
         membership = require_cluster(self._supervisor.membership)
