@@ -136,7 +136,17 @@ class LocalGateway(GatewayMonitor):
         if self._static_plan is not None and self.dataplane.running:
             plan = self._static_plan()
             plan.sequence = self.plan().sequence + 1
+            wait_until(lambda: self._try_apply(plan), "the plan to be served", processes=[self.dataplane])
+
+    def _try_apply(self, plan: plan_pb2.Plan) -> bool:
+        """Return False if a worker was too slow to confirm the plan, which must then be sent again."""
+        try:
             self._stub.ApplyPlan(dataplane_pb2.ApplyPlanRequest(plan=plan), timeout=DEFAULT_TIMEOUT)
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNAVAILABLE:
+                raise
+            return False
+        return True
 
     def connect(self, namespace: str = "default", *, tcp: bool = False, **options: Any) -> akv_client.Client:
         """Return a connected client, which the caller closes. `options` go to `akv_client.connect`."""

@@ -152,10 +152,20 @@ class Dataplane:
         plan = make_plan(cards, **options)
         self.sequence += 1
         request = dataplane_pb2.ApplyPlanRequest(plan=plan_to_message(plan, self.sequence))
-        self.stub.ApplyPlan(request, timeout=RPC_SECONDS)
+        wait_until(lambda: self._try_apply(request), "the dataplane to serve the plan")
         if wait_active:
             self.wait_active({card.serial for card in cards if card.routable})
         return plan
+
+    def _try_apply(self, request: dataplane_pb2.ApplyPlanRequest) -> bool:
+        """Return False if a worker was too slow to confirm the plan, which must then be sent again."""
+        try:
+            self.stub.ApplyPlan(request, timeout=RPC_SECONDS)
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNAVAILABLE or self.running.returncode is not None:
+                raise
+            return False
+        return True
 
     def status(self) -> dataplane_pb2.GetStatusResponse:
         response = self.stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=RPC_SECONDS)
