@@ -44,6 +44,7 @@ def test_default_image_tag_is_the_project_version() -> None:
         "gateway.config.dataplane_probes=127.0.0.1:9558",
         "gateway.control.port=9558",
         "engine.port=9557",
+        "engine.name=akv-control",
         "podLabels.akv-gateway=other",
         "profile=rdma",
         "softcards.enabled=true",

@@ -8,6 +8,9 @@
 {{- if has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port)) }}
 {{- fail "engine.port is used by a gateway container; choose another port" }}
 {{- end }}
+{{- if has $engine.name (list "akv-control" "akv-dataplane" "akv-client" "akv-dhchap") }}
+{{- fail "engine.name is used by a gateway container; choose another name" }}
+{{- end }}
 {{- range list "akv-gateway" "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
 {{- if hasKey ($.Values.podLabels | default dict) . }}
 {{- fail (printf "podLabels.%s is set by the chart; remove it" .) }}
