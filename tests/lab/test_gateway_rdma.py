@@ -23,6 +23,7 @@ from tests.support.procs import python_environment, wait_until
 from tests.support.roce import RDMA_PATH
 from tests.support.softcard import Card
 
+BACKENDS = ["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)]
 SERIAL = "L0P0"
 WAIT_SECONDS = 120
 POLL_SECONDS = 0.5
@@ -33,7 +34,7 @@ def secret(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return roce.generate_secret(tmp_path_factory.mktemp("secret"))
 
 
-@pytest.fixture(scope="module", params=["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)])
+@pytest.fixture(scope="module", params=BACKENDS)
 def process(
     request: pytest.FixtureRequest, secret: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Dataplane]:
@@ -146,6 +147,34 @@ def test_authentication(gateway: Dataplane, client: Client, secret: Path, tmp_pa
     with roce.start_card(tmp_path, "--dhchap-secret-file", str(roce.generate_secret(tmp_path))) as card:
         card.wait_event("authentication_failed")
         wait_until(lambda: gateway.card(SERIAL).fault == "auth-failed", "the refusal", every=POLL_SECONDS)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_encrypted_namespace(backend: str, tmp_path: Path) -> None:
+    key, size = os.urandom(32), 100_001
+    backing, secrets = tmp_path / "card.data", tmp_path / "secrets.yaml"
+    secrets.touch(0o600)
+    secrets.write_text(f'vault: "{key.hex()}"\n')
+    with (
+        roce.start_card(tmp_path, "--file", str(backing)),
+        Dataplane(
+            tmp_path,
+            storage_backend=backend,
+            thread_pool_size=1,
+            read_cache_size=0,
+            namespace_secrets=str(secrets),
+            namespaces={"vault": {"encrypt": True}},
+        ) as gateway,
+        gateway.client("vault", secret=key) as client,
+    ):
+        attach(gateway)
+        blocks = store_blocks(client, 2, size)
+        assert count_hits(client, blocks) == 2
+        buffers = region_buffers(client, 2, size)
+        assert client.get(list(blocks), buffers) == [(Status.OK, size)] * 2
+        assert list(map(bytes, buffers)) == list(blocks.values())
+    stored = backing.read_bytes()
+    assert not any(value[:64] in stored for value in blocks.values())
 
 
 def test_damaged_read_is_a_miss(gateway: Dataplane, client: Client, card: Card) -> None:
