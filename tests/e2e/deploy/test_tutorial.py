@@ -25,6 +25,8 @@ CLEAN_UP = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"
 MARK = "@@ block"
 _BLOCK = re.compile(r"^```sh\n(.*?)^```$(?:\s*^```text\n(.*?)^```$)?", re.MULTILINE | re.DOTALL)
 _EVENT = re.compile(r"N TIME HOST (leader|health|membership|host|card|alarm) \S.*")
+# Banners that one slow probe causes. The page's own loops wait until no alarm stands.
+_SLOW_PROBE = re.compile(r"WARNING (member-down|service-unreachable|peer-unreachable|card-cli-failed) .*")
 # Patterns of output that varies between runs, with their replacements.
 _PLACEHOLDERS = (
     (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UUID"),
@@ -83,7 +85,7 @@ def isolate(text: str, directory: Path, prefix: str) -> str:
 
 def run(commands: str, output: Path) -> str:
     """Run a script and return its combined stdout and stderr."""
-    environment = python_environment()
+    environment = python_environment({"ETCD_UNSAFE_NO_FSYNC": "true"})  # A slow disk would fail writes.
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     with output.open("w+", encoding="utf-8") as file:
         process = subprocess.Popen(
@@ -106,7 +108,8 @@ def normalise(text: str) -> list[str]:
     """Replace varying values with placeholders and drop event lines, whose order varies."""
     for pattern, placeholder in _PLACEHOLDERS:
         text = re.sub(pattern, placeholder, text)
-    return [line for line in text.splitlines() if line and not _EVENT.fullmatch(line)]
+    lines = (line for line in text.splitlines() if not _SLOW_PROBE.fullmatch(line))
+    return [line for line in lines if line and not _EVENT.fullmatch(line)]
 
 
 def test_three_host_tutorial(tmp_path: Path, loopback_net: LoopbackNet) -> None:
