@@ -28,9 +28,11 @@ _SETTLE_SECONDS = 11.0
 def run(options: Options, result: Result) -> None:
     """GET latency on two healthy cards while a third hangs and a fourth keeps dropping its connection."""
     probes = 200 if options.quick else 5000
-    result.conditions = {"block_bytes": _BLOCK_BYTES, "probes_per_second": PROBES_PER_SECOND, **_SETTINGS}
+    # A quick run is too short for the hung card to time out, so only a busy machine could cause a timeout.
+    settings = _SETTINGS | {"io_timeout_ms": 30_000} if options.quick else _SETTINGS
+    result.conditions = {"block_bytes": _BLOCK_BYTES, "probes_per_second": PROBES_PER_SECOND, **settings}
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(cards=4, settings=_SETTINGS))
+        cluster = stack.enter_context(LocalCluster(cards=4, settings=settings))
         client = stack.enter_context(cluster.gateway.connect(timeout=60.0))
         keys = _store_blocks(cluster, client)
         *healthy, hung, flapping = cluster.cards

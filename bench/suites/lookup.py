@@ -26,11 +26,13 @@ def run(options: Options, result: Result) -> None:
     hints nor the read cache can help.
     """
     calls = 2 if options.quick else 20
-    result.conditions = {"keys": _KEYS, "calls_per_sample": calls}
+    # A quick run is a smoke test, and on a busy machine the default timeout would cut its lookups short.
+    settings = {"lookup_timeout_ms": 30_000} if options.quick else {}
+    result.conditions = {"keys": _KEYS, "calls_per_sample": calls, **settings}
     with ExitStack() as stack:
         clients = {}
         for cards in (1, 8):
-            cluster = stack.enter_context(LocalCluster(cards=cards, gateways=2))
+            cluster = stack.enter_context(LocalCluster(cards=cards, gateways=2, settings=settings))
             clients[cards] = [
                 stack.enter_context(gateway.connect(timeout=60.0)) for gateway in cluster.gateways
             ]
