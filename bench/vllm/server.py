@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import secrets
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -42,6 +43,11 @@ _FLAGS = {
     "enable_prompt_tokens_details": True,
     "disable_uvicorn_access_log": True,
 }
+
+
+def server_port() -> int:
+    """Return a free port below the ephemeral range, from which an engine takes many before it binds this."""
+    return free_port(_HOST, 20_000 + secrets.randbelow(10_000))
 
 
 def connector_config(**options: object) -> dict[str, Any]:
@@ -107,7 +113,7 @@ class VllmServer(Process):
     ) -> None:
         if not ENGINE_PYTHON.exists():
             raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
-        self._port = free_port(_HOST)
+        self._port = server_port()
         variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
         command = ["/usr/bin/env", *variables, ENGINE_PYTHON.with_name("vllm"), "serve", model]
         for flag, value in {**_FLAGS, "port": self._port, **flags}.items():

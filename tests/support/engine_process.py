@@ -13,8 +13,8 @@ from typing import Any, Self
 
 import psutil
 
-from bench.vllm.server import ENGINE_PYTHON
-from controlplane.local.process import Process, free_port, wait_until
+from bench.vllm.server import ENGINE_PYTHON, server_port
+from controlplane.local.process import Process, wait_until
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.paths import REPO_ROOT
 
@@ -44,7 +44,7 @@ class EngineProcess(Process):
     """Runs `python -m module arguments... PORT`, which must serve HTTP on that loopback port."""
 
     def __init__(self, testbed: EngineTestbed, name: str, module: str, *arguments: object) -> None:
-        self.port = free_port(HOST)
+        self.port = server_port()
         command = engine_command(
             module, *arguments, self.port, AKV_GATEWAY_SOCKET=testbed.cluster.gateway.socket
         )

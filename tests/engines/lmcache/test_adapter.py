@@ -8,7 +8,8 @@ from xmlrpc.client import Fault
 
 import pytest
 
-from controlplane.local.process import free_port, wait_until
+from bench.vllm.server import server_port
+from controlplane.local.process import wait_until
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 
@@ -236,7 +237,7 @@ def test_model_id_is_required(driver: Lmcache) -> None:
 def test_server_loads_the_plugin_and_clears_it(
     testbed: EngineTestbed, cache: Lmcache, prompt: list[int]
 ) -> None:
-    port = free_port(HOST)
+    port = server_port()
     flags = [
         *("--l1-size-gb=0.0625", "--eviction-policy=LRU", "--no-l1-use-lazy", f"--shm-name=akv{port}"),
         *("--l2-adapter", json.dumps({**PLUGIN, "adapter_params": OPTIONS})),
