@@ -59,9 +59,10 @@ test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and 
 	@$(PYTEST) -n $$(($(TEST_WORKERS) - 1)) tests/e2e
 	@tools/native-tests asan
 
+# Two workers, because most of the time goes into starting engines, which uses one core.
 test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU
 	@tools/setup-engines --all
-	@$(BIN)/python -m pytest --timeout 1800 --durations 12 tests/engines
+	@$(PYTEST) -n 2 --timeout 1800 tests/engines
 
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm

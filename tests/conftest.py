@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.support.addresses import LoopbackNet
@@ -18,8 +18,10 @@ from tests.support.backends import needs_spdk
 from tests.support.etcd import EtcdCluster, run_etcd
 
 # Fixed examples keep CI deterministic; `make properties` searches for new ones. No deadline, because timing
-# depends on machine load.
-settings.register_profile("repeatable", deadline=None, derandomize=True)
+# depends on machine load. In a fresh clone, the first text example also has to build Unicode tables.
+settings.register_profile(
+    "repeatable", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.register_profile("search", deadline=None, max_examples=300)
 settings.load_profile("repeatable")
 
@@ -36,7 +38,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The partition tests take as long as the other modules together.
 _FAULTS = "tests/e2e/faults/"
 _PARTITIONS = f"{_FAULTS}test_partitions"
-_LONGEST = (_FAULTS, "tests/e2e/deploy/", "tests/e2e/apps/")
+_LONGEST = (_FAULTS, "tests/engines/vllm/", "tests/e2e/deploy/", "tests/e2e/apps/")
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
