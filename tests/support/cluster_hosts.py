@@ -308,6 +308,35 @@ def wait_voters(host: ClusterHost, voters: int, seconds: float = 60.0) -> dict[s
     return wait_until(settled, f"{voters} voters", seconds, every=0.1)
 
 
+def wait_quorum(host: ClusterHost, voters: int) -> dict[str, Any]:
+    """Wait until get_cluster reports this many voters and full fault tolerance, and return the result.
+
+    One call is not enough, because a voter that is slow to answer its probe counts as failed.
+    """
+    quorum = {"members": voters, "tolerated_failures": (voters - 1) // 2}
+
+    def probe() -> dict[str, Any] | None:
+        try:
+            cluster = get_cluster(host)
+        except CallError:
+            return None
+        return cluster if cluster["etcd_quorum"] == quorum else None
+
+    return wait_until(probe, f"a quorum of {voters}", every=0.1)
+
+
+def wait_cycles(hosts: list[ClusterHost], count: int) -> list[str]:
+    """Wait for `count` more leader cycles, on whichever hosts lead, and return their summaries."""
+    seen = [(host.running, len(host.running.events("cycle"))) for host in hosts]
+
+    def probe() -> list[str] | None:
+        summaries = [event["summary"] for program, start in seen for event in program.events("cycle")[start:]]
+        leading = [summary for summary in summaries if summary.startswith("leading")]
+        return leading if len(leading) >= count else None
+
+    return wait_until(probe, f"{count} more leader cycles")
+
+
 def _fast_etcd(directory: Path) -> Path:
     """Create an etcd wrapper that disables fsync, so that a slow disk cannot trigger elections."""
     wrapper = directory / "etcd-fast"

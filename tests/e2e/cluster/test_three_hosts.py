@@ -24,6 +24,7 @@ from tests.support.cluster_hosts import (
     cluster_hosts,
     get_cluster,
     join_all,
+    wait_cycles,
 )
 from tests.support.procs import wait_until
 
@@ -173,8 +174,7 @@ def test_broken_card_cli_removes_nothing_and_is_logged_once(hosts: list[ClusterH
     host.set_cli(script)
     wait_until(lambda: len(host.running.events("card CLI failed")) > before, "card CLI failed")
     revision = [r for r in snapshot(hosts[0]).cards if r.host == host.name]
-    cycles = len(leader_of(hosts).running.events("cycle"))
-    wait_until(lambda: len(leader_of(hosts).running.events("cycle")) >= cycles + 4, "four more cycles")
+    wait_cycles(hosts, 4)
     assert [r for r in snapshot(hosts[0]).cards if r.host == host.name] == revision
     assert len(host.running.events("card CLI failed")) == before + 1
     recoveries = len(host.running.events("card CLI recovered"))
@@ -205,19 +205,12 @@ def test_nothing_is_written_while_nothing_changes(hosts: list[ClusterHost]) -> N
     def quiet() -> bool:
         wait_healthy(hosts)
         before = snapshot(hosts[0]).revision
-        cycles = len(leader_of(hosts).running.events("cycle"))
-        wait_until(lambda: len(leader_of(hosts).running.events("cycle")) >= cycles + 5, "five more cycles")
+        wait_cycles(hosts, 5)
         return snapshot(hosts[0]).revision == before
 
     wait_until(quiet, "cycles without a write", 60.0)
 
 
 def test_leader_logs_one_summary_per_cycle(hosts: list[ClusterHost]) -> None:
-    cycles = len(leader_of(hosts).running.events("cycle"))
-    wait_until(lambda: len(leader_of(hosts).running.events("cycle")) >= cycles + 3, "three more cycles")
-    assert "3 voters" in leader_of(hosts).running.events("cycle")[-1]["summary"]
-
-
-def leader_of(hosts: list[ClusterHost]) -> ClusterHost:
-    name = wait_until(lambda: get_cluster(hosts[0])["leader"], "a leader")
-    return next(host for host in hosts if host.name == name)
+    completed = [summary for summary in wait_cycles(hosts, 3) if "aborted" not in summary]
+    assert "3 voters" in completed[-1]

@@ -18,8 +18,8 @@ from tests.support.etcd import EtcdCluster, EtcdMember
 from tests.support.waiting import eventually
 
 PREFIX = b"/w/"
-# Longer than the default of 0.5 s, to allow for a busy machine.
-CALL_SECONDS = 1.5
+# By the victim's role. No call may fail without a follower, whereas an election should outlast some calls.
+CALL_SECONDS = {"follower": 4.0, "leader": 1.5}
 SLACK_SECONDS = 5.0
 
 
@@ -126,7 +126,7 @@ async def test_one_member_lost(etcd_cluster: EtcdCluster, role: str, fault: str)
     victim = etcd_cluster.leader() if role == "leader" else etcd_cluster.follower()
     others = [member.endpoint for member in etcd_cluster.members if member is not victim]
     endpoints = [victim.endpoint, *others]  # the victim is the preferred endpoint: the worst case
-    async with EtcdClient(endpoints, call_seconds=CALL_SECONDS) as client:
+    async with EtcdClient(endpoints, call_seconds=CALL_SECONDS[role]) as client:
         load = Load(client)
         lease = await Lease.grant(client, 6, seconds=5.0)
         await client.txn([], [kv.put(b"/held", b"x", lease.id)], seconds=5.0)
@@ -156,7 +156,7 @@ async def test_one_member_lost(etcd_cluster: EtcdCluster, role: str, fault: str)
 def check_deadlines(load: Load, role: str) -> None:
     """Check that calls failed over and respected their deadline."""
     assert load.longest < load.client.call_seconds + SLACK_SECONDS
-    assert all(f"in {CALL_SECONDS:g} s" in text for text in load.failed), load.failed
+    assert all(f"in {CALL_SECONDS[role]:g} s" in text for text in load.failed), load.failed
     if role == "follower":
         assert load.failed == [], "one attempt fits into the deadline beside the one that was lost"
     assert all(count >= 2 for count in load.attempts_of_failed), "a lost member costs 40 % of a call"

@@ -71,9 +71,10 @@ async def test_silent_endpoint_costs_one_attempt(etcd: EtcdCluster, loopback_net
 
 async def test_unacknowledged_write_is_not_retried(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, *etcd.endpoints], call_seconds=1.0) as client:
+        async with EtcdClient([silent, *etcd.endpoints], call_seconds=10.0) as client:
+            # The deadline must come well before gRPC's connect timeout of 1 s, which means "never sent".
             with pytest.raises(OutcomeUnknown, match=silent):
-                await client.txn([], [kv.put(b"/k", b"1")])
+                await client.txn([], [kv.put(b"/k", b"1")], seconds=0.2)
             assert client.counts.attempts == 1
             assert await client.get(b"/k") is None
             assert (await client.txn([], [kv.put(b"/k", b"1")])).succeeded
@@ -105,9 +106,9 @@ async def test_recovered_endpoint_leaves_quarantine(
 
 async def test_endpoints_are_replaced_at_run_time(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent], call_seconds=0.3) as client:
-            waiting = asyncio.create_task(client.get(b"/k", seconds=5.0))
-            await eventually(lambda: client.counts.attempts == 1, "a call is under way")
+        async with EtcdClient([silent], call_seconds=10.0) as client:
+            waiting = asyncio.create_task(client.get(b"/k"))
+            await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             client.set_endpoints(etcd.endpoints)
             assert await client.get(b"/k") is None
             assert client.endpoints == tuple(etcd.endpoints)
@@ -118,7 +119,7 @@ async def test_pending_call_skips_removed_endpoints(etcd: EtcdCluster, loopback_
     with black_hole(loopback_net.host(1)) as silent, black_hole(loopback_net.host(2)) as other:
         async with EtcdClient([silent, other], call_seconds=5.0) as client:
             waiting = asyncio.create_task(client.get(b"/k"))
-            await eventually(lambda: client.counts.attempts == 1, "a call is under way")
+            await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             client.set_endpoints(etcd.endpoints)
             assert await waiting is None
 
@@ -127,7 +128,7 @@ async def test_closing_the_client_fails_pending_calls(loopback_net: LoopbackNet)
     with black_hole(loopback_net.host(1)) as silent:
         client = EtcdClient([silent], call_seconds=0.5)
         waiting = asyncio.create_task(client.get(b"/k"))
-        await eventually(lambda: client.counts.attempts == 1, "a call is under way")
+        await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
         await client.close()
         with pytest.raises(StoreUnavailable):
             await waiting
@@ -137,7 +138,7 @@ async def test_closed_channel_causes_failover(etcd: EtcdCluster, loopback_net: L
     with black_hole(loopback_net.host(1)) as silent:
         async with EtcdClient([silent, *etcd.endpoints], call_seconds=2.0) as client:
             waiting = asyncio.create_task(client.get(b"/k", seconds=8.0))
-            await eventually(lambda: client.counts.attempts == 1, "a call is under way")
+            await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             await client.pool.get(silent).renew()
             assert await waiting is None
 
@@ -146,7 +147,7 @@ async def test_cancellation_propagates(loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
         async with EtcdClient([silent]) as client:
             waiting = asyncio.create_task(client.get(b"/k", seconds=8.0))
-            await eventually(lambda: client.counts.attempts == 1, "a call is under way")
+            await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting

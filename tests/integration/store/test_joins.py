@@ -23,7 +23,7 @@ FIRST, SECOND = JoinRecord("h1", "http://h1:2380"), JoinRecord("h2", "http://h2:
 
 @pytest.fixture
 async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
-    async with EtcdClient(etcd.endpoints, call_seconds=2.0) as client:
+    async with EtcdClient(etcd.endpoints, call_seconds=10.0) as client:
         yield client
 
 

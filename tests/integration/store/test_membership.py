@@ -74,7 +74,7 @@ async def test_learner_life_cycle_and_refusals(tmp_path: Path, loopback_net: Loo
 
 async def test_status_comes_from_the_addressed_member(etcd_cluster: EtcdCluster) -> None:
     async with EtcdClient(etcd_cluster.endpoints, call_seconds=5.0) as client:
-        statuses = [await member_status(client, endpoint) for endpoint in client.endpoints]
+        statuses = [await member_status(client, endpoint, seconds=5.0) for endpoint in client.endpoints]
         assert len({status.member_id for status in statuses}) == 3
         assert len({(status.cluster_id, status.leader_id) for status in statuses}) == 1
         assert statuses[0].version.startswith("3.")

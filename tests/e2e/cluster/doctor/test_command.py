@@ -86,6 +86,7 @@ def test_checks_before_joining(tmp_path: Path, loopback_net: LoopbackNet) -> Non
 def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
         cli_json(first, "create_cluster", "--name", "kv-cache")
+        first.running.wait_event("card written")
         code, checks = report(first)
         assert checks["etcd-ports"]["result"] == "skipped"
         assert checks["exporter"]["result"] == "warning"

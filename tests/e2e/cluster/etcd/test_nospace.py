@@ -45,9 +45,14 @@ QUOTA = 2 << 20
 
 
 @pytest.fixture
-async def full(tmp_path: Path, loopback_net: LoopbackNet) -> AsyncIterator[EtcdCluster]:
-    """Three members whose small quota is used up by old versions of one key."""
-    with run_etcd(tmp_path / "etcd", 3, loopback_net, ("--quota-backend-bytes", str(QUOTA))) as cluster:
+async def full(
+    members: int, tmp_path: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[EtcdCluster]:
+    """A cluster whose small quota is used up by old versions of one key."""
+    # Recovery would skip a member that is slow to respond.
+    for name in ("CALL_SECONDS", "PROBE_SECONDS"):
+        monkeypatch.setattr(f"controlplane.cluster.etcd.connection.{name}", 10.0)
+    with run_etcd(tmp_path / "etcd", members, loopback_net, ("--quota-backend-bytes", str(QUOTA))) as cluster:
         async with EtcdClient(cluster.endpoints, call_seconds=10.0) as client:
             with pytest.raises(StoreUnavailable, match="space exceeded"):
                 await overwrite(client, b"/one", times=2000)
@@ -85,6 +90,7 @@ async def recovery_for(
     return recovery, connection
 
 
+@pytest.mark.parametrize("members", [3])
 async def test_only_the_raft_leaders_host_recovers(full: EtcdCluster, tmp_path: Path) -> None:
     async with EtcdClient(full.endpoints, call_seconds=10.0) as client:
         with pytest.raises(StoreUnavailable, match="space exceeded"):
@@ -105,6 +111,8 @@ async def test_only_the_raft_leaders_host_recovers(full: EtcdCluster, tmp_path: 
         assert max(sizes) < QUOTA / 2, "every member's file shrank"
 
 
+# A follower compacts in the background, so its size, and with it the message, could differ between attempts.
+@pytest.mark.parametrize("members", [1])
 async def test_alarm_stays_and_is_reported_if_live_data_fills_the_quota(
     full: EtcdCluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -23,6 +23,7 @@ from tests.support.cluster_hosts import (
     get_cluster,
     get_members,
     join_all,
+    wait_cycles,
     wait_voters,
 )
 from tests.support.procs import suspend, wait_until
@@ -152,12 +153,8 @@ def test_suspended_member_is_kept_and_works_again(hosts: list[ClusterHost]) -> N
     pid = hosts[2].etcd_pid()
     suspend(pid)
     try:
-        cycles = len(leader_of(hosts).running.events("cycle"))
-        wait_until(
-            lambda: len(leader_of(hosts).running.events("cycle")) > cycles + 4,
-            "the leader runs more cycles",
-            30.0,
-        )
+        leader_of(hosts)  # Raft may have to choose another leader first
+        wait_cycles(hosts, 5)
         wait_cards(hosts[2])  # served through the other members
         assert member_ids(hosts[0]) == ids
     finally:

@@ -18,6 +18,7 @@ from tests.support.cluster_hosts import (
     cluster_hosts,
     get_cluster,
     get_members,
+    wait_quorum,
     wait_voters,
 )
 from tests.support.procs import Program, python_module, wait_until
@@ -98,7 +99,7 @@ def test_join_survives_a_killed_joiner(hosts: list[ClusterHost]) -> None:
     wait_voters(hosts[0], 3)
     assert set(roles(hosts[0]).values()) == {"voter"}
     wait_until(lambda: has_cards(joiner, "L0P1", "L0P2", "L0P3"), "all cards")
-    assert get_cluster(joiner)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+    wait_quorum(joiner, 3)
 
 
 def test_duplicate_host_name_is_rejected(

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from clustercli.call import CallError
+from controlplane.base.files import write_atomically
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import (
     ClusterHost,
@@ -24,6 +25,7 @@ from tests.support.cluster_hosts import (
     get_cluster,
     get_members,
     join_all,
+    wait_quorum,
     wait_voters,
 )
 from tests.support.procs import Program, python_module, suspend, wait_until
@@ -75,17 +77,6 @@ def member_id(via: ClusterHost, host: ClusterHost) -> str:
     return str(members(via).get(host.name, {}).get("member_id", ""))
 
 
-def wait_quorum(host: ClusterHost, size: int) -> dict[str, Any]:
-    """Wait until get_cluster reports `size` voters, and return the result."""
-    quorum = {"members": size, "tolerated_failures": (size - 1) // 2}
-
-    def probe() -> dict[str, Any] | None:
-        cluster = cluster_or_empty(host)
-        return cluster if cluster.get("etcd_quorum") == quorum else None
-
-    return wait_until(probe, f"a quorum of {size}", 60.0, every=0.1)
-
-
 def wait_replaced(via: ClusterHost, host: ClusterHost, before: str) -> str:
     """Wait until the host has a new voting member, and return its ID."""
     wait_until(lambda: member_id(via, host) not in {"", before}, f"a new member of {host.name}", 60.0)
@@ -106,15 +97,15 @@ def wait_reason(host: ClusterHost, text: str, seconds: float = 40.0) -> str:
 
 @contextlib.contextmanager
 def broken_etcd(host: ClusterHost, message: str = "boom") -> Iterator[None]:
-    """Make the host's etcd exit immediately on start."""
+    """Make the host's etcd exit immediately on start. The service may run the wrapper at any moment."""
     wrapper = host.directory / "etcd-fast"
     good = wrapper.read_text()
     bad = f'case "$*" in *--data-dir*) echo "{message}" >&2; exit 1;; esac; exec '
-    wrapper.write_text(good.replace("exec ", bad))
+    write_atomically(wrapper, good.replace("exec ", bad), 0o755)
     try:
         yield
     finally:
-        wrapper.write_text(good)
+        write_atomically(wrapper, good, 0o755)
 
 
 def add_node_in_background(host: ClusterHost, via: ClusterHost) -> Program:

@@ -19,12 +19,12 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_program
-from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_cluster, wait_voters
+from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, wait_quorum, wait_voters
 from tests.support.procs import wait_until
 
 GATEWAYS = 4
 # The default cluster_etcd_timeout_ms of 0.5 s is too tight for a shared test machine.
-POLL_SECONDS = float(os.environ.get("AKV_TEST_POLL_SECONDS", "2"))
+POLL_SECONDS = float(os.environ.get("AKV_TEST_POLL_SECONDS", "5"))
 VALUE = b"x" * 2048
 
 
@@ -110,8 +110,7 @@ async def test_no_poll_fails_while_members_come_and_go(tmp_path: Path, loopback_
             for host in hosts[3:]:
                 await run_command(host, "add_node", "-n", first.api)
             await wait_for_voters(first, 5)
-            cluster = await asyncio.to_thread(get_cluster, first)
-            assert cluster["etcd_quorum"] == {"members": 5, "tolerated_failures": 2}
+            cluster = await asyncio.to_thread(wait_quorum, first, 5)
             # Remove the Raft leader and the cluster leader, or one more host if they are the same.
             names = [await asyncio.to_thread(raft_leader, hosts), cluster["leader"], "host-5", "host-4"]
             leaving = [next(h for h in hosts if h.name == name) for name in list(dict.fromkeys(names))[:2]]
@@ -130,5 +129,4 @@ async def test_no_poll_fails_while_members_come_and_go(tmp_path: Path, loopback_
         print(f"polls {sum(g.polls for g in gateways)}, slowest {slowest:.3f} s, writes {counts}")
         assert [gateway.failed for gateway in gateways] == [[]] * GATEWAYS
         assert counts["written"] > 100
-        cluster = await asyncio.to_thread(get_cluster, staying[0])
-        assert cluster["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+        await asyncio.to_thread(wait_quorum, staying[0], 3)

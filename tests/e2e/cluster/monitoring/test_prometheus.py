@@ -133,24 +133,26 @@ def test_promtool_accepts_the_generated_config(stack: MonitoringStack) -> None:
 def test_status_and_loss_are_read(stack: MonitoringStack) -> None:
     stack.exporters["cards1"].text = card_status(A=0)
     stack.exporters["ping2"].text = ping_loss("s2", s1=("192.0.2.1", 75))
-    metrics = stack.wait(lambda e: stack.statuses(e)["s1"] == {"A": 0} and e.loss[1].percent == 75, "both")
-    assert metrics.loss == (PathLoss("s1", "s2", "192.0.2.2", 0.0), PathLoss("s2", "s1", "192.0.2.1", 75.0))
+    loss = (PathLoss("s1", "s2", "192.0.2.2", 0.0), PathLoss("s2", "s1", "192.0.2.1", 75.0))
+    stack.wait(lambda e: stack.statuses(e)["s1"] == {"A": 0} and e.loss == loss, "both")
 
 
 def test_broken_exporter_does_not_affect_other_hosts(stack: MonitoringStack) -> None:
+    def only_s2(metrics: MetricsSnapshot, error: str | None) -> bool:
+        """Polled as a whole, because a slow scrape briefly hides any exporter."""
+        return metrics.samples["s1"].error == error and stack.statuses(metrics) == {"s1": {}, "s2": {"B": 1}}
+
+    failed = "Prometheus cannot scrape its exporter"
     stack.exporters["cards1"].text = None
     stack.exporters["ping1"].text = ping_loss("s2", s2=("192.0.2.2", 100))
-    metrics = stack.wait(lambda e: bool(e.samples["s1"].error) and len(e.loss) == 1, "an error")
-    assert metrics.samples["s1"].error == "Prometheus cannot scrape its exporter"
-    assert stack.statuses(metrics) == {"s1": {}, "s2": {"B": 1.0}}
+    stack.wait(lambda e: only_s2(e, failed) and len(e.loss) == 1, "an error")
     stack.exporters["cards1"].text = card_status(A=1)
     stack.wait(lambda e: not e.samples["s1"].error, "a successful scrape")
     stack.exporters["cards1"].text = "xdp_service_status{{{"
     stack.wait(lambda e: bool(e.samples["s1"].error), "an error")
     # Series without labels, or with the labels of `up`, must not spoil the query for the others.
     stack.exporters["cards1"].text = "xdp_service_status 0\nping_loss_percent 100\n"
-    metrics = stack.wait(lambda e: not e.samples["s1"].error, "a successful scrape")
-    assert stack.statuses(metrics) == {"s1": {}, "s2": {"B": 1.0}}
+    stack.wait(lambda e: only_s2(e, None), "a successful scrape")
 
 
 def test_suspended_prometheus_times_out_and_recovers(stack: MonitoringStack) -> None:

@@ -35,8 +35,8 @@ from tests.support.cluster_hosts import (
     card,
     cli_json,
     cluster_hosts,
-    get_cluster,
     join_all,
+    wait_quorum,
     wait_voters,
 )
 from tests.support.grpc_peers import RecordingDataplane, serials
@@ -132,8 +132,7 @@ def audit(host: ClusterHost, call: str, who: str) -> dict[str, Any]:
 
 def test_three_hosts_are_a_quorum(hosts: list[ClusterHost]) -> None:
     for host in hosts:
-        document = get_cluster(host)
-        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+        document = wait_quorum(host, 3)
         assert [listed["host"] for listed in document["hosts"]] == ["host-1", "host-2", "host-3"]
         urls = [url for listed in document["hosts"] for url in listed["addresses"].values() if "://" in url]
         assert urls
@@ -219,14 +218,14 @@ def test_administrative_calls_are_audited(hosts: list[ClusterHost], admin: Issue
 
 def test_no_secret_is_in_a_log(hosts: list[ClusterHost]) -> None:
     token = cli_json(hosts[0], "pki", "token")["token"]
-    used = [line for host in hosts for line in host.running.lines]
+    used = [line for host in hosts for line in list(host.running.lines)]
     assert any("add_node" in line or "AddNode" in line for line in used)
     assert not [line for line in used if token.split(".")[3] in line or "PRIVATE KEY" in line]
     assert not [line for line in used if "akv1." in line]
 
 
 def test_gateway_reads_the_cluster(hosts: list[ClusterHost], gateway: Issued, tmp_path: Path) -> None:
-    pod = Pod(tmp_path / "pod", [host.api for host in hosts], **gateway.yaml)
+    pod = Pod(tmp_path / "pod", [host.api for host in hosts], cluster_etcd_timeout_ms=5000, **gateway.yaml)
     dataplane = RecordingDataplane(pod.socket)
     try:
         program = pod.start()
@@ -431,4 +430,4 @@ def test_host_rejoins_after_an_address_change(hosts: list[ClusterHost]) -> None:
         return urls == [[f"https://{moved.address}:2380"]]
 
     wait_until(at_new_address, "the member at the new address", 60.0, every=0.5)
-    assert get_cluster(moved)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+    wait_quorum(moved, 3)

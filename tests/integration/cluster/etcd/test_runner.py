@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import stat
 import sys
 from pathlib import Path
+
+import pytest
 
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, ProcessRunner, archive_data
@@ -29,7 +30,10 @@ async def wait_serving(member: EtcdMember) -> None:
     await asyncio.to_thread(wait_until, member.has_leader, "etcd serves")
 
 
-async def test_start_stop_and_archive(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+async def test_start_stop_and_archive(
+    tmp_path: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controlplane.cluster.etcd.runner.STOP_SECONDS", 60.0)  # stopping waits for the disk
     config = etcd_config(loopback_net, tmp_path)
     runner = ProcessRunner(lambda: find_etcd().path)
     assert not has_data(config.data_dir)
@@ -93,7 +97,7 @@ def test_etcd_does_not_outlive_a_killed_parent(tmp_path: Path, loopback_net: Loo
 
 def alive(pid: int) -> bool:
     try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
+        status = Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
         return False
-    return not Path(f"/proc/{pid}/stat").read_text().split(")")[1].strip().startswith("Z")
+    return not status.split(")")[1].strip().startswith("Z")

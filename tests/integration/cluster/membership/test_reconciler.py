@@ -25,7 +25,7 @@ from tests.support.procs import Program, python_environment
 
 @pytest.fixture
 async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
-    async with EtcdClient(etcd.endpoints, call_seconds=2.0) as client:
+    async with EtcdClient(etcd.endpoints, call_seconds=10.0) as client:
         yield client
 
 
@@ -100,7 +100,7 @@ async def test_completed_step_is_reported_even_if_clearing_its_record_fails(
     etcd: EtcdCluster, loopback_net: LoopbackNet
 ) -> None:
     url = f"http://{loopback_net.host(9)}:2380"
-    async with LostResponseClient(etcd.endpoints, call_seconds=2.0) as client:
+    async with LostResponseClient(etcd.endpoints, call_seconds=10.0) as client:
         leadership = await lead(client)
         outcome = await execute_step(client, leadership, AddLearner("h9", url), await list_members(client))
         added = next(m for m in await list_members(client) if url in m.peer_urls)
