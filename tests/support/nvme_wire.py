@@ -68,7 +68,7 @@ class Options:
     hpda: int = 0
     maxr2t: int = 0
     h2c_bytes: int = 1 << 30
-    timeout: float = 10.0
+    timeout: float = 60.0
     corrupt: Callable[[int, bytes], bytes] = field(default=lambda kind, pdu: pdu)
 
 

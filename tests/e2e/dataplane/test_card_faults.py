@@ -15,6 +15,8 @@ from tests.support.softcard import Card
 
 FAULTY, HEALTHY = "L0P0", "L0P1"
 BLOCKS_PER_CARD = 12
+# I/O timeouts in milliseconds. The short one is only for faults that a timeout detects.
+SHORT, LONG = 1000, 30_000
 # SPDK reports neither why a connection ended nor how many bytes arrived, so kv-spdk names faults coarsely.
 SPDK_FAULTS = {
     "reset": "reset",
@@ -56,14 +58,14 @@ class TwoCards:
 
 
 @pytest.fixture
-def cards(tmp_path: Path, loopback_net: LoopbackNet, backend: str) -> Iterator[TwoCards]:
+def cards(tmp_path: Path, loopback_net: LoopbackNet, backend: str, io_timeout_ms: int) -> Iterator[TwoCards]:
     with (
         Card(tmp_path / FAULTY, loopback_net.host(11), serial=FAULTY) as faulty,
         Card(tmp_path / HEALTHY, loopback_net.host(12), serial=HEALTHY) as healthy,
         Dataplane(
             tmp_path,
             storage_backend=backend,
-            io_timeout_ms=1000,
+            io_timeout_ms=io_timeout_ms,
             io_timeout_strikes=3,
             read_cache_size=0,
             nvme_tcp_digests="prefer",
@@ -77,12 +79,12 @@ def cards(tmp_path: Path, loopback_net: LoopbackNet, backend: str) -> Iterator[T
 
 
 @pytest.mark.parametrize(
-    ("injected", "fault", "message"),
+    ("injected", "fault", "message", "io_timeout_ms"),
     [
-        ("drop", "reset", "Connection reset by peer"),
-        ("half-close", "closed", "the target closed the connection"),
-        ("wrong-id", "wrong-id", "no outstanding command has id"),
-        ("hang", "hung", "consecutive commands timed out after 1000 ms"),
+        ("drop", "reset", "Connection reset by peer", LONG),
+        ("half-close", "closed", "the target closed the connection", LONG),
+        ("wrong-id", "wrong-id", "no outstanding command has id", LONG),
+        ("hang", "hung", "consecutive commands timed out after 1000 ms", SHORT),
     ],
 )
 def test_connection_fault_is_reported_and_recovers(
@@ -95,13 +97,13 @@ def test_connection_fault_is_reported_and_recovers(
 
 
 @pytest.mark.parametrize(
-    ("injected", "fault"),
+    ("injected", "fault", "io_timeout_ms"),
     [
-        ("corrupt", "corrupt-values"),
-        ("short", "wrong-length"),
-        ("bad-digest", "wrong-digest"),
-        ("error status=6", "command-errors"),
-        ("delay ms=700 count=1", "slow"),
+        ("corrupt", "corrupt-values", LONG),
+        ("short", "wrong-length", LONG),
+        ("bad-digest", "wrong-digest", LONG),
+        ("error status=6", "command-errors", LONG),
+        ("delay ms=700 count=1", "slow", SHORT),
     ],
 )
 def test_command_fault_is_reported_and_keeps_the_card_live(
@@ -113,6 +115,7 @@ def test_command_fault_is_reported_and_keeps_the_card_live(
     assert {card.state for card in cards.dataplane.status().cards} == {"live"}
 
 
+@pytest.mark.parametrize("io_timeout_ms", [SHORT])
 def test_suspended_card_leaves_service_until_it_resumes(cards: TwoCards) -> None:
     cards.faulty.suspend()
     cards.read_until_reported("hung")

@@ -90,7 +90,8 @@ def test_garbage_leaks_nothing(dataplane: Dataplane, bystander: Client) -> None:
         assert_round_trip(bystander)
     wait_until(lambda: dataplane.descriptors() <= descriptors, "descriptors are closed")
     assert dataplane.resident_bytes() < memory + 4 * MIB
-    assert dataplane.counter("inline_bytes") == dataplane.counter("arena_bytes") == 0
+    dataplane.wait_counter("inline_bytes", 0)  # A reply's buffer is freed after it is sent.
+    assert dataplane.counter("arena_bytes") == 0
 
 
 def test_connection_churn_leaks_nothing(dataplane: Dataplane, bystander: Client) -> None:

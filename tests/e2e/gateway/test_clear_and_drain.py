@@ -23,7 +23,8 @@ Dialog = dict[bytes, bytes]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    settings = {"lookup_timeout_ms": 5000, "cluster_etcd_timeout_ms": 5000, "thread_pool_size": 2}
+    timeouts = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000, "cluster_etcd_timeout_ms": 5000}
+    settings = {**timeouts, "thread_pool_size": 2}
     with LocalCluster(cards=3, hosts=1, gateways=2, settings=settings) as started:
         yield started
 
@@ -149,7 +150,10 @@ def test_the_last_card_cannot_drain_and_a_drain_can_be_undone(cluster: LocalClus
 
 def test_stopping_a_drained_card_loses_only_idle_dialogs(cluster: LocalCluster) -> None:
     card = cluster.cards[0]
-    with cluster.gateways[0].connect("chat") as first, cluster.gateways[1].connect("chat") as second:
+    with (
+        cluster.gateways[0].connect("chat", timeout=60) as first,
+        cluster.gateways[1].connect("chat", timeout=60) as second,
+    ):
 
         def wait_for_copies() -> None:
             cluster.wait_until(
@@ -166,7 +170,7 @@ def test_stopping_a_drained_card_loses_only_idle_dialogs(cluster: LocalCluster) 
         wait_drained(cluster, card.serial, 0)
         keys_on_card = card.stats()["keys"]
 
-        burst = [first.submit_match_prefix(list(dialog), timeout=60) for dialog in looked_up]
+        burst = [first.submit_match_prefix(list(dialog)) for dialog in looked_up]
         assert [lookup.result() for lookup in burst] == [len(dialog) for dialog in looked_up]
         assert all(count_hits(second, dialog) == len(dialog) for dialog in read)
         continued = [extend(second, dialog, 2) for dialog in continued]

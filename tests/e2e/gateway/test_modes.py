@@ -127,6 +127,8 @@ def test_one_card_starts_clean(short_path: Path) -> None:
 
         card.fault("list", "hang")
         settings = {"storage_devices": device_list([card]), "io_timeout_ms": "2000", "thread_pool_size": "2"}
+        # Otherwise the gateway resets the connection later, because the hung List never completes.
+        settings["io_timeout_strikes"] = "1000"
         with run_gateway("one-card", short_path, **settings) as gateway:
             gateway.dataplane.wait_event("Card not erased yet")
             assert gateway.client.match_prefix(list(old)) == 0

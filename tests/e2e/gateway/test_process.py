@@ -150,6 +150,7 @@ def test_restarted_dataplane_receives_the_plan(
 ) -> None:
     program = pod.start(cluster_poll_ms=NEVER_POLLS)
     plan = dataplane.wait_plan(lambda plan: len(plan.slots) == 2, "a plan")
+    program.wait_event("Plan applied")  # Stopping earlier would fail the call, which is logged differently.
     dataplane.stop()
     program.wait_event("Dataplane connection lost")
     pod.wait_status("xkv_gateway_dataplane_up", 0)

@@ -58,8 +58,9 @@ def test_quorum_loss_keeps_the_plan(replicated: Deployment) -> None:
     applied = len(replicated.dataplane.applied)
     for member in replicated.etcd.members:
         member.running.suspend()
-    stale = replicated.pod.running.wait_event("Cluster stale")
-    assert stale["fingerprint"] == replicated.dataplane.applied[-1].fingerprint
+    # A slow first read is also logged as stale, but before there is a plan.
+    fingerprint = replicated.dataplane.applied[-1].fingerprint
+    replicated.pod.running.wait_event("Cluster stale", where=lambda e: e.get("fingerprint") == fingerprint)
     replicated.pod.wait_status("xkv_gateway_cluster_answered", 0)
     calls = replicated.first.calls
     wait_until(lambda: replicated.first.calls >= calls + 2, "several polls went by")
@@ -67,17 +68,18 @@ def test_quorum_loss_keeps_the_plan(replicated: Deployment) -> None:
     replicated.pod.wait_status("xkv_gateway_storage_groups_active", 3)
     for member in replicated.etcd.members:
         member.running.resume()
+    replicated.pod.wait_status("xkv_gateway_cluster_answered", 1)
     replicated.pod.running.wait_event("Cluster answered again")
     assert_outages_logged_once(replicated.pod.running)
     assert len(replicated.dataplane.applied) == applied
 
 
 def assert_outages_logged_once(program: Program) -> None:
-    """Each outage and each recovery is logged exactly once."""
+    """Each outage and each recovery is logged exactly once. An election may have begun another outage."""
     logged = [
         e["event"] for e in program.events() if e["event"] in {"Cluster stale", "Cluster answered again"}
     ]
-    assert logged == ["Cluster stale", "Cluster answered again"] * (len(logged) // 2)
+    assert logged == (["Cluster stale", "Cluster answered again"] * len(logged))[: len(logged)]
 
 
 def test_changes_arrive_with_one_member_suspended(replicated: Deployment) -> None:
@@ -125,7 +127,7 @@ def test_wiped_member_removes_no_card(deployment: Deployment, tmp_path: Path) ->
 
 def _expect_failover(deployment: Deployment, reason: str) -> None:
     """Restart the gateway and expect it to reject the first host, then use the second."""
-    program = deployment.pod.start()
+    program = deployment.pod.start(cluster_etcd_timeout_ms=30_000)  # A timeout would hide the reason.
     assert reason in program.wait_event("Cluster stale")["why"]
     program.wait_event("Cluster answered again")
     names = [event["event"] for event in program.events()]

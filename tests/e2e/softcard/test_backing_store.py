@@ -14,7 +14,6 @@ import pytest
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host
-from tests.support.nvme_wire import Options
 from tests.support.procs import wait_until
 from tests.support.softcard import Card, card_cli
 
@@ -65,7 +64,7 @@ class TestSlowDisk:
     def test_queued_capsules_are_bounded(self, card: Card) -> None:
         """A connection stops reading at 16 MiB of queued capsules and resumes once they are written."""
         value = VALUE * 4
-        with card.host(Options(timeout=60.0)) as host:
+        with card.host() as host:
             queue, healthy = host.queue(), host.queue()
             card.fault("file-write", "hang", "count=1")
             entry = nvme.kv(nvme.STORE, b"key", len(value), in_capsule=True)

@@ -16,11 +16,11 @@ from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import CMD, DDGST, H2C_DATA, ICREQ, LAST, R2T, Options, Terminated, Wire
-from tests.support.procs import wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 from tests.support.softcard import Card
 
 MIB = 1 << 20
-LIMITS = ("--max-connections", "40", "--handshake-timeout-ms", "1000", "--stall-timeout-ms", "1000")
+short_timeouts = pytest.mark.parametrize("timeout_ms", [1000])
 
 
 class BackgroundHost(threading.Thread):
@@ -28,7 +28,7 @@ class BackgroundHost(threading.Thread):
 
     def __init__(self, card: Card) -> None:
         super().__init__(daemon=True)
-        self.host = card.host(Options(timeout=5.0))
+        self.host = card.host()
         self.queue = self.host.queue()
         self.rounds = 0
         self.error: Exception | None = None
@@ -58,8 +58,15 @@ class BackgroundHost(threading.Thread):
 
 
 @pytest.fixture
-def card(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[Card]:
-    with Card(tmp_path / "cards", loopback_net.host(1), extra=LIMITS) as card:
+def timeout_ms() -> int:
+    """The card's handshake and stall timeouts, which never expire unless a test has `short_timeouts`."""
+    return 600_000
+
+
+@pytest.fixture
+def card(tmp_path: Path, loopback_net: LoopbackNet, timeout_ms: int) -> Iterator[Card]:
+    timeouts = ("--handshake-timeout-ms", str(timeout_ms), "--stall-timeout-ms", str(timeout_ms))
+    with Card(tmp_path / "cards", loopback_net.host(1), extra=("--max-connections", "40", *timeouts)) as card:
         yield card
 
 
@@ -205,6 +212,7 @@ def flip_last_data_byte(kind: int, pdu: bytes) -> bytes:
 
 
 class TestStalledHosts:
+    @short_timeouts
     def test_incomplete_handshakes_time_out(self, card: Card) -> None:
         descriptors = card.descriptors()
         idle = [socket.create_connection(card.address) for _ in range(10)]
@@ -214,11 +222,12 @@ class TestStalledHosts:
         no_connect = [initialized_wire(card) for _ in range(10)]
         wait_until(lambda: card.stats()["accepted"] == 30, "all are accepted")
         for connection in (*idle, *half, *(wire.socket for wire in no_connect)):
-            connection.settimeout(5)
+            connection.settimeout(DEFAULT_TIMEOUT)
             assert connection.recv(1) == b""
             connection.close()
         wait_for_cleanup(card, 0, descriptors)
 
+    @short_timeouts
     def test_partial_pdu_times_out(self, card: Card) -> None:
         with card.host() as host:
             stuck, slow, healthy = host.queue(), host.queue(), host.queue()
@@ -231,6 +240,7 @@ class TestStalledHosts:
         assert card.stats()["receive_bytes"] == 0
 
     @pytest.mark.parametrize("sent", [0, 1000])
+    @short_timeouts
     def test_missing_h2c_data_times_out(self, card: Card, sent: int) -> None:
         with card.host() as host:
             queue = host.queue()
@@ -266,6 +276,7 @@ class TestStalledHosts:
             assert healthy.exist(b"key") == nvme.KEY_ABSENT
             assert send_more(), "the rest waits in the sockets"
 
+    @short_timeouts
     def test_host_that_never_reads_is_disconnected(self, card: Card) -> None:
         with card.host() as host:
             queue, healthy = host.queue(), host.queue()
@@ -293,6 +304,7 @@ class TestStalledHosts:
             assert card.stats()["connections"] <= 40
             for connection in extra:
                 connection.close()
+        card.wait_connections(0)
         with card.host() as host:
             assert host.queue().exist(b"key") == nvme.KEY_ABSENT
 
@@ -309,7 +321,7 @@ def send_garbage(card: Card, count: int, seed: int) -> None:
         lambda: icreq()[: rng.randrange(1, 128)],
     ]
     for number in range(count):
-        with socket.create_connection(card.address, timeout=5) as connection:
+        with socket.create_connection(card.address, timeout=DEFAULT_TIMEOUT) as connection:
             try:
                 connection.sendall(rng.choice(kinds)())
                 if number % 3 == 0:

@@ -53,10 +53,11 @@ class TestKill:
         for round_ in range(6):
             card = Card(tmp_path / "cards", loopback_net.host(1), capacity="24M", extra=extra)
             with card, card.host() as host:
-                check_versions(host.queue(), versions)
+                queue = host.queue()
+                check_versions(queue, versions)
                 killer = threading.Timer(0.1 + rng.random() / 4, card.kill)
                 killer.start()
-                store_until_disconnect(host.queue(), rng, versions)
+                store_until_disconnect(queue, rng, versions)
                 killer.join()
             assert round_ < 5 or versions
 

@@ -32,6 +32,11 @@ class StoredPrompt:
         return completion.cached_tokens
 
 
+def wait_until_caching(testbed: EngineTestbed, server: SglangServer) -> None:
+    wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
+    server.evict()
+
+
 @pytest.fixture(scope="module")
 def server(testbed: EngineTestbed, models: Path) -> Iterator[SglangServer]:
     with SglangServer(testbed, models / "llama") as process:
@@ -43,8 +48,7 @@ def engine(testbed: EngineTestbed, server: SglangServer) -> Iterator[SglangServe
     """The shared server. After the test it must release all pages and cache again, without exceptions."""
     yield server
     testbed.recover()
-    wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
-    server.evict()
+    wait_until_caching(testbed, server)
     server.check_log()
 
 
@@ -147,7 +151,7 @@ def test_gateway_frozen_during_a_prefetch(
     restored = engine.complete(other)
     assert restored.cached_tokens == TOKENS
     assert_same_output(restored, computed)
-    engine.evict()
+    wait_until_caching(testbed, engine)  # The freeze outlasts the timeouts of the gateway's connections.
     assert prompt.repeat() == TOKENS
 
 

@@ -24,7 +24,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def store(cluster: LocalCluster) -> Iterator[BlockStore]:
-    store = BlockStore(ConnectorOptions(socket=str(cluster.gateway.socket), io_timeout=60))
+    store = BlockStore(ConnectorOptions(socket=str(cluster.gateway.socket), lookup_timeout=60, io_timeout=60))
     with store.client:
         cluster.wait_until(lambda: store.available, "the connection")
         yield store

@@ -55,7 +55,9 @@ def test_requests_are_counted_by_namespace_operation_and_card(
 def test_hung_command_shows_as_queue_depth_and_a_strike(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with (
         Card(tmp_path / "card", loopback_net.host(2)) as card,
-        Dataplane(tmp_path, storage_backend="kv-nvme", io_timeout_ms=1000) as dataplane,
+        Dataplane(
+            tmp_path, storage_backend="kv-nvme", io_timeout_ms=1000, io_timeout_strikes=1000
+        ) as dataplane,
         dataplane.client(strict=False) as client,
     ):
         dataplane.apply([TestCard.of(card)])

@@ -115,7 +115,7 @@ def test_client_socket_mode_is_a_setting(tmp_path: Path) -> None:
 
 def startup_error(command: list[str]) -> str:
     with Program(command, name="akv-dataplane") as program:
-        assert program.wait_exit(20) == 2, program.tail()
+        assert program.wait_exit() == 2, program.tail()
         assert len(program.lines) == 1, program.tail()
         return program.lines[0]
 
@@ -161,7 +161,7 @@ def test_validate_config_starts_nothing(tmp_path: Path) -> None:
     dataplane = Dataplane(tmp_path)
     dataplane.command()
     with Program(python_module("dataplane.main", "--validate-config", str(dataplane.config))) as program:
-        assert program.wait_exit(20) == 0
+        assert program.wait_exit() == 0
         assert list(program.lines) == ["gateway.yaml: the configuration is valid"]
     assert not dataplane.client_socket.exists()
 

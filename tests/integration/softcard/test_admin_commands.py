@@ -223,11 +223,14 @@ class TestConnect:
         card.wait_connections(0)
 
     def test_keep_alive_timeout_ends_the_controller(self, card: Card) -> None:
-        with card.host(kato=300) as host, card.host(kato=60_000) as other:
+        with card.host(kato=600_000) as host, card.host(kato=600_000) as other, Queue(card.address) as idle:
             queue, bystander = host.queue(), other.queue()
             for _ in range(4):
                 assert host.admin.command(sqe(0x18)).status == 0
-            wait_until(lambda: card.stats()["controllers"] == 1, "KATO expires")
+            # A short timeout is each host's last command, because it could expire before another.
+            assert idle.connect(card.nqn, kato=300).status == 0
+            assert host.admin.command(sqe(0x09, cdw=(0x0F, 300))).status == 0
+            wait_until(lambda: card.stats()["controllers"] == 1, "both timeouts expire")
             with pytest.raises((EOFError, ConnectionError)):
                 queue.exist(b"k")
             assert bystander.exist(b"k") == nvme.KEY_ABSENT

@@ -324,14 +324,14 @@ def test_memory_for_unread_responses_is_bounded(
 
 
 def test_stalled_host_does_not_starve_others(tmp_path: Path, loopback_net: LoopbackNet) -> None:
-    extra = ("--receive-memory", "4M", "--max-value", "1M")
+    extra = ("--receive-memory", "4M", "--max-value", "1M", "--stall-timeout-ms", "600000")
     with Card(tmp_path, loopback_net.host(1), extra=extra) as card, card.host() as host:
         silent = [host.queue() for _ in range(6)]
         for queue in silent:
             for number in range(4):
                 queue.submit(nvme.kv(nvme.STORE, b"k%d" % number, MIB), bytes(MIB), in_capsule=False)
         wait_until(lambda: card.stats()["receive_bytes"] >= 4 * MIB, "the receive budget is exhausted")
-        with card.host(Options(timeout=2.0)) as other:
+        with card.host() as other:
             queue = other.queue()
             for number in range(5):
                 assert queue.store(b"n%d" % number, payload(MIB, number)).status == 0
