@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.cluster_hosts import ClusterHost
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import python_environment
+from tests.support.procs import python_environment, wait_until
 
 BLOCK_SECONDS = 300
 _BLOCK = re.compile(r"^```sh\n# On (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -38,6 +38,27 @@ class Runbook:
         self, variables: Mapping[str, object] | None = None, *, typed: str = "", code: int = 0, on: str = ""
     ) -> str:
         """Run the latest block again, optionally `on` another machine."""
+        done = self._run(variables, typed, on)
+        assert done.returncode == code, done.stdout
+        return done.stdout.strip()
+
+    def poll(self, *patterns: str, code: int = 0) -> str:
+        """Like `step`, but repeat the block until it exits with `code` and its output has all `patterns`.
+
+        Alarms and member states come from short probes, so a single sample may be wrong on a loaded machine.
+        """
+        self._current = self.remaining.popleft()
+
+        def probe() -> subprocess.CompletedProcess[str] | None:
+            done = self._run(None, "", "")
+            matches = done.returncode == code and all(re.search(pattern, done.stdout) for pattern in patterns)
+            return done if matches else None
+
+        return wait_until(probe, f"exit code {code} and {patterns} from {self._current}").stdout.strip()
+
+    def _run(
+        self, variables: Mapping[str, object] | None, typed: str, on: str
+    ) -> subprocess.CompletedProcess[str]:
         machine, script = self._current
         environment = python_environment({name: str(value) for name, value in (variables or {}).items()})
         environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}:/usr/sbin"
@@ -57,8 +78,7 @@ class Runbook:
             check=False,
         )
         print(f"{on or machine}$ {script}{done.stdout}")
-        assert done.returncode == code, done.stdout
-        return done.stdout.strip()
+        return done
 
 
 @contextmanager

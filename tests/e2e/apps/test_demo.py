@@ -6,10 +6,18 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from controlplane.apps.akv.demo import CHECK_NAMES, Report
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 
 DEMO = ("demo", "--requests", 60, "--block-bytes", 4096)
+
+
+@pytest.fixture(autouse=True)
+def no_etcd_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow disk from stalling etcd, since the demo times how soon a new card is used."""
+    monkeypatch.setenv("ETCD_UNSAFE_NO_FSYNC", "true")
 
 
 def test_all_checks_pass(short_path: Path, tmp_path: Path, backend: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import zipfile
 from pathlib import Path
 
@@ -25,11 +24,11 @@ pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200)]
 def issue(cluster: ClusterFixture, host: StorageHost, name: str) -> None:
     """Make a change in etcd that `issued_names` can look for."""
     out = str(cluster.directory / name)
-    cluster.console.cli(host, "pki", "issue", "--role", "agent", "--name", name, "--out", out).document()
+    cluster.request(host, "pki", "issue", "--role", "agent", "--name", name, "--out", out)
 
 
 def issued_names(cluster: ClusterFixture, host: StorageHost) -> set[str]:
-    return {entry["name"] for entry in cluster.console.cli(host, "pki", "show").document()["certificates"]}
+    return {entry["name"] for entry in cluster.request(host, "pki", "show")["certificates"]}
 
 
 def wait_gateways_follow(cluster: ClusterFixture) -> None:
@@ -53,9 +52,11 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
             for host in lost:
                 host.running.kill()
             cluster.wait(lambda: all(map(is_stale, cluster.gateways)), "the gateways are stale")
-            members = runbook.step()
-            assert re.search(r"CRITICAL no-quorum.*STALE \(\d+ s old\)", members, re.DOTALL)
-            assert len(re.findall(r"voter +unreachable", members)) == 2
+            runbook.poll(
+                r"(?s)CRITICAL no-quorum.*STALE \(\d+ s old\)",
+                r"storage-1 .* voter +(started|no leader)",
+                *(rf"{host.name} .* voter +unreachable" for host in lost),
+            )
             for command in (("create_cluster", "--name", CLUSTER), ("remove_node", "-n", lost[0].name)):
                 refused = cli(survivor, *command, seconds=12)
                 assert (refused.code, "clustercli recover" in refused.err) == (1, True), refused
@@ -68,11 +69,11 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
 
         runbook.step()
         reinstall(cluster, lost[1])
-        token = runbook.step()
+        token = runbook.poll()
         runbook.step({"SURVIVOR": survivor.address, "TOKEN": token})
         cluster.wait_healthy()
         cluster.wait_no_alarms()
-        assert "tolerates 1 failures" in runbook.step()
+        runbook.poll("tolerates 1 failures")
 
 
 def return_behind_partition(cluster: ClusterFixture, survivor: StorageHost, lost: list[StorageHost]) -> None:
@@ -104,7 +105,7 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
     ):
         runbook.step()
         assert backup.stat().st_mode & 0o777 == 0o600
-        assert any(event["call"].endswith("BackupCluster") for event in first.logged("audit"))
+        first.running.wait_event("audit", where=lambda event: event["call"].endswith("BackupCluster"))
         issue(cluster, first, "after-backup")
         assert "etcdutl" in cli(second, "restore", "--yes", str(with_bad_hash(backup))).err
         assert "after-backup" in issued_names(cluster, second)
@@ -117,12 +118,12 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
         cluster.wait(lambda: all(map(is_stale, cluster.gateways)), "the gateways are stale")
         runbook.step(typed=CLUSTER)
         wait_gateways_follow(cluster)
-        token = runbook.step()
+        token = runbook.poll()
         runbook.step({"RESTORED": first.address, "TOKEN": token})
         cluster.add_node(third, first)
         cluster.wait_healthy()
         cluster.wait_no_alarms()
-        runbook.step()
+        runbook.poll()
     third.report_sick("L2P0")
     cluster.wait_in_use(cluster.serials - {"L2P0"})
 
@@ -161,8 +162,8 @@ def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, t
             duplicate = first.start_card(CardSpec("L2P0", "xdp1", 4421))
             conflict = ("identity-conflict", "L2P0")
             cluster.wait(lambda: conflict in (cluster.console.alarms(third) or ()), "the alarm")
-            assert "only storage-3 xdp0 is connected" in runbook.step(code=1)
-            assert re.search(r"L2P0 +\d+ +storage-3 .* yes", runbook.step())
+            runbook.poll("only storage-3 xdp0 is connected", code=1)
+            runbook.poll(r"L2P0 +\d+ +storage-3 .* yes")
             late = cluster.add_gateway("gpu-3")
             cluster.wait_in_use(cluster.serials)
             duplicate.kill()

@@ -43,9 +43,7 @@ def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
         refused = cluster.console.cli(cluster.members[0], "get_cluster", seconds=10.0)
         assert refused.code != 0
         assert "etcd" in refused.err
-        cached = cluster.console.get_members(cluster.members[0])
-        assert cached is not None
-        assert len(cached["members"]) == 3
+        assert len(member_ids(cluster, cluster.members[0])) == 3
         for host in cluster.members:
             host.resume()
         logs.wait_all(RECOVERED)
@@ -90,9 +88,7 @@ def test_etcd_member_that_lost_its_data_is_replaced(cluster: ClusterFixture) -> 
         cluster.wait_healthy()
     now = member_ids(cluster, observer)
     assert {name for name in now if now[name] != before[name]} == {host.name}
-    document = cluster.get_cluster()
-    assert document is not None
-    assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+    cluster.wait_quorum(3, 1)
 
 
 @pytest.mark.parametrize("fault", ["exporters killed", "Prometheus suspended"])
@@ -207,9 +203,7 @@ def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> 
             host.power_off()
             cluster.wait_in_use(OTHERS)
             cluster.wait_health({VICTIM: 2, "L0P0": 0, "L2P0": 0}, via)
-        document = cluster.console.get_cluster(via)
-        assert document is not None
-        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 0}
+        cluster.wait_quorum(3, 0, via)
         host.start_all()
         cluster.wait_in_use(cluster.serials)
         traffic.assert_all_hits()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture, empty_cluster
@@ -14,9 +15,9 @@ BLOCK_PEER_PORT = (
 )
 
 
-def wait_quorum(cluster: ClusterFixture, members: int, tolerated_failures: int) -> None:
-    expected = {"members": members, "tolerated_failures": tolerated_failures}
-    cluster.wait(lambda: (cluster.get_cluster() or {}).get("etcd_quorum") == expected, f"{expected}")
+def promotion_is_held(cluster: ClusterFixture, learner: str) -> bool:
+    summaries = (event["summary"] for host in cluster.members for event in host.logged("cycle"))
+    return any(re.search(rf"{learner} cannot be promoted: storage-\d cannot reach", s) for s in summaries)
 
 
 def test_no_promotion_until_the_peer_port_is_open(tmp_path: Path) -> None:
@@ -39,25 +40,22 @@ def test_no_promotion_until_the_peer_port_is_open(tmp_path: Path) -> None:
         )
         expected = {("peer-unreachable", "storage-2"), ("membership-blocked", "etcd")}
         cluster.wait(lambda: expected <= (cluster.console.alarms(second) or set()), "the alarms")
-        assert reason in runbook.step(code=1)
-        wait_quorum(cluster, 1, 0)
+        runbook.poll(reason, code=1)
+        cluster.wait_quorum(1, 0)
 
         runbook.step(peers)
         cluster.join(third)
-        held = "storage-3 cannot be promoted: storage-"
-        first.running.wait_event(
-            "cycle", 60, lambda e: held in e["summary"] and "cannot reach" in e["summary"]
-        )
-        wait_quorum(cluster, 2, 0)
+        cluster.wait(lambda: promotion_is_held(cluster, third.name), "the leader holds the promotion")
+        cluster.wait_quorum(2, 0)
         runbook.repeat(peers, on=third.name)
-        wait_quorum(cluster, 3, 1)
+        cluster.wait_quorum(3, 1)
         cluster.wait_no_alarms()
-        assert "tolerates 1 failures" in runbook.step()
+        runbook.poll("tolerates 1 failures")
 
         cluster.network.cut_raft(second.net, third.net)
-        wait_quorum(cluster, 3, 0)
+        cluster.wait_quorum(3, 0)
         cluster.network.heal()
-        wait_quorum(cluster, 3, 1)
+        cluster.wait_quorum(3, 1)
         first.power_off()
         cluster.wait(lambda: cluster.leader() is not first, "another leader")
-        wait_quorum(cluster, 3, 0)
+        cluster.wait_quorum(3, 0)

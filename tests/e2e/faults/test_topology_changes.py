@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from functools import partial
 
 import pytest
 
 from controlplane.model.slots import match_slots
-from tests.support.netns_cluster.checks import CARD_IN, CARD_OUT, PLAN_CHANGED, LogCursor, expect_no_impact
+from tests.support.netns_cluster.checks import (
+    CARD_IN,
+    CARD_OUT,
+    PLAN_CHANGED,
+    LogCursor,
+    expect_no_impact,
+    logged_at,
+)
 from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import Gateway
@@ -104,9 +112,10 @@ def test_removed_host_keeps_its_slots_and_data(cluster: ClusterFixture) -> None:
     cluster.wait_healthy()
 
 
-def removal_reason(cluster: ClusterFixture, learner: str) -> str | None:
+def removal_reason(cluster: ClusterFixture, learner: str, since: float) -> str | None:
+    """Events before the Unix time `since` are ignored, because a learner that starts slowly times out too."""
     events = [event for host in cluster.members for event in host.logged("learner timed out")]
-    return next((str(event["reason"]) for event in events if event["host"] == learner), None)
+    return next((str(e["reason"]) for e in events if e["host"] == learner and logged_at(e) > since), None)
 
 
 def member_id(cluster: ClusterFixture, name: str) -> str | None:
@@ -120,17 +129,18 @@ def test_lagging_learner_is_removed_and_rejoins(cluster: ClusterFixture, extra_h
     cluster.wait_healthy()
     before = cluster.wait(lambda: member_id(cluster, extra_host.name), "the learner")
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
+        cut_at = time.time()
         for other in cluster.members:
             if other is not extra_host:
                 cluster.network.cut_raft(extra_host.net, other.net)
         cluster.console.write_keys(cluster.members[0], WRITES)
         reason = cluster.wait(
-            lambda: removal_reason(cluster, extra_host.name), "the leader removes the learner"
+            lambda: removal_reason(cluster, extra_host.name, cut_at), "the leader removes the learner"
         )
         assert "did not catch up within" in reason
         cluster.wait(lambda: not member_id(cluster, extra_host.name), "the learner is gone")
+        cluster.wait_quorum(3, 1)
         document = cluster.wait(cluster.get_cluster, "get_cluster succeeds")
-        assert document["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
         assert {host["host"]: host["enabled"] for host in document["hosts"]}[extra_host.name] == 1
         cluster.network.heal()
         cluster.wait(lambda: member_id(cluster, extra_host.name) not in {None, before}, "the host rejoins")

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pytest
 
 from tests.hosts import HostNetwork, host_network, namespace_skip_reason
-from tests.support.netns_cluster.console import Console, health_of
+from tests.support.netns_cluster.console import CommandResult, Console, health_of
 from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fresh
 from tests.support.netns_cluster.host import CardSpec, StorageHost, running, wait_for
 from tests.support.netns_cluster.monitored_host import MonitoredHost
@@ -135,7 +135,7 @@ class ClusterFixture:
     def _gateway_certificate(self, name: str, out: Path) -> dict[str, str]:
         """Issue a gateway certificate and return its gateway.yaml keys."""
         request = ("pki", "issue", "--role", "gateway", "--name", name, "--out", str(out))
-        issued = self.console.cli(self.members[0], *request).document()
+        issued = self.request(self.members[0], *request)
         return {f"cluster_{kind}": issued[kind] for kind in ("ca", "cert", "key")}
 
     def create_cluster(self, host: StorageHost) -> None:
@@ -151,8 +151,17 @@ class ClusterFixture:
         """Run `clustercli add_node` on a host, with a new join token if the cluster uses TLS."""
         token: list[str] = []
         if self.secure:
-            token = ["--token", self.console.cli(via, "pki", "token").document()["token"]]
+            token = ["--token", self.request(via, "pki", "token")["token"]]
         self.console.cli(host, "add_node", "-n", via.api, *token).document()
+
+    def request(self, host: StorageHost, *arguments: str) -> dict[str, Any]:
+        """Run a repeatable clustercli command, again whenever etcd misses its deadline of one second."""
+
+        def probe() -> CommandResult | None:
+            result = self.console.cli(host, *arguments)
+            return None if result.code and "etcd" in result.err else result
+
+        return self.wait(probe, f"etcd responds to {' '.join(arguments)}").document()
 
     def _joined(self, host: StorageHost) -> None:
         self.members.append(host)
@@ -200,6 +209,16 @@ class ClusterFixture:
             return document if holds else None
 
         return self.wait(probe, f"health {dict(expected)}")
+
+    def wait_quorum(self, members: int, tolerated_failures: int, via: StorageHost | None = None) -> None:
+        """Wait for this `etcd_quorum`. A single sample may be too low, since it comes from short probes."""
+        expected = {"members": members, "tolerated_failures": tolerated_failures}
+
+        def probe() -> bool:
+            document = self.console.get_cluster(via) if via is not None else self.get_cluster()
+            return document is not None and document["etcd_quorum"] == expected
+
+        self.wait(probe, f"quorum {expected}")
 
     def wait_in_use(self, serials: set[str], seconds: float = SETTLE_SECONDS) -> None:
         """Wait until every gateway uses exactly these cards."""
