@@ -34,8 +34,9 @@ async def test_hung_collector_does_not_block_others(monkeypatch: pytest.MonkeyPa
         await sampler.wait_first_samples(0.2)
         await eventually(lambda: len(values) > 5, "the other collector runs")
         assert "no response" in str(problems["hangs"])
-        assert "no such device" in str(problems["fails"])
-        assert problems["works"] is None
+        # Any collector counts as stuck for a moment if its thread is scheduled late.
+        await eventually(lambda: "no such device" in str(problems["fails"]), "the failure is reported")
+        await eventually(lambda: problems["works"] is None, "the other collector has no problem")
         release.set()
         await eventually(lambda: -1 in values and problems["hangs"] is None, "the hung collector recovers")
     finally:

@@ -32,7 +32,7 @@ async def test_escaped_child_leaks_no_descriptor(tmp_path: Path, monkeypatch: py
     try:
         await eventually(lambda: psutil.Process().num_fds() <= before, "its pipes are closed")
     finally:
-        with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError, FileNotFoundError, ValueError):  # It may have started too late.
             os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
 
 

@@ -89,6 +89,15 @@ class Service:
         request = dataplane_pb2.ApplyPlanRequest(plan=plan)
         return (await self._stub.ApplyPlan(request, timeout=seconds)).changed
 
+    async def time_out(self, plan: plan_pb2.Plan) -> None:
+        """Block the engine and let ApplyPlan expire. A call that expired before it arrived is repeated."""
+        self.engine.unblocked.clear()
+        async with asyncio.timeout(DEFAULT_TIMEOUT):
+            while await self.plan() != (plan.sequence, False):
+                with pytest.raises(grpc.aio.AioRpcError) as caught:
+                    await self.apply(plan, seconds=0.1)
+                assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+
     async def plan(self) -> tuple[int, bool]:
         """Return the sequence from GetPlan, and True if all workers have confirmed it."""
         response = await self._stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=DEFAULT_TIMEOUT)
@@ -111,10 +120,7 @@ A, B = plan_to_message(make_plan("a"), 1), plan_to_message(make_plan("a", "b"), 
 
 async def test_plan_is_applied_after_its_rpc_times_out(service: Service) -> None:
     assert await service.apply(A)
-    service.engine.unblocked.clear()
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await service.apply(B, seconds=0.1)
-    assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    await service.time_out(B)
     assert await service.plan() == (2, False)
     assert await service.served_sequence() == 0
     service.engine.unblocked.set()
@@ -127,9 +133,7 @@ async def test_plan_is_applied_after_its_rpc_times_out(service: Service) -> None
 async def test_pusher_restores_the_previous_plan_after_a_timeout(service: Service) -> None:
     """A card recovers while the plan that excludes it is still being applied."""
     assert await service.apply(A)
-    service.engine.unblocked.clear()
-    with pytest.raises(grpc.aio.AioRpcError):
-        await service.apply(B, seconds=0.1)
+    await service.time_out(B)
     client = DataplaneClient(service.socket)
     pusher = PlanPusher(client, Backoff(0.01, 0.1))
     pusher.set_plan(make_plan("a"))

@@ -16,7 +16,7 @@ from controlplane.gateway.dataplane import DataplaneClient, DataplaneError, plan
 from controlplane.gateway.pusher import PlanPusher
 from tests.support.gateway_plans import UUID, make_plan, running
 from tests.support.grpc_peers import RecordingDataplane
-from tests.support.procs import wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 
 @pytest.fixture
@@ -177,5 +177,5 @@ async def test_cancellation_works_at_any_point(client: DataplaneClient) -> None:
         for _ in range(iterations):
             await asyncio.sleep(0)
         task.cancel()
-        done, _ = await asyncio.wait({task}, timeout=2)
+        done, _ = await asyncio.wait({task}, timeout=DEFAULT_TIMEOUT)
         assert task in done

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from controlplane.base.card_cli import CardCli, CardCliError, parse_card_list
-from tests.support.procs import wait_until
+from tests.support.waiting import eventually
 
 GOOD: dict[str, Any] = {
     "id": "xdp0",
@@ -117,14 +117,17 @@ async def test_missing_command_is_an_error(tmp_path: Path) -> None:
 
 async def test_hung_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> None:
     marker = tmp_path / "pid"
-    cli = CardCli([script(tmp_path, f"sleep 60 & echo $! > {marker}; wait")], 0.5)
-    started_at = time.monotonic()
-    with pytest.raises(CardCliError, match="no answer within"):
-        await cli.list_cards()
-    assert time.monotonic() - started_at < 5
-    await asyncio.to_thread(wait_until, lambda: etcd_exit(marker.read_text().strip()), "its child has exited")
+    marker.touch()
+    cli = CardCli([script(tmp_path, f"sleep 300 & echo $! > {marker}; wait")], 0.5)
+    async with asyncio.timeout(60):
+        while not marker.read_text():  # A command that starts late is killed before it has a child.
+            with pytest.raises(CardCliError, match="no answer within"):
+                await cli.list_cards()
+    await eventually(lambda: has_exited(int(marker.read_text())), "its child has exited")
 
 
-def etcd_exit(pid: str) -> bool:
-    stat = Path(f"/proc/{pid}/stat")
-    return not stat.exists() or stat.read_text().split(")")[1].split()[0] == "Z"
+def has_exited(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

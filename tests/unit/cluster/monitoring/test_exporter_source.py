@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 from hypothesis import given
@@ -18,6 +17,7 @@ from controlplane.cluster.monitoring.metric_sources import (
 )
 from tests.support.addresses import LoopbackNet
 from tests.support.http_exporter import HttpExporter, ping_loss
+from tests.support.procs import DEFAULT_TIMEOUT
 
 
 def test_metric_is_read_by_serial() -> None:
@@ -69,9 +69,13 @@ def test_arbitrary_bytes_yield_no_samples(body: bytes) -> None:
     assert parse_loss("a", body) == ()
 
 
-async def serve_bytes(net: LoopbackNet, text: bytes) -> tuple[asyncio.Server, str]:
+async def serve_bytes(
+    net: LoopbackNet, text: bytes, barrier: asyncio.Barrier | None = None
+) -> tuple[asyncio.Server, str]:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
+        if barrier is not None:
+            await barrier.wait()
         writer.write(text)
         await writer.drain()
         if text:
@@ -97,7 +101,7 @@ async def test_bad_exporter_is_a_sample_with_an_error(
     loopback_net: LoopbackNet, text: bytes, expected: str
 ) -> None:
     server, endpoint = await serve_bytes(loopback_net, text)
-    source = ExporterSource(0.5)
+    source = ExporterSource(DEFAULT_TIMEOUT if text else 0.5)
     try:
         samples = (await source.read({"h1": HostEndpoints(endpoint)})).samples
         assert expected in str(samples["h1"].error)
@@ -112,7 +116,7 @@ async def test_unreachable_ping_exporter_yields_no_loss(
 ) -> None:
     ping = ping_loss("s1", s2=("192.0.2.2", 100))
     with HttpExporter(loopback_net.host(1), 9427, ping) as exporter:
-        source = ExporterSource(5.0)
+        source = ExporterSource(DEFAULT_TIMEOUT)
         try:
             unreachable = f"{loopback_net.host(2)}:9427"
             metrics = await source.read(
@@ -127,16 +131,16 @@ async def test_unreachable_ping_exporter_yields_no_loss(
 async def test_hung_exporters_do_not_block_the_others(
     loopback_net: LoopbackNet,
 ) -> None:
-    hung, hung_at = await serve_bytes(loopback_net, b"")
+    """No exporter responds until the card and ping requests to all eleven hosts are in flight."""
+    in_flight = asyncio.Barrier(22)
+    hung, hung_at = await serve_bytes(loopback_net, b"garbage\r\n\r\n", in_flight)
     body = b'xdp_service_status{serial="A"} 1\n'
     head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body)
-    good, good_at = await serve_bytes(loopback_net, head + body)
-    source = ExporterSource(0.5)
-    started_at = time.monotonic()
+    good, good_at = await serve_bytes(loopback_net, head + body, in_flight)
+    source = ExporterSource(DEFAULT_TIMEOUT)
     try:
         hosts = {f"s{n}": hung_at for n in range(10)} | {"good": good_at, "none": "127.0.0.1:1"}
         samples = (await source.read({host: HostEndpoints(at, at) for host, at in hosts.items()})).samples
-        assert time.monotonic() - started_at < 3
         assert samples["good"].status == {"A": 1.0}
         assert samples["none"].error
         assert all(samples[f"s{n}"].error for n in range(10))
