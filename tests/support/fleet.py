@@ -87,7 +87,7 @@ class FleetHost:
 
     async def lead(self, endpoint: str) -> None:
         """Win the election and wait for the term to start."""
-        self._client = EtcdClient([endpoint], call_seconds=5.0)
+        self._client = EtcdClient([endpoint], call_seconds=SECONDS)
         lease = await Lease.grant(self._client, 60)
         won = await campaign(self._client, lease, self.name)
         assert won is not None, "another host leads"
@@ -335,4 +335,5 @@ class RunningAgent(SimAgent):
             await self.send_event(self.shards.pop(stop.shard_id), pb.SHARD_STATE_STOPPED)
 
 
-FAST = FleetTimeouts(heartbeat=0.5, suspect=2.0, lost=6.0, grace=4.0)
+# Frequent heartbeats. A stalled test process must not make its nodes suspect.
+FAST = FleetTimeouts(heartbeat=0.5, suspect=SECONDS)

@@ -90,9 +90,9 @@ class Handler(BaseHTTPRequestHandler):
         print("a request is in progress", flush=True)
         try:
             time.sleep(seconds)
+            self._respond(200, {"text": "done"})
         finally:
             self.server.leave()
-        self._respond(200, {"text": "done"})
 
     def _respond(self, status: int, body: object = None) -> None:
         data = json.dumps(body).encode()

@@ -19,7 +19,7 @@ from controlplane.agent.shards import shard as shard_module
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.agent_leader import Stream, run_leader
 from tests.support.agents import agent, write_config
-from tests.support.shards import ENGINE
+from tests.support.shards import ENGINE, log_text
 from tests.support.waiting import eventually
 from tests.support.wheels import make_wheel
 
@@ -99,8 +99,9 @@ async def test_reports_shard_start_and_stop(agent_folder: Path, loopback_net: Lo
         stream = await leader.stream()
         event = await start_shard(stream, start_request())
         assert event.port > 0
-        heartbeat = await stream.wait("heartbeat", lambda heartbeat: bool(heartbeat.load.shards))
-        assert heartbeat.load.shards[0].memory_rss_bytes > 1 << 20
+        await stream.wait(
+            "heartbeat", lambda heartbeat: any(s.memory_rss_bytes > 1 << 20 for s in heartbeat.load.shards)
+        )
         stream.send(stop_shard=pb.StopShard(request_id="stop", shard_id="m-0-0"))
         ended = await stream.event(pb.SHARD_STATE_STOPPED)
         assert ended.exit_code == 143
@@ -218,11 +219,10 @@ async def test_hung_file_system_does_not_block_the_agent(
         )
         async with agent(config):
             stream = await leader.stream()
-            # Both timeouts expire together, so the problem may already be in the Register.
-            if "weights: no response" not in str(stream.register.problems):
-                await stream.wait(
-                    "heartbeat", lambda heartbeat: "weights: no response" in str(heartbeat.new_problems)
-                )
+            # Depending on the other collectors, it comes in a heartbeat or in any Register.
+            await eventually(
+                lambda: "weights: no response" in str(stream.messages), "the problem is reported"
+            )
             assert not stream.register.HasField("weights")
             assert not any(heartbeat.HasField("weights") for heartbeat in stream.of_kind("heartbeat"))
             start = start_request()
@@ -238,10 +238,13 @@ async def test_hung_file_system_does_not_block_the_agent(
 async def test_logs_of_agent_and_shard_by_cursor(agent_folder: Path, loopback_net: LoopbackNet) -> None:
     async with (
         run_leader(loopback_net.host(1)) as leader,
-        agent(write_config(agent_folder, "gpu-1", leader.address)),
+        agent(write_config(agent_folder, "gpu-1", leader.address, health_misses=0)) as running,
     ):
         stream = await leader.stream()
         await start_shard(stream, start_request())
+        [shard] = running._supervisor.shards
+        # Without liveness probes, the readiness probe is the engine's last output.
+        await eventually(lambda: "GET /health\n" in log_text(shard), "the shim has copied the output")
 
         async def fetch_logs(**fields: object) -> pb.LogsResponse:
             request = pb.LogsRequest(**fields)  # type: ignore[arg-type]

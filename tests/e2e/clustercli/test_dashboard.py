@@ -32,8 +32,8 @@ expect.set_options(timeout=90_000)
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(cards=1, capacity=64 << 20, hosts=1) as cluster:
-        with cluster.gateway.connect() as client:
+    with LocalCluster(cards=1, capacity=64 << 20, hosts=1, settings={"io_timeout_ms": 60_000}) as cluster:
+        with cluster.gateway.connect(timeout=60) as client:
             for number in range(16):
                 client.put([b"key-%d" % number], [bytes(1 << 20)])
         cluster.add_card()
@@ -146,7 +146,12 @@ def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Pa
         expect(page.locator("#nodes tr", has_text="gpu-1")).to_contain_text("ready")
         wait_until(lambda: cli(cluster, "fabric-scan").returncode == 0, "the fabric is scanned", every=0.5)
         fabric.console('Unlink "__proto__"')
-        cli(cluster, "fabric-scan")
+
+        def only_the_link_is_lost() -> bool:
+            [scanned] = json.loads(cli(cluster, "--output", "json", "fabric-scan").stdout)["fabrics"]
+            return [problem.partition(":")[0] for problem in scanned["problems"]] == ["link lost"]
+
+        wait_until(only_the_link_is_lost, "a scan finds the manager and the lost link", every=0.5)
         profile = {"name": "p", "engine": "process", "arguments": ["true"], "fabric": HOSTILE_FABRIC}
         (tmp_path / "model.yaml").write_text(
             json.dumps({"name": "chat", "replicas": 1, "profiles": [profile]})

@@ -50,7 +50,7 @@ class Exporter:
 
     def read(self, files: CredentialFiles | None) -> HostSample:
         tls = HttpTls(files, server=False) if files is not None else None
-        return read(ExporterSource(5.0, tls), self.endpoint)
+        return read(ExporterSource(30.0, tls), self.endpoint)
 
 
 def read(source: ExporterSource | PrometheusSource, endpoint: str) -> HostSample:
@@ -124,7 +124,7 @@ def test_gateway_certificate_cannot_impersonate_exporter(
     impostor.start_exporter()
     try:
         tls = HttpTls(exporter.credentials, server=False)
-        sample = read(ExporterSource(5.0, tls), f"{impostor.address}:{EXPORTER_PORT}")
+        sample = read(ExporterSource(30.0, tls), f"{impostor.address}:{EXPORTER_PORT}")
         assert "is not a host of this cluster" in str(sample.error)
     finally:
         impostor.stop()

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import sys
 import urllib.error
 import urllib.request
@@ -101,7 +102,7 @@ class FleetFixture:
             "arguments": command,
             "health_path": "/health",
             "stop_grace_seconds": 5,
-            "drain_seconds": 5,
+            "drain_seconds": 30,
         }
         path = self.folder / "model.yaml"
         path.write_text(yaml.safe_dump({"name": "chat", "replicas": replicas, "profiles": [profile]}))
@@ -163,9 +164,16 @@ def check_text_output(fleet: FleetFixture) -> None:
         ["gpu-1", "ready"],
         ["gpu-2", "ready"],
     ]
-    started = fleet.run("start", "chat", "--replicas", "1")
-    assert "Model chat: 1 replicas running" in started.stdout
-    assert "scaled down to 1 replicas" in started.stderr
+    address, _, port = fleet.wait_running("chat-0-0", "chat-1-0")["chat-1-0"]["address"].rpartition(":")
+    command = ("--host", fleet.live_host().cli_target, "start", "chat", "--replicas", "1")
+    with (
+        socket.create_connection((address, int(port)), SECONDS) as request,
+        Program(python_module("clustercli.main", *command)) as start,
+    ):
+        start.wait_line("scaled down to 1 replicas")
+        request.close()  # it has kept the shard draining
+        assert start.wait_exit() == 0
+        assert "Model chat: 1 replicas running" in start.tail()
     assert "Model chat: 1 replicas running" in fleet.run("start", "chat").stdout
     table = fleet.run("shards", "--model", "chat").stdout
     assert "chat-0-0" in table
@@ -182,8 +190,12 @@ def check_text_output(fleet: FleetFixture) -> None:
 
 def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
     get(shard["address"])
-    logs = fleet.cli("logs", shard["node_id"], shard["shard_id"])
-    assert any("GET /environment" in line for line in logs["lines"])
+
+    def logged() -> dict[str, Any] | None:
+        logs = fleet.cli("logs", shard["node_id"], shard["shard_id"])
+        return logs if any("GET /environment" in line for line in logs["lines"]) else None
+
+    logs = wait_until(logged, "the request is logged", SECONDS, every=0.3)
     assert {"agent", shard["shard_id"]} <= set(logs["sources"])
     command = (
         "--host",

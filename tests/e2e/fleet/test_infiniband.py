@@ -39,14 +39,16 @@ class Site:
         [fabric] = self.document("fabric-scan")["fabrics"]
         return fabric
 
-    def wait_problems(self, *starts: str) -> None:
-        """Scan until the fabric has exactly these problems. opensm needs a moment to reroute."""
+    def wait_problems(self, *starts: str) -> Any:
+        """Scan until the fabric has exactly these problems, and return it. opensm needs time to reroute."""
 
-        def matches() -> bool:
-            problems = self.scan()["problems"]
-            return len(problems) == len(starts) and all(map(str.startswith, problems, starts))
+        def matching() -> Any:
+            fabric = self.scan()
+            problems = fabric["problems"]
+            matches = len(problems) == len(starts) and all(map(str.startswith, problems, starts))
+            return fabric if matches else None
 
-        wait_until(matches, f"the problems are {starts}", every=0.5)
+        return wait_until(matching, f"the problems are {starts}", every=0.5)
 
     def wait_event(self, text: str) -> None:
         wait_until(lambda: text in self.cli("events").stdout, f"event {text!r}", every=0.2)
@@ -83,7 +85,7 @@ def test_scan_lists_devices_links_and_all_managers(site: Site) -> None:
     assert {(link["mode"], link["rate_gbps"], link["state"]) for link in topology["links"]} == {
         ("4xEDR", 100, "up")
     }
-    fabric = site.scan()
+    fabric = site.wait_problems()
     assert (fabric["switches"], fabric["adapters"], fabric["links"]) == (2, 4, 6)
     assert fabric["node_ids"] == ["gpu-1", "gpu-2"]
     managers = [(one["guid"], one["priority"]) for one in fabric["subnet_managers"]]

@@ -58,14 +58,18 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
             ) as client,
         ):
 
-            def traffic_is_visible() -> bool:
+            def send_traffic() -> None:
                 blocks = store_blocks(client, 4)
                 client.match_prefix(list(blocks))
                 count_hits(client, blocks)
+
+            def traffic_is_visible() -> bool:
+                send_traffic()
                 visible = "rate(xkv_gateway_namespace_hits_total[5m]) > 0"
                 return is_ready(address) and bool(query(address, visible))
 
             wait_until(traffic_is_visible, "Prometheus sees the traffic", START_TIMEOUT, every=0.5)
+            send_traffic()  # the first scrape may have come after the last put and lookup
             scrape_checked(target)
             # A card reports its fill later than the traffic, and each rate needs two samples of its own.
             for expression in dashboard_queries():
@@ -73,5 +77,6 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
 
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
             # `akv up` has no certificates. tests/e2e/gateway/test_modes.py covers their metric.
-            absent = {name for name in names if not query(address, name)}
+            # A scrape that times out marks every series stale, so look back beyond it.
+            absent = {name for name in names if not query(address, f"last_over_time({name}[5m])")}
             assert absent == {"xkv_gateway_certificate_expiry_timestamp_seconds"}

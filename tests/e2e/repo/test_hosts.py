@@ -31,7 +31,8 @@ from tests.support.procs import Program
 network = HostNetwork().__enter__()
 host = network.add("a")
 print("namespace", host.namespace, flush=True)
-program = Program(["ip", "netns", "exec", host.namespace, "sleep", "600"])
+program = Program(["ip", "netns", "exec", host.namespace, "sh", "-c", "echo here; exec sleep 600"])
+program.wait_line("here")
 print("sleeper", program.pid, flush=True)
 time.sleep(600)
 """
@@ -90,8 +91,8 @@ def test_next_run_cleans_up_after_killed_run(tmp_path: Path) -> None:
     owner = Program([sys.executable, "-c", _OWNER], env=python_environment())
     namespace = owner.wait_line("namespace ").split()[1]
     sleeper = int(owner.wait_line("sleeper ").split()[1])
-    owner.kill()
     assert Path("/run/netns", namespace).exists()
+    owner.kill()  # from now on, a concurrent test may clean up first
     with host_network():
         assert not Path("/run/netns", namespace).exists()
         wait_until(lambda: not _is_running(sleeper), "its process has ended")

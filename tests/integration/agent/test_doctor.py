@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 from akv.v1 import agent_pb2, plan_pb2
 
-from controlplane.local.process import find_program, free_port
+from controlplane.local.process import find_program
 from tests.support.agent_leader import run_leader
 from tests.support.agents import agent, write_config
 from tests.support.softcard import Card
@@ -24,15 +25,23 @@ def card(short_path: Path) -> Iterator[Card]:
         yield card
 
 
+@pytest.fixture
+def dead_port() -> Iterator[int]:
+    """A port that refuses connections. It stays bound, so that no server can take it."""
+    with socket.socket() as holder:
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
+
+
 @pytest.mark.parametrize(
     ("has_secret", "results"), [(True, ["ok", "warning", "failed"]), (False, ["failed"] * 3)]
 )
 async def test_working_path_dead_path_and_wrong_serial(
-    card: Card, short_path: Path, has_secret: bool, results: list[str]
+    card: Card, dead_port: int, short_path: Path, has_secret: bool, results: list[str]
 ) -> None:
     live, dead = (
         plan_pb2.CardPath(transport="tcp", traddr="127.0.0.1", trsvcid=str(port))
-        for port in (card.address[1], free_port("127.0.0.1"))
+        for port in (card.address[1], dead_port)
     )
     request = agent_pb2.DoctorRequest()
     request.cards.add(serial=card.serial, nqn=card.nqn, paths=[live, dead])

@@ -40,7 +40,7 @@ ASSIGNMENT = Assignment(
 
 @pytest_asyncio.fixture
 async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
-    async with EtcdClient([etcd.endpoints[0]], call_seconds=5.0) as client:
+    async with EtcdClient([etcd.endpoints[0]], call_seconds=60.0) as client:
         yield client
 
 

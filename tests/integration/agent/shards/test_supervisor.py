@@ -156,13 +156,12 @@ async def test_default_drain_waits_for_connections(shard_root: Path, loopback_ne
 
 
 async def test_drain_deadline_survives_agent_restart(shard_root: Path, loopback_net: LoopbackNet) -> None:
-    spec = engine_spec(
-        loopback_net, drain_signal="SIGUSR1", argv=("/bin/sh", "-c", "trap '' USR1; sleep 600")
-    )
-    spec = replace(spec, health_path="")
+    script = "trap '' USR1; echo trapped; sleep 600"
+    spec = engine_spec(loopback_net, drain_signal="SIGUSR1", argv=("/bin/sh", "-c", script), health_path="")
     async with run_supervisor(shard_root) as supervisor:
         await supervisor.start(spec)
-        await wait_phase(supervisor, "m-0-0", Phase.RUNNING)
+        shard = await wait_phase(supervisor, "m-0-0", Phase.RUNNING)
+        await eventually(lambda: "trapped" in log_text(shard), "the engine ignores the signal")
         await supervisor.drain("m-0-0", 0, 2.0)
     async with run_supervisor(shard_root) as supervisor:
         assert supervisor.shards[0].status.phase is Phase.DRAINING
@@ -170,15 +169,16 @@ async def test_drain_deadline_survives_agent_restart(shard_root: Path, loopback_
 
 
 async def test_signal_drain_waits_for_exit(shard_root: Path, loopback_net: LoopbackNet) -> None:
-    script = "trap 'echo drained; exit 0' USR1; while :; do sleep 0.1; done"
+    script = "trap 'echo drained; exit 0' USR1; echo trapped; while :; do sleep 0.1; done"
     spec = engine_spec(loopback_net, drain_signal="SIGUSR1", argv=("/bin/sh", "-c", script), health_path="")
     async with run_supervisor(shard_root) as supervisor:
         await supervisor.start(spec)
-        await wait_phase(supervisor, "m-0-0", Phase.RUNNING)
+        shard = await wait_phase(supervisor, "m-0-0", Phase.RUNNING)
+        await eventually(lambda: "trapped" in log_text(shard), "the engine handles the signal")
         await supervisor.drain("m-0-0", 0, 60.0)
-        shard = await wait_phase(supervisor, "m-0-0", Phase.STOPPED)
+        await wait_phase(supervisor, "m-0-0", Phase.STOPPED)
         assert shard.status.exit_code == 0
-        assert shard.status.last_output == "drained"
+        assert shard.status.last_output == "trapped\ndrained"
 
 
 async def test_duplicate_and_stale_commands(shard_root: Path, loopback_net: LoopbackNet) -> None:

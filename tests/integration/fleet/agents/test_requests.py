@@ -189,6 +189,7 @@ async def test_unsupported_request_names_required_version(
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.RemoveNodeWeights(request, timeout=SECONDS)
         assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+        await agent.receive("provision")
         assert [m.WhichOneof("message") for m in agent.received] == ["ack", "provision"]
 
 

@@ -271,7 +271,10 @@ async def wait_write_timeout(host: FleetHost, clock: ManualClock, node_id: str) 
     await eventually(disconnected, f"the stream of {node_id} is closed", SECONDS)
 
 
-async def test_slow_reader_is_disconnected_without_affecting_others(etcd: EtcdCluster) -> None:
+async def test_slow_reader_is_disconnected_without_affecting_others(
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent_service, "CLOSE_SECONDS", SECONDS)
     clock = ManualClock()
     async with (
         leading(etcd, clock=clock, timeouts=NEVER_LOST) as host,

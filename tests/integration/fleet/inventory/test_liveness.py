@@ -18,10 +18,11 @@ pytestmark = pytest.mark.usefixtures("quick_planning")
 
 
 async def send_heartbeat(host: FleetHost, agent: SimAgent) -> None:
-    """Send an empty heartbeat and wait until the node is ready."""
+    """Send an empty heartbeat and wait until the leader has seen it at the manual clock's time."""
     node = host.term.inventory.nodes[agent.node_id]
     await agent.send(heartbeat=pb.Heartbeat())
-    await eventually(lambda: node.state is NodeState.READY, f"{agent.node_id} is ready", SECONDS)
+    await eventually(lambda: node.last_seen == host.term.clock(), "the heartbeat arrives", SECONDS)
+    assert node.state is NodeState.READY
 
 
 async def wait_node_state(host: FleetHost, node_id: str, state: NodeState) -> None:

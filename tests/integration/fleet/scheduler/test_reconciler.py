@@ -101,6 +101,7 @@ async def check_unplaced_reasons(host: FleetHost, c: RunningAgent) -> None:
 async def test_unplaced_replica_has_a_reason(host: FleetHost) -> None:
     async with agent_of(host) as agent, host.operator() as stub:
         await agent.connect()
+        await agent.receive("ack")
         await apply(host, model(gpus=8))
         unplaced: list[fleet_pb2.Unplaced] = []
         while not unplaced:
@@ -133,6 +134,7 @@ async def test_progress_is_shown_and_a_crash_is_restarted_with_its_output_kept(
         agent.hold_starts = True
         await agent.connect()
         await apply(host, model())
+        await agent.receive("start_shard")
         first = await wait_shard(host, "m-0-0", pb.SHARD_STATE_STARTING)
         progress = pb.ShardProgress(
             shard_id="m-0-0", generation=first.generation, bytes_done=5, bytes_total=10
@@ -142,6 +144,7 @@ async def test_progress_is_shown_and_a_crash_is_restarted_with_its_output_kept(
         await agent.serve("m-0-0")
         await wait_shard(host, "m-0-0", pb.SHARD_STATE_RUNNING)
         await agent.crash("m-0-0")
+        await agent.receive("start_shard", count=2)
         again = await wait_shard(host, "m-0-0", pb.SHARD_STATE_STARTING, failures=1)
         assert again.generation > first.generation
         monkeypatch.setattr(lifecycle, "FIRST_RETRY_SECONDS", 600.0)
@@ -175,15 +178,16 @@ async def test_rejected_start_is_retried(host: FleetHost) -> None:
         await wait_shard(host, "m-0-0", pb.SHARD_STATE_RUNNING)
 
 
-async def test_unacknowledged_start_is_aborted(host: FleetHost, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unacknowledged_start_is_aborted(etcd: EtcdCluster) -> None:
     """The shard may have started, so the failure counts only once the node confirms that it is gone."""
-    monkeypatch.setattr(commands, "ACK_SECONDS", 0.3)
-    monkeypatch.setattr(lifecycle, "FIRST_RETRY_SECONDS", 600.0)
-    async with agent_of(host) as agent:
+    clock = ManualClock()
+    async with leading(etcd, clock=clock) as host, agent_of(host) as agent:
         agent.on_message = None
         await agent.connect()
         await apply(host, model())
         start = await agent.receive("start_shard")
+        clock.now += commands.ACK_SECONDS
+        await agent.send(heartbeat=pb.Heartbeat())
         aborting = await wait_shard(host, "m-0-0", pb.SHARD_STATE_FAILED, failures=0)
         assert aborting.reason == "agent did not acknowledge the start"
         stop = await agent.receive("stop_shard")
@@ -314,7 +318,10 @@ async def test_exit_details_arrive_after_reconnect(host: FleetHost, monkeypatch:
         assert (failed.failures, list(failed.last_output)) == (1, ["bye"])
 
 
-async def test_progress_does_not_extend_start_deadline(host: FleetHost) -> None:
+async def test_progress_does_not_extend_start_deadline(
+    host: FleetHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lifecycle, "FIRST_RETRY_SECONDS", 600.0)
     updates = 0
 
     async def report_progress(agent: RunningAgent) -> None:
