@@ -1,5 +1,7 @@
 // ThreadedStore: concurrency, batching and shutdown.
+#include <chrono>
 #include <functional>
+#include <future>
 #include <optional>
 
 #include "softcard/fixtures.hpp"
@@ -49,6 +51,17 @@ TEST_P(ThreadedStoreTest, HungReadDoesNotBlockOthers) {
   EXPECT_EQ(access_.waiting(), 1U);
   faults_.clear();
   run_until([&] { return done.size() == 2; });
+}
+
+TEST(FaultInjector, HangClearedBeforeItsWaitDoesNotBlock) {
+  FaultInjector faults;
+  faults.add(parse_fault("file-read hang"));
+  const auto fault = faults.take(FaultOp::file_read);
+  ASSERT_TRUE(fault);
+  faults.clear();
+  auto waiter = std::async(std::launch::async, [&] { faults.wait(*fault); });
+  EXPECT_EQ(waiter.wait_for(std::chrono::seconds(60)), std::future_status::ready);
+  faults.release();
 }
 
 TEST_P(ThreadedStoreTest, BatchesQueuedPuts) {

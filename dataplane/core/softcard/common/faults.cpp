@@ -223,7 +223,7 @@ std::size_t FaultInjector::clear() {
       std::ranges::count_if(faults_, [](const Fault& fault) { return !fault.exhausted(); }));
   faults_.clear();
   armed_ = false;
-  ++clear_count_;
+  last_cleared_id_ = last_id_;
   changed_.notify_all();
   log_event(Level::info, "faults_cleared", {{"faults", active}});
   return active;
@@ -256,7 +256,7 @@ std::optional<Fault> FaultInjector::take_armed(FaultOp op) {
 
 void FaultInjector::wait(const Fault& fault) {
   std::unique_lock lock(mutex_);
-  const auto cleared = [this, before = clear_count_] { return released_ || clear_count_ != before; };
+  const auto cleared = [&] { return released_ || fault.id <= last_cleared_id_; };
   if (fault.kind == FaultKind::hang) {
     changed_.wait(lock, cleared);
   } else {

@@ -88,7 +88,7 @@ class FaultInjector {
   [[nodiscard]] std::optional<Fault> take(FaultOp op) {
     return armed_.load(std::memory_order_relaxed) ? take_armed(op) : std::nullopt;
   }
-  // Blocks the calling thread for a file delay or hang.
+  // Blocks the calling thread for a file delay or hang, unless the fault has been cleared since take().
   void wait(const Fault& fault);
 
  private:
@@ -99,7 +99,7 @@ class FaultInjector {
   std::condition_variable changed_;
   std::vector<Fault> faults_;
   std::uint32_t last_id_{0};
-  std::uint64_t clear_count_{0};
+  std::uint32_t last_cleared_id_{0};
   bool released_{false};
 };
 
