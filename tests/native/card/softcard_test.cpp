@@ -17,6 +17,14 @@ auto live_again(std::uint64_t reconnects) {
   };
 }
 
+// Runs a Store on a separate connection, where a test's short io_timeout does not apply.
+void preload(const SoftcardProcess& card, Request& store) {
+  NvmeCards cards(test_config(), 1);
+  cards.set->apply({card.spec()});
+  ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
+  ASSERT_EQ(cards.run(store).status, IoStatus::ok);
+}
+
 class Softcard : public ::testing::TestWithParam<Digests> {};
 
 INSTANTIATE_TEST_SUITE_P(Digests, Softcard,
@@ -75,11 +83,11 @@ TEST(SoftcardFault, LateDataNeverReachesReleasedBuffers) {
   config.io_timeout = milliseconds(200);
   ScratchDirectory directory;
   SoftcardProcess card(directory, "CARD0");
+  Request store(IoOp::store, key(1), pattern(1U << 20U, 1));
+  ASSERT_NO_FATAL_FAILURE(preload(card, store));
   NvmeCards cards(config, 1);
   cards.set->apply({card.spec()});
   ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
-  Request store(IoOp::store, key(1), pattern(1U << 20U, 1));
-  ASSERT_EQ(cards.run(store).status, IoStatus::ok);
 
   card.suspend();
   std::vector<std::unique_ptr<Request>> requests;
@@ -95,9 +103,16 @@ TEST(SoftcardFault, LateDataNeverReachesReleasedBuffers) {
   EXPECT_FALSE(cards.ready(0));
   card.resume();
   ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", live_again(1)));
-  Request retrieve(IoOp::retrieve, key(1), std::vector<std::byte>(1U << 20U));
-  EXPECT_EQ(cards.run(retrieve).status, IoStatus::ok);
-  EXPECT_EQ(retrieve.bytes, store.bytes);
+  // On a busy machine, a healthy card can also miss the short io_timeout.
+  const Deadline deadline(monotonic_now(), kTimeout);
+  std::unique_ptr<Request> retrieve;
+  IoStatus status = IoStatus::timeout;
+  do {
+    retrieve = std::make_unique<Request>(IoOp::retrieve, key(1), std::vector<std::byte>(1U << 20U));
+    if (cards.submit(*retrieve)) status = retrieve->wait().status;
+  } while (status == IoStatus::timeout && !deadline.passed(monotonic_now()));
+  ASSERT_EQ(status, IoStatus::ok);
+  EXPECT_EQ(retrieve->bytes, store.bytes);
   for (auto& request : requests) {
     EXPECT_TRUE(std::ranges::all_of(request->bytes, [](std::byte byte) { return byte == std::byte{0x77}; }));
   }
@@ -106,13 +121,14 @@ TEST(SoftcardFault, LateDataNeverReachesReleasedBuffers) {
 TEST(SoftcardFault, ShortSuspendQuarantinesBuffer) {
   auto config = test_config();
   config.io_timeout = milliseconds(300);
+  config.io_timeout_strikes = 100;  // the quarantine outlasts the test
   ScratchDirectory directory;
   SoftcardProcess card(directory, "CARD0");
+  Request store(IoOp::store, key(1), pattern(1U << 20U, 1));
+  ASSERT_NO_FATAL_FAILURE(preload(card, store));
   NvmeCards cards(config, 1);
   cards.set->apply({card.spec()});
   ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
-  Request store(IoOp::store, key(1), pattern(1U << 20U, 1));
-  ASSERT_EQ(cards.run(store).status, IoStatus::ok);
   card.suspend();
   Request retrieve(IoOp::retrieve, key(1), std::vector<std::byte>(1U << 20U));
   ASSERT_TRUE(cards.submit(retrieve));

@@ -25,7 +25,7 @@ NvmeCardConfig short_deadline() {
 }
 
 struct CardTimeout : ::testing::Test {
-  CardTimeout() : cards(short_deadline(), 1) {
+  explicit CardTimeout(NvmeCardConfig config = short_deadline()) : cards(std::move(config), 1) {
     cards.set->apply({target.spec()});
     EXPECT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
     Request store(IoOp::store, key(1), pattern(5000, 1));
@@ -40,7 +40,17 @@ struct CardTimeout : ::testing::Test {
   NvmeCards cards;
 };
 
-TEST_F(CardTimeout, LateCompletionReleasesBuffer) {
+// The quarantine lasts io_timeout * io_timeout_strikes, which here exceeds kTimeout.
+struct CardQuarantine : CardTimeout {
+  CardQuarantine() : CardTimeout(long_quarantine()) {}
+  static NvmeCardConfig long_quarantine() {
+    auto config = short_deadline();
+    config.io_timeout_strikes = 100;
+    return config;
+  }
+};
+
+TEST_F(CardQuarantine, LateCompletionReleasesBuffer) {
   Request retrieve(IoOp::retrieve, key(1), std::vector<std::byte>(5000));
   const TimePoint before = monotonic_now();
   ASSERT_TRUE(cards.submit(retrieve));
@@ -84,24 +94,25 @@ TEST_F(CardTimeout, RequestsAfterLastStrikeAreDisconnected) {
   EXPECT_EQ(timeouts, 3U);
 }
 
-TEST_F(CardTimeout, TimelyCompletionResetsStrikes) {
+// Also fails if the previous round's quarantine timer delays a timeout.
+TEST_F(CardQuarantine, TimelyCompletionResetsStrikes) {
   for (int round = 0; round < 3; ++round) {
     Request late(IoOp::exist, key(1));
-    const TimePoint before = monotonic_now();
     ASSERT_TRUE(cards.submit(late));
     EXPECT_EQ(late.wait_completed().status, IoStatus::timeout);
-    EXPECT_LT(monotonic_now() - before, milliseconds(800)) << "an older quarantine timer delayed the timeout";
     resume_io();
     EXPECT_EQ(late.wait().status, IoStatus::timeout);
+    EXPECT_EQ(cards.snapshot().strikes, 1U);
     Request quick(IoOp::exist, key(1));
     EXPECT_EQ(cards.run(quick).status, IoStatus::ok);
+    EXPECT_EQ(cards.snapshot().strikes, 0U);
     target.change([](TargetBehavior& current) { current.hold_io = true; });
   }
   EXPECT_EQ(cards.snapshot().reconnects, 0U);
   EXPECT_EQ(cards.snapshot().timeouts, 3U);
 }
 
-TEST_F(CardTimeout, NoProgressCallbacksAfterTimeout) {
+TEST_F(CardQuarantine, NoProgressCallbacksAfterTimeout) {
   target.change([](TargetBehavior& current) {
     current.hold_io = false;
     current.stall_mid_transfer = true;

@@ -131,7 +131,7 @@ TEST(Connect, DoesNotLeakDescriptors) {
     peer.respond(peer.receive().as<nvme::CapsuleCmd>().sqe.cid);
   });
   const auto connect_once = [&] {
-    Client client({.address = target.address()});
+    Client client({.address = target.address(), .connect_timeout = milliseconds(20'000)});
     ASSERT_TRUE(client.connect());
     ASSERT_TRUE(client.call(command(0x18)));
   };

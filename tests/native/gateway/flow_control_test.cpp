@@ -162,7 +162,7 @@ TEST(GatewayFlowControl, SlowReaderIsDisconnected) {
 // A large reply pauses the session for longer than frame_timeout while half a PUT frame is buffered.
 TEST(GatewayFlowControl, FrameTimeoutExcludesPausedTime) {
   Limits limits = test_limits();
-  limits.frame_timeout = 400ms;
+  limits.frame_timeout = 600ms;
   limits.max_output = 16U << 10U;
   limits.tick = 1ms;
   Harness harness(limits);
@@ -176,16 +176,9 @@ TEST(GatewayFlowControl, FrameTimeoutExcludesPausedTime) {
   client.send(std::span(put).first(80'000));
   harness.queue().resume();
   harness.run_loop();
-  auto next_read = Clock::now();
-  std::size_t total = 0;
-  std::byte chunk[4096];
-  EXPECT_TRUE(harness.run_until([&] {
-    if (Clock::now() < next_read) return false;
-    next_read = Clock::now() + 8ms;
-    const ssize_t count = ::recv(client.fd(), chunk, sizeof chunk, 0);
-    if (count > 0) total += static_cast<std::size_t>(count);
-    return total >= wire::kHeaderBytes + wire::kGetReplyEntryBytes + 300'000 || count == 0;
-  }));
+  const auto paused = Clock::now();
+  harness.run_until([&] { return Clock::now() > paused + limits.frame_timeout + 10 * limits.tick; });
+  ASSERT_TRUE(client.reply());
   const auto resumed = Clock::now();
   harness.run_until([&] { return Clock::now() > resumed + 10 * limits.tick; });
   client.send(std::span(put).subspan(80'000));

@@ -193,10 +193,10 @@ inline Bytes pipeline(const std::vector<Bytes>& frames) {
   return bytes;
 }
 
-// No request times out on a slow machine, and no periodic poll hides a lost wake-up.
+// No request or cached block expires on a slow machine, and no periodic poll hides a lost wake-up.
 inline Limits test_limits() {
   Limits limits;
-  limits.io_timeout = limits.lookup_timeout = limits.tick = limits.use_report_delay = 1h;
+  limits.io_timeout = limits.lookup_timeout = limits.tick = limits.use_report_delay = limits.cache_ttl = 1h;
   return limits;
 }
 
