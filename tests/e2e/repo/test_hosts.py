@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.agent.procfs import identify
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS
 from tests.support.procs import Program, python_environment, wait_until
@@ -95,7 +96,7 @@ def test_next_run_cleans_up_after_killed_run(tmp_path: Path) -> None:
     owner.kill()  # from now on, a concurrent test may clean up first
     with host_network():
         assert not Path("/run/netns", namespace).exists()
-        wait_until(lambda: not _is_running(sleeper), "its process has ended")
+        wait_until(lambda: identify(sleeper) is None, "its process has ended")
 
 
 def test_close_kills_all_processes(network: HostNetwork) -> None:
@@ -105,10 +106,3 @@ def test_close_kills_all_processes(network: HostNetwork) -> None:
     network.close()
     assert program.wait_exit() == -9
     assert not Path("/run/netns", host.namespace).exists()
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] not in "ZX"
-    except OSError:
-        return False

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.agent.procfs import identify
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, ProcessRunner, archive_data
 from controlplane.cluster.etcd.wal import has_data, read_member_ids
@@ -92,12 +93,4 @@ def test_etcd_does_not_outlive_a_killed_parent(tmp_path: Path, loopback_net: Loo
         member = EtcdMember("h1", loopback_net.host(1), config.data_dir)
         wait_until(member.has_leader, "etcd serves")
         owner.kill()
-        wait_until(lambda: not alive(etcd_pid), "etcd exits with its parent")
-
-
-def alive(pid: int) -> bool:
-    try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return not status.split(")")[1].strip().startswith("Z")
+        wait_until(lambda: identify(etcd_pid) is None, "etcd exits with its parent")

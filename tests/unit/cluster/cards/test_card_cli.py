@@ -7,11 +7,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controlplane.agent.procfs import identify
 from controlplane.base.card_cli import CardCli, CardCliError, parse_card_list
 from tests.support.waiting import eventually
 
@@ -123,11 +123,4 @@ async def test_hung_command_and_its_children_are_killed_at_the_deadline(tmp_path
         while not marker.read_text():  # A command that starts late is killed before it has a child.
             with pytest.raises(CardCliError, match="no answer within"):
                 await cli.list_cards()
-    await eventually(lambda: has_exited(int(marker.read_text())), "its child has exited")
-
-
-def has_exited(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
+    await eventually(lambda: identify(int(marker.read_text())) is None, "its child has exited")
