@@ -46,7 +46,10 @@ _FLAGS = {
 
 
 def server_port() -> int:
-    """Return a free port below the ephemeral range, from which an engine takes many before it binds this."""
+    """Return a free port for an engine's server.
+
+    It is below the ephemeral range, because an engine binds many ephemeral ports before it starts its server.
+    """
     return free_port(_HOST, 20_000 + secrets.randbelow(10_000))
 
 

@@ -18,7 +18,7 @@ from tests.support.etcd import EtcdCluster, EtcdMember
 from tests.support.waiting import eventually
 
 PREFIX = b"/w/"
-# By the victim's role. No call may fail without a follower, whereas an election should outlast some calls.
+# By the lost member's role: losing a follower must fail no call, but an election should outlast some.
 CALL_SECONDS = {"follower": 4.0, "leader": 1.5}
 SLACK_SECONDS = 5.0
 

@@ -155,7 +155,7 @@ class ClusterFixture:
         self.console.cli(host, "add_node", "-n", via.api, *token).document()
 
     def request(self, host: StorageHost, *arguments: str) -> dict[str, Any]:
-        """Run a repeatable clustercli command, again whenever etcd misses its deadline of one second."""
+        """Run a clustercli command that is safe to repeat, and retry it while it fails because of etcd."""
 
         def probe() -> CommandResult | None:
             result = self.console.cli(host, *arguments)

@@ -128,23 +128,23 @@ async def test_unreachable_ping_exporter_yields_no_loss(
     assert (dict(metrics.samples), metrics.problem) == ({}, None)
 
 
-async def test_hung_exporters_do_not_block_the_others(
+async def test_exporters_are_scraped_concurrently(
     loopback_net: LoopbackNet,
 ) -> None:
     """No exporter responds until the card and ping requests to all eleven hosts are in flight."""
     in_flight = asyncio.Barrier(22)
-    hung, hung_at = await serve_bytes(loopback_net, b"garbage\r\n\r\n", in_flight)
+    broken, broken_at = await serve_bytes(loopback_net, b"garbage\r\n\r\n", in_flight)
     body = b'xdp_service_status{serial="A"} 1\n'
     head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body)
     good, good_at = await serve_bytes(loopback_net, head + body, in_flight)
     source = ExporterSource(DEFAULT_TIMEOUT)
     try:
-        hosts = {f"s{n}": hung_at for n in range(10)} | {"good": good_at, "none": "127.0.0.1:1"}
+        hosts = {f"s{n}": broken_at for n in range(10)} | {"good": good_at, "none": "127.0.0.1:1"}
         samples = (await source.read({host: HostEndpoints(at, at) for host, at in hosts.items()})).samples
         assert samples["good"].status == {"A": 1.0}
         assert samples["none"].error
         assert all(samples[f"s{n}"].error for n in range(10))
     finally:
         await source.close()
-        hung.close()
+        broken.close()
         good.close()
