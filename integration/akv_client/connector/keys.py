@@ -63,6 +63,11 @@ class Shard:
         return [digest + suffix for digest in hashes]
 
 
+def part_key(block_hash: bytes, part: bytes) -> bytes:
+    """Return the cache key of one part of a block, such as one rank's slice of one KV group."""
+    return hashlib.blake2b(block_hash, digest_size=32, key=part).digest()
+
+
 def weight_files(path: Path) -> list[Path]:
     """List the files that define a local checkpoint or adapter. The list is empty for any other path."""
     if path.is_file():

@@ -7,10 +7,11 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeAlias, TypeVar
 
+from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.stats import Stats
 from akv_client.values import Status
@@ -130,6 +131,25 @@ class BlockStore:
             if stored < batch.stop:
                 break
         return stored
+
+    def store_parts(
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Mapping[int, Block]], deadline: float
+    ) -> bool:
+        """Write parts of a prompt's blocks to the prompt's card. Values that are stored are not sent again.
+
+        Args:
+            hashes: The hashes of the prompt's blocks, from its start to at least the last one to store.
+            parts: For each of the writer's parts, the buffers to store by position in `hashes`, if any.
+            deadline: When to give up.
+
+        Returns:
+            True if all the values are stored.
+        """
+        complete = True
+        for part, blocks in parts.items():
+            keys = [part_key(hashes[position], part) for position in blocks]
+            complete &= self.store_chain(keys, list(blocks.values()), [], deadline) == len(keys)
+        return complete
 
     def is_busy(self, buffers: Sequence[Block]) -> bool:
         """Return True if the gateway may still access any of the buffers of a failed transfer."""
