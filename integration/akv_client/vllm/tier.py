@@ -111,6 +111,9 @@ class AkvTier(SecondaryTierManager):
         **options: Any,
     ) -> None:
         super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
+        parallel = offloading_spec.config.parallel
+        if getattr(parallel, "local_world_size", 1) < parallel.world_size:
+            raise ValueError("AkvTier cannot serve workers that may be on other nodes; use AkvConnector")
         self.locality = Locality.REMOTE
         self._options = ConnectorOptions.parse(options)
         if self._options.model_id is None:
