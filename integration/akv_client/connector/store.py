@@ -172,10 +172,8 @@ class BlockStore:
                 )
         return True
 
-    def reset(self) -> None:
-        """Clear the namespace, unless `clear_on_reset` is off. Waits for at most `io_timeout`."""
-        if not self.options.clear_on_reset:
-            return
+    def clear(self) -> None:
+        """Clear the namespace for every engine that uses it. Waits for at most `io_timeout`."""
         if self.client.clear_namespace(timeout=self.options.io_timeout):
             logger.info("akv: cleared namespace %s", self.options.namespace)
         else:

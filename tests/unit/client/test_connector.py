@@ -78,7 +78,8 @@ def test_replaced_adapter_has_no_fingerprint_until_it_is_loaded_under_a_new_id(t
         ("io_timeout", "2"),
         ("staging_bytes", True),
         ("model_id", ""),
-        ("clear_on_reset", "false"),
+        ("port", "5557"),
+        ("port", 65536),
     ],
 )
 def test_invalid_option_is_named(name: str, value: object) -> None:
