@@ -23,9 +23,17 @@ COMMON = {
 
 def write_model(directory: Path, model_type: str, seed: int, **config: object) -> None:
     torch.manual_seed(seed)
-    AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **COMMON, **config)).save_pretrained(
-        directory
-    )
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **COMMON | config))
+    for name, parameter in model.named_parameters():
+        if name.endswith("A_log"):  # Otherwise a recurrent state decays before it can affect the output.
+            parameter.data.fill_(-6)
+    model.save_pretrained(directory)
+
+
+def layers(pattern: str) -> dict[str, object]:
+    """Configure one layer per letter: S for a sliding window, L for linear and F for full attention."""
+    names = {"S": "sliding_attention", "L": "linear_attention", "F": "full_attention"}
+    return {"num_hidden_layers": len(pattern), "layer_types": [names[letter] for letter in pattern]}
 
 
 def write_adapter(directory: Path, rank: int = 8) -> None:
@@ -53,5 +61,33 @@ if __name__ == "__main__":
         first_k_dense_replace=2,
         num_experts_per_tok=2,
         moe_layer_freq=1,
+    )
+    heads = {"num_key_value_heads": 2, "head_dim": 32}
+    gemma = {**heads, "sliding_window": 128, "query_pre_attn_scalar": 32, "tie_word_embeddings": False}
+    write_model(root / "gemma3", "gemma3_text", seed=5, **gemma, **layers("SSSSSF"))
+    write_model(
+        root / "gpt_oss",
+        "gpt_oss",
+        seed=6,
+        **heads | {"head_dim": 64},
+        sliding_window=128,
+        num_local_experts=4,
+        num_experts_per_tok=2,
+        **layers("SFSF"),
+    )
+    write_model(
+        root / "qwen3_next",
+        "qwen3_next",
+        seed=7,
+        **heads,
+        linear_num_key_heads=1,
+        linear_num_value_heads=2,
+        linear_key_head_dim=64,
+        linear_value_head_dim=64,
+        num_experts=4,
+        num_experts_per_tok=2,
+        moe_intermediate_size=128,
+        shared_expert_intermediate_size=128,
+        **layers("LLLF"),
     )
     write_adapter(root / "adapter")
