@@ -9,6 +9,7 @@ import random
 import sys
 import threading
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 from xmlrpc.server import SimpleXMLRPCServer
 
@@ -17,6 +18,8 @@ from lmcache.v1.distributed import api
 from lmcache.v1.distributed.config import parse_args
 from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
 from lmcache.v1.multiprocess.custom_types import IPCCacheServerKey
+from lmcache.v1.multiprocess.modules.management import ManagementModule
+from lmcache.v1.multiprocess.server import MPCacheServer
 from lmcache.v1.multiprocess.token_hasher import TokenHasher
 
 HASHER = TokenHasher(chunk_size=1)
@@ -24,27 +27,36 @@ HASHER = TokenHasher(chunk_size=1)
 
 @dataclass
 class Request:
-    """A prompt with one chunk per token. It is stored from chunk `start` on. `rank` None means all ranks."""
+    """A prompt with one chunk per token.
+
+    Attributes:
+        start: The first chunk to store.
+        chunks: The only chunks to store, for an object group that the engine keeps just a part of.
+        rank: None means all ranks.
+        group: The object group. None means all of them.
+        windows: For each object group, the number of last chunks that a hit needs, or -1 for all.
+    """
 
     tokens: list[int]
     start: int = 0
+    chunks: list[int] | None = None
     model: str = "tiny"
     salt: str = ""
     world_size: int = 1
     rank: int | None = None
     readers: int = 1
-    group: int = 0
+    group: int | None = 0
+    windows: tuple[int, ...] = (-1, -1)
     dtype: str = "float16"
     shape: tuple[int, ...] = (2, 4, 16, 64)
 
     def rows(self) -> Any:
-        """Return LMCache's keys, one row per rank."""
+        """Return LMCache's keys, one row per object group and rank."""
         key = IPCCacheServerKey(self.model, self.world_size, self.rank, b"", 0, 0, "", self.salt)
         layout = api.MemoryLayoutDesc([torch.Size(self.shape)], [getattr(torch, self.dtype)])
-        full_attention = api.AttnWindowDesc([-1] * (self.group + 1))
-        return api.ipc_key_to_grouped_object_keys(
-            key, HASHER.compute_chunk_hashes(self.tokens), [self.group], {self.group: layout}, full_attention
-        )
+        groups = list(range(len(self.windows))) if self.group is None else [self.group]
+        hashes, windows = HASHER.compute_chunk_hashes(self.tokens), api.AttnWindowDesc(list(self.windows))
+        return api.ipc_key_to_grouped_object_keys(key, hashes, groups, dict.fromkeys(groups, layout), windows)
 
 
 def content(key: Any, obj: Any) -> bytes:
@@ -83,7 +95,7 @@ class Driver:
         objects, positions = {}, {}
         for request in (Request(**fields) for fields in requests):
             for row in request.rows():
-                keys = row.keys[request.start :]
+                keys = [row.keys[i] for i in request.chunks or range(request.start, len(row.keys))]
                 objects.update(self._manager.reserve_write(keys, row.layout_desc))
                 positions.update({key: position for position, key in enumerate(keys)})
         for key, obj in objects.items():
@@ -92,8 +104,8 @@ class Driver:
         for _ in objects:
             assert self._submitted.acquire(timeout=120), "the store controller did not submit every chunk"
 
-    def retrieve(self, fields: dict[str, Any]) -> int:
-        """Prefetch a request, verify the chunks that LMCache reports, and return their number per rank."""
+    def retrieve(self, fields: dict[str, Any]) -> list[list[int]]:
+        """Prefetch a request, verify the chunks that LMCache reports, and return their positions by row."""
         request = Request(**fields)
         rows = request.rows()
         handle = self._manager.submit_prefetch_task(api.PrefetchTaskSpec(rows, request.readers))
@@ -105,10 +117,16 @@ class Driver:
                 for key, obj in zip(keys, objects, strict=True):
                     assert bytes(obj.byte_array) == content(key, obj), f"wrong bytes for {key}"
             self._manager.finish_read_prefetched(keys)
-        return len(keys) // len(rows)
+        return [bitmap.gather(list(range(len(request.tokens)))) for bitmap in hits]
 
     def clear(self) -> None:
-        self._manager.clear()
+        """Do what `/cache/clear` does."""
+        context = SimpleNamespace(storage_manager=self._manager)
+        MPCacheServer(context, [ManagementModule(context)]).clear()
+
+    def reset(self) -> None:
+        """Handle the request that an engine sends when it resets its own cache."""
+        ManagementModule(SimpleNamespace(storage_manager=self._manager)).clear()
 
     def clear_l1(self, force: bool) -> None:
         self._manager.l1_managers()[0].clear(force)

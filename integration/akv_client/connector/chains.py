@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 
 class Chain(NamedTuple):
-    """Consecutive blocks of one prompt.
+    """The blocks of a batch that belong to one prompt. They need not be consecutive.
 
     Attributes:
-        prefix: Hashes of the blocks before them, as far as they are known.
-        positions: Their positions in the batch, in prompt order.
+        hashes: The prompt's blocks up to the last of them, from as far back as they are known.
+        members: For each of their positions in `hashes`, their position in the batch.
     """
 
-    prefix: list[bytes]
-    positions: list[int]
+    hashes: list[bytes]
+    members: dict[int, int]
 
 
 class ChainIndex:
@@ -39,23 +39,20 @@ class ChainIndex:
                 self._parents.popitem(last=False)
 
     def split(self, hashes: Sequence[bytes]) -> list[Chain]:
-        """Split a batch into chains. A block with no known predecessor starts a chain without a prefix."""
-        chains: list[Chain] = []
-        by_last_block: dict[bytes | None, Chain] = {}
-        with self._lock:
-            for position, block in enumerate(hashes):
-                chain = by_last_block.pop(self._parents.get(block), None)
-                if chain is None:
-                    chain = Chain(self._prefix(block), [])
-                    chains.append(chain)
-                chain.positions.append(position)
-                by_last_block[block] = chain
+        """Split a batch into chains. A block with no known predecessor starts a prompt."""
+        chains, left = [], {block: index for index, block in enumerate(hashes)}
+        while left:
+            path = self._path_to(next(reversed(left)))
+            chains.append(
+                Chain(path, {at: left.pop(block) for at, block in enumerate(path) if block in left})
+            )
         return chains
 
-    def _prefix(self, block: bytes) -> list[bytes]:
+    def _path_to(self, block: bytes) -> list[bytes]:
         # Hashes that do not cover their prefix, as with CacheBlend, can form cycles.
         path = {block: None}
-        while (parent := self._parents.get(block)) is not None and parent not in path:
-            path[parent] = None
-            block = parent
-        return list(path)[:0:-1]
+        with self._lock:
+            while (parent := self._parents.get(block)) is not None and parent not in path:
+                path[parent] = None
+                block = parent
+        return list(reversed(path))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import compress
 from typing import Any, TypeVar
@@ -58,6 +60,9 @@ class AkvL2Adapter(L2AdapterInterface):
         self._model_id = self._options.model_id
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._chains = ChainIndex()
+        self._parts: dict[
+            tuple[str, int], set[bytes]
+        ] = {}  # Of each rank, as far as lookups have named them.
         self._lookups: TaskQueue[Bitmap] = TaskQueue("lookup")
         self._loads: TaskQueue[Bitmap] = TaskQueue("load")
         self._stores: TaskQueue[L2StoreResult] = TaskQueue("store")
@@ -66,20 +71,22 @@ class AkvL2Adapter(L2AdapterInterface):
         self._totals_lock = threading.Lock()
         self._guard = install_memory_guard()
         install_clear_hook(AkvL2Adapter)
-        direct = l1_memory_desc is not None and self._share(l1_memory_desc)
         logger.info(
             "akv: namespace %s, gateway %s, transfers are %s",
             self._options.namespace,
             "connected" if self._store.available else "not connected yet",
-            "direct" if direct else "copied; use --no-l1-use-lazy and --shm-name",
+            self._share(l1_memory_desc),
         )
 
-    def _share(self, pool: L1MemoryDesc) -> bool:
-        try:
-            self._store.client.register(memory_at(pool.ptr, pool.size))
-        except ValueError:  # The pool is private memory.
-            return False
-        return True
+    def _share(self, pool: L1MemoryDesc | None) -> str:
+        """Let the gateway map the pool if it can, and say how chunks are transferred."""
+        if self._options.port:
+            return 'copied; use "socket" instead of "port"'
+        with suppress(ValueError):  # The pool is private memory.
+            if pool is not None:
+                self._store.client.register(memory_at(pool.ptr, pool.size))
+                return "direct"
+        return "copied; use --no-l1-use-lazy and --shm-name"
 
     # Lookups
 
@@ -100,7 +107,8 @@ class AkvL2Adapter(L2AdapterInterface):
         cache_keys, positions = [], []
         for group in group_keys(self._model_id, keys, (layouts[key.object_group_id] for key in keys)):
             self._chains.record(group.hashes)  # Only lookups carry a whole prompt.
-            cache_keys += group.cache_keys(group.hashes)
+            self._parts.setdefault(group.rank, set()).add(group.part)
+            cache_keys += group.cache_keys()
             positions += group.positions
         # Not a prefix match: L1 may hold the chunks in a gap, and a sliding window needs only the last ones.
         found = self._store.exists(cache_keys, deadline)
@@ -125,7 +133,7 @@ class AkvL2Adapter(L2AdapterInterface):
         loaded = []
         for group in groups:
             targets = [buffers[position] for position in group.positions]
-            count = self._store.load_chain(group.cache_keys(group.hashes), targets, deadline)
+            count = self._store.load_chain(group.cache_keys(), targets, deadline)
             loaded += group.positions[:count]
         self._count(load_failed_blocks=len(buffers) - len(loaded))
         return _bitmap(len(buffers), loaded)
@@ -148,10 +156,11 @@ class AkvL2Adapter(L2AdapterInterface):
     ) -> L2StoreResult:
         stored = 0
         for group in groups:
+            names = sorted(self._parts.get(group.rank, set()) | {group.part})
             for chain in self._chains.split(group.hashes):
-                keys = group.cache_keys(group.hashes[index] for index in chain.positions)
-                sources = [buffers[group.positions[index]] for index in chain.positions]
-                stored += self._store.store_chain(keys, sources, group.cache_keys(chain.prefix), deadline)
+                chunks = {at: buffers[group.positions[index]] for at, index in chain.members.items()}
+                parts = {part: chunks if part == group.part else {} for part in names}
+                stored += len(chunks) if self._store.store_parts(chain.hashes, parts, deadline) else 0
         self._count(store_failed_blocks=len(buffers) - stored)
         return L2StoreResult(stored == len(buffers), sum(buffer.nbytes for buffer in buffers))
 
@@ -194,10 +203,17 @@ class AkvL2Adapter(L2AdapterInterface):
         """Seconds for which a load or store can hold its chunks."""
         return self._options.transfer_timeout
 
+    def reset(self) -> None:
+        """Switch to keys that nobody else has, because the engine may be about to load other weights."""
+        self._stores.flush()
+        self._model_id = secrets.token_hex()
+        logger.info("akv: after a reset, this server shares no chunks until /cache/clear or a restart")
+
     def clear(self) -> None:
         """Clear the namespace, after the queued stores, which would otherwise bring old chunks back."""
         self._stores.flush()
-        self._store.reset()
+        self._store.clear()
+        self._model_id = str(self._options.model_id)
 
     def delete(self, keys: list[ObjectKey]) -> None:
         """Refuse, because the inherited method would report success. A key alone lacks the chunk's layout."""

@@ -1,4 +1,4 @@
-"""Two hooks that LMCache's adapter interface lacks, added by wrapping one LMCache method each."""
+"""Two hooks that LMCache's adapter interface lacks, added by wrapping LMCache's methods."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from lmcache.logging import init_logger
 from lmcache.v1.distributed.memory_manager.l1_memory_manager import L1MemoryManager
 from lmcache.v1.distributed.storage_manager import StorageManager
 from lmcache.v1.memory_management import MemoryObj
+from lmcache.v1.multiprocess.server import MPCacheServer
 
 logger = init_logger(__name__)
 
@@ -82,21 +83,29 @@ def _wait_until_unlocked(manager: StorageManager, timeout: float) -> None:
 
 @cache
 def install_clear_hook(adapter_type: type[Any]) -> None:
-    """Make `StorageManager.clear`, which only clears L1, also call `clear` on its adapters of one type.
+    """Tell the adapters of one type when LMCache empties L1, which it does not pass on to L2.
+
+    Their `reset` is called whenever that happens, as in an engine's cache reset. Their `clear` follows only
+    if an operator asked for it through `/cache/clear`.
 
     LMCache spares locked chunks, and a store locks its chunks. L1 is therefore cleared again, once the
     locks are gone or the adapters' `transfer_timeout` has passed.
     """
-    original = StorageManager.clear
+    clear_l1, clear_server = StorageManager.clear, MPCacheServer.clear
 
-    def clear(manager: StorageManager, force: bool = False) -> None:
-        original(manager, force)
-        adapters = [adapter for _, adapter in manager.l2_adapters() if isinstance(adapter, adapter_type)]
-        if not adapters:
-            return
-        _wait_until_unlocked(manager, max(adapter.transfer_timeout for adapter in adapters))
-        original(manager, force)
-        for adapter in adapters:
+    def adapters_of(manager: StorageManager) -> list[Any]:
+        return [adapter for _, adapter in manager.l2_adapters() if isinstance(adapter, adapter_type)]
+
+    def reset(manager: StorageManager, force: bool = False) -> None:
+        clear_l1(manager, force)
+        for adapter in adapters_of(manager):
+            _wait_until_unlocked(manager, adapter.transfer_timeout)
+            clear_l1(manager, force)
+            adapter.reset()
+
+    def clear(server: MPCacheServer, force: bool = False) -> None:
+        clear_server(server, force)
+        for adapter in adapters_of(server.context.storage_manager):
             adapter.clear()
 
-    StorageManager.clear = clear
+    StorageManager.clear, MPCacheServer.clear = reset, clear

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import lmcache
 from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
 
-from akv_client.connector.keys import fingerprint
+from akv_client.connector.keys import fingerprint, part_key
 
 
 @dataclass
@@ -16,29 +16,32 @@ class KeyGroup:
     """The keys of a batch that differ only in their chunk hash.
 
     Attributes:
-        fingerprint: Covers everything that they have in common.
+        rank: The worker that they belong to.
+        part: Covers the rank, the object group and the layout.
         positions: Their positions in the batch.
-        hashes: Their chunk hashes.
+        hashes: Cover the model, the salt and the tokens, so all ranks and object groups have the same.
     """
 
-    fingerprint: bytes
+    rank: tuple[str, int]
+    part: bytes
     positions: list[int] = field(default_factory=list)
     hashes: list[bytes] = field(default_factory=list)
 
-    def cache_keys(self, hashes: Iterable[bytes]) -> list[bytes]:
-        return [self.fingerprint + chunk_hash for chunk_hash in hashes]
+    def cache_keys(self) -> list[bytes]:
+        return [part_key(chunk, self.part) for chunk in self.hashes]
 
 
 def group_keys(
     model_id: str, keys: Sequence[ObjectKey], layouts: Iterable[MemoryLayoutDesc]
 ) -> list[KeyGroup]:
     """Group a batch by model, rank, object group, salt and layout, given one layout per key."""
-    groups: dict[object, KeyGroup] = {}
+    groups: dict[object, tuple[bytes, KeyGroup]] = {}
     for position, (key, layout) in enumerate(zip(keys, layouts, strict=True)):
-        shapes, dtypes = tuple(map(tuple, layout.shapes)), tuple(layout.dtypes)
-        common = (key.model_name, key.kv_rank, key.object_group_id, key.cache_salt, shapes, dtypes)
-        if common not in groups:
-            groups[common] = KeyGroup(fingerprint(["lmcache", lmcache.__version__, model_id, common]))
-        groups[common].positions.append(position)
-        groups[common].hashes.append(key.chunk_hash)
-    return list(groups.values())
+        part = (key.kv_rank, key.object_group_id, tuple(map(tuple, layout.shapes)), tuple(layout.dtypes))
+        if (common := (key.model_name, key.cache_salt, part)) not in groups:
+            root = fingerprint(["lmcache", lmcache.__version__, model_id, key.model_name, key.cache_salt])
+            groups[common] = root, KeyGroup((key.model_name, key.kv_rank), fingerprint(part))
+        root, group = groups[common]
+        group.positions.append(position)
+        group.hashes.append(root + key.chunk_hash)
+    return [group for _, group in groups.values()]

@@ -16,6 +16,8 @@ from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exce
 CHUNK_BYTES = 16 << 10
 PLUGIN = {"type": "plugin", "module_path": "akv_client.lmcache", "class_name": "AkvL2Adapter"}
 OPTIONS = {"model_id": "v1", **TIMEOUTS}
+# Two ranks, each with full attention, a sliding window of two chunks and a recurrent state.
+HYBRID = {"world_size": 2, "group": None, "windows": (-1, 2, 1)}
 
 
 class Lmcache(EngineProcess):
@@ -37,8 +39,11 @@ class Lmcache(EngineProcess):
         self.rpc.clear_l1(False)
         wait_until(lambda: not self.status("memory_used_bytes"), "all L1 memory to be freed")
 
-    def retrieve(self, tokens: list[int], **fields: object) -> Any:
-        return self.rpc.retrieve({"tokens": tokens, **fields})
+    def retrieve(self, tokens: list[int], **fields: object) -> int:
+        """Return the number of hits, which must be the same prefix on all ranks."""
+        first, *others = self.rpc.retrieve({"tokens": tokens, **fields})
+        assert all(row == list(range(len(first))) for row in (first, *others))
+        return len(first)
 
     def serve(self, tokens: list[int], **fields: object) -> Any:
         """Retrieve a prompt, store the chunks that were missing, and return the number of hits."""
@@ -110,6 +115,16 @@ def test_shared_pool_needs_no_copy(
     assert (cache.status("load_bytes"), cache.status("store_bytes")) == (10 * CHUNK_BYTES, 5 * CHUNK_BYTES)
 
 
+def test_chunks_are_copied_through_the_port(testbed: EngineTestbed, cache: Lmcache) -> None:
+    tokens, port = testbed.tokens(10), server_port()
+    testbed.cluster.add_gateway(bind_address=HOST, port=port)
+    testbed.cluster.wait_active()
+    cache.open(port=port)
+    assert [cache.serve(tokens), cache.serve(tokens)] == [0, 10]
+    assert [cache.status(f"{path}_values") for path in ("direct", "staged", "inline")] == [0, 0, 20]
+    assert 'gateway connected, transfers are copied; use "socket"' in cache.read_log()
+
+
 def test_keys_cover_everything_that_changes_a_chunk(cache: Lmcache, prompt: list[int]) -> None:
     # All chunks have the same size, so only the key can tell them apart.
     variants: list[dict[str, object]] = [
@@ -137,6 +152,43 @@ def test_prefix_needs_every_rank(testbed: EngineTestbed, cache: Lmcache) -> None
     assert cache.retrieve(tokens, world_size=2) == 4
     assert cache.status("hit_blocks") == 14
     cache.evict()  # The six chunks that were found but not loaded left nothing behind.
+
+
+def test_hit_ends_where_every_object_group_has_its_window(testbed: EngineTestbed, cache: Lmcache) -> None:
+    request = {"tokens": testbed.tokens(10), **HYBRID}
+    assert cache.rpc.retrieve(request) == [[]] * 6
+    cache.rpc.store(
+        request | {"group": 0},
+        request | {"group": 1, "chunks": [2, 3, 5, 6, 9]},
+        request | {"group": 2, "chunks": [3, 9]},
+        request | {"group": 2, "chunks": [6], "rank": 0},
+    )
+    cache.evict()
+    assert cache.rpc.retrieve(request) == [[0, 1, 2, 3]] * 2 + [[2, 3]] * 2 + [[3]] * 2
+    cache.rpc.store(request | {"group": 2, "chunks": [6], "rank": 1})
+    cache.evict()
+    assert cache.rpc.retrieve(request) == [[*range(7)]] * 2 + [[5, 6]] * 2 + [[6]] * 2
+
+
+def test_ranks_and_object_groups_of_a_chat_are_on_one_card(testbed: EngineTestbed, cache: Lmcache) -> None:
+    chats: list[list[int]] = [[] for _ in range(12)]
+    for start in (0, 4, 8):
+        for chat in chats:
+            chat.extend(testbed.tokens(4))
+            cache.rpc.retrieve({"tokens": chat, **HYBRID})
+        for group, first in ((2, 3), (1, 2), (0, 0)):  # The sparse groups cannot rely on the full one.
+            cache.rpc.store(
+                *({"tokens": chat, **HYBRID, "group": group, "start": start + first} for chat in chats)
+            )
+        cache.evict()
+
+    def hits() -> set[int]:
+        return {len(cache.rpc.retrieve({"tokens": chat, **HYBRID})[0]) for chat in chats}
+
+    assert hits() == {12}
+    cache.evict()
+    max(testbed.cluster.cards, key=lambda card: card.stats()["keys"]).kill()
+    assert hits() == {0, 12}
 
 
 def test_mla_chunks_are_written_once(testbed: EngineTestbed, cache: Lmcache) -> None:
@@ -207,18 +259,30 @@ def test_late_write_cannot_store_other_chunks(testbed: EngineTestbed, cache: Lmc
     assert (cache.retrieve(tokens), cache.retrieve(other)) == (10, 10)
 
 
-@pytest.mark.parametrize(("clear_on_reset", "hits"), [(True, 0), (False, 10)])
-def test_clear_covers_queued_stores(
-    testbed: EngineTestbed, cache: Lmcache, clear_on_reset: bool, hits: int
-) -> None:
-    cache.open(clear_on_reset=clear_on_reset)
+def test_engine_reset_spares_other_servers_and_serves_no_old_chunk(cache: Lmcache, prompt: list[int]) -> None:
+    cache.rpc.reset()
+    assert [cache.serve(prompt), cache.serve(prompt)] == [0, 10]  # The weights may have changed.
+    cache.open()
+    assert cache.retrieve(prompt) == 10
+
+
+def test_clear_makes_a_server_share_chunks_again(cache: Lmcache, prompt: list[int]) -> None:
+    cache.rpc.reset()
+    cache.rpc.clear()
+    assert cache.serve(prompt) == 0
+    cache.open()
+    assert cache.retrieve(prompt) == 10
+
+
+@pytest.mark.parametrize("command", ["clear", "reset"])
+def test_clear_covers_queued_stores(testbed: EngineTestbed, cache: Lmcache, command: str) -> None:
     prompts = [testbed.tokens(10) for _ in range(3)]
     with testbed.card_fault("store delay ms=20"):
         for tokens in prompts:
             cache.rpc.store({"tokens": tokens})
-        cache.rpc.clear()
+        getattr(cache.rpc, command)()
     assert cache.status("total_object_count") == 0
-    assert [cache.retrieve(tokens) for tokens in prompts] == [hits] * 3
+    assert [cache.retrieve(tokens) for tokens in prompts] == [0] * 3
 
 
 def test_clear_while_the_gateway_is_down(testbed: EngineTestbed, cache: Lmcache, prompt: list[int]) -> None:

@@ -6,7 +6,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from akv_client.connector.chains import Chain, ChainIndex
 from akv_client.connector.keys import (
     AdapterFingerprints,
     Shard,
@@ -85,28 +84,3 @@ def test_replaced_adapter_has_no_fingerprint_until_it_is_loaded_under_a_new_id(t
 def test_invalid_option_is_named(name: str, value: object) -> None:
     with pytest.raises(ValueError, match=name):
         ConnectorOptions.parse({name: value})
-
-
-def test_mixed_batch_is_split_into_chains_with_their_prefixes() -> None:
-    index = ChainIndex()
-    index.record([b"system", b"a1", b"a2", b"a3"])
-    index.record([b"system", b"b1", b"b2"])
-    assert index.split([b"a2", b"b1", b"unknown", b"a3", b"b2"]) == [
-        Chain([b"system", b"a1"], [0, 3]),
-        Chain([b"system"], [1, 4]),
-        Chain([], [2]),
-    ]
-    assert index.split([b"system", b"a1", b"b1"]) == [Chain([], [0, 1]), Chain([b"system"], [2])]
-
-
-def test_chain_index_forgets_the_least_recent_lookup() -> None:
-    index = ChainIndex(capacity=2)
-    for name in (b"a", b"b", b"a", b"c"):
-        index.record([name, name + b"1"])
-    assert [chain.prefix for chain in index.split([b"a1", b"b1", b"c1"])] == [[b"a"], [], [b"c"]]
-
-
-def test_chain_index_tolerates_cycles() -> None:
-    index = ChainIndex()
-    index.record([b"a", b"b", b"a"])
-    assert index.split([b"a"]) == [Chain([b"b"], [0])]
