@@ -1,8 +1,8 @@
 """Runs SGLang's server with HiCache on a CPU. Takes the arguments of the `sglang` command.
 
 SGLang's wheel is built for CUDA. Importing this module replaces the GPU-only parts: kernel packages, streams,
-host memory pinning, and the copies between the device pool and the host pool. The scheduler, radix tree,
-cache controller and host pool are unchanged.
+host memory pinning, the linear attention kernels, and the copies between device pools and host pools. The
+scheduler, radix tree, cache controller and host pools are unchanged.
 """
 
 import multiprocessing
@@ -17,6 +17,7 @@ from unittest.mock import MagicMock, patch
 
 import torch
 from sglang import _platform_stubs as stubs
+from torch.nn import functional
 
 UNUSED_PACKAGES = (
     "sgl_kernel",
@@ -79,19 +80,95 @@ def back_up_layers(
 
 
 def replace_host_transfers() -> None:
+    torch.Tensor.pin_memory = lambda tensor: tensor
     package = "sglang.srt.mem_cache.pool_host"
     vars(import_module(f"{package}.common")).update(_cuda_host_register=lambda *_: None)
     vars(import_module(f"{package}.base")).update(HICACHE_HOST_MEMORY_RESERVE_BYTES=0)  # 10 GiB by default.
-    for attention in ("mha", "mla"):
-        vars(import_module(f"{package}.{attention}")).update(
+    for pool in ("mha", "mla", "mamba"):
+        vars(import_module(f"{package}.{pool}")).update(
             transfer_kv_per_layer_direct_pf_lf=load_layer, transfer_kv_all_layer_direct_lf_pf=back_up_layers
         )
+
+
+def gated_delta_rule(layer: Any, inputs: Any, a: Any, b: Any, conv: Any, state: Any) -> Any:
+    """Run one request's tokens through a linear attention layer, and update `conv` and `state` in place."""
+    if not len(inputs):
+        return inputs.new_empty(0, layer.num_v_heads, layer.head_v_dim)
+    history = torch.cat([conv.to(inputs.dtype), inputs.T], dim=1)
+    conv.copy_(history[:, -conv.shape[1] :])
+    mixed = functional.conv1d(history, layer.conv_weights[:, None], layer.bias, groups=len(history))
+    q, k, v = functional.silu(mixed.T).split([layer.q_dim, layer.k_dim, layer.v_dim], dim=1)
+    q, k = (functional.normalize(x.unflatten(1, (-1, layer.head_k_dim)), dim=2)[..., None] for x in (q, k))
+    v = v.unflatten(1, (-1, layer.head_v_dim))[..., None]
+    decay = (-layer.A_log.exp() * functional.softplus(a + layer.dt_bias)).exp()[..., None, None]
+    outputs = []
+    for token, rate in enumerate(b.sigmoid()[..., None, None]):
+        state *= decay[token]
+        state += rate * (v[token] - state @ k[token]) * k[token].mT
+        outputs.append(state @ q[token])
+    return torch.stack(outputs)[..., 0] * layer.head_k_dim**-0.5
+
+
+def linear_attention(
+    backend: Any, layer: Any, forward_batch: Any, mixed_qkv: Any, a: Any, b: Any, **_: object
+) -> Any:
+    """Compute a prefill or decode batch, and take the snapshots of the states that the scheduler asks for."""
+    cache, metadata = backend.state_layer_cache(layer.layer_id), backend.forward_metadata
+    states, outputs = (cache.conv[0], cache.temporal), []
+    for row, slot in enumerate(metadata.mamba_cache_indices.tolist()):
+        start, end = metadata.query_start_loc[row : row + 2].tolist()
+        tracked = forward_batch.mamba_track_mask is not None and forward_batch.mamba_track_mask[row]
+        snapshot = end
+        if tracked and forward_batch.forward_mode.is_extend():
+            snapshot = start + int(forward_batch.mamba_track_aligned_lens()[row])
+        for span in (slice(start, snapshot), slice(snapshot, end)):
+            current = [pool[slot] for pool in states]
+            outputs.append(gated_delta_rule(layer, mixed_qkv[span], a[span], b[span], *current))
+            for pool in states if tracked else ():
+                pool[forward_batch.mamba_track_indices[row]] = pool[slot]
+            tracked = False
+    return torch.cat(outputs)[None]
+
+
+def gated_norm(norm: Any, values: Any, gate: Any) -> Any:
+    return functional.rms_norm(values, values.shape[-1:], norm.weight, norm.eps) * functional.silu(gate)
+
+
+def replace_linear_attention() -> None:
+    hook = import_module("sglang.srt.arg_groups.mamba_hook")
+    vars(hook).update(_platform_supports_mamba_cache_extra_buffer=lambda: True)
+    backend = import_module("sglang.srt.layers.attention.linear.gdn_backend").GDNAttnBackend
+    backend.forward_extend = backend.forward_decode = linear_attention
+    model = import_module("sglang.srt.models.qwen3_next")
+    vars(model).update(_is_cpu=True, _is_amx_available=False)
+    model.FusedRMSNormGated.forward = gated_norm
+    vars(import_module("sglang.srt.models.qwen2_moe")).update(
+        fused_gate_sigmoid_mul_add=lambda x, gate, shared, out: out.add_(
+            (x @ gate).sigmoid()[:, None] * shared
+        )
+    )
+
+
+def read_window_slots(attend: Any) -> Any:
+    """SGLang's plain PyTorch attention writes to a window pool's slots, but reads the KV pool's slots."""
+    window = import_module("sglang.srt.layers.attention.torch_native_backend").IdSpaceKind.SLIDING_WINDOW
+
+    def translated(
+        self: Any, q: Any, o: Any, k: Any, v: Any, slots: Any, rows: Any, *rest: Any, **options: Any
+    ) -> Any:
+        if self.use_sliding_window_kv_pool and options["sliding_window_size"]:
+            slots, rows = self.runner_ids.ids_in(window, slots[rows].long()), torch.arange(len(rows))
+        return attend(self, q, o, k, v, slots, rows, *rest, **options)
+
+    return translated
 
 
 def skip_unused_models() -> None:
     """Save the time that SGLang takes to import several hundred model classes."""
     models = {module.name for module in pkgutil.iter_modules(import_module("sglang.srt.models").__path__)}
-    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(models - {"llama", "deepseek_v2"})
+    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(
+        models - {"llama", "deepseek_v2", "gemma3_causal", "qwen3_next"}
+    )
 
 
 def use_portable_code() -> None:
@@ -102,12 +179,16 @@ def use_portable_code() -> None:
     # The plain PyTorch attention can read MLA's cache only in its latent form.
     mla = import_module("sglang.srt.models.deepseek_common.attention_backend_handler")
     mla.AttentionBackendRegistry.register("torch_native", lambda *_: mla.AttnForwardMethod.MLA)
+    backend = import_module("sglang.srt.layers.attention.torch_native_backend").TorchNativeAttnBackend
+    for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
+        setattr(backend, name, read_window_slots(getattr(backend, name)))
 
 
 skip_unused_models()
 replace_gpu_packages()
 replace_host_transfers()
 use_portable_code()
+replace_linear_attention()
 
 if __name__ == "__main__":
     # Without CUDA, forking is safe, and saves importing SGLang again in every process.

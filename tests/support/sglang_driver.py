@@ -1,7 +1,10 @@
 """Calls `AkvStorage` with real host pools of any layout, over XML-RPC. Runs in the engines' environment."""
 
 import hashlib
+import logging
 import sys
+from socketserver import ThreadingMixIn
+from types import SimpleNamespace
 from typing import Any
 from xmlrpc.server import SimpleXMLRPCServer
 
@@ -10,8 +13,18 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 # isort: split
 import torch
 from prometheus_client import REGISTRY
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+from sglang.srt.disaggregation import role_switch
+from sglang.srt.mem_cache import device_pool_info as info
+from sglang.srt.mem_cache.hicache_storage import (
+    HiCacheStorageConfig,
+    HiCacheStorageExtraInfo,
+    PoolHitPolicy,
+    PoolTransfer,
+)
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool
+from sglang.srt.mem_cache.memory_pool_host import DeepSeekV4PagedHostPool, LogicalHostPool
+from sglang.srt.mem_cache.pool_host.dsa import DSAIndexerPoolHost
+from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage import StorageBackendFactory
 from sglang.srt.runtime_context import SpawnRanks, publish
@@ -21,77 +34,167 @@ PAGE = 16
 PAGES = 8
 LAYERS = 4
 RANK = {"tp_rank": 0, "tp_size": 2, "pp_rank": 0, "pp_size": 2, "attn_cp_rank": 0, "attn_cp_size": 1}
+RANK |= {"is_mla_model": False}
 
 
-def token_slots(pages: list[int]) -> Any:
-    return torch.arange(PAGES * PAGE).view(PAGES, PAGE)[pages].flatten()
+def attention_pool(layout: str, allocator: str) -> Any:
+    device = MHATokenToKVPool(PAGES * PAGE, PAGE, torch.float16, 2, 32, LAYERS, "cpu", False)
+    return MHATokenToKVPoolHost(
+        device.get_device_pool_infos()[0].buffer_info,
+        host_to_device_ratio=1,
+        host_size=0,
+        page_size=PAGE,
+        layout=layout,
+        allocator_type=allocator,
+        device_capacity_tokens=PAGES * PAGE,
+        start_layer=0,
+        end_layer=LAYERS,
+    )
+
+
+def mamba_pool(layout: str, allocator: str, dtype: str = "float16", side_state: bool = False) -> Any:
+    states = info.MambaStateBufferInfo(
+        temporal=torch.zeros(LAYERS, PAGES, 2, 16, 16, dtype=getattr(torch, dtype)),
+        conv=(torch.zeros(LAYERS, PAGES, 64, 3),),
+        extra_checkpoint_buffers=(torch.zeros(PAGES, 4),) if side_state else (),
+    )
+    return MambaPoolHost(states, 1, 0, device_capacity=PAGES, allocator_type=allocator, layout=layout)
+
+
+def indexer_pool(layout: str, allocator: str) -> Any:
+    key_layout = info.IndexKeyLayout.PAGED_FP8_KEYS_WITH_SCALES
+    buffers = torch.zeros(LAYERS, PAGES, key_layout.page_bytes(PAGE), dtype=torch.uint8).unbind()
+    return DSAIndexerPoolHost(
+        info.IndexKeyBufferInfo(page_size=PAGE, buffers=buffers, compress_ratio=1, key_layout=key_layout),
+        layer_mapping={layer: layer for layer in range(LAYERS)},
+        target_device_layer_num=LAYERS,
+        num_host_pages=PAGES,
+        transfer_page_size=PAGE,
+        layout=layout,
+        buffer_device="cpu",
+        dtype=torch.uint8,
+        allocator_type=allocator,
+    )
+
+
+def compressed_pool(layout: str, allocator: str) -> Any:
+    buffers = list(torch.zeros(LAYERS, PAGES, 512, dtype=torch.uint8))
+    return DeepSeekV4PagedHostPool("compressed", buffers, 512, PAGES, PAGE, layout, allocator_type=allocator)
+
+
+POOLS: dict[str, Any] = {
+    "swa": attention_pool,
+    "draft": attention_pool,
+    "mamba": mamba_pool,
+    "indexer": indexer_pool,
+    "deepseek_v4_c128": compressed_pool,
+}
 
 
 class Driver:
     _backend: Any = None
 
     def open(self, flags: list[str], layout: str, rank: dict[str, int], options: dict[str, Any]) -> None:
-        """Replace the backend with a new one, whose host pool holds random bytes."""
+        """Replace the backend with a new one. With the layout "logical", its KV pool has no bytes."""
         if self._backend:
             self._backend.close()
         arguments = prepare_server_args(["--device=cpu", "--attention-backend=torch_native", *flags])
         arguments.resolve_once()
         arguments.check_server_args()
         publish(arguments, role="scheduler", ranks=SpawnRanks(0))
-        device = MHATokenToKVPool(PAGES * PAGE, PAGE, torch.float16, 2, 32, LAYERS, "cpu", False)
-        self._pool = MHATokenToKVPoolHost(
-            device.get_device_pool_infos()[0].buffer_info,
-            host_to_device_ratio=1,
-            host_size=0,
-            page_size=PAGE,
-            layout=layout,
-            allocator_type=options["allocator"],
-            device_capacity_tokens=PAGES * PAGE,
-            start_layer=0,
-            end_layer=LAYERS,
-        )
-        self._pool.kv_buffer.normal_()
+        self._allocator = options["allocator"]
+        logical = layout == "logical"
+        pool = LogicalHostPool(PAGES * PAGE, PAGE) if logical else attention_pool(layout, self._allocator)
         config = HiCacheStorageConfig(
             **RANK | rank,
-            is_mla_model=False,
             enable_storage_metrics=True,
             is_page_first_layout=layout == "page_first",
             model_name="tiny",
             extra_config=options,
         )
-        self._backend = StorageBackendFactory.create_backend("dynamic", config, self._pool)
-        self._backend.register_mem_pool_host(self._pool)
+        self._backend = StorageBackendFactory.create_backend("dynamic", config, pool)
+        self._backend.register_mem_pool_host(pool)
+        self._pools: dict[str, Any] = {}
+        self._register("kv", pool)
 
-    def add_pool(self, name: str) -> None:
-        self._backend.register_mem_host_pool_v2(object(), name)
+    def add_pool(self, name: str, settings: dict[str, Any]) -> None:
+        """Add one of `POOLS`, or else an object that is no host pool."""
+        create = POOLS.get(name, lambda **_: object())
+        self._register(name, create(**{"layout": "page_first", "allocator": self._allocator} | settings))
+
+    def _register(self, name: str, pool: Any) -> None:
+        """Register a pool and fill it with random bytes."""
+        self._backend.register_mem_host_pool_v2(pool, name)
+        self._pools[name] = pool
+        for slot in range(0, PAGES * pool.page_size, pool.page_size):
+            page = pool.get_data_page(slot).clone()
+            page.view(torch.uint8).random_()
+            pool.set_from_flat_data_page(slot, page)
 
     def look_up(self, keys: list[str]) -> Any:
         return self._backend.batch_exists(keys)
 
-    def store(self, keys: list[str], pages: list[int]) -> Any:
-        return self._backend.batch_set_v1(keys, token_slots(pages))
+    def restorable(self, keys: list[str], pools: dict[str, dict[str, Any]]) -> Any:
+        """Look up `keys` in the KV pool and `pools`, which has the fields of each one's `PoolTransfer`."""
+        transfers = [
+            PoolTransfer(name, **fields | {"hit_policy": PoolHitPolicy(fields["hit_policy"])})
+            for name, fields in pools.items()
+        ]
+        return vars(self._backend.batch_exists_v2(keys, transfers))
 
-    def load(self, keys: list[str], pages: list[int]) -> Any:
-        return self._backend.batch_get_v1(keys, token_slots(pages))
+    def store(
+        self, keys: list[str], pages: list[int], pool: str = "kv", prefix: list[str] | None = None
+    ) -> Any:
+        slots, extra_info = self._slots(pool, pages), HiCacheStorageExtraInfo(prefix or [])
+        if pool == "kv":
+            return self._backend.batch_set_v1(keys, slots, extra_info)
+        return self._backend.batch_set_v2([PoolTransfer(pool, slots, keys=keys)], extra_info)[pool]
 
-    def allocate_all(self, flush: bool) -> list[int]:
-        """Return all pages that the pool hands out, and free them again."""
+    def load(self, keys: list[str], pages: list[int], pool: str = "kv") -> Any:
+        if pool == "kv":
+            return self._backend.batch_get_v1(keys, self._slots(pool, pages))
+        return self._backend.batch_get_v2([PoolTransfer(pool, self._slots(pool, pages), keys=keys)])[pool]
+
+    def _slots(self, name: str, pages: list[int]) -> Any:
+        return torch.arange(self._pools[name].size).view(-1, self._pools[name].page_size)[pages].flatten()
+
+    def allocate_all(self, flush: bool, name: str = "kv") -> list[int]:
+        """Return all pages that a pool hands out, and free them again."""
+        pool = self._pools[name]
         if flush:
-            self._pool.clear()
-        slots = self._pool.alloc(self._pool.available_size())
-        self._pool.free(slots)
-        return [slot // PAGE for slot in slots[::PAGE].tolist()]
+            pool.clear()
+        slots = pool.alloc(pool.available_size())
+        pool.free(slots)
+        return [slot // pool.page_size for slot in slots[:: pool.page_size].tolist()]
 
-    def checksums(self) -> list[str]:
+    def checksums(self, name: str = "kv") -> list[str]:
         """Hash each page, as SGLang itself delimits it."""
-        pages = (self._pool.get_data_page(page * PAGE) for page in range(PAGES))
+        pool = self._pools[name]
+        pages = (pool.get_data_page(page * pool.page_size) for page in range(PAGES))
         return [hashlib.sha256(page.numpy().tobytes()).hexdigest() for page in pages]
+
+    def switch_role(self) -> None:
+        """Run the step of a switch between prefill and decode that releases the caches."""
+        scheduler = SimpleNamespace(
+            disable_radix_cache=False,
+            tree_cache=SimpleNamespace(
+                clear_storage_backend=self._backend.clear, reset=self._pools["kv"].clear
+            ),
+            req_to_token_pool=[],
+            token_to_kv_pool_allocator=[],
+        )
+        role_switch._release_prefix_cache_for_role_switch(scheduler)
 
     def counter(self, name: str) -> float:
         return REGISTRY.get_sample_value(f"sglang:akv_{name}_total") or 0
 
 
+class Server(ThreadingMixIn, SimpleXMLRPCServer):
+    """Lets a test have transfers of several pools in flight."""
+
+
 if __name__ == "__main__":
-    with SimpleXMLRPCServer(("127.0.0.1", int(sys.argv[1])), logRequests=False, allow_none=True) as server:
+    logging.basicConfig(level=logging.INFO, force=True)
+    with Server(("127.0.0.1", int(sys.argv[1])), logRequests=False, allow_none=True) as server:
         server.register_instance(Driver())
         server.serve_forever()

@@ -9,9 +9,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from bench.vllm.server import Completion
 from controlplane.local.process import wait_until
 from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
-from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception, assert_same_output
 
 PAGE = 16
+PAGES = 24  # SGLang does not prefetch fewer than 256 tokens.
+TOKENS = PAGES * PAGE
 BACKEND = {
     "backend_name": "akv",
     "module_path": "akv_client.sglang",
@@ -82,3 +84,25 @@ class SglangServer(EngineProcess):
         ]
         families = text_string_to_metric_families("\n".join(lines))
         return sum(sample.value for family in families for sample in family.samples)
+
+
+class StoredPrompt:
+    """A new prompt whose pages are on the cards but not in the server's memory."""
+
+    def __init__(self, testbed: EngineTestbed, server: SglangServer) -> None:
+        self._server = server
+        self.tokens = testbed.tokens(TOKENS + 5)
+        self._computed = server.complete(self.tokens)
+        assert self._computed.cached_tokens == 0
+        server.evict()
+
+    def repeat(self, **fields: object) -> int:
+        """Require the same output again, and return the number of cached tokens."""
+        completion = self._server.complete(self.tokens, 4, **fields)
+        assert_same_output(completion, self._computed)
+        return completion.cached_tokens
+
+
+def wait_until_caching(testbed: EngineTestbed, server: SglangServer) -> None:
+    wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
+    server.evict()

@@ -4,22 +4,32 @@ from __future__ import annotations
 
 import logging
 import time
+import traceback
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, NoReturn
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, HiCacheStorageExtraInfo
+from sglang.srt.mem_cache.hicache_storage import (
+    HiCacheStorage,
+    HiCacheStorageConfig,
+    PoolHitPolicy,
+    PoolTransfer,
+    PoolTransferResult,
+)
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo as ExtraInfo
 
-from akv_client.connector.keys import fingerprint
+from akv_client.connector.keys import fingerprint, part_key
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import BlockStore
-from akv_client.sglang.guard import Direction, PageGuard
+from akv_client.connector.store import Block, BlockStore
+from akv_client.sglang.guard import BATCH_SLOTS, Direction, PageGuard
 from akv_client.sglang.identity import WeightUpdates, describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
 from akv_client.sglang.pool import HostPages
 
 logger = logging.getLogger(__name__)
 
+_KV = "kv"
 _RELEASE_POLL_SECONDS = 0.01
 _SGLANG_OPTIONS = {
     "backend_name",
@@ -32,11 +42,22 @@ _SGLANG_OPTIONS = {
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 
 
+def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[int]:
+    """Return the prefix lengths, in pages, that a pool can restore, given which of its pages are stored."""
+    if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
+        window = len(transfer.keys or ()) or 1
+        return {end for end in range(1, len(stored) + 1) if all(stored[max(0, end - window) : end])}
+    # A block is stored under the hash of its last page.
+    step = max(1, transfer.block_pages) if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS else 1
+    return set(takewhile(lambda end: stored[end - 1], range(step, len(stored) + 1, step)))
+
+
 class AkvStorage(HiCacheStorage):
-    """Moves pages between SGLang's host pool and akv.
+    """Moves pages between SGLang's host pools and akv.
 
     SGLang creates one instance per rank and calls it from three background threads, for lookups, loads and
-    stores. It lets only one of several ranks with identical KV store a page.
+    stores. It lets only one of several ranks with identical KV store a page. It uses the v1 methods for the
+    KV pool, and the v2 methods for the others, such as those of sliding windows, Mamba states and indexers.
 
     Args:
         config: Its `extra_config` takes the fields of `ConnectorOptions`.
@@ -45,118 +66,180 @@ class AkvStorage(HiCacheStorage):
         ValueError: An option is invalid, or the weights cannot be identified.
     """
 
+    rank_keyed_mha_drafts = True  # See `describe_rank`.
+
     def __init__(self, config: HiCacheStorageConfig, _factory_arguments: object = None) -> None:
         if not config.extra_config.get("interface_v1"):
             raise ValueError(_NEEDS_V1)
         self._options = ConnectorOptions.parse(
             {name: value for name, value in config.extra_config.items() if name not in _SGLANG_OPTIONS}
         )
-        self._identity = [describe_model(self._options.model_id), describe_rank(config)]
+        self._config = config
+        self._fingerprint = fingerprint(describe_model(self._options.model_id))
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
-        self._guard: PageGuard | None = None
+        self._pools: dict[str, HostPages] = {}
+        self._guards: dict[str, PageGuard] = {}
         self._warned_about_prefix = False
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         super().register_mem_pool_host(mem_pool_host)
-        self._pages = HostPages(mem_pool_host)
-        self._fingerprint = fingerprint([self._identity, self._pages.layout])
         self._weight_updates = WeightUpdates(mem_pool_host)
-        if self._pages.shareable:  # Even if this rank copies, because all ranks must reserve the same spares.
-            self._guard = PageGuard(mem_pool_host, self._store.is_busy)
-            self._store.max_batch_blocks = self._guard.batch_pages * self._pages.values_per_page
-        if not self._pages.contiguous:
-            transfers = "copied; use a page-first --hicache-mem-layout"
-        elif self._pages.shareable:
-            self._pages.share(self._store.client)
-            transfers = "direct"
-        else:
+        self.register_mem_host_pool_v2(mem_pool_host, _KV)
+
+    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
+        if (name := str(host_pool_name)) in self._pools:  # SGLang registers the KV pool in both ways.
+            return
+        # The KV pool's tag describes how the model's layers are divided among all pools.
+        shard = [describe_rank(self._config, host_pool), self.mem_pool_host.storage_format_tag]
+        pages = HostPages(name, host_pool, shard)
+        if self._options.port:
+            transfers = 'copied; use "socket" instead of "port"'
+        elif name not in BATCH_SLOTS or not host_pool.allocator:
+            transfers = "copied"
+        elif not pages.shareable:
             transfers = 'copied; set "allocator": "shm"'
+        else:  # Guarded even if this rank copies, because all ranks must reserve the same spares.
+            self._guards[name] = PageGuard(host_pool, BATCH_SLOTS[name], self._store.is_busy)
+            transfers = "direct" if pages.contiguous else "copied; use a page-first --hicache-mem-layout"
+            if pages.contiguous:
+                pages.share(self._store.client)
+        self._pools = self._pools | {name: pages}  # A draft's pool arrives while the threads run.
         logger.info(
-            "akv: namespace %s, fingerprint %s, gateway %s, transfers are %s",
+            "akv: namespace %s, fingerprint %s, gateway %s, %s transfers are %s",
             self._options.namespace,
             self._fingerprint.hex()[:16],
             "connected" if self._store.available else "not connected yet",
+            name,
             transfers,
         )
-
-    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
-        if host_pool is not self.mem_pool_host:
-            raise ValueError(
-                f"akv stores only full-attention and MLA pages, but this model also has a {host_pool_name} "
-                "pool; use another storage backend"
-            )
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
 
-    def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
-        """Return the number of leading pages that are stored. A lookup pins nothing."""
+    def batch_exists(self, keys: list[str], extra_info: ExtraInfo | None = None) -> int:
+        return int(self.batch_exists_v2(keys).kv_hit_pages)
+
+    def batch_exists_v2(
+        self,
+        keys: list[str],
+        pool_transfers: Sequence[PoolTransfer] = (),
+        extra_info: ExtraInfo | None = None,
+    ) -> PoolTransferResult:
+        """Find the prefixes of `keys` that the KV pool and all the other pools can restore. Pins nothing."""
         deadline = time.monotonic() + self._options.lookup_timeout
-        found = self._store.match_prefix([self._cache_keys(keys)], deadline) // self._pages.values_per_page
+        hashes = self._hashes(keys)
+        found = self._store.match_prefix([self._cache_keys(_KV, hashes)], deadline)
+        hashes = hashes[: found // len(self._pools[_KV].parts)]
+        longest, restorable = {_KV: len(hashes)}, set(range(1, len(hashes) + 1))
+        for transfer in (hashes and pool_transfers) or ():
+            values = self._store.exists(self._cache_keys(transfer.name, hashes), deadline)
+            count = len(self._pools[transfer.name].parts)
+            stored = [all(values[start : start + count]) for start in range(0, len(values), count)]
+            lengths = _restorable_lengths(transfer, stored)
+            longest[transfer.name] = max(lengths, default=0)
+            restorable &= lengths
         self._store.stats.record("lookup_blocks", len(keys))
-        self._store.stats.record("hit_blocks", found)
+        self._store.stats.record("hit_blocks", hit := max(restorable, default=0))
         self._metrics.export()
-        return found
+        return PoolTransferResult(hit, longest, sorted(restorable))
 
     def batch_get_v1(
-        self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
+        self, keys: list[str], host_indices: torch.Tensor, extra_info: ExtraInfo | None = None
     ) -> list[bool]:
-        deadline = time.monotonic() + self._options.transfer_timeout
-        loaded = 0
-        if self._wait_for_spares("load"):
-            loaded = self._store.load_chain(
-                self._cache_keys(keys), self._pages.values(host_indices), deadline
-            )
-        return self._finish("load", host_indices, loaded)
+        return self.batch_get_v2([PoolTransfer(_KV, host_indices, keys=keys)])[_KV]
 
     def batch_set_v1(
-        self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
+        self, keys: list[str], host_indices: torch.Tensor, extra_info: ExtraInfo | None = None
     ) -> list[bool]:
+        return self.batch_set_v2([PoolTransfer(_KV, host_indices, keys=keys)], extra_info)[_KV]
+
+    def batch_get_v2(
+        self, transfers: list[PoolTransfer], extra_info: ExtraInfo | None = None
+    ) -> dict[str, list[bool]]:
+        return self._transfer_all("load", transfers, ())
+
+    def batch_set_v2(
+        self, transfers: list[PoolTransfer], extra_info: ExtraInfo | None = None
+    ) -> dict[str, list[bool]]:
         prefix = extra_info.prefix_keys if extra_info else None
         if prefix is None and not self._warned_about_prefix:
             self._warned_about_prefix = True
             logger.warning('akv: set "hicache_storage_pass_prefix_keys": true to keep each chat on one card')
-        deadline = time.monotonic() + self._options.transfer_timeout
-        # Derived before the check, so that an update in between cannot give old pages the new keys.
-        cache_keys, prefix_keys = self._cache_keys(keys), self._cache_keys(prefix or ())
-        stored = 0
-        if not self._weight_updates.needs_flush() and self._wait_for_spares("store"):
-            stored = self._store.store_chain(
-                cache_keys, self._pages.values(host_indices), prefix_keys, deadline
-            )
-        return self._finish("store", host_indices, stored)
+        return self._transfer_all("store", transfers, prefix or ())
 
     def clear(self) -> None:
-        self._store.reset()
+        """Clear the namespace, unless SGLang asks only because this engine switches to prefill or decode."""
+        if not any(frame.filename.endswith("/role_switch.py") for frame in traceback.extract_stack()):
+            self._store.clear()
 
     def close(self) -> None:
         self._store.close()
 
-    def _cache_keys(self, page_hashes: Sequence[str]) -> list[bytes]:
-        """Return the keys of the pages' values as one chain, so that K and V stay on the same card."""
+    def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
+        """Return the pages' hashes, which are the same for every rank and pool."""
         root = fingerprint([self._fingerprint, self._weight_updates.describe()])
-        parts = range(self._pages.values_per_page)
-        return [root + f"{page}/{part}".encode() for page in page_hashes for part in parts]
+        return [root + page.encode() for page in page_hashes]
 
-    def _wait_for_spares(self, direction: Direction) -> bool:
+    def _cache_keys(self, pool: str, hashes: Sequence[bytes]) -> list[bytes]:
+        return [part_key(page, part) for page in hashes for part in self._pools[pool].parts]
+
+    def _transfer_all(
+        self, direction: Direction, transfers: list[PoolTransfer], prefix: Sequence[str]
+    ) -> dict[str, list[bool]]:
+        deadline = time.monotonic() + self._options.transfer_timeout
+        results: dict[str, list[bool]] = {}
+        for transfer in transfers:
+            done = self._transfer(direction, transfer, prefix, deadline) if transfer.keys else 0
+            failed = len(transfer.keys or ()) - done
+            results.setdefault(transfer.name, []).extend([True] * done + [False] * failed)
+            self._store.stats.record(f"{direction}_failed_blocks", failed)
+        self._metrics.export()
+        return results
+
+    def _transfer(
+        self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float
+    ) -> int:
+        """Move the pages of one pool in batches, and return the number of leading ones that succeeded."""
+        pages, guard = self._pools[transfer.name], self._guards.get(transfer.name)
+        # With BLOCK_GROUPS, some of the keys are also in the prefix.
+        positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
+        # Derived before the check, so that an update in between cannot give old pages the new keys.
+        hashes = self._hashes(list(positions))
+        if direction == "store" and self._weight_updates.needs_flush():
+            return 0
+        if guard and not self._wait_for_spares(guard, direction, deadline):
+            return 0
+        done, count = 0, len(pages.parts)
+        slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
+        for batch in slots.split(guard.batch_pages if guard else len(slots)):
+            values = pages.values(batch.flatten())
+            wanted = [positions[key] for key in transfer.keys[done : done + len(batch)]]
+            if direction == "load":
+                keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
+                succeeded = self._store.load_chain(keys, values, deadline) // count
+            else:
+                parts: dict[bytes, dict[int, Block]] = {
+                    p: {} for pool in self._pools.values() for p in pool.parts
+                }
+                for index, part in enumerate(pages.parts):
+                    parts[part].update(zip(wanted, values[index::count], strict=True))
+                succeeded = len(batch) if self._store.store_parts(hashes, parts, deadline) else 0
+            done += succeeded
+            if succeeded < len(batch):
+                if guard:
+                    guard.hold(direction, pages.values_by_page(batch))
+                break
+        return done
+
+    def _wait_for_spares(self, guard: PageGuard, direction: Direction, deadline: float) -> bool:
         """Wait up to `io_timeout` for the release of the last failed batch. Returns False if it is busy."""
-        deadline = time.monotonic() + self._options.io_timeout
-        while self._guard and self._guard.busy_pages(direction):
+        deadline = min(deadline, time.monotonic() + self._options.io_timeout)
+        while guard.busy_pages(direction):
             if not self._store.available or time.monotonic() > deadline:
                 return False
             time.sleep(_RELEASE_POLL_SECONDS)
         return True
-
-    def _finish(self, direction: Direction, token_slots: torch.Tensor, transferred: int) -> list[bool]:
-        """Return the result of each page, given the number of leading values that were transferred."""
-        succeeded = transferred // self._pages.values_per_page
-        failed: int = len(token_slots) // self.mem_pool_host.page_size - succeeded
-        if failed and self._guard:
-            self._guard.hold(direction, self._pages.values_by_page(token_slots))
-        self._store.stats.record(f"{direction}_failed_blocks", failed)
-        self._metrics.export()
-        return [True] * succeeded + [False] * failed
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:
         raise NotImplementedError(_NEEDS_V1)

@@ -11,7 +11,8 @@ from akv_client.connector.store import Block
 
 Direction: TypeAlias = Literal["load", "store"]
 
-_MAX_BATCH_TOKENS = 2048
+# The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
+BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}
 _MIN_BATCHES_PER_POOL = 32
 
 
@@ -27,6 +28,7 @@ class PageGuard:
 
     Args:
         pool: SGLang's host pool.
+        batch_slots: Upper limit for the slots of a batch.
         is_busy: Returns True while the gateway may access any of the given values.
 
     Attributes:
@@ -36,10 +38,8 @@ class PageGuard:
         ValueError: The pool has no room for the spares.
     """
 
-    def __init__(self, pool: Any, is_busy: Callable[[list[Block]], bool]) -> None:
-        self.batch_pages: int = max(
-            1, min(_MAX_BATCH_TOKENS, pool.size // _MIN_BATCHES_PER_POOL) // pool.page_size
-        )
+    def __init__(self, pool: Any, batch_slots: int, is_busy: Callable[[list[Block]], bool]) -> None:
+        self.batch_pages: int = max(1, min(batch_slots, pool.size // _MIN_BATCHES_PER_POOL) // pool.page_size)
         self._pool = pool
         self._is_busy = is_busy
         # A page is identified by its first token slot.
@@ -61,8 +61,7 @@ class PageGuard:
             return set(held)
 
     def _reserve_spares(self) -> set[int]:
-        # A batch that starts between the K and the V of a page touches one page more.
-        slots = self._original_alloc(len(self._held) * (self.batch_pages + 1) * self._pool.page_size)
+        slots = self._original_alloc(len(self._held) * self.batch_pages * self._pool.page_size)
         if slots is None:
             raise ValueError("akv needs free pages in the host pool; call /flush_cache before attaching it")
         return set(slots[:: self._pool.page_size].tolist())

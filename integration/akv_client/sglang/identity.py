@@ -10,7 +10,10 @@ from typing import Any
 import sglang
 from huggingface_hub import try_to_load_from_cache
 from sglang.srt import runtime_context
+from sglang.srt.distributed.utils import get_pp_layer_partition
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
 from akv_client.connector.keys import describe_hf_config, hash_files, weight_files
 
@@ -50,27 +53,38 @@ def describe_model(model_id: str | None) -> dict[str, object]:
         ValueError: The weights cannot be identified and `model_id` is None.
     """
     model, settings = runtime_context.process_model_config(), runtime_context.get_model()
+    execution, speculative = runtime_context.get_exec(), runtime_context.get_spec()
+    kernel, mamba, features = execution.kernel, execution.mamba, execution.features
     hf_config = model.hf_config.to_json_string(use_diff=False)
     return {
         "sglang": sglang.__version__,
         "weights": model_id or _identify_all_weights(model),
         "random_weights_seed": settings.load_format == "dummy" and runtime_context.get_device().random_seed,
         "hf_config": describe_hf_config(hf_config),
-        "code": [settings.model_impl, runtime_context.get_exec().kernel.attention_backend],
-        "dtype": [model.dtype, settings.kv_cache_dtype],
+        "code": [settings.model_impl, kernel.attention_backend],
+        "dtype": [model.dtype, settings.kv_cache_dtype, speculative.speculative_draft_kv_cache_dtype],
+        "states": [mamba.linear_attn_backend, mamba.linear_attn_prefill_backend, mamba.mamba_backend],
+        "indexer": [
+            kernel.enable_fp4_indexer,
+            kernel.enable_dsa_fp4_indexer,
+            settings.indexer_kv_cache_dtype,
+        ],
+        "replay": [features.enable_encoder_swa_bounded_replay, features.enable_decoder_swa_bounded_replay],
         "quantization": [model.quantization, settings.quantization_param_path],
         # LongRoPE chooses its scaling factors by the configured context length.
         "rope_length": model.context_len if "long_factor" in hf_config else None,
         "multimodal": runtime_context.get_mm().mm_process_config,
-        "speculative": runtime_context.get_spec().speculative_algorithm,
+        "speculative": speculative.speculative_algorithm,
     }
 
 
-def describe_rank(config: HiCacheStorageConfig) -> dict[str, object]:
+def describe_rank(config: HiCacheStorageConfig, pool: Any) -> dict[str, object]:
     """Describe this rank's slice of a page. Tensor-parallel ranks with identical KV (MLA) share one."""
+    # Even an MLA model divides its recurrent states and the heads of an MHA draft among the ranks.
+    replicated = config.is_rank_replicated and not isinstance(pool, (MambaPoolHost, MHATokenToKVPoolHost))
     return {
-        "tensor": None if config.is_rank_replicated else [config.tp_rank, config.tp_size],
-        "pipeline": [config.pp_rank, config.pp_size],
+        "tensor": None if replicated else [config.tp_rank, config.tp_size],
+        "pipeline": [config.pp_rank, config.pp_size, get_pp_layer_partition(config.pp_size)],
         "context": [config.attn_cp_rank, config.attn_cp_size],
     }
 

@@ -1,19 +1,23 @@
-"""Maps the pages of SGLang's host pool to values in akv."""
+"""Maps the pages of SGLang's host pools to values in akv."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import torch
+from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
 from akv_client.client import Client
+from akv_client.connector.keys import fingerprint
 from akv_client.connector.store import Block, memory_at
 
 # A card command takes one buffer, so a direct transfer needs one key per piece of a page. For many small
 # pieces, the commands cost more than copying the page into a single value.
 _MAX_SMALL_PIECES = 4
 _LARGE_PIECE_BYTES = 256 << 10
+# Not every kind of pool has all of these.
+_FORMAT_FIELDS = ("layout", "storage_format_tag", "dtype", "temporal_dtype", "start_layer", "end_layer")
 
 
 def _flatten(items: list[Any]) -> list[int]:
@@ -22,38 +26,40 @@ def _flatten(items: list[Any]) -> list[int]:
 
 
 class HostPages:
-    """The pages of one host pool.
+    """The pages of one host pool. A page of the Mamba pool is one recurrent state.
+
+    Args:
+        name: SGLang's name for the pool.
+        pool: The host pool.
+        shard: Describes the slice of the model that the pool belongs to.
 
     Attributes:
-        values_per_page: The number of keys under which a page is stored.
+        parts: The names of the values that make up a page, such as its K and its V.
         contiguous: True if each value is one buffer, which can be transferred without a copy.
         shareable: True if the pool comes from SGLang's shm allocator and its pages stay in place.
-        layout: Describes the arrangement of a page's bytes.
 
     Raises:
-        ValueError: The pool does not hold whole pages.
+        ValueError: The pool does not hold whole pages, or cannot tell where they are.
     """
 
-    def __init__(self, pool: Any) -> None:
-        if not isinstance(pool, HostKVCache) or getattr(pool, "kv_buffer", None) is None:
-            raise ValueError(
-                f"akv does not support this {type(pool).__name__}, which does not hold whole KV pages; "
-                "turn off KV cache sharding and host deduplication, or use another storage backend"
-            )
-        if pool.dcp_size > 1:
+    def __init__(self, name: str, pool: Any, shard: object) -> None:
+        refusal = f"akv does not support the {name} pool, a {type(pool).__name__}"
+        if not isinstance(pool, (HostKVCache, LogicalHostPool)) or getattr(pool, "_is_dummy", False):
+            raise ValueError(f"{refusal}; turn off KV cache sharding and host deduplication")
+        if getattr(pool, "dcp_size", 1) > 1:
             raise ValueError("akv does not support decode context parallelism; use another storage backend")
         self._pool = pool
+        self.page_size: int = pool.page_size
+        try:
+            sizes = [piece.nbytes for piece in self._pieces(torch.arange(pool.page_size))]
+        except (NotImplementedError, ValueError) as error:
+            raise ValueError(f"{refusal}; try another --hicache-mem-layout or backend: {error}") from error
         # A pool with a shared allocation domain moves its pages when it compacts them.
-        self.shareable = bool(getattr(pool.allocator, "fds", None)) and pool.shared_allocation_domain is None
-        sizes = [piece.nbytes for piece in self._pieces(torch.arange(pool.page_size))]
-        self._pieces_per_page = len(sizes)
+        self.shareable = hasattr(pool.allocator, "fds") and pool.shared_allocation_domain is None
         self.contiguous = len(sizes) <= _MAX_SMALL_PIECES or min(sizes) >= _LARGE_PIECE_BYTES
-        self.values_per_page = len(sizes) if self.contiguous else 1
-        self.layout = {
-            "format": [type(pool).__name__, pool.layout, pool.storage_format_tag, pool.dtype],
-            "layers": [pool.start_layer, pool.end_layer],
-            "page": [pool.page_size, sizes, self.values_per_page],
-        }
+        layout = [name, shard, type(pool).__name__, [getattr(pool, field, None) for field in _FORMAT_FIELDS]]
+        count = len(sizes) if self.contiguous else 1
+        self.parts = [fingerprint([layout, pool.page_size, sizes, count, index]) for index in range(count)]
 
     def share(self, client: Client) -> None:
         """Register a shareable pool with the gateway."""
@@ -62,16 +68,19 @@ class HostPages:
             client.register(mapping, fd)
 
     def values(self, token_slots: torch.Tensor) -> list[Block]:
-        """Return `values_per_page` values for each page in `token_slots`."""
-        pieces, count = self._pieces(token_slots), self._pieces_per_page
+        """Return one value per part for each page in `token_slots`."""
+        pieces = self._pieces(token_slots)
         if self.contiguous:
             return [*pieces]
+        count = len(pieces) * self.page_size // len(token_slots)
         return [pieces[start : start + count] for start in range(0, len(pieces), count)]
 
     def values_by_page(self, token_slots: torch.Tensor) -> dict[int, list[Block]]:
         """Return the values of each page, by its first token slot."""
-        return {int(page[0]): self.values(page) for page in token_slots.reshape(-1, self._pool.page_size)}
+        return {int(page[0]): self.values(page) for page in token_slots.reshape(-1, self.page_size)}
 
     def _pieces(self, token_slots: torch.Tensor) -> list[memoryview]:
-        addresses, sizes = self._pool.get_page_buffer_meta(token_slots)
-        return list(map(memory_at, _flatten(addresses), _flatten(sizes)))
+        addresses, sizes = map(_flatten, self._pool.get_page_buffer_meta(token_slots) or ([], []))
+        pieces = [memory_at(address, size) for address, size in zip(addresses, sizes, strict=True) if size]
+        # Some pools, such as DeepSeek V4's KV pool, have no bytes. One byte marks their pages as stored.
+        return pieces or [memoryview(bytearray(1)) for _ in token_slots[:: self.page_size]]

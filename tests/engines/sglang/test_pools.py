@@ -1,7 +1,7 @@
 """`AkvStorage` with real host pools but no server, which makes it cheap to vary layouts and settings."""
 
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -9,9 +9,16 @@ from xmlrpc.client import Fault
 
 import pytest
 
-from tests.support.engine_process import EngineProcess
+from bench.vllm.server import server_port
+from controlplane.local.process import wait_until
+from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.sglang_server import BACKEND
+
+ALL_PAGES = {"hit_policy": "all_pages"}
+STATE = {"hit_policy": "trailing_pages", "keys": [""]}
+WINDOW = {"hit_policy": "trailing_pages", "keys": [""] * 2}
+BLOCKS = {"hit_policy": "block_groups", "block_pages": 2, "group_pages": 1}
 
 
 class Backend(EngineProcess):
@@ -20,9 +27,18 @@ class Backend(EngineProcess):
         self._flags = [f"--model-path={model}", "--dtype=float16"]
 
     def open(
-        self, flags: Sequence[str] = (), layout: str = "page_first", rank: object = None, **options: object
+        self,
+        flags: Sequence[str] = (),
+        layout: str = "page_first",
+        rank: object = None,
+        pools: Mapping[str, object] | None = None,
+        **options: object,
     ) -> None:
+        """Start over with a KV pool, and with the other `pools`, given as names and their settings."""
         self.rpc.open([*self._flags, *flags], layout, rank or {}, BACKEND | options)
+        for name, settings in (pools or {}).items():
+            if name != "kv":
+                self.rpc.add_pool(name, settings)
 
 
 @pytest.fixture(scope="module")
@@ -37,30 +53,108 @@ def keys(testbed: EngineTestbed) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("settings", "direct", "staged"),
+    ("pool", "settings", "direct", "staged"),
     [
-        ({"layout": "page_first"}, 12, 0),
-        ({"layout": "page_first_direct"}, 12, 0),
-        ({"layout": "page_head"}, 12, 0),
-        ({"layout": "layer_first"}, 0, 6),
-        ({"allocator": "default"}, 0, 12),
-        ({"flags": ["--hicache-storage-prefetch-policy=wait_complete"]}, 12, 0),
+        ("kv", {"layout": "page_first"}, 12, 0),
+        ("kv", {"layout": "page_first_direct"}, 12, 0),
+        ("kv", {"layout": "page_head"}, 12, 0),
+        ("kv", {"layout": "layer_first"}, 0, 6),
+        ("kv", {"allocator": "default"}, 0, 12),
+        ("kv", {"flags": ["--hicache-storage-prefetch-policy=wait_complete"]}, 12, 0),
+        ("swa", {}, 12, 0),
+        ("mamba", {}, 12, 0),
+        ("mamba", {"allocator": "default"}, 0, 12),
+        ("indexer", {}, 0, 6),
+        ("draft", {}, 0, 12),
+        ("deepseek_v4_c128", {"layout": "logical"}, 0, 6),
     ],
 )
 def test_pages_are_restored_into_other_slots(
-    backend: Backend, keys: list[str], settings: dict[str, Any], direct: int, staged: int
+    backend: Backend, keys: list[str], pool: str, settings: dict[str, Any], direct: int, staged: int
 ) -> None:
-    before = {name: backend.rpc.counter(name) for name in ("direct_values", "staged_values", "inline_values")}
-    backend.open(**settings)
-    stored = backend.rpc.checksums()[:3]
-    assert backend.rpc.store(keys, [0, 1, 2]) == [True] * 3
+    assert round_trip(backend, keys, pool, settings) == [direct, staged, 0]
 
-    backend.open(**settings)
-    expected = backend.rpc.checksums()
+
+def round_trip(backend: Backend, keys: list[str], pool: str, settings: dict[str, Any]) -> list[int]:
+    """Restore three pages in a new pool. Return the numbers of direct, staged and inline values."""
+    before = {name: backend.rpc.counter(name) for name in ("direct_values", "staged_values", "inline_values")}
+    backend.open(pools={pool: {}}, **settings)
+    stored = backend.rpc.checksums(pool)[:3]
+    assert backend.rpc.store(keys, [0, 1, 2], pool) == [True] * 3
+
+    backend.open(pools={pool: {}}, **settings)
+    expected = backend.rpc.checksums(pool)
     expected[6], expected[1], expected[4] = stored
-    assert backend.rpc.load(keys, [6, 1, 4]) == [True] * 3
-    assert backend.rpc.checksums() == expected
-    assert [backend.rpc.counter(name) - count for name, count in before.items()] == [direct, staged, 0]
+    assert backend.rpc.load(keys, [6, 1, 4], pool) == [True] * 3
+    assert backend.rpc.checksums(pool) == expected
+    return [backend.rpc.counter(name) - count for name, count in before.items()]
+
+
+def test_pages_are_copied_through_the_port(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
+    port = server_port()
+    testbed.cluster.add_gateway(bind_address=HOST, port=port)
+    testbed.cluster.wait_active()
+    for pool in ("kv", "mamba"):
+        assert round_trip(backend, keys, pool, {"port": port}) == [0, 0, 12]
+        assert f'gateway connected, {pool} transfers are copied; use "socket"' in backend.read_log()
+
+
+@pytest.mark.parametrize(
+    ("policies", "stored", "restorable"),
+    [
+        ({"indexer": ALL_PAGES}, {"indexer": [0, 1, 3]}, [1, 2]),
+        ({"mamba": STATE}, {"mamba": [1, 4, 7]}, [2, 5]),
+        ({"mamba": STATE}, {"mamba": []}, []),
+        ({"swa": WINDOW}, {"swa": [0, 2, 3, 4, 6]}, [1, 4, 5]),
+        ({"swa": WINDOW, "mamba": STATE}, {"swa": [0, 1, 4, 5], "mamba": [1, 3, 4]}, [2]),
+        ({"deepseek_v4_c128": BLOCKS}, {"deepseek_v4_c128": [1, 3, 7]}, [2, 4]),
+        ({"deepseek_v4_c128": BLOCKS}, {"deepseek_v4_c128": [1, 5]}, [2]),
+    ],
+)
+@pytest.mark.parametrize("layout", ["page_first", "logical"])
+def test_hit_needs_the_pages_of_every_pool(
+    testbed: EngineTestbed,
+    backend: Backend,
+    policies: dict[str, object],
+    stored: dict[str, list[int]],
+    restorable: list[int],
+    layout: str,
+) -> None:
+    keys = [testbed.random.randbytes(32).hex() for _ in range(8)]
+    backend.open(layout=layout, pools={pool: {} for pool in policies})
+    for pool, pages in (stored | {"kv": list(range(7))}).items():
+        assert all(backend.rpc.store([keys[page] for page in pages], pages, pool, keys[: -len(pages)]))
+    result = backend.rpc.restorable(keys, policies)
+    assert result["restorable_prefix_pages"] == restorable
+    assert result["kv_hit_pages"] == max(restorable, default=0)
+    assert result["extra_pool_hit_pages"]["kv"] == 7  # Tells SGLang where to store the missing window.
+
+
+def test_keys_tell_pools_and_their_ranks_apart(backend: Backend, keys: list[str]) -> None:
+    # The pages of the first three pools have the same size, and so do all the states.
+    pools: dict[str, object] = {"kv": {}, "swa": {}, "draft": {}, "mamba": {}, "indexer": {}}
+    for tp_rank in (0, 1):
+        backend.open(rank={"is_mla_model": True, "tp_rank": tp_rank}, pools=pools)
+        for pool in pools:
+            # Of an MLA model's other pools, only the indexer is the same on all ranks.
+            assert backend.rpc.load(keys, [0, 1, 2], pool) == [pool == "indexer" and tp_rank == 1] * 3
+            assert backend.rpc.store(keys, [0, 1, 2], pool) == [True] * 3
+    backend.open(rank={"is_mla_model": True}, pools={"mamba": {"dtype": "bfloat16"}})
+    assert backend.rpc.load(keys, [0, 1, 2], "mamba") == [False] * 3
+
+
+def test_ranks_and_pools_of_a_chat_are_on_one_card(testbed: EngineTestbed, backend: Backend) -> None:
+    keys = [testbed.random.randbytes(32).hex() for _ in range(8)]
+    ranks = [{"tp_rank": tp_rank, "pp_rank": pp_rank} for tp_rank in (0, 1) for pp_rank in (0, 1)]
+    with testbed.stores_on_one_card(len(ranks) * 2 * (2 + 4 + 4 + 8)):
+        for start in (0, 4):
+            for rank in ranks:
+                backend.open(rank=rank, pools={"swa": {}, "mamba": {}, "indexer": {}})
+                for pool, count in {"mamba": 1, "swa": 2, "indexer": 4, "kv": 4}.items():  # SGLang's order.
+                    first = start + 4 - count
+                    assert all(
+                        backend.rpc.store(keys[first : start + 4], [*range(count)], pool, keys[:first])
+                    )
 
 
 def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[str], models: Path) -> None:
@@ -80,6 +174,7 @@ def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[
         {"flags": [f"--model-path={models}/retrained/llama"]},
         {"flags": [f"--lora-paths=tuned={models}/adapter"]},
         {"flags": ["--weight-version=2"]},
+        {"flags": ["--linear-attn-backend=flashinfer"]},
         {"model_id": "named"},
     ]
     for settings in variants:
@@ -109,31 +204,49 @@ def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: l
 def test_pages_are_not_reused_while_the_gateway_may_access_them(
     testbed: EngineTestbed, backend: Backend, keys: list[str], operation: str, command: str
 ) -> None:
-    backend.open(io_timeout=4)
-    free = backend.rpc.allocate_all(False)
+    pools: dict[str, object] = {"kv": {}, "swa": {}, "mamba": {}}
+    backend.open(io_timeout=4, pools=pools)
+    free = {pool: backend.rpc.allocate_all(False, pool) for pool in pools}
     if operation == "load":
-        backend.rpc.store(keys, free[:3])
-    transfer = getattr(backend.rpc, operation)
-    with ThreadPoolExecutor() as pool, testbed.card_fault(f"{command} delay ms=3000"):
-        result = pool.submit(transfer, keys, free[:3])
-        testbed.wait_for_fault()
+        for pool in pools:
+            backend.rpc.store(keys, free[pool][:3], pool)
+
+    def transfer(pool: str, pages: list[int]) -> Any:
+        return getattr(backend.rpc, operation)(keys, pages[:3], pool)
+
+    def delayed() -> int:
+        return sum(card.stats()["faults"] for card in testbed.cluster.cards)
+
+    before = delayed()
+    with ThreadPoolExecutor() as threads, testbed.card_fault(f"{command} delay ms=3000"):
+        results = {pool: threads.submit(transfer, pool, free[pool]) for pool in pools}
+        wait_until(lambda: delayed() >= before + 2 * len(pools), "a page of each pool to reach a card")
         testbed.cluster.gateway.dataplane.suspend()
         try:
-            busy = free[result.result(timeout=120).index(False)]
-            for flush in (False, False, True):
-                pages = backend.rpc.allocate_all(flush)
-                assert busy not in pages
-                assert len(set(pages)) == len(free)  # As on the ranks whose transfers did not fail.
-            assert transfer(keys, pages[:3]) == [False] * 3
+            for pool, result in results.items():
+                busy = free[pool][result.result(timeout=120).index(False)]
+                for flush in (False, False, True):
+                    pages = backend.rpc.allocate_all(flush, pool)
+                    assert busy not in pages
+                    assert len(set(pages)) == len(free[pool])  # As on the ranks whose transfers did not fail.
+                assert transfer(pool, pages) == [False] * 3
         finally:
             testbed.recover()
-    testbed.cluster.wait_until(lambda: backend.rpc.allocate_all(True) == free, "the page to be released")
-    testbed.cluster.wait_until(lambda: all(transfer(keys, free[:3])), "transfers to resume")
+    wait_until(lambda: {pool: backend.rpc.allocate_all(True, pool) for pool in pools} == free, "the release")
+    wait_until(lambda: all(all(transfer(pool, free[pool])) for pool in pools), "transfers to resume")
+
+
+def test_role_switch_keeps_the_pages(backend: Backend, keys: list[str]) -> None:
+    backend.open()
+    backend.rpc.store(keys, [0, 1, 2])
+    backend.rpc.switch_role()
+    assert backend.rpc.look_up(keys) == 3
 
 
 def test_unsupported_configuration_is_refused_by_name(backend: Backend) -> None:
     with pytest.raises(Fault, match="interface_v1"):
         backend.open(interface_v1=0)
-    backend.open()
-    with pytest.raises(Fault, match="mamba"):
-        backend.rpc.add_pool("mamba")
+    refused = {"mamba": {"side_state": True}, "indexer": {"layout": "layer_first"}, "unknown": {}}
+    for pool, settings in refused.items():
+        with pytest.raises(Fault, match=f"akv does not support the {pool} pool"):
+            backend.open(pools={pool: settings})

@@ -7,34 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local.process import wait_until
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
-from tests.support.sglang_server import PAGE, SglangServer
-
-PAGES = 24  # SGLang does not prefetch fewer than 256 tokens.
-TOKENS = PAGES * PAGE
-
-
-class StoredPrompt:
-    """A new prompt whose pages are on the cards but not in the server's memory."""
-
-    def __init__(self, testbed: EngineTestbed, server: SglangServer) -> None:
-        self._server = server
-        self.tokens = testbed.tokens(TOKENS + 5)
-        self._computed = server.complete(self.tokens)
-        assert self._computed.cached_tokens == 0
-        server.evict()
-
-    def repeat(self, **fields: object) -> int:
-        """Require the same output again, and return the number of cached tokens."""
-        completion = self._server.complete(self.tokens, 4, **fields)
-        assert_same_output(completion, self._computed)
-        return completion.cached_tokens
-
-
-def wait_until_caching(testbed: EngineTestbed, server: SglangServer) -> None:
-    wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
-    server.evict()
+from tests.support.sglang_server import PAGE, PAGES, TOKENS, SglangServer, StoredPrompt, wait_until_caching
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,51 @@
+"""Real SGLang servers restore sliding windows and recurrent states, with the same output as without them."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine_testbed import EngineTestbed, assert_same_output
+from tests.support.sglang_server import PAGES, TOKENS, SglangServer, StoredPrompt, wait_until_caching
+
+FLAGS = {
+    "gemma3": ["--tp-size=2"],
+    "qwen3_next": ["--max-mamba-cache-size=16", '--json-model-override-args={"full_attention_interval": 4}'],
+}
+RANKS = {"gemma3": 2, "qwen3_next": 1}
+TURN = 256  # A multiple of the interval at which SGLang keeps recurrent states.
+
+
+@pytest.fixture(scope="module", params=FLAGS)
+def model(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def server(testbed: EngineTestbed, models: Path, model: str) -> Iterator[SglangServer]:
+    with SglangServer(testbed, models / model, *FLAGS[model]) as process:
+        yield process.wait_ready()
+        process.check_log()
+
+
+def test_growing_chat_is_restored_from_one_card(testbed: EngineTestbed, server: SglangServer) -> None:
+    chat, puts = testbed.tokens(5), testbed.cluster.gateway.puts_by_card()
+    for turn in range(3):
+        chat += testbed.tokens(TURN)
+        restored = server.complete(chat)
+        assert restored.cached_tokens == turn * TURN
+        server.evict()
+    assert sum(count > puts[card] for card, count in testbed.cluster.gateway.puts_by_card().items()) == 1
+    assert_same_output(restored, server.complete(chat, cache_salt="recompute"))
+
+
+def test_prompt_is_recomputed_if_its_window_or_state_fails(
+    testbed: EngineTestbed, server: SglangServer, model: str
+) -> None:
+    prompt = StoredPrompt(testbed, server)
+    StoredPrompt(testbed, server)  # Overwrites the host pages that still hold the right bytes.
+    with testbed.card_fault(
+        f"retrieve corrupt after={2 * PAGES * RANKS[model] + 1} count=1"
+    ):  # After the KV.
+        assert prompt.repeat() < TOKENS
+    wait_until_caching(testbed, server)
