@@ -5,6 +5,7 @@ host memory pinning, the linear attention kernels, and the copies between device
 scheduler, radix tree, cache controller and host pools are unchanged.
 """
 
+import gc
 import multiprocessing
 import os
 import pkgutil
@@ -171,6 +172,12 @@ def skip_unused_models() -> None:
     )
 
 
+def shorten_idle_sleep() -> None:
+    """A flush waits for the scheduler to notice that its stores have ended, and it sleeps for a second."""
+    sleeper = import_module("sglang.srt.managers.scheduler_components.idle_sleeper").IdleSleeper
+    sleeper.maybe_sleep = lambda self: self.poller.poll(20)
+
+
 def use_portable_code() -> None:
     """Avoid the parts of SGLang's CPU support that need its Xeon kernels or one NUMA node per rank."""
     rope = import_module("sglang.srt.layers.rotary_embedding.factory")
@@ -184,9 +191,11 @@ def use_portable_code() -> None:
         setattr(backend, name, read_window_slots(getattr(backend, name)))
 
 
+gc.set_threshold(200_000)  # Collections would take a second of every start.
 skip_unused_models()
 replace_gpu_packages()
 replace_host_transfers()
+shorten_idle_sleep()
 use_portable_code()
 replace_linear_attention()
 

@@ -10,14 +10,8 @@ from itertools import takewhile
 from typing import Any, NoReturn
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import (
-    HiCacheStorage,
-    HiCacheStorageConfig,
-    PoolHitPolicy,
-    PoolTransfer,
-    PoolTransferResult,
-)
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo as ExtraInfo
+from sglang.srt.mem_cache import hicache_storage as hicache
+from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
 from akv_client.connector.keys import fingerprint, part_key
 from akv_client.connector.options import ConnectorOptions
@@ -30,7 +24,6 @@ from akv_client.sglang.pool import HostPages
 logger = logging.getLogger(__name__)
 
 _KV = "kv"
-_RELEASE_POLL_SECONDS = 0.01
 _SGLANG_OPTIONS = {
     "backend_name",
     "module_path",
@@ -52,7 +45,7 @@ def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[i
     return set(takewhile(lambda end: stored[end - 1], range(step, len(stored) + 1, step)))
 
 
-class AkvStorage(HiCacheStorage):
+class AkvStorage(hicache.HiCacheStorage):
     """Moves pages between SGLang's host pools and akv.
 
     SGLang creates one instance per rank and calls it from three background threads, for lookups, loads and
@@ -68,7 +61,7 @@ class AkvStorage(HiCacheStorage):
 
     rank_keyed_mha_drafts = True  # See `describe_rank`.
 
-    def __init__(self, config: HiCacheStorageConfig, _factory_arguments: object = None) -> None:
+    def __init__(self, config: hicache.HiCacheStorageConfig, _factory_arguments: object = None) -> None:
         if not config.extra_config.get("interface_v1"):
             raise ValueError(_NEEDS_V1)
         self._options = ConnectorOptions.parse(
@@ -100,7 +93,7 @@ class AkvStorage(HiCacheStorage):
         elif not pages.shareable:
             transfers = 'copied; set "allocator": "shm"'
         else:  # Guarded even if this rank copies, because all ranks must reserve the same spares.
-            self._guards[name] = PageGuard(host_pool, BATCH_SLOTS[name], self._store.is_busy)
+            self._guards[name] = PageGuard(host_pool, BATCH_SLOTS[name], self._store)
             transfers = "direct" if pages.contiguous else "copied; use a page-first --hicache-mem-layout"
             if pages.contiguous:
                 pages.share(self._store.client)
@@ -117,14 +110,11 @@ class AkvStorage(HiCacheStorage):
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
 
-    def batch_exists(self, keys: list[str], extra_info: ExtraInfo | None = None) -> int:
+    def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         return int(self.batch_exists_v2(keys).kv_hit_pages)
 
     def batch_exists_v2(
-        self,
-        keys: list[str],
-        pool_transfers: Sequence[PoolTransfer] = (),
-        extra_info: ExtraInfo | None = None,
+        self, keys: list[str], pool_transfers: Sequence[PoolTransfer] = (), extra_info: Any = None
     ) -> PoolTransferResult:
         """Find the prefixes of `keys` that the KV pool and all the other pools can restore. Pins nothing."""
         deadline = time.monotonic() + self._options.lookup_timeout
@@ -144,24 +134,16 @@ class AkvStorage(HiCacheStorage):
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
 
-    def batch_get_v1(
-        self, keys: list[str], host_indices: torch.Tensor, extra_info: ExtraInfo | None = None
-    ) -> list[bool]:
+    def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
         return self.batch_get_v2([PoolTransfer(_KV, host_indices, keys=keys)])[_KV]
 
-    def batch_set_v1(
-        self, keys: list[str], host_indices: torch.Tensor, extra_info: ExtraInfo | None = None
-    ) -> list[bool]:
+    def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
         return self.batch_set_v2([PoolTransfer(_KV, host_indices, keys=keys)], extra_info)[_KV]
 
-    def batch_get_v2(
-        self, transfers: list[PoolTransfer], extra_info: ExtraInfo | None = None
-    ) -> dict[str, list[bool]]:
+    def batch_get_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
         return self._transfer_all("load", transfers, ())
 
-    def batch_set_v2(
-        self, transfers: list[PoolTransfer], extra_info: ExtraInfo | None = None
-    ) -> dict[str, list[bool]]:
+    def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
         prefix = extra_info.prefix_keys if extra_info else None
         if prefix is None and not self._warned_about_prefix:
             self._warned_about_prefix = True
@@ -208,7 +190,7 @@ class AkvStorage(HiCacheStorage):
         hashes = self._hashes(list(positions))
         if direction == "store" and self._weight_updates.needs_flush():
             return 0
-        if guard and not self._wait_for_spares(guard, direction, deadline):
+        if guard and not guard.wait_for_spares(direction, deadline):
             return 0
         done, count = 0, len(pages.parts)
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
@@ -231,15 +213,6 @@ class AkvStorage(HiCacheStorage):
                     guard.hold(direction, pages.values_by_page(batch))
                 break
         return done
-
-    def _wait_for_spares(self, guard: PageGuard, direction: Direction, deadline: float) -> bool:
-        """Wait up to `io_timeout` for the release of the last failed batch. Returns False if it is busy."""
-        deadline = min(deadline, time.monotonic() + self._options.io_timeout)
-        while guard.busy_pages(direction):
-            if not self._store.available or time.monotonic() > deadline:
-                return False
-            time.sleep(_RELEASE_POLL_SECONDS)
-        return True
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:
         raise NotImplementedError(_NEEDS_V1)

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Mapping
 from typing import Any, Literal, TypeAlias
 
 import torch
 
-from akv_client.connector.store import Block
+from akv_client.connector.store import Block, BlockStore
 
 Direction: TypeAlias = Literal["load", "store"]
 
 # The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
 BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}
 _MIN_BATCHES_PER_POOL = 32
+_RELEASE_POLL_SECONDS = 0.01
 
 
 class PageGuard:
@@ -29,7 +31,7 @@ class PageGuard:
     Args:
         pool: SGLang's host pool.
         batch_slots: Upper limit for the slots of a batch.
-        is_busy: Returns True while the gateway may access any of the given values.
+        store: Tells which values the gateway may still access.
 
     Attributes:
         batch_pages: The most pages that may be in flight in one direction.
@@ -38,10 +40,10 @@ class PageGuard:
         ValueError: The pool has no room for the spares.
     """
 
-    def __init__(self, pool: Any, batch_slots: int, is_busy: Callable[[list[Block]], bool]) -> None:
+    def __init__(self, pool: Any, batch_slots: int, store: BlockStore) -> None:
         self.batch_pages: int = max(1, min(batch_slots, pool.size // _MIN_BATCHES_PER_POOL) // pool.page_size)
         self._pool = pool
-        self._is_busy = is_busy
+        self._store = store
         # A page is identified by its first token slot.
         self._held: dict[Direction, dict[int, list[Block]]] = {"load": {}, "store": {}}
         self._original_alloc, self._original_clear = pool.alloc, pool.clear
@@ -53,12 +55,20 @@ class PageGuard:
         with self._pool.lock:
             self._held[direction].update(pages)
 
-    def busy_pages(self, direction: Direction) -> set[int]:
-        """Return the held pages that are still busy. No transfer may start in `direction` until none is."""
+    def wait_for_spares(self, direction: Direction, deadline: float) -> bool:
+        """Wait up to `io_timeout` for the release of the last failed batch. If False, start no transfer."""
+        deadline = min(deadline, time.monotonic() + self._store.options.io_timeout)
+        while self._busy_pages(direction):
+            if not self._store.available or time.monotonic() > deadline:
+                return False
+            time.sleep(_RELEASE_POLL_SECONDS)
+        return True
+
+    def _busy_pages(self, direction: Direction) -> set[int]:
         with self._pool.lock:
-            held = {page: values for page, values in self._held[direction].items() if self._is_busy(values)}
-            self._held[direction] = held
-            return set(held)
+            held = self._held[direction].items()
+            self._held[direction] = {page: values for page, values in held if self._store.is_busy(values)}
+            return set(self._held[direction])
 
     def _reserve_spares(self) -> set[int]:
         slots = self._original_alloc(len(self._held) * self.batch_pages * self._pool.page_size)
@@ -69,7 +79,7 @@ class PageGuard:
     def _alloc(self, need_size: int) -> torch.Tensor | None:
         with self._pool.lock:
             slots = self._original_alloc(need_size)
-            busy = self.busy_pages("load") | self.busy_pages("store")
+            busy = self._busy_pages("load") | self._busy_pages("store")
             if slots is None or not busy:
                 return slots
             pages = slots.reshape(-1, self._pool.page_size).clone()

@@ -26,12 +26,7 @@ def _flatten(items: list[Any]) -> list[int]:
 
 
 class HostPages:
-    """The pages of one host pool. A page of the Mamba pool is one recurrent state.
-
-    Args:
-        name: SGLang's name for the pool.
-        pool: The host pool.
-        shard: Describes the slice of the model that the pool belongs to.
+    """The pages of one host pool, which holds one `shard` of the model. A Mamba page is one recurrent state.
 
     Attributes:
         parts: The names of the values that make up a page, such as its K and its V.
