@@ -136,6 +136,7 @@ def gated_norm(norm: Any, values: Any, gate: Any) -> Any:
 
 
 def replace_linear_attention() -> None:
+    os.environ["SGLANG_MAMBA_CONV_DTYPE"] = "float32"  # In bfloat16, any cache hit changes the output.
     hook = import_module("sglang.srt.arg_groups.mamba_hook")
     vars(hook).update(_platform_supports_mamba_cache_extra_buffer=lambda: True)
     backend = import_module("sglang.srt.layers.attention.linear.gdn_backend").GDNAttnBackend

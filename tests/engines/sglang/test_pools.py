@@ -194,42 +194,46 @@ def test_same_weights_share_pages(backend: Backend, keys: list[str], models: Pat
 
 def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
     backend.open()
-    with testbed.card_fault("store error after=1"):
+    before = backend.rpc.counter("store_bytes")
+    with testbed.card_fault("store error after=2"):  # After the marker that places the prompt, and the K.
         assert backend.rpc.store(keys[:1], [0]) == [False]
+    assert backend.rpc.counter("store_bytes") > before
     assert backend.rpc.look_up(keys[:1]) == 0
     assert backend.rpc.load(keys[:1], [0]) == [False]
 
 
-@pytest.mark.parametrize(("operation", "command"), [("load", "retrieve"), ("store", "store")])
+# A store starts with the marker that places the prompt.
+@pytest.mark.parametrize(
+    ("operation", "fault"), [("load", "retrieve delay"), ("store", "store delay after=1")]
+)
 def test_pages_are_not_reused_while_the_gateway_may_access_them(
-    testbed: EngineTestbed, backend: Backend, keys: list[str], operation: str, command: str
+    testbed: EngineTestbed, backend: Backend, keys: list[str], operation: str, fault: str
 ) -> None:
     pools: dict[str, object] = {"kv": {}, "swa": {}, "mamba": {}}
     backend.open(io_timeout=4, pools=pools)
     free = {pool: backend.rpc.allocate_all(False, pool) for pool in pools}
     if operation == "load":
         for pool in pools:
-            backend.rpc.store(keys, free[pool][:3], pool)
+            backend.rpc.store(keys[:1], free[pool][:1], pool)
 
     def transfer(pool: str, pages: list[int]) -> Any:
-        return getattr(backend.rpc, operation)(keys, pages[:3], pool)
+        return getattr(backend.rpc, operation)(keys[:1], pages[:1], pool)
 
-    def delayed() -> int:
-        return sum(card.stats()["faults"] for card in testbed.cluster.cards)
-
-    before = delayed()
-    with ThreadPoolExecutor() as threads, testbed.card_fault(f"{command} delay ms=3000"):
-        results = {pool: threads.submit(transfer, pool, free[pool]) for pool in pools}
-        wait_until(lambda: delayed() >= before + 2 * len(pools), "a page of each pool to reach a card")
+    with ThreadPoolExecutor() as threads:
+        results = {}
+        for pool in pools:
+            with testbed.card_fault(f"{fault} ms=3000"):
+                results[pool] = threads.submit(transfer, pool, free[pool])
+                testbed.wait_for_fault()
         testbed.cluster.gateway.dataplane.suspend()
         try:
             for pool, result in results.items():
-                busy = free[pool][result.result(timeout=120).index(False)]
+                assert result.result(timeout=120) == [False]
                 for flush in (False, False, True):
                     pages = backend.rpc.allocate_all(flush, pool)
-                    assert busy not in pages
+                    assert free[pool][0] not in pages
                     assert len(set(pages)) == len(free[pool])  # As on the ranks whose transfers did not fail.
-                assert transfer(pool, pages) == [False] * 3
+                assert transfer(pool, pages) == [False]
         finally:
             testbed.recover()
     wait_until(lambda: {pool: backend.rpc.allocate_all(True, pool) for pool in pools} == free, "the release")
