@@ -26,13 +26,12 @@ _REQUEST_TIMEOUT = 300.0
 _ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "PYTHONDONTWRITEBYTECODE": "",
-    "PYTHONPATH": str(_REPO_ROOT),  # For bench.vllm.cpu_offload.
     "TORCHDYNAMO_DISABLE": "1",  # Otherwise the first request compiles sampling kernels for many seconds.
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # A single worker shares the scheduler's process, as on a GPU.
     "VLLM_HOST_IP": _HOST,
     "VLLM_NO_USAGE_STATS": "1",
-    "VLLM_SERVER_DEV_MODE": "1",  # For /reset_prefix_cache.
+    "VLLM_SERVER_DEV_MODE": "1",  # For /pause and /sleep.
 }
 _FLAGS = {
     "host": _HOST,
@@ -63,23 +62,13 @@ def connector_config(**options: object) -> dict[str, Any]:
     }
 
 
-def offloading_config(pool_bytes: int, **tier: object) -> dict[str, Any]:
-    """Return the `--kv-transfer-config` for `OffloadingConnector` on CPU with one secondary tier."""
+def offloading_config(pool_bytes: int, **options: object) -> dict[str, Any]:
+    """Return the `--kv-transfer-config` for vLLM's own `OffloadingConnector`."""
     return {
         "kv_connector": "OffloadingConnector",
         "kv_role": "kv_both",
-        "kv_connector_extra_config": {
-            "spec_name": "CpuTieringSpec",
-            "spec_module_path": "bench.vllm.cpu_offload",
-            "cpu_bytes_to_use": pool_bytes,
-            "secondary_tiers": [tier],
-        },
+        "kv_connector_extra_config": {"cpu_bytes_to_use": pool_bytes, **options},
     }
-
-
-def tier_config(pool_bytes: int, **options: object) -> dict[str, Any]:
-    """Return the `--kv-transfer-config` for `OffloadingConnector` with `AkvTier`."""
-    return offloading_config(pool_bytes, type="AkvTier", module_path="akv_client.vllm.tier", **options)
 
 
 @dataclass
@@ -186,26 +175,21 @@ class VllmServer(Process):
         return sum(sample.value for family in families for sample in family.samples)
 
     def wait_idle(self) -> None:
-        """Wait until no request or transfer holds a block."""
-        gauges = ("kv_cache_usage_perc", "kv_offload_tiering_active_cascade_jobs")
-        wait_until(lambda: not any(map(self.metric, gauges)), "vLLM to release all blocks", processes=[self])
+        """Wait until the engine has no request and no transfer. It keeps its caches."""
+        self.post("/pause?mode=wait&clear_cache=false")
+        self.post("/resume")
 
-    def drop_local_cache(self, *, reset_connector: bool = False) -> None:
-        """Wait until all blocks are free, then empty vLLM's prefix cache.
+    def drop_local_cache(self) -> None:
+        """Wait until the engine is idle, then empty its prefix cache and its host pool."""
+        self.post("/pause?mode=wait&clear_cache=true")
+        self.post("/resume")
 
-        Args:
-            reset_connector: Also reset the connector, which empties the host pool of `OffloadingConnector`.
-        """
-        self.wait_idle()
-        wait_until(lambda: self.try_reset(reset_connector=reset_connector), "vLLM to reset its prefix cache")
+    def post(self, path: str, body: object = None) -> str:
+        """Call one of vLLM's administrative endpoints, and return its reply."""
+        return self._call("POST", path, None if body is None else json.dumps(body))
 
-    def try_reset(self, *, reset_connector: bool) -> bool:
-        """Ask once for a reset of the prefix cache. Returns False if blocks are in use."""
-        reply = self._call("POST", f"/reset_prefix_cache?reset_external={reset_connector}")
-        return bool(json.loads(reply)["success"])
-
-    def _call(self, method: str, path: str) -> str:
-        with closing(self._request(method, path)) as connection:
+    def _call(self, method: str, path: str, body: str | None = None) -> str:
+        with closing(self._request(method, path, body)) as connection:
             return self._response(connection).read().decode()
 
     def _request(self, method: str, path: str, body: str | None = None) -> http.client.HTTPConnection:
