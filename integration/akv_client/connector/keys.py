@@ -1,18 +1,15 @@
 """Cache keys that cover everything that determines a block's bytes.
 
-A chain of block hashes starts from a fingerprint of the model and its KV layout. Each block's hash covers
-the previous one, so it identifies the whole prompt up to that block. Nothing here depends on the process,
-the Python version or `PYTHONHASHSEED`.
+An engine's block hash identifies the prompt up to that block. The fingerprints here add the model and its KV
+layout. They do not depend on the process, the Python version or `PYTHONHASHSEED`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 
 _WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf", ".tensors"}
@@ -36,31 +33,6 @@ def describe_hf_config(config_json: str) -> object:
     return json.loads(
         config_json, object_hook=lambda part: {k: v for k, v in part.items() if k not in _PROVENANCE_FIELDS}
     )
-
-
-def block_hash(parent: bytes, tokens: Sequence[int], extra: object = None) -> bytes:
-    """Hash one block of a prompt.
-
-    Args:
-        parent: The previous block's hash, or the model's fingerprint for the first block.
-        tokens: The block's token ids.
-        extra: Other inputs of the block, such as a cache salt or the hashes of images.
-    """
-    encoded = struct.pack(f"<I{len(tokens)}q", len(tokens), *tokens)
-    return hashlib.sha256(parent + encoded + (b"" if extra is None else fingerprint(extra))).digest()
-
-
-@dataclass(frozen=True)
-class Shard:
-    """One worker's slice of every block. Tensor-parallel ranks with identical KV (MLA) share a shard."""
-
-    pipeline_rank: int
-    tensor_index: int
-
-    def keys(self, hashes: Iterable[bytes]) -> list[bytes]:
-        """Return the cache keys of this shard's slice of the given blocks."""
-        suffix = struct.pack("<HH", self.pipeline_rank, self.tensor_index)
-        return [digest + suffix for digest in hashes]
 
 
 def part_key(block_hash: bytes, part: bytes) -> bytes:
@@ -94,12 +66,12 @@ def hash_files(files: Sequence[Path]) -> bytes:
 
 
 class AdapterFingerprints:
-    """Content hashes of local LoRA adapters, computed once per adapter."""
+    """Content hashes of local LoRA adapters, computed once per path."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[int, str], tuple[list[tuple[int, int]], bytes]] = {}
+        self._known: dict[str, tuple[list[tuple[int, int]], bytes]] = {}
 
-    def get(self, adapter_id: int, path: str) -> bytes | None:
+    def get(self, path: str) -> bytes | None:
         """Return an adapter's fingerprint.
 
         Returns:
@@ -108,10 +80,10 @@ class AdapterFingerprints:
         """
         try:
             files = weight_files(Path(path).expanduser())
-            versions = [(stat.st_size, stat.st_mtime_ns) for stat in map(Path.stat, files)]
-            if (adapter_id, path) not in self._known:
-                self._known[adapter_id, path] = versions, hash_files(files)
+            versions = [(stat.st_size, stat.st_ctime_ns) for stat in map(Path.stat, files)]
+            if path not in self._known:
+                self._known[path] = versions, hash_files(files)
         except OSError:
             return None
-        hashed_versions, digest = self._known[adapter_id, path]
+        hashed_versions, digest = self._known[path]
         return digest if files and versions == hashed_versions else None

@@ -1,175 +1,106 @@
-"""Maps vLLM's KV connector hooks to `TransferScheduler` and `TransferWorker`."""
+"""The connector that vLLM creates once in its scheduler and once in each worker."""
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from typing import Any
 
 import torch
-from vllm.config import KVTransferConfig, VllmConfig
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
-from vllm.logger import init_logger
-from vllm.v1.core.kv_cache_manager import KVCacheBlocks
-from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.config import VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1, KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker import OffloadingConnectorWorker
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
-from vllm.v1.outputs import KVConnectorOutput
-from vllm.v1.request import Request
 
+from akv_client.connector.keys import fingerprint
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.store import BlockStore
-from akv_client.vllm.identity import check_supported
-from akv_client.vllm.messages import FinishedStores, StepTransfers, WorkerLayout
-from akv_client.vllm.metrics import AkvPromMetrics, AkvStats
-from akv_client.vllm.scheduler import TransferScheduler
-from akv_client.vllm.worker import TransferWorker
+from akv_client.vllm import metrics
+from akv_client.vllm.identity import check_supported, describe_worker
+from akv_client.vllm.pool import offloading_config, plan_pool
+from akv_client.vllm.scheduler import AkvScheduler, Handshake, WorkerReport
+from akv_client.vllm.spec import AkvSpec
+from akv_client.vllm.weights import checksum_weights
 
-logger = init_logger("vllm.akv")
+# Options of vLLM's framework that a user may set, with our defaults. A pool size of 0 means automatic.
+_FRAMEWORK_OPTIONS = {"cpu_bytes_to_use": 0, "offload_prompt_only": False, "self_describing_kv_events": True}
 
 
-class AkvConnector(KVConnectorBase_V1):
+class AkvConnector(OffloadingConnector):
     """Stores KV blocks in akv and loads them instead of recomputing them.
 
-    vLLM creates one instance in its scheduler and one in each worker. `kv_connector_extra_config` takes the
-    fields of `ConnectorOptions`.
+    The workers choose the host pool when they receive their KV cache, and the scheduler learns of it in the
+    handshake. Both halves of `OffloadingConnector` are therefore created later than in the base class.
 
     Raises:
-        ValueError: An option is invalid, or the model's KV cache layout is not supported.
+        ValueError: An option is invalid, or the engine's configuration is not supported.
     """
-
-    _cache_hit_source = CacheHitSource.DISK
-    _scheduler: TransferScheduler
-    _worker: TransferWorker
 
     def __init__(
         self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig
     ) -> None:
-        super().__init__(vllm_config, role, kv_cache_config)
+        KVConnectorBase_V1.__init__(self, vllm_config, role, kv_cache_config)
         check_supported(vllm_config, kv_cache_config)
         # By default vLLM fails a request whose load fails. It reads the policy after creating the connector.
         self._kv_transfer_config.kv_load_failure_policy = "recompute"
-        self._store = BlockStore(ConnectorOptions.parse(self._kv_transfer_config.kv_connector_extra_config))
-        self._cleanup = ExitStack()
-        self._cleanup.callback(self._store.close)
+        options = dict(self._kv_transfer_config.kv_connector_extra_config)
+        self._extra = {name: options.pop(name, default) for name, default in _FRAMEWORK_OPTIONS.items()}
+        for name, value in self._extra.items():
+            kind = type(_FRAMEWORK_OPTIONS[name])
+            if type(value) is not kind or value < 0:
+                expected = "true or false" if kind is bool else "a whole number of bytes"
+                raise ValueError(f"akv option {name!r} must be {expected}, not {value!r}")
+        self._store = BlockStore(ConnectorOptions.parse(options))
+        self.connector_scheduler: Any = None
+        self.connector_worker: Any = None
+        self._checksums: dict[tuple[int, int], bytes] = {}
 
     def shutdown(self) -> None:
-        self._cleanup.close()
+        super().shutdown()
+        self._store.close()
 
-    # Capabilities
-
-    @property
-    def requires_kv_delivery(self) -> bool:
-        return False
-
-    @classmethod
-    def supports_lookahead_block_hashes(cls, kv_transfer_config: KVTransferConfig) -> bool:
-        return False
-
-    # Scheduler hooks
-
-    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], WorkerLayout]) -> None:
-        workers = [metadata[rank] for rank in sorted(metadata)]
-        self._scheduler = TransferScheduler(
-            self._vllm_config, self._kv_cache_config, self._kv_cache_manager, self._store, workers
-        )
-        self._cleanup.callback(self._scheduler.close)
-        logger.info(
-            "akv: namespace %s, fingerprint %s, gateway %s; failed loads are recomputed",
-            self._store.options.namespace,
-            self._scheduler.fingerprint.hex()[:16],
-            "connected" if self._store.available else "not connected yet",
-        )
-
-    def on_new_request(self, request: Request) -> None:
-        self._scheduler.admit(request)
-
-    def get_num_new_matched_tokens(
-        self, request: Request, num_computed_tokens: int
-    ) -> tuple[int | None, bool]:
-        tokens = self._scheduler.loadable_tokens(request, num_computed_tokens)
-        return tokens, bool(tokens)
-
-    def update_state_after_alloc(
-        self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int
-    ) -> None:
-        if num_external_tokens:
-            self._scheduler.start_load(request, blocks.get_block_ids()[0], num_external_tokens)
-
-    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepTransfers:
-        return self._scheduler.plan_step(scheduler_output)
-
-    def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
-        if finished := connector_output.kv_connector_worker_meta:
-            self._scheduler.finish_stores(finished.store_ids)
-
-    def request_finished(self, request: Request, block_ids: list[int]) -> tuple[bool, None]:
-        self._scheduler.finish_request(request)
-        return False, None
-
-    def has_pending_push_work(self) -> bool:
-        return self._scheduler.has_pending_stores
-
-    def has_pending_block_frees(self) -> bool:
-        return self._scheduler.will_free_blocks
-
-    def reset_cache(self) -> bool:
-        """Clear the namespace. Returns False, without clearing, while a request or a store holds blocks."""
-        options = self._store.options
-        # The weights may be about to change. Their hash would then no longer describe this engine's blocks.
-        private_keys = options.model_id is None or not options.clear_on_reset
-        if private_keys:
-            logger.warning("akv: cache reset; this engine shares no blocks with others until it restarts")
-        self._scheduler.reset(private_keys)
-        # vLLM has then refused its own reset, so the caller retries. A pending store would outlive a clear.
-        if self._kv_cache_manager.usage:
-            return False
-        self._store.reset()
-        return True
-
-    # Worker hooks
+    # Worker
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        self._worker = TransferWorker(self._vllm_config, self._kv_cache_config, kv_caches, self._store)
-        self._cleanup.callback(self._worker.close)
+        config, kv_config = self._vllm_config, self._kv_cache_config
+        pool = plan_pool(config, kv_config, kv_caches, self._extra)
+        spec = AkvSpec(offloading_config(config, kv_config, self._extra, pool.canonical), pool, self._store)
+        self.connector_worker = OffloadingConnectorWorker(spec, config, kv_config)
+        self.connector_worker.register_kv_caches(kv_caches)
+        description = describe_worker(config, kv_config, kv_caches, pool.canonical)
+        layout = fingerprint([description, pool.chunk_bytes, pool.shard])
+        self._handshake = Handshake(pool, layout, config.parallel_config.rank, checksum_weights())
 
-    def get_handshake_metadata(self) -> WorkerLayout:
-        return self._worker.layout
+    def get_handshake_metadata(self) -> Handshake:
+        return self._handshake
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Do nothing: no load feeds the current step, so loads start with the stores in `wait_for_save`."""
+        super().start_load_kv(forward_context, **kwargs)
+        if reset := self._connector_metadata.check_weights_of_reset:
+            self._checksums[reset, self._handshake.rank] = checksum_weights()
 
-    def wait_for_layer_load(self, layer_name: str) -> None:
-        """Do nothing: a request is not scheduled until all its layers are loaded."""
+    def build_connector_worker_meta(self) -> WorkerReport | None:
+        transfers = super().build_connector_worker_meta()
+        checksums, self._checksums = self._checksums, {}
+        if transfers is None and not checksums:
+            return None
+        return WorkerReport(**vars(transfers) if transfers else {}, checksums=checksums)
 
-    def save_kv_layer(
-        self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: Any, **kwargs: Any
-    ) -> None:
-        """Do nothing: all layers are stored together after the forward pass."""
+    # Scheduler
 
-    def wait_for_save(self) -> None:
-        """Start the step's transfers without waiting. vLLM calls this in every step, even an empty one."""
-        self._worker.start(self._get_connector_metadata())
+    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Handshake]) -> None:
+        if self.connector_scheduler is None:  # vLLM repeats the handshake when it wakes up.
+            config, kv_config = self._vllm_config, self._kv_cache_config
+            workers = [metadata[rank] for rank in sorted(metadata)]
+            pool = workers[0].pool
+            offloading = offloading_config(config, kv_config, self._extra, pool.canonical)
+            spec = AkvSpec(offloading, pool, self._store, sorted({worker.pool.shard for worker in workers}))
+            self.connector_scheduler = AkvScheduler(spec, config, kv_config, workers)
 
-    def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
-        return None, self._worker.take_finished_loads()
+    # Metrics
 
-    def get_block_ids_with_load_errors(self) -> set[int]:
-        return self._worker.take_invalid_blocks()
-
-    def build_connector_worker_meta(self) -> FinishedStores | None:
-        store_ids = self._worker.take_finished_stores()
-        return FinishedStores(store_ids) if store_ids else None
-
-    # Metrics hooks
-
-    def get_kv_connector_stats(self) -> AkvStats | None:
-        samples = self._store.stats.drain()
-        return AkvStats(samples) if samples else None
+    def get_kv_connector_stats(self) -> Any:
+        return metrics.add_samples(super().get_kv_connector_stats(), self._store.stats.drain())
 
     @classmethod
-    def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> AkvStats:
-        return AkvStats(data or {})
-
-    @classmethod
-    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> AkvPromMetrics:
-        return AkvPromMetrics(*args, **kwargs)
+    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
+        return metrics.build_prom_metrics(*args, **kwargs)

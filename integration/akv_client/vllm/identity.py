@@ -1,24 +1,23 @@
-"""Checks that a vLLM configuration is supported, and derives block hashes from it."""
+"""Checks that a vLLM configuration is supported, and describes what vLLM's block hashes leave out."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 import torch
 import vllm
 from vllm.config import ModelConfig, VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.logger import init_logger
+from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
 from vllm.platforms import current_platform
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
-from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
-from vllm.v1.kv_cache_layout import KVCacheLayout
+from vllm.v1.core.kv_cache_utils import get_none_hash_seed, is_mamba_group, is_mamba_prefix_caching_group
+from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
 from akv_client.connector.keys import (
     AdapterFingerprints,
-    block_hash,
     describe_hf_config,
     fingerprint,
     hash_files,
@@ -27,56 +26,57 @@ from akv_client.connector.keys import (
 
 logger = init_logger("vllm.akv")
 
-# By name, because vLLM 0.35 splits FullAttentionSpec into AttentionSpec and the group's manager.
-_SUPPORTED_KINDS = {"FullAttentionSpec", "MLAAttentionSpec", "AttentionSpec", "FullAttentionManager"}
+_PER_RANK_FIELDS = ("num_kv_heads", "page_size_padded")
 
 
-class UnsupportedLayoutError(ValueError):
-    """The engine's KV cache cannot be stored as whole, independent blocks."""
+class UnsupportedError(ValueError):
+    """akv cannot ensure that the engine's output stays the same, or that its requests do not fail."""
 
     def __init__(self, feature: str, fix: str) -> None:
         super().__init__(f"AkvConnector does not support {feature}; {fix}")
 
 
-def layer_specs(group: Any) -> dict[str, KVCacheSpec]:
-    """Return the spec of each layer in a KV cache group."""
-    shared = getattr(group, "kv_cache_spec", group)  # In vLLM 0.35, the group itself has the layers' specs.
-    return getattr(shared, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, shared)
-
-
 def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
-    """Raise `UnsupportedLayoutError` unless the KV cache is one group of full-attention or MLA layers."""
-    use_tier = "use OffloadingConnector with AkvTier instead"
+    """Raise `UnsupportedError` for a configuration in which a restored block could be wrong."""
+    model, no_connector = config.model_config, "run this model without a connector"
+    if not (current_platform.is_xpu() or hasattr(torch.ops._C_cache_ops, "swap_blocks_batch")):
+        raise UnsupportedError(f"the {current_platform.device_name} platform", "vLLM offloads only from GPUs")
     prefix_lm = "PrefixLM" in str(config.scheduler_config.scheduler_cls)
-    for group in kv_config.kv_cache_groups:
-        specs = layer_specs(group).values()
-        kinds = {type(spec).__name__ for spec in specs}
-        if manager := getattr(group, "manager_cls", None):
-            kinds.add(manager.__name__)
-        if unsupported := kinds - _SUPPORTED_KINDS:
-            raise UnsupportedLayoutError(", ".join(sorted(unsupported)), use_tier)
-        if prefix_lm or any(getattr(spec, "non_causal", False) for spec in specs):
-            raise UnsupportedLayoutError("non-causal attention", "run this model without a connector")
-    if len(kv_config.kv_cache_groups) != 1:
-        raise UnsupportedLayoutError(f"{len(kv_config.kv_cache_groups)} KV cache groups", use_tier)
-    layout = kv_config.kv_cache_layout
-    if layout and not KVCacheLayout[layout].is_block_compact:
-        raise UnsupportedLayoutError(f"the KV cache layout {layout}", "set VLLM_KV_CACHE_LAYOUT=LBHNC")
-    parallel = config.parallel_config
-    if parallel.decode_context_parallel_size > 1 or parallel.prefill_context_parallel_size > 1:
-        raise UnsupportedLayoutError("context parallelism", use_tier)
-    if parallel.distributed_executor_backend == "external_launcher":
+    if prefix_lm or not getattr(model.hf_text_config, "is_causal", True):
+        raise UnsupportedError("non-causal attention", no_connector)
+    if model.pooler_config and not model.is_prefix_caching_supported:
+        raise UnsupportedError("pooling that needs every token's output", no_connector)
+    if any(is_mamba_group(g) and not is_mamba_prefix_caching_group(g) for g in kv_config.kv_cache_groups):
+        raise UnsupportedError("recurrent state without prefix caching", "add --enable-prefix-caching")
+    if not config.cache_config.prefix_caching_hash_algo.startswith("sha256"):
+        raise UnsupportedError("block hashes that can collide", "use --prefix-caching-hash-algo sha256")
+    if config.parallel_config.distributed_executor_backend == "external_launcher":
         # Each rank runs its own scheduler there, and their lookups could disagree.
-        raise UnsupportedLayoutError("the external_launcher executor", "use mp or ray")
+        raise UnsupportedError("the external_launcher executor", "use mp or ray")
 
 
-def describe_platform() -> list[object]:
-    """Describe the vLLM release and the hardware, which select the kernels that arrange a block's bytes."""
+def describe_worker(
+    config: VllmConfig, kv_config: KVCacheConfig, kv_caches: dict[str, torch.Tensor], canonical: bool
+) -> list[object]:
+    """Describe the arrangement of a worker's bytes. If it is `canonical`, the number of ranks is left out."""
     if current_platform.is_cpu():
         hardware = [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
     else:
         hardware = [current_platform.get_device_capability()]
-    return [vllm.__version__, current_platform.device_name, *hardware]
+    backends = sorted(backend.get_name() for backend in get_current_attn_backends(config))
+    description = [vllm.__version__, current_platform.device_name, hardware, backends]
+    description += [kv_config.kv_cache_layout, get_conv_state_layout()]
+    for number, group in enumerate(kv_config.kv_cache_groups):
+        for name, spec in group.kv_cache_specs.items():
+            fields = {k: v for k, v in vars(spec).items() if not (canonical and k in _PER_RANK_FIELDS)}
+            description.append([number, name, type(spec).__name__, fields])
+            if not canonical and name in kv_caches:
+                description.append(kv_caches[name].shape[1:])
+    if not canonical:
+        names = ("tensor", "pipeline", "prefill_context", "decode_context")
+        description += [getattr(config.parallel_config, f"{name}_parallel_size") for name in names]
+        description.append(config.parallel_config.cp_kv_cache_interleave_size)
+    return description
 
 
 def _identify_weights(model: ModelConfig) -> object:
@@ -118,60 +118,34 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, Any]:
             )
         ],
         "draft": draft and [speculative.method, draft.model, draft.revision],
-        "parallel": [
-            config.parallel_config.tensor_parallel_size,
-            config.parallel_config.pipeline_parallel_size,
+        "hashes": [
+            config.cache_config.prefix_caching_hash_algo,
+            get_none_hash_seed(),
+            config.num_hash_lookahead_tokens,
         ],
     }
 
 
-class RequestHasher:
-    """Computes the block hashes of requests.
-
-    vLLM's own hashes are not reused: they depend on `PYTHONHASHSEED` and may be non-cryptographic.
-    """
-
-    def __init__(self, config: VllmConfig, block_size: int, engine_fingerprint: bytes) -> None:
-        self._block_size = block_size
-        self._root = engine_fingerprint
-        self._lora_dtype = config.lora_config and config.lora_config.lora_dtype
-        self._adapters = AdapterFingerprints()
-        # With both of its caches off, vLLM numbers multimodal inputs instead of hashing their content.
-        multimodal = config.model_config.multimodal_config
-        self._media_is_hashed = config.cache_config.enable_prefix_caching or bool(
-            multimodal and multimodal.mm_processor_cache_gb
-        )
-
-    def randomize(self) -> None:
-        """Switch to hashes that no stored block has and no other engine uses."""
-        self._root = os.urandom(len(self._root))
-
-    def extend(self, hashes: list[bytes], request: Request, num_tokens: int) -> None:
-        """Extend `hashes` to the full blocks of the first `num_tokens`, unless the request is uncacheable."""
-        parent = self._request_root(request)
-        if parent is None:
-            return
-        parent = hashes[-1] if hashes else parent
-        media_index = 0
-        for index in range(len(hashes), num_tokens // self._block_size):
-            start, end = index * self._block_size, (index + 1) * self._block_size
-            # LoRA name, multimodal inputs, cache_salt and prompt embeddings.
-            extra, media_index = generate_block_hash_extra_keys(request, start, end, media_index)
-            parent = block_hash(parent, request.all_token_ids[start:end], extra)
-            hashes.append(parent)
-
-    def _request_root(self, request: Request) -> bytes | None:
-        if request.mm_features and not self._media_is_hashed:
-            logger.warning_once("akv: multimodal requests bypass the cache; use --enable-prefix-caching")
-            return None
-        lora = request.lora_request
-        if lora is None:
-            return self._root
-        adapter = self._adapters.get(lora.lora_int_id, lora.lora_path)
-        if adapter is None:
-            logger.warning_once(
-                "akv: LoRA adapter %s bypasses the cache: its files are not local or have changed",
-                lora.lora_name,
-            )
-            return None
-        return fingerprint([self._root, adapter, self._lora_dtype])
+def request_root(
+    config: VllmConfig, engine_root: bytes, request: Request, adapters: AdapterFingerprints
+) -> bytes | None:
+    """Return the prefix of a request's keys, or None if its hashes do not identify its blocks."""
+    if request.resumable:  # Streaming input rewrites the end of the prompt.
+        return None
+    # With both of its caches off, vLLM numbers multimodal inputs instead of hashing their content.
+    if request.mm_features and not (
+        config.cache_config.enable_prefix_caching
+        or config.model_config.multimodal_config.mm_processor_cache_gb
+    ):
+        logger.warning_once("akv: multimodal requests bypass the cache; use --enable-prefix-caching")
+        return None
+    lora = request.lora_request
+    if lora is None:
+        return engine_root
+    # vLLM hashes only an adapter's name and path.
+    if adapter := adapters.get(lora.lora_path):
+        return fingerprint([engine_root, adapter, config.lora_config.lora_dtype])
+    logger.warning_once(
+        "akv: LoRA adapter %s bypasses the cache: its files are not local or have changed", lora.lora_name
+    )
+    return None

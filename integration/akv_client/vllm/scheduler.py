@@ -1,199 +1,173 @@
-"""The connector's scheduler half: looks prompts up and decides which blocks to load and store."""
+"""Adds to vLLM's offloading scheduler what a cache that outlives the engine needs: each request's keys."""
 
 from __future__ import annotations
 
-import itertools
 import math
-import time
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from vllm.config import VllmConfig
-from vllm.v1.core.kv_cache_manager import KVCacheManager
-from vllm.v1.core.kv_cache_utils import KVCacheBlock
-from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.distributed.kv_transfer.kv_connector.utils import get_max_offload_tokens
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorHandshakeMetadata
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler import OffloadingConnectorScheduler
+from vllm.logger import init_logger
+from vllm.utils.math_utils import round_down, round_up
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.request import Request, RequestStatus
+from vllm.v1.kv_offload.base import LookupResult
+from vllm.v1.request import Request
 
-from akv_client.connector.keys import fingerprint
-from akv_client.connector.store import BlockStore
-from akv_client.vllm.identity import RequestHasher, describe_model, layer_specs
-from akv_client.vllm.messages import StepTransfers, Transfer, WorkerLayout
+from akv_client.connector.keys import AdapterFingerprints, fingerprint
+from akv_client.vllm.identity import describe_model, request_root
+from akv_client.vllm.index import Prompt
+from akv_client.vllm.pool import Pool
+from akv_client.vllm.spec import AkvSpec
 
-_LOOKUP_THREADS = 4
-# Seconds per step that the scheduler waits for new lookups. A lookup that misses a step waits for a whole
-# forward pass, which takes far longer.
-_LOOKUP_GRACE = 0.002
+logger = init_logger("vllm.akv")
 
-
-@dataclass
-class _Admission:
-    """A request's state from its arrival, or its latest preemption, onwards.
-
-    Attributes:
-        lookup: Resolves to the number of leading blocks that akv holds.
-        num_preemptions: The request's preemption count when this state was created.
-        local_blocks: Leading blocks found in vLLM's own prefix cache.
-        stored_blocks: Leading blocks that akv holds or that a store has been started for.
-    """
-
-    request: Request
-    hashes: list[bytes]
-    lookup: Future[int]
-    num_preemptions: int
-    local_blocks: int = 0
-    stored_blocks: int = 0
-    lookup_awaited: bool = False
-    load_attempted: bool = False
+_INTERVAL_TOKENS = 1024
 
 
 @dataclass
-class _PendingStore:
-    pinned: list[KVCacheBlock]
-    remaining_workers: int
+class Handshake(KVConnectorHandshakeMetadata):
+    """A worker's pool, and the fingerprints of its KV layout and of its weights at startup."""
+
+    pool: Pool
+    layout: bytes
+    rank: int
+    checksum: bytes
 
 
-class TransferScheduler:
-    """Plans transfers for the workers.
+@dataclass
+class WorkerReport(OffloadingWorkerMetadata):
+    """The framework's report of a step, and checksums of the weights by (number of the reset, rank)."""
 
-    A store holds a reference on its blocks until every worker has finished with them, so they are not
-    overwritten when their request finishes, is aborted or is preempted. vLLM itself keeps the destination
-    of a load until the workers report it finished.
+    checksums: dict[tuple[int, int], bytes] = field(default_factory=dict)
+
+    def aggregate(self, other: WorkerReport) -> WorkerReport:
+        return WorkerReport(**vars(super().aggregate(other)), checksums=self.checksums | other.checksums)
+
+
+class AkvScheduler(OffloadingConnectorScheduler):
+    """Binds each request to the weights that compute it.
+
+    vLLM resets its connector both for a sleep and before a weight update, and reports neither the reason
+    nor the update. The first request after a reset therefore waits for the workers to checksum their weights.
+    The keys stay the same if the weights did, and otherwise cover the new checksums.
     """
 
     def __init__(
-        self,
-        config: VllmConfig,
-        kv_config: KVCacheConfig,
-        cache: KVCacheManager,
-        store: BlockStore,
-        workers: Sequence[WorkerLayout],
+        self, spec: AkvSpec, config: VllmConfig, kv_config: KVCacheConfig, workers: Sequence[Handshake]
     ) -> None:
-        self._cache = cache
-        self._store = store
-        self._loads_enabled = config.kv_transfer_config.is_kv_consumer
-        self._stores_enabled = config.kv_transfer_config.is_kv_producer
-        self._block_size: int = next(iter(layer_specs(kv_config.kv_cache_groups[0]).values())).block_size
-        self._num_workers = len(workers)
-        self._shards = {worker.shard for worker in workers}
-        self.fingerprint = fingerprint([describe_model(config, store.options.model_id), workers])
-        self._hasher = RequestHasher(config, self._block_size, self.fingerprint)
-        self._lookups = ThreadPoolExecutor(_LOOKUP_THREADS, "akv-lookup")
-        self._grace_deadline: float | None = None
-        self._admissions: dict[str, _Admission] = {}
-        self._pending_stores: dict[int, _PendingStore] = {}
-        self._store_ids = itertools.count()
-        self._step = StepTransfers()
+        super().__init__(spec, config, kv_config)
+        self._spec, self._vllm_config, self._adapters = spec, config, AdapterFingerprints()
+        options, layouts = spec.store.options, list(dict.fromkeys(worker.layout for worker in workers))
+        self._fingerprint = fingerprint([describe_model(config, options.model_id), layouts])
+        self._startup_checksums = {worker.rank: worker.checksum for worker in workers}
+        self._root: bytes | None = self._fingerprint
+        self._resets = self._checked_reset = 0
+        self._check_weights = False
+        self._checksums: dict[int, bytes] = {}
+        logger.info(
+            "akv: namespace %s, fingerprint %s, gateway %s",
+            options.namespace,
+            self._fingerprint.hex()[:16],
+            "connected" if spec.store.available else "not connected yet",
+        )
+        if self._sliding_window_groups and self.config.retention_interval == 0:
+            logger.warning(
+                "akv: this model has window or state layers, so replies and shared prompts are only partly "
+                "reused; add --prefix-cache-retention-interval %d",
+                round_up(_INTERVAL_TOKENS, math.lcm(*spec.tokens_per_block)),
+            )
 
-    def admit(self, request: Request) -> _Admission:
-        """Start the request's lookup, unless one has been started since it was last preempted."""
-        admission = self._admissions.get(request.request_id)
-        if admission is None or admission.num_preemptions != request.num_preemptions:
-            hashes: list[bytes] = []
-            self._hasher.extend(hashes, request, request.num_tokens)
-            deadline = time.monotonic() + self._store.options.lookup_timeout
-            lookup = self._lookups.submit(self._look_up, tuple(hashes), deadline)
-            admission = _Admission(request, hashes, lookup, request.num_preemptions)
-            self._admissions[request.request_id] = admission
-        return admission
+    def on_new_request(self, request: Request) -> None:
+        super().on_new_request(request)
+        self._req_status[request.request_id].req_context.set_state(Prompt(request.block_hashes))
 
-    def _look_up(self, hashes: Sequence[bytes], deadline: float) -> int:
-        if not hashes:
+    def get_num_new_matched_tokens(self, request: Request, local_tokens: int, **options: Any) -> Any:
+        if self._root is None:
+            self._check_weights = self._checked_reset != self._resets
+            return None, False
+        if not self._offloading_enabled:
+            self._offloading_enabled = bool(self._spec.pool.shard) or not self.manager.tier.is_pool_busy()
+        status = self._req_status[request.request_id]
+        prompt = status.req_context.get_state(Prompt)
+        if prompt.root is None:
+            prompt.root = request_root(self._vllm_config, self._root, request, self._adapters)
+        if prompt.root is None:
+            status.max_load_tokens = 0  # The pool's keys are as ambiguous as ours would be.
+        if status.load_failed:
+            prompt.results.clear()  # So that the recomputed chunks are stored again.
+        matched = super().get_num_new_matched_tokens(request, local_tokens, **options)
+        if self._spec.pool.shard and not status.load_failed and self._is_looking_up(status, local_tokens):
+            return None, False
+        if matched[0] is not None:
+            self._stop_at_next_checkpoint(request, local_tokens + matched[0])
+        return matched
+
+    def _stop_at_next_checkpoint(self, request: Request, computed: int) -> None:
+        """End the next prefill step at a checkpoint, because a recurrent state exists only between steps."""
+        if self.config.supports_handoff and (interval := self.config.retention_interval):
+            checkpoint = round_down(computed, interval) + interval
+            if (
+                checkpoint < request.num_prompt_tokens
+                and not computed < request.shared_prefix_boundary < checkpoint
+            ):
+                request.shared_prefix_boundary = checkpoint
+
+    def _is_looking_up(self, status: Any, local_tokens: int) -> bool:
+        """Look up the chunks on the device too, so that workers stage only those that the cards lack."""
+        return LookupResult.RETRY in [
+            self._spec.index.lookup(key, status.req_context)
+            for group, state in zip(self.config.kv_group_configs, status.group_states, strict=True)
+            if group.sliding_window_size_in_chunks is None
+            for key in state.offload_keys[: local_tokens // group.tokens_per_chunk]
+        ]
+
+    def build_connector_meta(self, scheduler_output: Any) -> Any:
+        for request_id in (*scheduler_output.num_scheduled_tokens, *scheduler_output.finished_req_ids):
+            if status := self._req_status.get(request_id):
+                status.max_offload_tokens = self._storable_tokens(status)
+        meta = super().build_connector_meta(scheduler_output)
+        for request_id, tokens in scheduler_output.num_scheduled_tokens.items():
+            request = self._req_status[request_id].req
+            self._stop_at_next_checkpoint(request, request.num_computed_tokens + tokens)
+        meta.check_weights_of_reset = self._resets if self._check_weights else 0
+        if self._check_weights:
+            self._check_weights, self._checked_reset = False, self._resets
+        return meta
+
+    def _storable_tokens(self, status: Any) -> int:
+        """Store a reply once per checkpoint and at its end, because each store names the whole prefix."""
+        request, interval = status.req, self.config.retention_interval
+        if status.req_context.get_state(Prompt).root is None:
             return 0
-        # Blocks that vLLM still holds are included: if the cards lost them, they must be stored again.
-        found = self._store.match_prefix([shard.keys(hashes) for shard in self._shards], deadline)
-        self._store.stats.record("lookup_blocks", len(hashes))
-        self._store.stats.record("hit_blocks", found)
-        return found
+        tokens: int = request.num_tokens
+        if not request.is_finished() and interval is not None:
+            tokens = max(request.num_prompt_tokens, round_down(tokens, interval or _INTERVAL_TOKENS))
+        requested = get_max_offload_tokens(request.kv_transfer_params)
+        return tokens if requested is None else min(tokens, int(requested))
 
-    def loadable_tokens(self, request: Request, local_tokens: int) -> int | None:
-        """Return the number of tokens that akv can add to `local_tokens`, or None during the lookup."""
-        admission = self.admit(request)
-        # vLLM calls again after a load has failed completely. Offering the same blocks could loop forever.
-        if admission.load_attempted or not admission.hashes:
-            return 0
-        if not admission.lookup_awaited:
-            admission.lookup_awaited = True
-            self._grace_deadline = self._grace_deadline or time.monotonic() + _LOOKUP_GRACE
-            wait([admission.lookup], max(0.0, self._grace_deadline - time.monotonic()))
-        if not admission.lookup.done():
-            return None
-        admission.stored_blocks = admission.lookup.result()
-        admission.local_blocks = local_tokens // self._block_size
-        if not self._loads_enabled:
-            return 0
-        # The last token is always computed, because sampling needs its logits.
-        usable: int = min(admission.stored_blocks * self._block_size, request.num_tokens - 1)
-        return max(0, usable - local_tokens)
+    def reset_cache(self) -> None:
+        """Empty the pool and suspend offloading until the weights are known. The cards keep their blocks."""
+        super().reset_cache()
+        self._root, self._resets, self._checksums = None, self._resets + 1, {}
+        self._offloading_enabled = False
+        for status in self._req_status.values():
+            status.req_context.set_state(Prompt(status.req.block_hashes))
 
-    def start_load(self, request: Request, block_ids: list[int], num_tokens: int) -> None:
-        """Load the `num_tokens` that follow the local hit. `block_ids` are all of the request's blocks."""
-        admission = self._admissions[request.request_id]
-        admission.load_attempted = True
-        start = admission.local_blocks
-        end = start + math.ceil(num_tokens / self._block_size)
-        self._step.loads[request.request_id] = Transfer(admission.hashes[start:end], block_ids[start:end])
-
-    def plan_step(self, output: SchedulerOutput) -> StepTransfers:
-        """Add stores for the prompt blocks that this step completes, and return the step's transfers."""
-        for request_id, scheduled in output.num_scheduled_tokens.items():
-            if admission := self._admissions.get(request_id):
-                computed = admission.request.num_computed_tokens
-                # Blocks that are being recomputed after a failed load may be gone from the cards.
-                admission.stored_blocks = min(admission.stored_blocks, (computed + 1) // self._block_size)
-                self._start_store(admission, computed + scheduled)
-        step, self._step = self._step, StepTransfers()
-        self._grace_deadline = None
-        return step
-
-    def finish_request(self, request: Request) -> None:
-        """Store the generated blocks, which the next turn of a chat starts with, and forget the request."""
-        admission = self._admissions.pop(request.request_id, None)
-        # An aborted request may count tokens as computed that are still being loaded.
-        if admission and request.status in (
-            RequestStatus.FINISHED_STOPPED,
-            RequestStatus.FINISHED_LENGTH_CAPPED,
-        ):
-            computed = min(request.num_computed_tokens, request.num_tokens - 1)
-            self._hasher.extend(admission.hashes, request, computed)
-            self._start_store(admission, computed)
-
-    def _start_store(self, admission: _Admission, num_tokens: int) -> None:
-        start, end = admission.stored_blocks, min(num_tokens // self._block_size, len(admission.hashes))
-        if end <= start or not self._stores_enabled or not self._store.available:
-            return
-        blocks = list(self._cache.get_blocks(admission.request.request_id).blocks[0][start:end])
-        self._cache.block_pool.touch(blocks)
-        store_id = next(self._store_ids)
-        self._pending_stores[store_id] = _PendingStore(blocks, self._num_workers)
-        self._step.stores[store_id] = Transfer(admission.hashes[:end], [block.block_id for block in blocks])
-        admission.stored_blocks = end
-
-    def finish_stores(self, store_ids: Sequence[int]) -> None:
-        """Count workers' reports, and unpin the blocks of each store that all workers have reported."""
-        for store_id in store_ids:
-            pending = self._pending_stores[store_id]
-            pending.remaining_workers -= 1
-            if not pending.remaining_workers:
-                del self._pending_stores[store_id]
-                # Tail first, so that vLLM evicts the end of a prompt before its start.
-                self._cache.block_pool.free_blocks(reversed(pending.pinned))
-
-    @property
-    def has_pending_stores(self) -> bool:
-        return bool(self._pending_stores)
-
-    @property
-    def will_free_blocks(self) -> bool:
-        """True if a store holds the last reference to a block."""
-        return any(pending.pinned[-1].ref_cnt == 1 for pending in self._pending_stores.values())
-
-    def reset(self, private_keys: bool) -> None:
-        """Forget all lookups, and optionally switch to keys that no other engine uses."""
-        if private_keys:
-            self._hasher.randomize()
-        self._admissions.clear()
-
-    def close(self) -> None:
-        self._lookups.shutdown(cancel_futures=True)
+    def update_connector_output(self, connector_output: Any) -> None:
+        super().update_connector_output(connector_output)
+        if self._root is None and (report := connector_output.kv_connector_worker_meta):
+            self._checksums |= {rank: c for (n, rank), c in report.checksums.items() if n == self._resets}
+            if len(self._checksums) == self.config.num_workers:
+                changed = not self._checksums.items() >= self._startup_checksums.items()
+                self._root = (
+                    fingerprint([self._fingerprint, self._checksums]) if changed else self._fingerprint
+                )
+                state = "may have changed" if changed else "are unchanged"
+                logger.info(
+                    "akv: after the reset the weights %s; fingerprint %s", state, self._root.hex()[:16]
+                )

@@ -1,254 +1,158 @@
-"""akv as a secondary tier of vLLM's `OffloadingConnector`, below its pool of host memory."""
+"""akv as the tier below a host pool that all workers share. The scheduler process does the I/O."""
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
-from pathlib import Path
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass
 from typing import Any
 
-from vllm.logger import init_logger
-from vllm.v1.kv_offload.base import (
-    Locality,
-    LookupResult,
-    Medium,
-    OffloadingSpec,
-    OffloadPolicy,
-    ReqContext,
-    RequestOffloadingContext,
+from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadingEvent, OffloadPolicy, ReqContext
+from vllm.v1.kv_offload.tiering.base import (
+    JobResult,
+    SecondaryTierManager,
+    SecondaryTierRequestContext,
+    TransferJob,
 )
-from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
+from vllm.v1.kv_offload.tiering.manager import CPUPrimaryTierOffloadingManager, TieringOffloadingManager
 
-from akv_client.connector.keys import fingerprint
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import BlockStore
-from akv_client.vllm.identity import describe_platform
+from akv_client.vllm.index import Prompt
 
-logger = init_logger("vllm.akv")
-
-_THREADS = 4
-# Newer vLLM releases can fail a load at once and reuse its memory later.
-_CAN_DEFER_RELEASE = "deferred_release" in JobResult.__dataclass_fields__
+_LOAD_THREADS = 4
 
 
 @dataclass
-class _RequestState:
-    """Lookups and stores of one request.
-
-    Attributes:
-        results: Lookup result per offload key; RETRY until the gateway has answered.
-        prefix: Cache keys offered for storing so far. Later chunks are placed on the same card.
-    """
-
-    results: dict[bytes, LookupResult] = field(default_factory=dict)
-    prefix: list[bytes] = field(default_factory=list)
-
-
-@dataclass
-class _RunningJob:
-    """A load or store. `succeeded` resolves to the number of leading chunks that were transferred."""
+class _Transfer:
+    """A load or store. `count` resolves to the number of leading chunks that were transferred."""
 
     job: TransferJob
     buffers: list[memoryview]
-    succeeded: Future[int]
-
-
-def _split_by_mapping(memory: memoryview) -> Iterator[memoryview]:
-    """Split memory at the borders of its mappings: vLLM builds a large pool from several files."""
-    base = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-    for line in Path("/proc/self/maps").read_text().splitlines():
-        start, end = (int(address, 16) - base for address in line.split()[0].split("-"))
-        if start < memory.nbytes and end > 0:
-            yield memory[max(0, start) : end]
-
-
-def _describe_chunks(spec: OffloadingSpec) -> list[object]:
-    config, parallel = spec.config, spec.config.parallel
-    return [
-        describe_platform(),
-        [
-            config.model.name,
-            config.model.dtype,
-            config.groups,
-            config.cache,
-            config.worker_kv_bytes_per_block,
-        ],
-        [config.kv_cache_layout, config.canonical_layout, config.replicated_layout],
-        [parallel.tp_size, parallel.pp_size, parallel.pcp_size, parallel.dcp_size],
-    ]
+    count: Future[int]
 
 
 class AkvTier(SecondaryTierManager):
-    """Lets the gateway read and write vLLM's host pool directly. Runs in the scheduler process.
+    """Lets the gateway read and write the pool directly.
 
-    Args:
-        offloading_spec: Passed by vLLM, like the next three arguments.
-        primary_kv_view: The host pool, of shape [chunks, bytes per chunk].
-        tier_type: The tier's name in vLLM's metrics.
-        backpressure_detector: vLLM's optional throttle for stores.
-        direct_loads: Load straight into the pool. Off by default on vLLM releases that cannot abandon a
-            load in progress, where a frozen gateway would stall the request. Loads then cost one copy.
-        **options: The fields of `ConnectorOptions`; `model_id` is required.
-
-    Raises:
-        ValueError: An option is invalid or `model_id` is missing.
+    After a failed transfer, the gateway may still access its chunks. They stay allocated until it is done.
     """
 
     medium = Medium.STORAGE
 
-    def __init__(
-        self,
-        offloading_spec: OffloadingSpec,
-        primary_kv_view: memoryview,
-        tier_type: str,
-        backpressure_detector: Any = None,
-        *,
-        direct_loads: bool = _CAN_DEFER_RELEASE,
-        **options: Any,
-    ) -> None:
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
-        parallel = offloading_spec.config.parallel
-        if getattr(parallel, "local_world_size", 1) < parallel.world_size:
-            raise ValueError("AkvTier cannot serve workers that may be on other nodes; use AkvConnector")
-        self.locality = Locality.REMOTE
-        self._options = ConnectorOptions.parse(options)
-        if self._options.model_id is None:
-            raise ValueError(
-                'AkvTier needs the option "model_id", because vLLM does not pass a tier the revision, '
-                "quantization or config overrides of the model; choose a name that changes whenever they do"
-            )
-        self._fingerprint = fingerprint([self._options.model_id, _describe_chunks(offloading_spec)])
-        self._pool = primary_kv_view.cast("B")
-        self._store = self._loader = BlockStore(self._options)
-        for mapping in _split_by_mapping(self._pool):
-            self._store.client.register(mapping)
-        if not direct_loads:
-            logger.info("akv: direct_loads is off; loads are copied into the host pool")
-            # The pool is not registered with this client, so it stages every read in its own memory.
-            self._loader = BlockStore(self._options, int(self._options.staging_bytes))
-        self._lookup_threads = ThreadPoolExecutor(_THREADS, "akv-lookup")
-        self._load_threads = ThreadPoolExecutor(_THREADS, "akv-load")
-        # Stores run in order, because the gateway places chunks on the card that holds their prefix.
+    def __init__(self, spec: Any, pool: memoryview) -> None:
+        super().__init__(spec, pool, "akv")
+        self._store, self._index, self._pool = spec.store, spec.index, spec.pool
+        self._memory = pool.cast("B")
+        self._store.client.register(self._memory)
+        self._load_threads = ThreadPoolExecutor(_LOAD_THREADS, "akv-load")
+        # Stores run in order, so that a chunk's prefix is on a card before it.
         self._store_thread = ThreadPoolExecutor(1, "akv-store")
-        self._queued_lookups: dict[str, tuple[_RequestState, list[bytes]]] = {}
-        self._running: list[_RunningJob] = []
-        self._unreleased: list[tuple[_RunningJob, threading.Event]] = []
+        self._running: list[_Transfer] = []
+        self._unreleased: list[tuple[_Transfer, threading.Event]] = []
         self._finished: list[JobResult] = []
 
-    def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
-        req_context.set_state(_RequestState())
-        context = super().on_new_request(req_context) or RequestOffloadingContext()
+    def on_new_request(self, req_context: ReqContext) -> SecondaryTierRequestContext:
         # Receive chunks that vLLM already holds too: if the cards lost them, they are stored again.
-        context.policy = OffloadPolicy.REQUEST_LEVEL
-        return context
+        return SecondaryTierRequestContext(OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
-        state = req_context.get_state(_RequestState)
-        if key not in state.results:
-            state.results[key] = LookupResult.RETRY
-            self._queued_lookups.setdefault(req_context.req_id, (state, []))[1].append(key)
-        return state.results[key]
+        return self._index.lookup(key, req_context)
 
     def on_schedule_end(self, context: Any) -> None:
-        deadline = time.monotonic() + self._options.lookup_timeout
-        for state, keys in self._queued_lookups.values():
-            self._lookup_threads.submit(self._look_up, state, keys, deadline)
-        self._queued_lookups.clear()
-        # vLLM derives the tier's metrics from job results, so these samples are not needed.
-        self._store.stats.drain()
-        self._loader.stats.drain()
+        self._index.flush()
 
-    def _look_up(self, state: _RequestState, keys: list[bytes], deadline: float) -> None:
-        found = zip(keys, self._store.exists(self._cache_keys(keys), deadline), strict=True)
-        state.results.update({key: LookupResult.HIT if hit else LookupResult.MISS for key, hit in found})
+    def take_events(self) -> list[OffloadingEvent]:
+        return [*self._index.take_events()]
 
     def submit_load(self, job_metadata: TransferJob) -> None:
-        keys, buffers = self._cache_keys(job_metadata.keys), self._buffers(job_metadata)
-        deadline = time.monotonic() + self._options.transfer_timeout
-        future = self._load_threads.submit(self._loader.load_chain, keys, buffers, deadline)
-        self._running.append(_RunningJob(job_metadata, buffers, future))
+        chunks = self._index.locate(job_metadata.keys, job_metadata.req_context)
+        self._start(job_metadata, self._load_threads, chunks.load)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
-        state = job_metadata.req_context.get_state(_RequestState)
-        keys, buffers = self._cache_keys(job_metadata.keys), self._buffers(job_metadata)
-        deadline = time.monotonic() + self._options.transfer_timeout
-        future = self._store_thread.submit(self._store.store_chain, keys, buffers, state.prefix, deadline)
-        state.prefix = state.prefix + keys
-        self._running.append(_RunningJob(job_metadata, buffers, future))
+        if self._index.can_store(job_metadata.req_context):
+            chunks = self._index.locate(job_metadata.keys, job_metadata.req_context)
+            self._start(job_metadata, self._store_thread, chunks.store)
+        else:
+            self._finished.append(JobResult(job_metadata.job_id, success=False))
+
+    def _start(self, job: TransferJob, threads: ThreadPoolExecutor, transfer: Any) -> None:
+        buffers = self._pool.buffers(self._memory, job.chunk_ids)
+        deadline = time.monotonic() + self._store.options.transfer_timeout
+        self._running.append(
+            _Transfer(job, buffers, threads.submit(transfer, self._store, b"", buffers, deadline))
+        )
 
     def get_finished_jobs(self) -> list[JobResult]:
-        self._poll()
+        self._running = [transfer for transfer in self._running if not self._try_finish(transfer)]
+        for transfer, released in self._unreleased:
+            if not self._store.is_busy(transfer.buffers):
+                released.set()
+        self._unreleased = [(transfer, event) for transfer, event in self._unreleased if not event.is_set()]
         finished, self._finished = self._finished, []
         return finished
 
-    def _poll(self) -> None:
-        self._running = [running for running in self._running if not self._try_finish(running)]
-        for running, released in self._unreleased:
-            if not self._is_busy(running):
-                released.set()
-        self._unreleased = [(running, event) for running, event in self._unreleased if not event.is_set()]
-
-    def _try_finish(self, running: _RunningJob) -> bool:
-        """Queue a job's result, unless vLLM would then reuse memory that the gateway may still access."""
-        if not running.succeeded.done():
+    def _try_finish(self, transfer: _Transfer, *, keep_busy_chunks: bool = True) -> bool:
+        if not transfer.count.done():
             return False
-        job, count = running.job, running.succeeded.result()
-        result = JobResult(
-            job.job_id,
-            success=count == len(job.keys),
-            transfer_time=time.monotonic() - job.submit_time,
-            transfer_bytes=count * self.block_size_bytes,
-        )
-        if not result.success and self._is_busy(running):
-            if not (job.is_promotion and _CAN_DEFER_RELEASE):
+        job, keys, count = transfer.job, list(transfer.job.keys), transfer.count.result()
+        result = JobResult(job.job_id, success=count == len(keys))
+        if not result.success and keep_busy_chunks and self._store.is_busy(transfer.buffers):
+            if not job.is_promotion:
                 return False
             result.deferred_release = threading.Event()
-            self._unreleased.append((running, result.deferred_release))
-        if not result.success and job.is_promotion:
-            keys = list(job.keys)
-            result.successful_keys = keys[:count] or None
-            # Otherwise vLLM would retry the load forever.
-            job.req_context.get_state(_RequestState).results.update(
-                dict.fromkeys(keys[count:], LookupResult.MISS)
-            )
+            self._unreleased.append((transfer, result.deferred_release))
+        if job.is_promotion:
+            result.successful_keys = keys[:count]
+            # Otherwise vLLM would retry a failed load forever.
+            job.req_context.get_state(Prompt).results.update(dict.fromkeys(keys[count:], LookupResult.MISS))
+        else:
+            self._index.record_stored(keys[:count], job.req_context)
         self._finished.append(result)
         return True
 
+    def has_pending_work(self) -> bool:
+        return bool(self._finished) or not all(transfer.count.done() for transfer in self._running)
+
+    def is_blocked(self) -> bool:
+        """Return True if transfers remain, and all of them only wait for the gateway to release chunks."""
+        held = [*self._running, *(transfer for transfer, _ in self._unreleased)]
+        return (
+            bool(held) and not self.has_pending_work() and all(self._store.is_busy(t.buffers) for t in held)
+        )
+
+    def is_pool_busy(self) -> bool:
+        """Return True if the gateway may still access any chunk of a failed transfer."""
+        return bool(self._store.is_busy([self._memory]))
+
     def drain_jobs(self) -> None:
-        """Wait until the gateway no longer accesses the pool, then clear the namespace.
-
-        A tier has no reset hook, but vLLM calls this method only when it resets the connector.
-
-        Raises:
-            TimeoutError: The gateway is frozen. Resetting the pool now could corrupt it.
-        """
-        deadline = time.monotonic() + 2 * self._options.transfer_timeout
-        while self._running or self._unreleased:
-            if time.monotonic() > deadline:
-                raise TimeoutError("the akv gateway has not released vLLM's host pool; restart the gateway")
-            time.sleep(0.001)
-            self._poll()
-        # If the gateway is absent, either client may be the first to reconnect.
-        for store in dict.fromkeys((self._store, self._loader)):
-            store.reset()
+        """Finish all transfers for a reset, even if the gateway hangs. See `is_pool_busy` before reuse."""
+        wait([transfer.count for transfer in self._running])  # Each one has a deadline.
+        for transfer in self._running:
+            self._try_finish(transfer, keep_busy_chunks=False)
+        for _, released in self._unreleased:
+            released.set()
+        self._running, self._unreleased = [], []
 
     def shutdown(self) -> None:
-        for threads in (self._lookup_threads, self._load_threads, self._store_thread):
-            threads.shutdown()
-        self._loader.close()
-        self._store.close()
-        self._pool.release()
+        """Finish the queued stores, which takes at most `transfer_timeout`."""
+        self._index.close()
+        self._load_threads.shutdown(cancel_futures=True)
+        self._store_thread.shutdown()
 
-    def _cache_keys(self, offload_keys: Iterable[bytes]) -> list[bytes]:
-        return [self._fingerprint + key for key in offload_keys]
 
-    def _buffers(self, job: TransferJob) -> list[memoryview]:
-        size = self.block_size_bytes
-        return [self._pool[chunk * size : (chunk + 1) * size] for chunk in map(int, job.chunk_ids)]
+class PoolManager(TieringOffloadingManager):
+    """vLLM's manager of the host pool, with akv as its only secondary tier."""
 
-    def _is_busy(self, running: _RunningJob) -> bool:
-        return self._store.is_busy(running.buffers)
+    def __init__(self, spec: Any) -> None:
+        events = spec.kv_events_config.enable_kv_cache_events
+        region = spec.pool.map(populate=False)
+        primary = CPUPrimaryTierOffloadingManager(spec.pool.chunks, region, enable_events=events)
+        self.tier = AkvTier(spec, primary.get_kv_memoryview())
+        super().__init__(primary, [self.tier])
+
+    def has_pending_work(self) -> bool:
+        # vLLM would spin, and could not pause or sleep, for as long as the gateway hangs.
+        return bool(super().has_pending_work()) and not self.tier.is_blocked()
+
+    def config_info(self) -> list[dict[str, str]]:
+        return [{}]

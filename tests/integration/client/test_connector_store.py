@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.staging import StagingPool
 from akv_client.connector.store import BlockStore
 
 from controlplane.local import LocalCluster
@@ -37,10 +36,9 @@ def buffers(*sizes: int) -> list[memoryview]:
 def test_absent_gateway_is_a_counted_miss(tmp_path: Path) -> None:
     store = BlockStore(ConnectorOptions(socket=str(tmp_path / "absent")))
     with store.client:
-        with StagingPool(store.client, SIZE, SIZE, slabs=1).lease() as slab:
-            assert slab is not None
-            assert store.store([b"key"], [slab], [], NO_DEADLINE) == 0
-            assert store.load([b"key"], [slab], NO_DEADLINE) == 0
+        shared = [store.client.allocate(SIZE).view]
+        assert store.store([b"key"], shared, [], NO_DEADLINE) == 0
+        assert store.load([b"key"], shared, NO_DEADLINE) == 0
         assert store.match_prefix([[b"key"]], NO_DEADLINE) == 0
     assert store.stats.drain() == {"lookup_failures": [1]}
 
@@ -56,21 +54,14 @@ def test_load_stops_at_a_value_of_another_size(store: BlockStore) -> None:
     assert store.load(keys, buffers(SIZE, SIZE, SIZE), NO_DEADLINE) == 1
 
 
-def test_slab_is_not_reused_while_a_frozen_gateway_holds_it(cluster: LocalCluster, store: BlockStore) -> None:
-    pool = StagingPool(store.client, SIZE, SIZE, slabs=1)
-
-    def can_lease() -> bool:
-        with pool.lease() as slab:
-            return slab is not None
-
-    assert store.store([b"key"], [pool.memory], [], NO_DEADLINE) == 1
+def test_buffer_is_busy_while_a_frozen_gateway_holds_it(cluster: LocalCluster, store: BlockStore) -> None:
+    shared = [store.client.allocate(SIZE).view]
+    assert store.store([b"key"], shared, [], NO_DEADLINE) == 1
     cluster.gateway.dataplane.suspend()
     try:
-        with pool.lease() as slab:
-            assert slab is not None
-            assert store.load([b"key"], [slab], time.monotonic() + 1) == 0
-        assert not can_lease()
+        assert store.load([b"key"], shared, time.monotonic() + 1) == 0
+        assert store.is_busy(shared)
         cluster.wait_until(lambda: not store.available, "calls to stop waiting for the gateway")
     finally:
         cluster.gateway.dataplane.resume()
-    cluster.wait_until(lambda: can_lease() and store.available, "the gateway to release the slab")
+    cluster.wait_until(lambda: store.available and not store.is_busy(shared), "the buffer's release")

@@ -8,30 +8,17 @@ from pathlib import Path
 import pytest
 from akv_client.connector.keys import (
     AdapterFingerprints,
-    Shard,
-    block_hash,
     fingerprint,
     hash_files,
+    part_key,
     weight_files,
 )
 from akv_client.connector.options import ConnectorOptions
 
-ROOT = fingerprint("model")
 
-
-def test_every_input_changes_the_key() -> None:
-    hashes = [
-        block_hash(ROOT, [1, 2]),
-        block_hash(ROOT, [2, 1]),
-        block_hash(ROOT, [1, 2, 0]),
-        block_hash(fingerprint("other model"), [1, 2]),
-        block_hash(block_hash(ROOT, [1, 2]), [1, 2]),
-        block_hash(ROOT, [1, 2], [("cache_salt", "a")]),
-        block_hash(ROOT, [1, 2], [("mm", "a", 0)]),
-        block_hash(ROOT, [1, 2], [("mm", "a", 1)]),
-    ]
-    keys = [key for shard in (Shard(0, 0), Shard(0, 1), Shard(1, 0)) for key in shard.keys(hashes)]
-    assert len(set(keys)) == len(keys)
+def test_parts_of_blocks_have_distinct_keys() -> None:
+    pairs = [(b"a", b"0/1"), (b"a", b"0/10"), (b"a", b"01/0"), (b"a0", b"/1"), (b"b", b"0/1")]
+    assert len({part_key(*pair) for pair in pairs}) == len(pairs)
 
 
 @pytest.mark.parametrize("seed", ["1", "2"])
@@ -57,16 +44,16 @@ def test_one_byte_changes_the_hash_of_the_weights(tmp_path: Path) -> None:
     assert hash_files(weight_files(tmp_path)) != original
 
 
-def test_replaced_adapter_has_no_fingerprint_until_it_is_loaded_under_a_new_id(tmp_path: Path) -> None:
+def test_replaced_adapter_has_no_fingerprint(tmp_path: Path) -> None:
     adapters, file = AdapterFingerprints(), tmp_path / "adapter_model.safetensors"
     file.write_bytes(b"first")
-    first = adapters.get(1, str(tmp_path))
+    first = adapters.get(str(tmp_path))
     assert first is not None
 
     file.write_bytes(b"second")
-    assert adapters.get(1, str(tmp_path)) is None
-    assert adapters.get(2, str(tmp_path)) not in (None, first)
-    assert adapters.get(3, "someone/adapter-on-the-hub") is None
+    assert adapters.get(str(tmp_path)) is None
+    assert AdapterFingerprints().get(str(tmp_path)) not in (None, first)
+    assert adapters.get("someone/adapter-on-the-hub") is None
 
 
 @pytest.mark.parametrize(
