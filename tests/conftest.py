@@ -38,13 +38,16 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The partition tests take as long as the other modules together.
 _FAULTS = "tests/e2e/faults/"
 _PARTITIONS = f"{_FAULTS}test_partitions"
-_LONGEST = (_FAULTS, "tests/engines/vllm/", "tests/e2e/deploy/", "tests/e2e/apps/")
+_VLLM = "tests/engines/vllm/"  # These modules share servers, which one worker then starts only once.
+_LONGEST = (_FAULTS, _VLLM, "tests/e2e/deploy/", "tests/e2e/apps/")
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
-    """Distributes tests by file, but confines the fault modules to two workers."""
+    """Distributes tests by file, but confines the fault modules to two workers and vLLM's to one."""
 
     def _split_scope(self, nodeid: str) -> str:
+        if nodeid.startswith(_VLLM):
+            return _VLLM
         grouped = nodeid.startswith(_FAULTS) and not nodeid.startswith(_PARTITIONS)
         return _FAULTS if grouped else super()._split_scope(nodeid)
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import torch
 from safetensors.torch import save_file
-from transformers import AutoConfig, AutoModelForCausalLM
+from tokenizers import Tokenizer, models
+from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
 HIDDEN = 128
 COMMON = {
@@ -48,6 +49,13 @@ def write_adapter(directory: Path, rank: int = 8) -> None:
     (directory / "adapter_config.json").write_text(json.dumps(config))
 
 
+def write_tokenizer(directory: Path) -> None:
+    """Write a tokenizer that spells token 7 as "<7>"."""
+    vocabulary = {f"<{token}>": token for token in range(512)}
+    tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="<0>"))
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(directory)
+
+
 if __name__ == "__main__":
     root = Path(sys.argv[1])
     write_model(root / "llama", "llama", seed=1, num_key_value_heads=2)
@@ -79,7 +87,9 @@ if __name__ == "__main__":
         root / "qwen3_next",
         "qwen3_next",
         seed=7,
-        **heads,
+        # With these heads, a block of 32 tokens is as large as a layer's state, so vLLM keeps that size.
+        num_key_value_heads=4,
+        head_dim=128,
         linear_num_key_heads=1,
         linear_num_value_heads=2,
         linear_key_head_dim=64,
@@ -91,3 +101,4 @@ if __name__ == "__main__":
         **layers("LLLF"),
     )
     write_adapter(root / "adapter")
+    write_tokenizer(root / "tokenizer")

@@ -1,46 +1,55 @@
 """The cluster and the vLLM servers that all tests share, because a server takes long to start."""
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from bench.vllm.server import VllmServer, tier_config
+from bench.vllm.server import VllmServer
 from controlplane.local import LocalCluster
-from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception
+from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
 from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed
 
 
 @pytest.fixture(scope="session")
 def testbed(models: Path) -> Iterator[VllmTestbed]:
-    with LocalCluster(cards=4, gateways=2, settings=GATEWAY_SETTINGS) as cluster:
-        testbed = VllmTestbed(cluster, models)
-        with testbed.reference:
-            yield testbed
+    with LocalCluster(cards=4, gateways=2, settings=GATEWAY_SETTINGS) as cluster, ExitStack() as cleanup:
+        yield VllmTestbed(cluster, models, cleanup)
 
 
 @pytest.fixture(scope="session")
-def connector_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    with testbed.connector_server("connector", max_num_batched_tokens=200) as server:
+def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
+    """Full attention, through the shared pool."""
+    with testbed.connector_server("dense", max_num_batched_tokens=200) as server:
+        testbed.reference("llama")
         yield server.wait_ready()
 
 
 @pytest.fixture(scope="session")
-def tier_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    # The tests reset the connector to empty its host pool.
-    config = tier_config(64 * BLOCK_BYTES, model_id="tiny", clear_on_reset=False, **TIMEOUTS)
-    with testbed.server("tier", kv_transfer_config=config) as server:
+def state_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
+    """Recurrent state, through the shared pool."""
+    with testbed.connector_server("state", "qwen3_next") as server:
+        testbed.reference("qwen3_next")
         yield server.wait_ready()
+
+
+@pytest.fixture(scope="session")
+def window_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
+    """Sliding windows, streamed through a staging buffer that is smaller than a long prompt."""
+    with testbed.connector_server("window", "gemma3", {"cpu_bytes_to_use": 28 * BLOCK_BYTES}) as server:
+        testbed.reference("gemma3")
+        assert "staging buffer" in server.wait_ready().read_log()
+        yield server
 
 
 @pytest.fixture
 def engine(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[VllmServer]:
-    """The shared `AkvConnector` server, or the `AkvTier` server if parametrized with "tier".
+    """The shared dense server, or another one if parametrized with "state" or "window".
 
     After each test, the server must have released every block, logged no exception and resumed caching.
     """
-    server = request.getfixturevalue(f"{getattr(request, 'param', 'connector')}_server")
-    testbed.reference.wait_ready()
+    server = request.getfixturevalue(f"{getattr(request, 'param', 'dense')}_server")
     testbed.wait_until_caching(server)
     testbed.evict(server)
     testbed.random.seed(f"body of {request.node.name}")

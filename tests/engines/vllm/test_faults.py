@@ -7,12 +7,11 @@ import pytest
 from bench.vllm.server import VllmServer
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
-pytestmark = pytest.mark.parametrize("engine", ["connector", "tier"], indirect=True)
+pytestmark = pytest.mark.parametrize("engine", ["dense", "state", "window"], indirect=True)
 
 
 def load_failures(engine: VllmServer) -> float:
-    names = ("akv_load_failed_blocks_total", "kv_offload_tiering_promotion_job_failures_total")
-    return sum(map(engine.metric, names))
+    return engine.metric("akv_load_failed_blocks_total")
 
 
 def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
@@ -58,6 +57,21 @@ def test_gateway_frozen_during_a_load(testbed: VllmTestbed, engine: VllmServer) 
     testbed.verify(engine, prompt)
 
 
+def test_engine_sleeps_while_a_frozen_gateway_holds_its_memory(
+    testbed: VllmTestbed, engine: VllmServer
+) -> None:
+    prompt, other = testbed.stored_prompt(engine), testbed.tokens(20 * BLOCK + 5)
+    with testbed.during_load(engine, prompt):
+        testbed.cluster.gateway.dataplane.suspend()
+    engine.post("/sleep")
+    engine.post("/wake_up")
+    testbed.verify(engine, other)
+
+    testbed.wait_until_caching(engine)
+    testbed.verify(engine, other)
+    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
+
+
 def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt = testbed.tokens(10 * BLOCK + 5)
     with testbed.card_fault("store hang"):
@@ -89,11 +103,14 @@ def test_failed_load_is_recomputed_and_not_retried(
     testbed: VllmTestbed, engine: VllmServer, fault: str
 ) -> None:
     prompt, failures = testbed.stored_prompt(engine, blocks=6), load_failures(engine)
+    start = testbed.counter("gets")
+    assert testbed.verify(engine, prompt).cached_tokens == 6 * BLOCK
+    testbed.evict(engine)
     reads = testbed.counter("gets")
     with testbed.card_fault(fault):
         testbed.verify(engine, prompt)
     assert load_failures(engine) > failures
-    assert testbed.counter("gets") - reads <= 6
+    assert testbed.counter("gets") - reads <= reads - start
 
 
 def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed, engine: VllmServer) -> None:

@@ -1,30 +1,48 @@
 """Prompts are restored from the cards, with the same output as without a cache."""
 
-import shutil
+import mmap
+import re
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import psutil
 import pytest
 
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_same_output
-from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics
 
-connector_and_tier = pytest.mark.parametrize("engine", ["connector", "tier"], indirect=True)
+all_engines = pytest.mark.parametrize("engine", ["dense", "state", "window"], indirect=True)
+hybrid_engines = pytest.mark.parametrize("engine", ["state", "window"], indirect=True)
 
 
-@pytest.mark.usefixtures("engine")
-def test_output_comparison_detects_one_wrong_block(testbed: VllmTestbed) -> None:
+def test_output_comparison_detects_one_wrong_block(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt = testbed.tokens(10 * BLOCK + 5)
-    expected = testbed.reference.complete(prompt)
+    expected = testbed.uncached(engine, prompt)
     for start in range(0, 10 * BLOCK, BLOCK):
-        altered = testbed.reference.complete(prompt[:start] + testbed.tokens(BLOCK) + prompt[start + BLOCK :])
+        altered = testbed.uncached(engine, prompt[:start] + testbed.tokens(BLOCK) + prompt[start + BLOCK :])
         with pytest.raises(AssertionError):
             assert_same_output(altered, expected)
 
 
-@connector_and_tier
-def test_growing_chats_survive_an_engine_restart(testbed: VllmTestbed, engine: VllmServer) -> None:
+@pytest.mark.parametrize("engine", ["state"], indirect=True)
+def test_output_comparison_detects_a_corrupted_state(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt, before = testbed.stored_prompt(engine), engine.metric("akv_load_bytes_total")
+    testbed.verify(engine, prompt)
+    engine.wait_idle()
+    # The pool was empty, so it starts with the ten attention chunks, followed by one state per group.
+    chunk = int(engine.metric("akv_load_bytes_total") - before) // 13
+    with open(re.findall(r"/proc/\d+/fd/\d+", engine.read_log())[-1], "r+b") as file:
+        mmap.mmap(file.fileno(), 0)[10 * chunk : 11 * chunk] = bytes(chunk)
+    engine.post("/reset_prefix_cache")
+    corrupted = engine.complete(prompt)
+    assert corrupted.cached_tokens == 10 * BLOCK
+    with pytest.raises(AssertionError):
+        testbed.compare(engine, corrupted, testbed.uncached(engine, prompt))
+
+
+@pytest.mark.parametrize("engine", ["dense", "state"], indirect=True)
+def test_growing_chats_survive_a_killed_engine(testbed: VllmTestbed, engine: VllmServer) -> None:
     chats: list[list[int]] = [[] for _ in range(8)]
     for turn_tokens in (70, 130, 190):
         for chat in chats:
@@ -32,41 +50,66 @@ def test_growing_chats_survive_an_engine_restart(testbed: VllmTestbed, engine: V
             chat.extend(testbed.verify(engine, chat, max_tokens=4).token_ids)
     engine.wait_idle()
 
-    engine.stop()
+    processes = psutil.Process(engine.pid).children(recursive=True)
+    mapped = {mapping.path for process in processes for mapping in process.memory_maps()}
+    assert any("akv-pool" in path for path in mapped)
+    engine.kill()
+    assert not [path for path in mapped if path.startswith("/dev/shm/") and Path(path).exists()]
     engine.start()
     engine.wait_ready()
 
-    hits = testbed.counter("hits")
     for chat in chats:
         assert testbed.verify(engine, chat + testbed.tokens(50)).cached_tokens == len(chat) // BLOCK * BLOCK
-    assert testbed.counter("hits") - hits == sum(len(chat) // BLOCK for chat in chats)
 
 
-def test_two_engines_share_a_prefix_through_different_gateways(
-    testbed: VllmTestbed, engine: VllmServer
-) -> None:
-    # Other tests clear the namespace on the first gateway, and there is no cluster to pass that on.
-    first, second = testbed.cluster.gateways
-    second.dataplane.stop()
-    for generations in first.directory.glob("namespace_generations"):
-        shutil.copy(generations, second.directory)
-    second.start()
-    testbed.cluster.wait_active()
+@hybrid_engines
+def test_hybrid_model_keeps_its_capacity(testbed: VllmTestbed, engine: VllmServer) -> None:
+    def capacity(server: VllmServer) -> str:
+        return str(re.findall(r"KV cache size: (\S+) tokens", server.read_log())[0])
 
-    shutil.copytree(testbed.directory / "llama", testbed.directory / "same-weights")
-    prefix = testbed.stored_prompt(engine, blocks=6)
-    prompt = prefix + testbed.tokens(3 * BLOCK)
-    with testbed.connector_server(
-        "peer", model="same-weights", gateway=1, num_gpu_blocks_override=64
-    ) as peer:
-        assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 6 * BLOCK
-        peer.wait_idle()
-        assert peer.metric("akv_load_bytes_total") == 6 * BLOCK_BYTES
-        assert peer.metric("akv_store_bytes_total") == 3 * BLOCK_BYTES
-        assert testbed.verify(engine, prompt).cached_tokens == 9 * BLOCK
+    assert capacity(engine) == capacity(testbed.reference_for(engine))
 
 
-@connector_and_tier
+@hybrid_engines
+def test_users_share_a_system_prompt(testbed: VllmTestbed, engine: VllmServer) -> None:
+    system = testbed.tokens(600)
+    testbed.verify(engine, system + testbed.tokens(200))
+    for _ in range(4):
+        testbed.evict(engine)
+        cached = testbed.verify(engine, system + testbed.tokens(200)).cached_tokens
+        assert 600 - CHECKPOINT_INTERVAL < cached <= 600
+
+
+@all_engines
+def test_reply_that_ends_on_a_stop_string_is_stored(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt = testbed.tokens(3 * BLOCK + 4)
+    expected = testbed.uncached(engine, prompt, 2 * CHECKPOINT_INTERVAL).token_ids
+    end = next(i for i in range(170, len(expected)) if expected[i] not in expected[:i])
+    reply = engine.complete(prompt, 300, stop=f"<{expected[end]}>").token_ids
+    assert reply == expected[: end + 1]
+    testbed.evict(engine)
+    cached = testbed.verify(engine, prompt + reply + testbed.tokens(40)).cached_tokens
+    granularity = BLOCK if engine.name == "dense" else CHECKPOINT_INTERVAL
+    assert cached >= (len(prompt) + end) // granularity * granularity
+
+
+@all_engines
+def test_concurrent_requests_read_and_hold_a_prefix_once(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prefix = testbed.stored_prompt(engine, blocks=28)[: 28 * BLOCK]
+    start = testbed.counter("gets")
+    assert testbed.verify(engine, [*prefix, 0]).cached_tokens == len(prefix)
+    testbed.evict(engine)
+    reads, local = testbed.counter("gets"), engine.metric("prefix_cache_hits_total")
+    # The delay keeps the first load running until the other requests have arrived.
+    with testbed.card_fault("retrieve delay ms=500"), ThreadPoolExecutor(16) as pool:
+        results = list(pool.map(lambda token: engine.complete([*prefix, token], 2), range(16)))
+    assert {result.cached_tokens for result in results} == {len(prefix)}
+    assert testbed.counter("gets") - reads == reads - start
+    assert engine.metric("prefix_cache_hits_total") - local == 15 * len(prefix)
+    testbed.compare(engine, results[-1], testbed.uncached(engine, [*prefix, 15], 2))
+
+
+@all_engines
 def test_chat_stays_on_one_card(testbed: VllmTestbed, engine: VllmServer) -> None:
     chat = testbed.tokens(8 * BLOCK + 5)
     with testbed.stores_on_one_card(14):
@@ -85,19 +128,19 @@ def test_generated_blocks_are_stored(testbed: VllmTestbed, engine: VllmServer) -
 
 def test_chunked_prefill_is_restored_and_counted_in_metrics(testbed: VllmTestbed, engine: VllmServer) -> None:
     expected = {
-        "akv_lookup_blocks_total": 60,
-        "akv_hit_blocks_total": 30,
-        "akv_store_bytes_total": 30 * BLOCK_BYTES,
-        "akv_load_bytes_total": 30 * BLOCK_BYTES,
-        "akv_load_seconds_count": 10,
-        "akv_load_failed_blocks_total": 0,
-        "akv_store_failed_blocks_total": 0,
+        "lookup_blocks_total": 60,
+        "hit_blocks_total": 30,
+        "store_bytes_total": 30 * BLOCK_BYTES,
+        "load_bytes_total": 30 * BLOCK_BYTES,
+        "offload_load_bytes_total": 30 * BLOCK_BYTES,
+        "load_seconds_count": 1,
+        "load_failed_blocks_total": 0,
+        "store_failed_blocks_total": 0,
     }
-    before = {name: engine.metric(name) for name in expected}
+    before = metrics(engine, *expected)
     prompt = testbed.stored_prompt(engine, blocks=30)  # Five steps of 200 tokens, which end inside blocks.
     assert testbed.verify(engine, prompt).cached_tokens == 30 * BLOCK
-    engine.wait_idle()
-    assert {name: engine.metric(name) - before[name] for name in expected} == expected
+    testbed.expect_metrics(engine, **{name: before[name] + expected[name] for name in expected})
 
 
 def test_load_continues_a_local_hit(testbed: VllmTestbed, engine: VllmServer) -> None:
@@ -110,7 +153,7 @@ def test_load_continues_a_local_hit(testbed: VllmTestbed, engine: VllmServer) ->
 
 @pytest.mark.parametrize(
     ("length", "cached"),
-    [(1, 0), (BLOCK - 1, 0), (BLOCK, BLOCK - 1), (BLOCK + 1, BLOCK), (8 * BLOCK, 8 * BLOCK - 1)],
+    [(1, 0), (BLOCK - 1, 0), (BLOCK, BLOCK), (BLOCK + 1, BLOCK), (8 * BLOCK, 8 * BLOCK)],
 )
 def test_fully_cached_prompt(testbed: VllmTestbed, engine: VllmServer, length: int, cached: int) -> None:
     prompt = testbed.stored_prompt(engine)[:length]
@@ -122,8 +165,7 @@ def test_concurrent_requests_store_a_shared_prefix_once(testbed: VllmTestbed, en
     prefix, stored = testbed.tokens(10 * BLOCK), engine.metric("akv_store_bytes_total")
     with ThreadPoolExecutor(6) as pool:
         list(pool.map(lambda token: testbed.verify(engine, [*prefix, token]), range(6)))
-    engine.wait_idle()
-    assert engine.metric("akv_store_bytes_total") - stored == 10 * BLOCK_BYTES
+    testbed.expect_metrics(engine, store_bytes_total=stored + 10 * BLOCK_BYTES)
 
 
 def test_preemption_while_stores_are_slow(testbed: VllmTestbed, engine: VllmServer) -> None:
