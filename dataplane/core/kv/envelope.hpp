@@ -26,6 +26,9 @@ struct Link {
   bool operator==(const Link&) const = default;
 };
 
+// The Link::put_class of a block that later blocks do not need, such as one of a sliding window.
+inline constexpr std::uint8_t kTrailingClass = 0x80;
+
 // Returns Link::put_class for block `index` of a PUT of `count` blocks.
 [[nodiscard]] std::uint8_t put_class(std::size_t index, std::size_t count) noexcept;
 

@@ -63,6 +63,15 @@ TEST_F(Policy, UseOfABlockProtectsItsPrefix) {
   EXPECT_EQ(evict(4), (Blocks{3, 4, 2, 1}));
 }
 
+TEST_F(Policy, OnlyAReadCountsAsAUseOfATrailingBlock) {
+  for (const std::uint64_t block : {1U, 2U, 3U})
+    add(block, 0, 1, /*put_class=*/0x80);
+  read(2);
+  policy.touch(handles.at(1), EvictionPolicy::Use::lookup, now);
+  EXPECT_EQ(evict(1), Blocks{1});
+  EXPECT_EQ(evict(2), (Blocks{3, 2}));
+}
+
 TEST_F(Policy, OrphansGoFirstUnlessNewOrRead) {
   add(1);
   add(11, 10);

@@ -60,6 +60,7 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   Node& node = nodes_[handle];
   node.key = key;
   node.bytes = bytes;
+  node.trailing = lineage.trailing();
   if (const auto before = ghosts_.take(hash_of(key))) {
     count_reuse(node, *before);
   } else {
@@ -77,6 +78,8 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
 void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   Node& node = nodes_[handle];
   namespaces_[node.namespace_id].last_use = now;
+  // An engine looks up all the windows and states of a dialog, but needs only those that it reads.
+  if (node.trailing && use == Use::lookup) return;
   dequeue(handle);
   if (clock_ - node.last_use > bytes_ / kSameUseDivisor) count_reuse(node, node.reuse_class);
   stamp(node);

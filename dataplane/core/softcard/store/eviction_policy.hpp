@@ -54,6 +54,7 @@ class EvictionPolicy {
     nvme::KvKey key;  // of a placeholder, only the ShortKey is known
     ReuseClass reuse_class{kPlaceholder};
     bool hashed{false};  // false if another node has the same ShortKey
+    bool trailing{false};
     std::uint32_t namespace_id{0};
     std::uint64_t last_use{0};  // a value of clock_
     std::uint32_t tie_break{0};

@@ -20,6 +20,9 @@ struct Lineage {
   ShortKey parent{};  // the value before this one in its chain; zero if there is none
   std::uint8_t put_class{0};
   std::uint8_t later_segment{0};  // 1 for a segment other than 0
+
+  // A sliding window's block or a recurrent state, which later blocks of its dialog do not need.
+  [[nodiscard]] bool trailing() const noexcept { return (put_class & 0x80U) != 0; }
 };
 static_assert(sizeof(Lineage) == 12);
 
