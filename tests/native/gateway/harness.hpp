@@ -155,6 +155,11 @@ inline Bytes with_timeout(Bytes request, std::chrono::milliseconds timeout) {
   return request;
 }
 
+inline Bytes with_status(Bytes request, std::uint16_t status) {
+  store_le(request.data() + 10, status);
+  return request;
+}
+
 inline Bytes with_prefix_count(Bytes request, std::size_t count) {
   store_le(request.data() + 28, static_cast<std::uint32_t>(count));
   return request;
@@ -173,12 +178,16 @@ inline Bytes inline_get(const Keys& keys, std::uint32_t length, std::uint64_t id
   return frame(Opcode::get, entries.body, entries.count, id);
 }
 
-// An EXISTS or DELETE request.
-inline Bytes keys_frame(Opcode opcode, const Keys& keys, std::uint64_t id, std::uint16_t status = 0) {
+// An EXISTS, DELETE or ANCHOR request.
+inline Bytes keys_frame(Opcode opcode, const Keys& keys, std::uint64_t id, std::uint16_t status = 0,
+                        const Keys& prefix = {}) {
   Bytes body;
-  for (const unsigned key : keys)
-    append(body, key_of(key));
-  return frame(opcode, body, static_cast<std::uint32_t>(keys.size()), id, status);
+  for (const Keys* part : {&keys, &prefix}) {
+    for (const unsigned key : *part)
+      append(body, key_of(key));
+  }
+  return with_prefix_count(frame(opcode, body, static_cast<std::uint32_t>(keys.size()), id, status),
+                           prefix.size());
 }
 
 inline Bytes cancel_frame(std::uint64_t id) {

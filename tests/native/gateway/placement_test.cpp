@@ -47,7 +47,25 @@ class GatewayPlacement : public GatewayTransfer {
   // Makes the keys look as if another gateway had stored them.
   void clear_hints(const Keys& keys) {
     for (const unsigned key : keys)
-      harness.shared.hints.remember(placement_hash(deriver_.value_key({}), engine_key(key)), kSlots);
+      harness.shared.hints.remember(hash_of(key), kSlots);
+  }
+  std::uint64_t hash_of(unsigned key) const {
+    return placement_hash(deriver_.value_key({}), engine_key(key));
+  }
+  static Bytes anchor_frame(const Keys& hashes, std::uint64_t id = 1) {
+    return keys_frame(Opcode::anchor, {hashes.back()}, id, 0, {hashes.begin(), hashes.end() - 1});
+  }
+  void anchor(const Keys& hashes) { ASSERT_EQ(client.call(anchor_frame(hashes))->entry(0), EntryStatus::ok); }
+  void store_at(unsigned anchor, const Keys& keys, std::uint16_t flags = 0) {
+    const auto status = static_cast<std::uint16_t>(wire::kAnchored | flags);
+    ASSERT_EQ(client.call(with_status(inline_put(keys, kBlockBytes, 1, {anchor}), status))->entry(0),
+              EntryStatus::ok);
+  }
+  // Returns the bitmap of an anchored EXISTS of up to 8 keys, once its copies are done.
+  unsigned gather(unsigned anchor, const Keys& keys) {
+    const auto reply = client.call(keys_frame(Opcode::exists, keys, 1, wire::kAnchored, {anchor}));
+    wait_for_copies();
+    return reply->number<std::uint8_t>(wire::kExistsReplyBytes);
   }
   void wait_for_copies() {
     ASSERT_TRUE(harness.run_until([this] { return harness.shared.prefix_copies.load() == 0; }));
@@ -259,6 +277,122 @@ TEST_F(GatewayPlacement, PopularPrefixSpreadsToEveryCard) {
   EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 30U);
 }
 
+TEST_F(GatewayPlacement, PartsFollowTheirAnchor) {
+  SlotMask used = 0;
+  for (unsigned first = 0; first < 3000; first += 100) {
+    for (const unsigned length : {3U, 8U, 5U}) {
+      clear_hints(key_range(first, length));
+      anchor(key_range(first, length));
+      clear_hints(key_range(first, length));
+      store_at(first + length - 1, {first + 50 + length});
+    }
+    EXPECT_EQ(std::popcount(holders(key_range(first, 8))), 1);
+    EXPECT_EQ(holders({first + 53, first + 55, first + 58}), holders({first + 7}));
+    used |= holders({first + 7});
+  }
+  EXPECT_EQ(used, 0b1111U);
+  EXPECT_EQ(harness.counter(Counter::puts), 90U) << "markers are not blocks";
+}
+
+TEST_F(GatewayPlacement, PartsWithoutAStoredAnchorStillMeet) {
+  for (const unsigned key : dialog)
+    store_at(99, {key});
+  EXPECT_NE(holders(dialog), 0U);
+}
+
+TEST_F(GatewayPlacement, SingleCardNeedsNoMarkers) {
+  harness.route({"C0"});
+  anchor(dialog);
+  store_at(9, {100});
+  EXPECT_EQ(gather(9, {100, 101}), 0b01U);
+  EXPECT_EQ(commands(card::IoOp::store), 1);
+}
+
+TEST_F(GatewayPlacement, CreditNeverMovesTheBranchThatEarnsIt) {
+  for (unsigned first = 0; first < 1000; first += 100) {
+    store_on(2, {first});
+    anchor(key_range(first, 20));
+    wait_for_copies();
+    EXPECT_EQ(holders({first + 19}), mask_of(2));
+    EXPECT_EQ(std::popcount(holders({first})), 2);
+  }
+}
+
+TEST_F(GatewayPlacement, ConcurrentRanksEarnCreditOnce) {
+  anchor(dialog);
+  std::vector<Bytes> ranks;
+  for (unsigned rank = 0; rank < 16; ++rank)
+    ranks.push_back(anchor_frame(key_range(0, 12), rank));
+  client.send(pipeline(ranks));
+  for (std::size_t i = 0; i < ranks.size(); ++i)
+    EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
+  wait_for_copies();
+  EXPECT_EQ(std::popcount(holders({0})), 1);
+  EXPECT_EQ(holders({11}), holders({0}));
+}
+
+TEST_F(GatewayPlacement, NextTurnReunitesRanksThatChoseDifferentCards) {
+  store_on(0, dialog);
+  store_on(0, {100});
+  store_on(3, dialog);
+  store_on(3, {200}, 20'000);
+  anchor(key_range(0, 11));
+  EXPECT_EQ(gather(10, {101, 100}), 0b10U);
+  EXPECT_EQ(gather(10, {201, 200}), 0b10U);
+  EXPECT_EQ(holders({100, 200}), holders({10}));
+  EXPECT_EQ(harness.counter(Counter::exists_keys), 0U);
+}
+
+TEST_F(GatewayPlacement, WritersSearchOnceForAbsentKeysAndReadersAlways) {
+  const Keys sparse = key_range(100, 8);
+  store_on(1, dialog);
+  store_on(2, {102});
+  EXPECT_EQ(gather(9, sparse), 0b100U);
+  EXPECT_EQ(holders({102}), mask_of(1) | mask_of(2));
+  const int before = commands(card::IoOp::exist);
+  EXPECT_EQ(gather(9, sparse), 0b100U);
+  EXPECT_EQ(commands(card::IoOp::exist) - before, 1 + 8) << "only the anchor's card is asked";
+
+  // As if another gateway had stored them.
+  store_on(1, {100});
+  store_on(3, {101});
+  for (const unsigned key : {100U, 101U})
+    harness.shared.hints.remember_absent(hash_of(key));
+  EXPECT_EQ(gather(9, sparse), 0b101U);
+  EXPECT_TRUE(reads_back({101}));
+  EXPECT_EQ(gather(9, sparse), 0b111U);
+  EXPECT_TRUE(contains(holders({100, 101, 102}), 1));
+}
+
+TEST_F(GatewayPlacement, DrainMovesAllPartsToOneCard) {
+  const auto routing = make_routing(kAllCards);
+  routing->draining = mask_of(0);
+  for (unsigned first = 0; first < 1000; first += 100) {
+    harness.route(kAllCards);
+    store_on(0, key_range(first, 10));
+    store_on(0, {first + 50, first + 60});
+    harness.worker.set_routing(routing);
+    anchor(key_range(first, 11));
+    EXPECT_EQ(gather(first + 10, {first + 50, first + 51}), 0b01U);
+    EXPECT_EQ(gather(first + 10, {first + 60, first + 61}), 0b01U);
+    store_at(first + 10, {first + 51, first + 61});
+    wait_for_copies();
+    EXPECT_EQ(holders({first + 50, first + 60}), holders(key_range(first, 11)) | mask_of(0));
+    EXPECT_EQ(holders({first + 51, first + 61}), holders(key_range(first, 11)));
+  }
+}
+
+TEST_F(GatewayPlacement, TrailingBlocksFormNoChain) {
+  harness.route({"C1"});
+  store_at(9, {100, 101}, wire::kTrailing);
+  ASSERT_EQ(queue(1).values.size(), 2U);
+  for (const auto& [key, value] : queue(1).values) {
+    kv::Envelope envelope;
+    ASSERT_EQ(kv::decode(std::span(value).first<kv::kEnvelopeBytes>(), envelope), kv::Mismatch::none);
+    EXPECT_EQ(envelope.link, kv::Link{.put_class = kv::kTrailingClass});
+  }
+}
+
 TEST_F(GatewayPlacement, CopiesBlocksOfDifferentSizes) {
   queue(1).max_value = 4096 + 64;
   store_on(0, {0}, 10);
@@ -309,6 +443,15 @@ TEST_F(GatewayHungCard, PutsAvoidIt) {
     store({key + 100}, dialog);
   }
   EXPECT_EQ(queue(0).submitted[card::IoOp::store], 10);
+}
+
+TEST_F(GatewayHungCard, PartsAvoidIt) {
+  anchor(key_range(0, 11));
+  EXPECT_EQ(gather(10, {100, 5}), 0b10U);
+  store_at(10, {100});
+  EXPECT_EQ(holders({10, 100}), mask_of(2));
+  EXPECT_EQ(gather(10, {101}), 0U);
+  EXPECT_FALSE(harness.shared.hints.was_absent(hash_of(101))) << "the hung card may have it";
 }
 
 // Keys 0 to 2 form a dialog. The copy of key 0 from card 0 to card 1 is waiting for its Retrieve.

@@ -67,6 +67,9 @@ class LocationHints {
   // Returns the hinted card if it is one of `cards`.
   [[nodiscard]] std::optional<Slot> find(std::uint64_t hash, SlotMask cards) const noexcept;
   void remember(std::uint64_t hash, Slot slot) noexcept;
+  // Records that no card had the key. Only prefix copies may rely on that, because it can be out of date.
+  void remember_absent(std::uint64_t hash) noexcept { remember(hash, kAbsent); }
+  [[nodiscard]] bool was_absent(std::uint64_t hash) const noexcept { return load(hash).slot == kAbsent; }
 
   // Records that `new_blocks` were appended to the prefix of `prefix_blocks` (>= 1) that ends with this key.
   // Returns true once the prefix has earned a copy on another card.
@@ -76,6 +79,7 @@ class LocationHints {
 
  private:
   static constexpr std::size_t kCells = std::size_t{1} << 20U;
+  static constexpr Slot kAbsent = kSlots + 1;
 
   struct Cell {
     std::uint16_t tag;  // 0 marks an empty cell

@@ -1,10 +1,11 @@
-// A client's PUT, GET, EXISTS or DELETE, from decoding to the release of its buffers.
+// A client's PUT, GET, EXISTS, DELETE or ANCHOR, from decoding to the release of its buffers.
 #pragma once
 
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <vector>
 
 #include "arena/region.hpp"
@@ -38,8 +39,9 @@ struct Request {
   std::shared_ptr<const Keyspace> keyspace;
   TimePoint received;
   std::chrono::nanoseconds timeout{};
-  std::vector<kv::EngineKey> prefix;  // PUT: the keys before the first entry
-  std::vector<Entry> entries;         // those with an unusable buffer are resolved from the start
+  std::vector<kv::EngineKey> prefix;    // PUT and ANCHOR: the keys before the first entry
+  std::optional<kv::EngineKey> anchor;  // the entries belong on the card that has this key
+  std::vector<Entry> entries;           // those with an unusable buffer are resolved from the start
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;
@@ -48,6 +50,10 @@ struct Request {
   RequestSink* sink{nullptr};  // null once the session has closed
   std::weak_ptr<Operation> operation;
 
+  // An ANCHOR runs as a PUT of markers.
+  [[nodiscard]] bool is_anchor() const noexcept { return header.is(wire::Opcode::anchor); }
+  // The requests that only prepare an anchored PUT would distort the numbers of blocks and hits.
+  [[nodiscard]] bool counted() const noexcept { return !is_anchor() && !(anchor && op == Op::exists); }
   [[nodiscard]] std::size_t inline_bytes() const noexcept {
     return inline_values != nullptr ? inline_values->bytes().size() : 0;
   }

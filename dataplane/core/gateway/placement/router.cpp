@@ -1,8 +1,11 @@
 #include "gateway/placement/router.hpp"
 
 #include <algorithm>
+#include <array>
 #include <bit>
+#include <functional>
 #include <optional>
+#include <span>
 #include <utility>
 #include <vector>
 
@@ -17,7 +20,7 @@ class RequestOperation : public Operation {
   RequestOperation(const OperationContext& context, PrefixCopier& copier,
                    const std::shared_ptr<Request>& request)
       : Operation(context, context.dispatcher.usable_cards(), request->keyspace, request->session_id,
-                  /*use_cache=*/request->op != Op::put),
+                  /*use_cache=*/request->op != Op::put && !request->anchor),
         copier_(copier),
         request_(request) {}
 
@@ -37,7 +40,7 @@ class RequestOperation : public Operation {
       entry.late = entry.late && has_late_batches();
     }
     if (cards().draining() != 0 && request_->op != Op::remove) evacuate_chain();
-    count_outcomes(*request_, context().counters);
+    if (request_->counted()) count_outcomes(*request_, context().counters);
     if (request_->sink != nullptr) request_->sink->request_finished(*request_);
     if (request_->sink != nullptr && !has_late_batches()) request_->sink->request_released(*request_);
   }
@@ -55,14 +58,64 @@ class RequestOperation : public Operation {
     return static_cast<Slot>(std::countr_zero(cards().mask));
   }
 
-  // Looks up the request's prefix followed by its own keys.
-  void look_up_chain(Lookup::Goal goal, Step next) {
+  // The request's prefix followed by its own keys.
+  [[nodiscard]] std::vector<kv::EngineKey> chain() const {
     std::vector<kv::EngineKey> keys = request_->prefix;
-    keys.reserve(keys.size() + entries().size());
+    keys.reserve(chain_length());
     for (const Entry& entry : entries())
       keys.push_back(entry.key);
+    return keys;
+  }
+  [[nodiscard]] std::size_t chain_length() const noexcept {
+    return request().prefix.size() + entries().size();
+  }
+  [[nodiscard]] const kv::EngineKey& chain_key(std::size_t index) const noexcept {
+    const auto& prefix = request().prefix;
+    return index < prefix.size() ? prefix[index] : entries()[index - prefix.size()].key;
+  }
+
+  void look_up_chain(Lookup::Goal goal, Step next) {
+    std::vector<kv::EngineKey> keys = chain();
     Lookup plan(goal, keys.size(), cards().mask, likely_card(keys));
     run_lookup(std::move(keys), std::move(plan), std::move(next));
+  }
+
+  [[nodiscard]] Slot choose(const kv::EngineKey& key, SlotMask candidates) const noexcept {
+    return choose_card(hash_of(key), candidates, *cards().routing, cards().capacities);
+  }
+  // The writable cards that answered the last lookup, or all of them if none did.
+  [[nodiscard]] SlotMask candidates() const noexcept {
+    const SlotMask responsive = lookup().responsive() & cards().writable();
+    return responsive != 0 ? responsive : cards().writable();
+  }
+
+  // Calls `next` with a writable card that has the anchor. Without one, all gateways choose the same card.
+  void find_anchor(const kv::EngineKey& anchor, std::function<void(Slot)> next) {
+    const SlotMask writable = cards().writable();
+    if (writable == 0) return abort(Outcome::no_card);
+    if (std::has_single_bit(writable)) return next(choose(anchor, writable));
+    run_lookup({anchor},
+               Lookup(Lookup::Goal::prefix, 1, writable, context().hints.find(hash_of(anchor), writable)),
+               [this, anchor, next = std::move(next)] {
+                 const auto holder = lookup().holder(0);
+                 next(holder ? *holder : choose(anchor, candidates()));
+               });
+  }
+
+  // Queues a copy to `target` of the keys that were found only on other cards, given each key's holders.
+  void copy_to(Slot target, std::span<const SlotMask> holders, std::size_t block_bytes) {
+    CopyJob job{.cards = cards(),
+                .keyspace = request().keyspace,
+                .target = target,
+                .keys = {},
+                .sources = {},
+                .block_bytes = block_bytes};
+    for (std::size_t i = 0; i < holders.size(); ++i) {
+      if (holders[i] == 0 || contains(holders[i], target)) continue;
+      job.keys.push_back(chain_key(i));
+      job.sources.push_back(static_cast<Slot>(std::countr_zero(holders[i])));
+    }
+    copier_.add(std::move(job));
   }
 
   // Adds an entry of the request to the next round.
@@ -84,6 +137,7 @@ class RequestOperation : public Operation {
     for (const Entry& entry : entries()) {
       if (entry.outcome == Outcome::ok) keys.push_back(entry.key);
     }
+    if (request_->anchor) keys.push_back(*request_->anchor);  // The last key selects the new card.
     copier_.evacuate(cards(), request_->keyspace, std::move(keys));
   }
 
@@ -118,6 +172,47 @@ class ExistsOperation final : public RequestOperation {
       }
     }
     RequestOperation::on_finished(abort_reason);
+  }
+};
+
+// An anchored EXISTS. Keys that the anchor's card lacks and another card has are copied to the anchor's card.
+class GatherOperation final : public RequestOperation {
+ public:
+  using RequestOperation::RequestOperation;
+
+ private:
+  void run() override {
+    if (const auto& anchor = request().anchor) find_anchor(*anchor, [this](Slot target) { scan(target); });
+  }
+
+  void scan(Slot target) {
+    Lookup plan(Lookup::Goal::every_key, entries().size(), cards().mask, target);
+    for (std::size_t i = 0; i < entries().size(); ++i)
+      plan.skip(i, ~mask_of(target));
+    run_lookup(chain(), std::move(plan), [this, target] { search_other_cards(target); });
+  }
+
+  // Most keys of a sparse part were never stored. Each is searched for once, not on every turn of the dialog.
+  void search_other_cards(Slot target) {
+    Lookup plan(Lookup::Goal::every_key, entries().size(), cards().mask);
+    for (std::size_t i = 0; i < entries().size(); ++i) {
+      Entry& entry = entries()[i];
+      if (lookup().holders(i) != 0) entry.outcome = Outcome::ok;
+      const bool settled = entry.resolved() || context().hints.was_absent(hash_of(entry.key));
+      plan.skip(i, settled ? cards().mask : mask_of(target));
+    }
+    run_lookup(chain(), std::move(plan), [this, target] {
+      std::vector<SlotMask> holders;
+      for (std::size_t i = 0; i < entries().size(); ++i) {
+        Entry& entry = entries()[i];
+        holders.push_back(lookup().holders(i));
+        if (holders[i] != 0) entry.outcome = Outcome::ok;
+        if (!entry.resolved() && lookup().all_answered(i))
+          context().hints.remember_absent(hash_of(entry.key));
+      }
+      copy_to(target, holders, arena::kPageBytes);  // The first read reports the real block size.
+      finish();
+    });
   }
 };
 
@@ -248,16 +343,21 @@ class DeleteOperation final : public RequestOperation {
 
 }  // namespace
 
-// Stores all entries on one card: normally the one that has the longest stored prefix of their chain.
+// Stores all entries on one card: that of the anchor, or else one that has the longest stored prefix of their
+// chain. An ANCHOR stores a marker for each key of its chain after that prefix.
 class Router::PutOperation final : public RequestOperation {
  public:
   PutOperation(Router& router, const std::shared_ptr<Request>& request)
-      : RequestOperation(router.context_, router.copier_, request), router_(router) {}
+      : RequestOperation(router.context_, router.copier_, request),
+        router_(router),
+        first_stored_(request->prefix.size()) {}
 
  private:
   void run() override {
     if (cards().writable() == 0) return abort(Outcome::no_card);
-    if (const auto slot = only_card()) return store(*slot);
+    if (const auto slot = only_card()) return request().is_anchor() ? skip_markers() : store(*slot);
+    if (const auto& anchor = request().anchor)
+      return find_anchor(*anchor, [this](Slot slot) { store(slot); });
     // A lookup cannot see blocks that are still being written, so a PUT that continues a running one follows
     // it.
     const auto predecessor = request().prefix.empty() ? nullptr : running_put(request().prefix.back());
@@ -266,6 +366,12 @@ class Router::PutOperation final : public RequestOperation {
     if (predecessor == nullptr) return find_prefix();
     if (predecessor->target_) return follow(*predecessor);
     predecessor->successors_.push_back(self);
+  }
+
+  void skip_markers() {
+    for (Entry& entry : entries())
+      entry.outcome = Outcome::ok;
+    finish();
   }
 
   [[nodiscard]] std::shared_ptr<PutOperation> running_put(const kv::EngineKey& last_key) const {
@@ -285,82 +391,86 @@ class Router::PutOperation final : public RequestOperation {
     look_up_chain(Lookup::Goal::prefix, [this] {
       const std::size_t found = lookup().prefix_length();
       const auto& prefix = request().prefix;
-      const SlotMask responsive = lookup().responsive() & cards().writable();
-      const SlotMask candidates = responsive != 0 ? responsive : cards().writable();
-      if (found == 0 || found < prefix.size()) {
+      if (request().is_anchor()) first_stored_ = std::min(found, prefix.size());
+      if (found == 0 || found < first_stored_) {
         // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
         const auto previous =
-            prefix.empty() ? std::nullopt : context().hints.find(hash_of(prefix.back()), candidates);
-        return store(previous ? *previous : choose(entries().front().key, candidates));
+            first_stored_ == 0 ? std::nullopt : context().hints.find(hash_of(prefix.back()), candidates());
+        return store(previous ? *previous : choose(chain_key(first_stored_), candidates()));
       }
-      for (std::size_t i = 0; i < prefix.size(); ++i)
-        prefix_holders_.push_back(lookup().holders(i));
+      for (std::size_t i = 0; i < found; ++i)
+        holders_.push_back(lookup().holders(i));
       if (found == chain_length()) {
-        const SlotMask holders = lookup().holders(found - 1) & cards().writable();
-        return store(choose(chain_key(found - 1), holders != 0 ? holders : candidates));
+        const SlotMask holders = holders_.back() & cards().writable();
+        return store(choose(chain_key(found - 1), holders != 0 ? holders : candidates()));
       }
-      run_lookup({chain_key(found - 1)}, Lookup(Lookup::Goal::all_holders, 1, candidates),
+      // Another writer of the dialog may have stored the first new key by now.
+      run_lookup({chain_key(found - 1), chain_key(found)}, Lookup(Lookup::Goal::all_holders, 2, candidates()),
                  [this, found] { store(choose_for_extension(found)); });
     });
   }
 
-  // Chooses among the cards that have the chain's first `found` keys, or adds one if that prefix is popular.
+  // Chooses among the cards that have the chain's first `found` keys. The choice depends only on what the
+  // cards hold, so the writers of a dialog agree. Credit is local, and merely adds a holder for later
+  // dialogs.
   [[nodiscard]] Slot choose_for_extension(std::size_t found) {
     const kv::EngineKey& first_new = chain_key(found);
+    if (lookup().holders(1) != 0) return choose(first_new, lookup().holders(1));
     const SlotMask holders = lookup().holders(0);
-    const SlotMask candidates = lookup().responsive() != 0 ? lookup().responsive() : lookup().cards();
     // The prefix is on a draining card. Its evacuation chooses a card by the same key.
-    if (holders == 0) return choose(chain_key(found - 1), candidates);
-    const Slot preferred = choose(first_new, candidates);
+    if (holders == 0) return choose(chain_key(found - 1), candidates());
+
+    LocationHints& hints = context().hints;
+    const Slot target = choose(first_new, holders);
+    const SlotMask others = candidates() & ~holders;
     const std::uint64_t branch_point = hash_of(chain_key(found - 1));
-    const bool copy_earned = context().hints.earn_copy(branch_point, found, chain_length() - found);
-    if (contains(holders, preferred)) return preferred;
-    if (!copy_earned) return choose(first_new, holders);
-    context().hints.spend_copy(branch_point);
-    return preferred;
+    // A branch earns credit once, however many ranks write it.
+    const bool first_writer = !hints.find(hash_of(first_new), cards().mask);
+    hints.remember(hash_of(first_new), target);
+    if (first_writer && hints.earn_copy(branch_point, found, chain_length() - found) && others != 0) {
+      hints.spend_copy(branch_point);
+      new_holder_ = choose(first_new, others);
+    }
+    return target;
   }
 
   void store(Slot target) {
     target_ = target;
+    const auto& prefix = request().prefix;
+    for (std::size_t position = first_stored_; position < prefix.size(); ++position) {
+      BatchEntry& added = batch_for(target, Op::put).add(prefix[position], kPrefixTag);
+      added.buffer = marker;
+      added.link = link_of(position);
+    }
     std::size_t block_bytes = 0;
     for (std::uint32_t i = 0; i < entries().size(); ++i) {
       if (entries()[i].resolved()) continue;
-      send_to(target, i).link = link_of(i);
+      if (request().is_anchor()) entries()[i].buffer = marker;
+      send_to(target, i).link = link_of(prefix.size() + i);
       block_bytes = std::max(block_bytes, entries()[i].buffer.size());
     }
     const auto record_writes = [this](Slot slot, const Batch& batch) {
       for (const BatchEntry& result : batch.entries) {
-        copy_result(result);
+        if (result.tag != kPrefixTag) copy_result(result);
         if (result.outcome == Outcome::ok) context().hints.remember(hash_of(result.key), slot);
       }
     };
-    run_round(record_writes, [this] { finish(); });
-    copy_prefix(target, block_bytes);
+    run_round(record_writes, [this, block_bytes] {
+      // Any earlier, and the dialog's other writers might see the new holder but not yet these blocks.
+      if (new_holder_) copy_to(*new_holder_, holders_, block_bytes);
+      finish();
+    });
+    copy_to(target, std::span(holders_).first(std::min(holders_.size(), first_stored_)), block_bytes);
     context().uses.refresh_prefix(cards().routing->routable[target]->serial, request().keyspace,
-                                  request().prefix);
+                                  std::span(prefix).first(first_stored_));
     resume_successors();
   }
 
-  [[nodiscard]] kv::Link link_of(std::size_t index) const {
-    kv::Link link{.put_class = kv::put_class(index, entries().size())};
-    const std::size_t position = request().prefix.size() + index;
+  [[nodiscard]] kv::Link link_of(std::size_t position) const {
+    if ((request().header.status & wire::kTrailing) != 0) return {.put_class = kv::kTrailingClass};
+    kv::Link link{.put_class = kv::put_class(position - first_stored_, chain_length() - first_stored_)};
     if (position != 0) link.set_parent(request().keyspace->keys.value_key(chain_key(position - 1)));
     return link;
-  }
-
-  void copy_prefix(Slot target, std::size_t block_bytes) {
-    CopyJob job{.cards = cards(),
-                .keyspace = request().keyspace,
-                .target = target,
-                .keys = {},
-                .sources = {},
-                .block_bytes = block_bytes};
-    for (std::size_t i = 0; i < prefix_holders_.size(); ++i) {
-      if (contains(prefix_holders_[i], target)) continue;
-      job.keys.push_back(request().prefix[i]);
-      job.sources.push_back(static_cast<Slot>(std::countr_zero(prefix_holders_[i])));
-    }
-    router_.copier_.add(std::move(job));
   }
 
   void resume_successors() {
@@ -375,31 +485,30 @@ class Router::PutOperation final : public RequestOperation {
     RequestOperation::on_finished(abort_reason);
   }
 
-  [[nodiscard]] Slot choose(const kv::EngineKey& key, SlotMask candidates) const noexcept {
-    return choose_card(hash_of(key), candidates, *cards().routing, cards().capacities);
-  }
-  [[nodiscard]] std::size_t chain_length() const noexcept {
-    return request().prefix.size() + entries().size();
-  }
-  [[nodiscard]] const kv::EngineKey& chain_key(std::size_t index) const noexcept {
-    const auto& prefix = request().prefix;
-    return index < prefix.size() ? prefix[index] : entries()[index - prefix.size()].key;
-  }
+  static constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};  // of a marker that is not an entry
+  static inline std::array<std::byte, 1> marker{};                // the value of every marker; never written
 
   Router& router_;
+  std::size_t first_stored_;  // position in the chain
   std::optional<Slot> target_;
-  std::vector<SlotMask> prefix_holders_;                   // empty unless the whole prefix was found
+  std::optional<Slot> new_holder_;  // gets a copy of the prefix, because that is popular
+  std::vector<SlotMask> holders_;   // of the chain's stored keys; empty if the prefix has a gap
   std::vector<std::shared_ptr<PutOperation>> successors_;  // waiting for target_
 };
 
 void Router::execute(const std::shared_ptr<Request>& request) {
+  if ((request->header.status & wire::kAnchored) != 0) {
+    request->anchor = request->prefix.back();
+    request->prefix.pop_back();
+  }
   switch (request->op) {
     case Op::put:
-      if (request->prefix.empty()) request->prefix = lookups_.prefix_of(*request);
+      if (request->prefix.empty() && !request->anchor) request->prefix = lookups_.prefix_of(*request);
       return std::make_shared<PutOperation>(*this, request)->start();
     case Op::get:
       return std::make_shared<GetOperation>(context_, copier_, request)->start();
     case Op::exists:
+      if (request->anchor) return std::make_shared<GatherOperation>(context_, copier_, request)->start();
       if (request->header.status == wire::kPrefixOnly) lookups_.remember(*request);
       return std::make_shared<ExistsOperation>(context_, copier_, request)->start();
     case Op::remove:

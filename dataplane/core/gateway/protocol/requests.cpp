@@ -23,13 +23,17 @@ void check_body_size(const Frame& frame, std::uint64_t expected) {
   }
 }
 
-// Checks the header fields that only one opcode uses.
+// Checks the header fields that only some opcodes use.
 void check_header(const wire::Header& header) {
-  const bool prefix_only = header.is(wire::Opcode::exists) && header.status == wire::kPrefixOnly;
-  if (header.status != 0 && !prefix_only) throw wire::BadBody{"request status must be 0"};
-  const std::uint32_t max_prefix = header.is(wire::Opcode::put) ? wire::kMaxPrefix : 0;
-  if (header.prefix_count > max_prefix) {
-    throw wire::BadBody{"prefix_count must be at most " + std::to_string(max_prefix)};
+  const bool put = header.is(wire::Opcode::put);
+  const bool valid = put ? (header.status & ~(wire::kAnchored | wire::kTrailing)) == 0
+                         : header.status <= (header.is(wire::Opcode::exists) ? wire::kAnchored : 0);
+  if (!valid) throw wire::BadBody{"invalid request status " + std::to_string(header.status)};
+  const std::uint32_t min_prefix = (header.status & wire::kAnchored) != 0 ? 1 : 0;
+  const std::uint32_t max_prefix = put || header.is(wire::Opcode::anchor) ? wire::kMaxPrefix : min_prefix;
+  if (header.prefix_count < min_prefix || header.prefix_count > max_prefix) {
+    throw wire::BadBody{"prefix_count must be " + std::to_string(min_prefix) + " to " +
+                        std::to_string(max_prefix)};
   }
 }
 
@@ -88,7 +92,7 @@ TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool reg
 std::vector<kv::EngineKey> decode_keys(const Frame& frame) {
   check_count(frame);
   check_header(frame.header);
-  check_body_size(frame, frame.header.count * wire::kKeyBytes);
+  check_body_size(frame, (frame.header.count + frame.header.prefix_count) * wire::kKeyBytes);
   return read_keys(frame.body);
 }
 

@@ -33,7 +33,7 @@ struct ReportBody {
 };
 
 [[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);
-// Body of an EXISTS or DELETE.
+// Body of an EXISTS, DELETE or ANCHOR: the entries' keys, followed by the prefix.
 [[nodiscard]] std::vector<kv::EngineKey> decode_keys(const Frame& frame);
 [[nodiscard]] RegisterBody decode_register(const Frame& frame);
 // Returns the region number.

@@ -24,7 +24,10 @@ inline constexpr std::uint16_t kRegionInline = 0xFFFF;
 // Entry flag: the gateway may overwrite kHeadroomBytes before the buffer.
 inline constexpr std::uint16_t kEntryHeadroom = 1;
 inline constexpr std::uint32_t kHeadroomBytes = 64;
-inline constexpr std::uint16_t kPrefixOnly = 1;  // request status of EXISTS
+// Flags in the status field of a request.
+inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS
+inline constexpr std::uint16_t kAnchored = 2;    // EXISTS and PUT: the last prefix key is an anchor
+inline constexpr std::uint16_t kTrailing = 4;    // PUT: later blocks do not need these
 inline constexpr std::uint32_t kMaxBatch = 4096;
 inline constexpr std::uint32_t kMaxPrefix = 65'536;
 inline constexpr std::uint32_t kMaxBodyBeforeHello = 4096;
@@ -53,6 +56,7 @@ enum class Opcode : std::uint16_t {
   unregister_region = 10,
   released = 11,  // sent only by the gateway
   clear = 12,
+  anchor = 13,
 };
 
 enum class FrameStatus : std::uint16_t {

@@ -91,6 +91,8 @@ void Session::dispatch(const Frame& frame) {
       return handle_keys(frame, Op::exists);
     case wire::Opcode::remove:
       return handle_keys(frame, Op::remove);
+    case wire::Opcode::anchor:
+      return handle_keys(frame, Op::put);
     case wire::Opcode::clear:
       return handle_clear(frame);
     case wire::Opcode::stats:
@@ -246,8 +248,9 @@ void Session::handle_keys(const Frame& frame, Op op) {
   const auto keys = decode_keys(frame);
   const auto request = admit(frame, op);
   if (request == nullptr) return;
-  for (std::size_t i = 0; i < keys.size(); ++i)
+  for (std::size_t i = 0; i < frame.header.count; ++i)
     request->entries[i].key = keys[i];
+  request->prefix.assign(keys.begin() + frame.header.count, keys.end());
   start(request, 0);
 }
 
@@ -374,8 +377,10 @@ void Session::request_finished(Request& request) {
     return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated",
                        request.header.request_id);
   }
-  context_.shared.latency.observe(request.op, Clock::now() - request.received);
-  namespace_counters_->count(request);
+  if (request.counted()) {
+    context_.shared.latency.observe(request.op, Clock::now() - request.received);
+    namespace_counters_->count(request);
+  }
   regions_.quarantine(request);
   append_result(request, output_);
   flush_.request();
