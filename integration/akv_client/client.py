@@ -11,7 +11,15 @@ from akv_client._memory.buffers import PinnedValues
 from akv_client._memory.regions import Region, allocate_region, wrap_region
 from akv_client._transport.dispatcher import MAX_OPERATIONS, Dispatcher
 from akv_client._transport.mailbox import Mailbox
-from akv_client._transport.operations import ClearNamespace, Delete, Exists, MatchPrefix, Operation, Stats
+from akv_client._transport.operations import (
+    Anchor,
+    ClearNamespace,
+    Delete,
+    Exists,
+    MatchPrefix,
+    Operation,
+    Stats,
+)
 from akv_client._transport.transfers import Get, Put
 from akv_client.config import ClientConfig, check_timeout
 from akv_client.errors import ClientError, GatewayUnavailableError
@@ -179,9 +187,15 @@ class Client(BaseClient):
         """Return the number of leading keys that are stored, given a prompt's block hashes in order."""
         return self._call(MatchPrefix(keys, self._timeout(timeout)))
 
-    def exists(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
-        """Return, per key, True if it is stored."""
-        return self._call(Exists(keys, self._timeout(timeout)))
+    def exists(
+        self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
+    ) -> list[bool]:
+        """Return, per key, True if it is stored. With `anchor`, stored keys are copied to its card."""
+        return self._call(Exists(keys, self._timeout(timeout), anchor))
+
+    def anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> bool:
+        """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success."""
+        return False not in self._call(Anchor(hashes, self._timeout(timeout)))
 
     def get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
@@ -209,6 +223,8 @@ class Client(BaseClient):
         buffers: Sequence[Value],
         prefix: Sequence[Key] = (),
         *,
+        anchor: Key | None = None,
+        trailing: bool = False,
         timeout: float | None = None,
     ) -> list[Status]:
         """Store blocks.
@@ -217,6 +233,8 @@ class Client(BaseClient):
             keys: Block hashes in prompt order.
             buffers: Per key, a buffer or CPU tensor, or a list of them to concatenate.
             prefix: All keys of the prompt before `keys`. The gateway uses them to keep a chat on one card.
+            anchor: Store on the card of the anchored prompt that ends with this hash.
+            trailing: Later blocks do not need these, as in a sliding window, so they are evicted separately.
             timeout: Seconds to wait. Blocks that are not confirmed by then are NOT_STORED.
 
         Returns:
@@ -226,7 +244,9 @@ class Client(BaseClient):
             ValueError: `keys` and `buffers` differ in length, or a buffer is empty or not contiguous.
             TypeError: A key or buffer has an unsupported type.
         """
-        return self._call(Put(keys, buffers, prefix, self._timeout(timeout)))
+        return self._call(
+            Put(keys, buffers, prefix, self._timeout(timeout), anchor=anchor, trailing=trailing)
+        )
 
     def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
         """Delete blocks and return, per key, True if every card confirmed that it is gone."""

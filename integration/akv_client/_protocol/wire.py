@@ -12,10 +12,13 @@ from akv_client.values import Key
 
 # Opcodes.
 HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER, UNREGISTER = range(1, 11)
-CLEAR = 12
+CLEAR, ANCHOR = 12, 13
 REPLY = 0x8000
 RELEASED = 0x800B
 ERROR = 0xFFFF
+
+# Flags in the status of a request.
+PREFIX_ONLY, ANCHORED, TRAILING = 1, 2, 4
 
 # Frame statuses.
 AUTH_REQUIRED = 2

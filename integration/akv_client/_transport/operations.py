@@ -65,8 +65,9 @@ class Operation(ABC, Generic[_T]):
     """
 
     opcode: ClassVar[int]
-    request_status: ClassVar[int] = 0
     is_lookup: ClassVar[bool] = False
+    request_status = 0
+    prefix = b""  # Keys that follow the entries of each frame.
     result: _T
 
     def __init__(self, keys: Iterable[Key], timeout: float) -> None:
@@ -87,7 +88,8 @@ class Operation(ABC, Generic[_T]):
     def next_frame(self, context: SessionContext, max_keys: int) -> Frame | None:
         """Build a frame and advance `cursor`. Returns None if nothing can be sent now."""
         start, self.cursor = self.cursor, min(self.cursor + max_keys, self.count)
-        return Frame(self, start, self.cursor, self.key_range(start, self.cursor))
+        body = self.key_range(start, self.cursor) + self.prefix
+        return Frame(self, start, self.cursor, body, len(self.prefix) // wire.KEY_BYTES)
 
     @abstractmethod
     def decode(self, context: SessionContext, frame: Frame, body: memoryview) -> None:
@@ -99,7 +101,7 @@ class Operation(ABC, Generic[_T]):
     def finish(self, error: ClientError | None = None) -> None:
         if not self.done:
             self.error = error or self.error
-            self.keys = b""
+            self.keys = self.prefix = b""
             self._notify()
             self.latch.release()
 
@@ -131,7 +133,7 @@ def _decode_exists(frame: Frame, body: memoryview) -> tuple[int, int]:
 
 class MatchPrefix(Operation[int]):
     opcode = wire.EXISTS
-    request_status = 1  # Stop at the first absent key.
+    request_status = wire.PREFIX_ONLY
     is_lookup = True
     result = 0
 
@@ -153,8 +155,10 @@ class Exists(Operation[list[bool]]):
     opcode = wire.EXISTS
     is_lookup = True
 
-    def __init__(self, keys: Iterable[Key], timeout: float) -> None:
+    def __init__(self, keys: Iterable[Key], timeout: float, anchor: Key | None = None) -> None:
         super().__init__(keys, timeout)
+        if anchor is not None:
+            self.prefix, self.request_status = wire.encode_keys([anchor]), wire.ANCHORED
         self.result = [False] * self.count
 
     def decode(self, context: SessionContext, frame: Frame, body: memoryview) -> None:
@@ -177,6 +181,14 @@ class Delete(Operation[list[bool]]):
             self.result[frame.start : frame.stop] = [
                 code == Status.OK for (code,) in struct.iter_unpack("<I", body)
             ]
+
+
+class Anchor(Delete):  # The replies have the same form.
+    opcode = wire.ANCHOR
+
+    def __init__(self, hashes: Sequence[Key], timeout: float) -> None:
+        super().__init__(hashes[-1:], timeout)
+        self.prefix = wire.encode_keys(hashes[-wire.MAX_PREFIX_KEYS - 1 : -1])
 
 
 class ClearNamespace(Operation[bool]):

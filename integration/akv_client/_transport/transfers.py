@@ -176,15 +176,20 @@ class Put(Transfer[Status]):
     opcode = wire.PUT
 
     def __init__(
-        self, keys: Iterable[Key], values: Iterable[Value], prefix: Iterable[Key], timeout: float
+        self,
+        keys: Iterable[Key],
+        values: Iterable[Value],
+        prefix: Iterable[Key],
+        timeout: float,
+        *,
+        anchor: Key | None = None,
+        trailing: bool = False,
     ) -> None:
         super().__init__(keys, PinnedValues(values, writable=False), timeout)
-        self._prefix = wire.encode_keys(prefix)
+        self.prefix = wire.encode_keys(prefix)
+        self._anchor = wire.encode_keys([] if anchor is None else [anchor])
+        self.request_status = (wire.ANCHORED if self._anchor else 0) | (wire.TRAILING if trailing else 0)
         self.result = [Status.NOT_STORED] * self.count
-
-    def finish(self, error: ClientError | None = None) -> None:
-        self._prefix = b""
-        super().finish(error)
 
     def next_frame(self, context: SessionContext, max_keys: int) -> Frame | None:
         frame = super().next_frame(context, max_keys)
@@ -196,9 +201,9 @@ class Put(Transfer[Status]):
             # Sending from a copy lets the call return while the frame is only partly written.
             frame.inline_values = scratch_buffer(sum(frame.lengths))
             self._values.gather(frame.start, _pack(address_of(frame.inline_values), frame.lengths))
-        prefix = (self._prefix + self.key_range(0, frame.start))[-wire.MAX_PREFIX_KEYS * wire.KEY_BYTES :]
-        frame.body += prefix
-        frame.prefix_count = len(prefix) // wire.KEY_BYTES
+        prefix = self.prefix + self.key_range(0, frame.start) + self._anchor
+        frame.prefix_count = min(len(prefix) // wire.KEY_BYTES, wire.MAX_PREFIX_KEYS)
+        frame.body += prefix[-wire.MAX_PREFIX_KEYS * wire.KEY_BYTES :]
         return frame
 
     def decode(self, context: SessionContext, frame: Frame, body: memoryview) -> None:

@@ -37,7 +37,7 @@ def describe_hf_config(config_json: str) -> object:
 
 def part_key(block_hash: bytes, part: bytes) -> bytes:
     """Return the cache key of one part of a block, such as one rank's slice of one KV group."""
-    return hashlib.blake2b(block_hash, digest_size=32, key=part).digest()
+    return hashlib.sha256(b"%c%b%b" % (len(part), part, block_hash)).digest()
 
 
 def weight_files(path: Path) -> list[Path]:

@@ -7,8 +7,9 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Container, Mapping, Sequence
+from functools import lru_cache, partial
+from itertools import compress
 from typing import Any, TypeAlias, TypeVar
 
 from akv_client.connector.keys import part_key
@@ -98,12 +99,16 @@ class BlockStore:
         return loaded
 
     def store(
-        self, keys: Sequence[bytes], buffers: Sequence[Block], prefix: Sequence[bytes], deadline: float
+        self,
+        keys: Sequence[bytes],
+        buffers: Sequence[Block],
+        prefix: Sequence[bytes],
+        deadline: float,
+        **placement: Any,
     ) -> int:
         """Write the blocks that follow `prefix` and return the number of leading ones that were stored."""
-        statuses = self._call(
-            "store", lambda timeout: self.client.put(keys, buffers, prefix=prefix, timeout=timeout), deadline
-        )
+        put = partial(self.client.put, keys, buffers, prefix, **placement)
+        statuses = self._call("store", lambda timeout: put(timeout=timeout), deadline)
         stored = 0
         for status in statuses or ():
             if status is not Status.OK:
@@ -133,7 +138,11 @@ class BlockStore:
         return stored
 
     def store_parts(
-        self, hashes: Sequence[bytes], parts: Mapping[bytes, Mapping[int, Block]], deadline: float
+        self,
+        hashes: Sequence[bytes],
+        parts: Mapping[bytes, Mapping[int, Block]],
+        deadline: float,
+        trailing: Container[bytes] = (),
     ) -> bool:
         """Write parts of a prompt's blocks to the prompt's card. Values that are stored are not sent again.
 
@@ -141,14 +150,34 @@ class BlockStore:
             hashes: The hashes of the prompt's blocks, from its start to at least the last one to store.
             parts: For each of the writer's parts, the buffers to store by position in `hashes`, if any.
             deadline: When to give up.
+            trailing: The parts of which an engine needs only the last blocks: windows and recurrent states.
 
         Returns:
             True if all the values are stored.
         """
-        complete = True
-        for part, blocks in parts.items():
-            keys = [part_key(hashes[position], part) for position in blocks]
-            complete &= self.store_chain(keys, list(blocks.values()), [], deadline) == len(keys)
+        if not hashes:
+            return True
+        anchor, complete = hashes[-1], True
+        keys = [part_key(block, part) for part in parts for block in hashes]
+        self._call("store", lambda timeout: self.client.anchor(hashes, timeout=timeout), deadline)
+        gather = partial(self.client.exists, keys, anchor=anchor)
+        found = self._call("lookup", lambda timeout: gather(timeout=timeout), deadline) or [False] * len(keys)
+        for index, (part, blocks) in enumerate(parts.items()):
+            start = index * len(hashes)
+            missing = [start + position for position in sorted(blocks) if not found[start + position]]
+            buffers = [blocks[i - start] for i in missing]
+            for batch in self._batches(buffers, 0):
+                new = missing[batch]
+                earlier = slice(start, start if part in trailing else new[0])
+                prefix = list(compress(keys[earlier], found[earlier]))
+                placement = {"anchor": anchor, "trailing": part in trailing}
+                if self.store([keys[i] for i in new], buffers[batch], prefix, deadline, **placement) < len(
+                    new
+                ):
+                    complete = False
+                    break
+                for i in new:
+                    found[i] = True
         return complete
 
     def is_busy(self, buffers: Sequence[Block]) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.store import BlockStore
 
@@ -46,6 +47,20 @@ def test_absent_gateway_is_a_counted_miss(tmp_path: Path) -> None:
 def test_prefix_must_be_stored_for_every_shard(store: BlockStore) -> None:
     assert store.store([b"a0", b"a1", b"b0"], buffers(SIZE, SIZE, SIZE), [], NO_DEADLINE) == 3
     assert store.match_prefix([[b"a0", b"a1"], [b"b0", b"b1"]], NO_DEADLINE) == 1
+
+
+def test_parts_are_stored_in_batches_and_only_once(store: BlockStore) -> None:
+    hashes, (block,) = [b"h%d" % i for i in range(8)], buffers(SIZE)
+    store.max_batch_blocks = 2
+    first = {b"full": dict.fromkeys([4, 0, 1], block), b"window": {4: block}, b"state": {}}
+    second = {b"full": dict.fromkeys(range(7), block), b"window": dict.fromkeys([4, 6], block)}
+    for parts in (first, second, second):
+        assert store.store_parts(hashes, parts, NO_DEADLINE, trailing={b"window"})
+    assert sum(store.stats.drain()["store_bytes"]) == 9 * SIZE
+    for part, blocks in second.items():
+        found = store.exists([part_key(digest, part) for digest in hashes], NO_DEADLINE)
+        assert found == [position in blocks for position in range(8)]
+    assert not store.store_parts(hashes, {b"full": {7: block}}, time.monotonic())
 
 
 def test_load_stops_at_a_value_of_another_size(store: BlockStore) -> None:
