@@ -77,6 +77,7 @@ class Driver:
         config.l1_manager_config.memory_config.shm_name = name if shared_pool else ""
         self._manager = StorageManager(config)
         self._count_submitted_chunks(self._manager.l2_adapters()[0][1])
+        self._count_trailing_chunks(self._manager.l2_adapters()[0][1]._store.client)
 
     def _count_submitted_chunks(self, adapter: Any) -> None:
         """Observe the store controller, whose status is idle while it prepares a batch."""
@@ -89,6 +90,16 @@ class Driver:
             return task_id
 
         adapter.submit_store_task = submit_and_count
+
+    def _count_trailing_chunks(self, client: Any) -> None:
+        self._trailing: list[bytes] = []
+        put = client.put
+
+        def put_and_count(keys: list[bytes], *args: Any, **kwargs: Any) -> Any:
+            self._trailing.extend(keys if kwargs["trailing"] else ())
+            return put(keys, *args, **kwargs)
+
+        client.put = put_and_count
 
     def store(self, *requests: dict[str, Any]) -> None:
         """Write the requests' chunks to L1, and commit them as one batch in which the requests alternate."""
@@ -133,7 +144,7 @@ class Driver:
 
     def status(self) -> Any:
         status = self._manager.report_status()
-        return status["l1_manager"] | status["l2_adapters"][0]
+        return status["l1_manager"] | status["l2_adapters"][0] | {"trailing_chunks": len(self._trailing)}
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from akv_client.connector.chains import ChainIndex
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.stats import COUNTERS
 from akv_client.connector.store import BlockStore, memory_at
-from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard
+from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard, observe_windows
 from akv_client.lmcache.keys import KeyGroup, group_keys
 from akv_client.lmcache.tasks import TaskQueue
 
@@ -69,7 +69,7 @@ class AkvL2Adapter(L2AdapterInterface):
         self._late_releases = ThreadPoolExecutor(1, "akv-release")
         self._totals = dict.fromkeys(COUNTERS, 0)
         self._totals_lock = threading.Lock()
-        self._guard = install_memory_guard()
+        self._guard, self._windows = install_memory_guard(), observe_windows()
         install_clear_hook(AkvL2Adapter)
         logger.info(
             "akv: namespace %s, gateway %s, transfers are %s",
@@ -107,7 +107,7 @@ class AkvL2Adapter(L2AdapterInterface):
         cache_keys, positions = [], []
         for group in group_keys(self._model_id, keys, (layouts[key.object_group_id] for key in keys)):
             self._chains.record(group.hashes)  # Only lookups carry a whole prompt.
-            self._parts.setdefault(group.rank, set()).add(group.part)
+            self._parts.setdefault((group.first.model_name, group.first.kv_rank), set()).add(group.part)
             cache_keys += group.cache_keys()
             positions += group.positions
         # Not a prefix match: L1 may hold the chunks in a gap, and a sliding window needs only the last ones.
@@ -156,11 +156,13 @@ class AkvL2Adapter(L2AdapterInterface):
     ) -> L2StoreResult:
         stored = 0
         for group in groups:
-            names = sorted(self._parts.get(group.rank, set()) | {group.part})
+            key = group.first
+            names = sorted(self._parts.get((key.model_name, key.kv_rank), set()) | {group.part})
+            trailing = [group.part] if (key.model_name, key.object_group_id) in self._windows else []
             for chain in self._chains.split(group.hashes):
                 chunks = {at: buffers[group.positions[index]] for at, index in chain.members.items()}
                 parts = {part: chunks if part == group.part else {} for part in names}
-                stored += len(chunks) if self._store.store_parts(chain.hashes, parts, deadline) else 0
+                stored += len(chunks) * self._store.store_parts(chain.hashes, parts, deadline, trailing)
         self._count(store_failed_blocks=len(buffers) - stored)
         return L2StoreResult(stored == len(buffers), sum(buffer.nbytes for buffer in buffers))
 

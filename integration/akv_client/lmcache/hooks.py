@@ -1,4 +1,4 @@
-"""Two hooks that LMCache's adapter interface lacks, added by wrapping LMCache's methods."""
+"""Hooks that LMCache's adapter interface lacks, added by wrapping LMCache's methods."""
 
 from __future__ import annotations
 
@@ -68,6 +68,21 @@ def install_memory_guard() -> MemoryGuard:
 
     L1MemoryManager.free = free
     return guard
+
+
+@cache
+def observe_windows() -> set[tuple[str, int]]:
+    """Return a set that collects the models' object groups of which a hit needs only the last chunks."""
+    windows: set[tuple[str, int]] = set()
+    original = StorageManager.submit_prefetch_task
+
+    def submit(manager: StorageManager, spec: Any, *args: Any, **kwargs: Any) -> Any:
+        keys = (key for row in spec.key_groups if row.sliding_window_size > 0 for key in row.keys[:1])
+        windows.update((key.model_name, key.object_group_id) for key in keys)
+        return original(manager, spec, *args, **kwargs)
+
+    StorageManager.submit_prefetch_task = submit
+    return windows
 
 
 def _wait_until_unlocked(manager: StorageManager, timeout: float) -> None:

@@ -16,13 +16,13 @@ class KeyGroup:
     """The keys of a batch that differ only in their chunk hash.
 
     Attributes:
-        rank: The worker that they belong to.
+        first: The first of them.
         part: Covers the rank, the object group and the layout.
         positions: Their positions in the batch.
         hashes: Cover the model, the salt and the tokens, so all ranks and object groups have the same.
     """
 
-    rank: tuple[str, int]
+    first: ObjectKey
     part: bytes
     positions: list[int] = field(default_factory=list)
     hashes: list[bytes] = field(default_factory=list)
@@ -40,7 +40,7 @@ def group_keys(
         part = (key.kv_rank, key.object_group_id, tuple(map(tuple, layout.shapes)), tuple(layout.dtypes))
         if (common := (key.model_name, key.cache_salt, part)) not in groups:
             root = fingerprint(["lmcache", lmcache.__version__, model_id, key.model_name, key.cache_salt])
-            groups[common] = root, KeyGroup((key.model_name, key.kv_rank), fingerprint(part))
+            groups[common] = root, KeyGroup(key, fingerprint(part))
         root, group = groups[common]
         group.positions.append(position)
         group.hashes.append(root + key.chunk_hash)

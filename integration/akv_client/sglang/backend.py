@@ -15,7 +15,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, Po
 
 from akv_client.connector.keys import fingerprint, part_key
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import Block, BlockStore
+from akv_client.connector.store import BlockStore
 from akv_client.sglang.guard import BATCH_SLOTS, Direction, PageGuard
 from akv_client.sglang.identity import WeightUpdates, describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
@@ -119,7 +119,7 @@ class AkvStorage(hicache.HiCacheStorage):
         """Find the prefixes of `keys` that the KV pool and all the other pools can restore. Pins nothing."""
         deadline = time.monotonic() + self._options.lookup_timeout
         hashes = self._hashes(keys)
-        found = self._store.match_prefix([self._cache_keys(_KV, hashes)], deadline)
+        found = self._store.match_prefix(self._cache_keys(_KV, hashes), deadline)
         hashes = hashes[: found // len(self._pools[_KV].parts)]
         longest, restorable = {_KV: len(hashes)}, set(range(1, len(hashes) + 1))
         for transfer in (hashes and pool_transfers) or ():
@@ -192,7 +192,9 @@ class AkvStorage(hicache.HiCacheStorage):
             return 0
         if guard and not guard.wait_for_spares(direction, deadline):
             return 0
-        done, count = 0, len(pages.parts)
+        done, own, count = 0, pages.parts, len(pages.parts)
+        others: dict[bytes, Any] = {part: {} for pool in self._pools.values() for part in pool.parts}
+        trailing = own if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else []
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
         for batch in slots.split(guard.batch_pages if guard else len(slots)):
             values = pages.values(batch.flatten())
@@ -201,12 +203,8 @@ class AkvStorage(hicache.HiCacheStorage):
                 keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
                 succeeded = self._store.load_chain(keys, values, deadline) // count
             else:
-                parts: dict[bytes, dict[int, Block]] = {
-                    p: {} for pool in self._pools.values() for p in pool.parts
-                }
-                for index, part in enumerate(pages.parts):
-                    parts[part].update(zip(wanted, values[index::count], strict=True))
-                succeeded = len(batch) if self._store.store_parts(hashes, parts, deadline) else 0
+                parts = {part: dict(zip(wanted, values[i::count], strict=True)) for i, part in enumerate(own)}
+                succeeded = len(batch) * self._store.store_parts(hashes, others | parts, deadline, trailing)
             done += succeeded
             if succeeded < len(batch):
                 if guard:

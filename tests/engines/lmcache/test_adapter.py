@@ -164,6 +164,7 @@ def test_hit_ends_where_every_object_group_has_its_window(testbed: EngineTestbed
         request | {"group": 2, "chunks": [6], "rank": 0},
     )
     cache.evict()
+    assert cache.status("trailing_chunks") == 2 * 5 + 2 * 2 + 1  # Cards evict these on their own.
     assert cache.rpc.retrieve(request) == [[0, 1, 2, 3]] * 2 + [[2, 3]] * 2 + [[3]] * 2
     cache.rpc.store(request | {"group": 2, "chunks": [6], "rank": 1})
     cache.evict()
