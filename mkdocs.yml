@@ -15,7 +15,6 @@ plugins:
         python:
           paths: [integration]
           options:
-            inherited_members: true
             members_order: source
             filters: ["!^_"]
             show_bases: false
@@ -33,6 +32,7 @@ nav:
       - get-started/demo.md
       - get-started/three-hosts.md
   - Engines:
+      - models.md
       - vllm.md
       - sglang.md
       - lmcache.md

@@ -2,7 +2,6 @@
 
 from akv_client._memory.regions import Region
 from akv_client._speedups import NATIVE
-from akv_client.aio import AsyncClient
 from akv_client.client import Client, connect
 from akv_client.config import ClientConfig
 from akv_client.errors import (
@@ -18,7 +17,6 @@ from akv_client.values import GetResult, Key, Status, Value
 
 __all__ = [
     "NATIVE",
-    "AsyncClient",
     "AuthenticationError",
     "Client",
     "ClientConfig",

@@ -1,4 +1,4 @@
-"""The blocking client, and the non-blocking calls that it shares with the asyncio client."""
+"""The client, with blocking calls and calls that submit and poll."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from akv_client.values import Buffer, GetResult, Key, Status, Value
 
 _T = TypeVar("_T")
 
-_clients: weakref.WeakSet[BaseClient] = weakref.WeakSet()
+_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 def _close_clients_after_fork() -> None:
@@ -40,10 +40,11 @@ def _close_clients_after_fork() -> None:
 os.register_at_fork(after_in_child=_close_clients_after_fork)
 
 
-class BaseClient:
-    """The calls that never wait for the gateway. Construction starts connecting in the background.
+class Client:
+    """A thread-safe connection to a gateway, created by `connect`. As a context manager it closes on exit.
 
-    Every `timeout` is in seconds and defaults to the client's.
+    Every `timeout` is in seconds and defaults to the client's. A call that reaches it returns the work that
+    finished. Gateway failures are reported as misses, or raised as `ClientError` by a strict client.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -138,41 +139,6 @@ class BaseClient:
         with self._completions.lock:
             return self._completions.drain()
 
-    def _timeout(self, timeout: float | None) -> float:
-        return self.config.timeout if timeout is None else check_timeout(timeout)
-
-    def _submit(self, operation: Operation[_T]) -> Request[_T]:
-        request = Request(self._dispatcher, operation)
-
-        def post_completion() -> None:
-            self._dispatcher.diagnostics.counters["completions_dropped"] += self._completions.full
-            with self._completions.lock:  # A caller that sees `done` also finds the completion in `poll`.
-                operation.publish()
-                self._completions.put(Completion(request, request.released))
-
-        operation.listener = post_completion
-        self._dispatcher.submit(operation)
-        return request
-
-    def _wait_for_first_attempt(self) -> None:
-        self._dispatcher.first_attempt.wait(2 * self.config.connect_timeout)
-        if self.config.strict and not self.connected:
-            self._close()
-            raise self.last_error or GatewayUnavailableError(f"cannot reach gateway at {self.config.address}")
-
-    def _close(self) -> None:
-        self._dispatcher.stop()
-        self._dispatcher.join()
-        self._completions.close()
-
-
-class Client(BaseClient):
-    """A thread-safe connection to a gateway, created by `connect`. As a context manager it closes on exit.
-
-    Every `timeout` is in seconds and defaults to the client's. A call that reaches it returns the work that
-    finished. Gateway failures are reported as misses, or raised as `ClientError` by a strict client.
-    """
-
     def __enter__(self) -> Client:
         return self
 
@@ -181,7 +147,9 @@ class Client(BaseClient):
 
     def close(self) -> None:
         """Cancel pending requests, wait up to a second for their buffers to be released, and disconnect."""
-        self._close()
+        self._dispatcher.stop()
+        self._dispatcher.join()
+        self._completions.close()
 
     def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
         """Return the number of leading keys that are stored, given a prompt's block hashes in order."""
@@ -267,6 +235,22 @@ class Client(BaseClient):
         """Return the gateway's counters over all clients, or an empty dict if it is unavailable."""
         return self._call(Stats(self._timeout(timeout)))
 
+    def _timeout(self, timeout: float | None) -> float:
+        return self.config.timeout if timeout is None else check_timeout(timeout)
+
+    def _submit(self, operation: Operation[_T]) -> Request[_T]:
+        request = Request(self._dispatcher, operation)
+
+        def post_completion() -> None:
+            self._dispatcher.diagnostics.counters["completions_dropped"] += self._completions.full
+            with self._completions.lock:  # A caller that sees `done` also finds the completion in `poll`.
+                operation.publish()
+                self._completions.put(Completion(request, request.released))
+
+        operation.listener = post_completion
+        self._dispatcher.submit(operation)
+        return request
+
     def _call(self, operation: Operation[_T]) -> _T:
         try:
             self._dispatcher.submit(operation)
@@ -293,5 +277,8 @@ def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **o
         ClientError: The attempt failed and `strict` is set.
     """
     client = Client(ClientConfig(socket=socket, namespace=namespace, **options))
-    client._wait_for_first_attempt()
+    client._dispatcher.first_attempt.wait(2 * client.config.connect_timeout)
+    if client.config.strict and not client.connected:
+        client.close()
+        raise client.last_error or GatewayUnavailableError(f"cannot reach gateway at {client.config.address}")
     return client

@@ -1,6 +1,5 @@
 """Timeouts, cancellation and interruption with a gateway that is suspended or sends bad replies."""
 
-import asyncio
 import signal
 import struct
 import threading
@@ -8,7 +7,6 @@ from collections.abc import Callable
 
 import pytest
 from akv_client import (
-    AsyncClient,
     AuthenticationError,
     Client,
     Completion,
@@ -196,21 +194,6 @@ def test_signal_handler_exception_cancels_the_call(dataplane: Dataplane, client:
     wait_until(lambda: not client.is_busy(shared), "the late reply")
     assert_round_trip(client)
     assert (client.counters["sessions"], bytes(plain)) == (1, bytes(5000))
-
-
-async def test_task_cancellation_cancels_the_call(dataplane: Dataplane) -> None:
-    async with await AsyncClient.connect(dataplane.client_socket, namespace="aio", timeout=FOREVER) as client:
-        shared, plain = client.allocate(4).view, bytearray(4)
-        await client.put(["key"], [b"data"])
-        with dataplane.suspended():
-            task = asyncio.create_task(client.get(["key", "key"], [plain, shared]))
-            await asyncio.to_thread(wait_until, lambda: client.counters["direct_values"], "the GET is sent")
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            assert client.is_busy(shared)
-        await asyncio.to_thread(wait_until, lambda: not client.is_busy(shared), "the late reply")
-        assert (await client.exists(["key"]), bytes(plain)) == ([True], bytes(4))
 
 
 def test_pending_requests_are_bounded_and_close_fails_them(dataplane: Dataplane, client: Client) -> None:

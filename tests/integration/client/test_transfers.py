@@ -1,6 +1,5 @@
 """Every call on every transfer path, against a healthy dataplane."""
 
-import asyncio
 import logging
 import mmap
 import os
@@ -11,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from akv_client import AsyncClient, Client, Completion, GetResult, Status
+from akv_client import Client, Completion, GetResult, Status
 from akv_client._protocol import wire
 
 from tests.support.blocks import (
@@ -204,18 +203,3 @@ def test_threads_share_credits_and_a_small_arena(dataplane: Dataplane) -> None:
     with dataplane.client(arena_bytes=2 * MIB) as client, ThreadPoolExecutor(48) as pool:
         assert set(pool.map(lambda _: count_hits(client, store_blocks(client, 3, 50_000)), range(150))) == {3}
         assert values_by_path(client).keys() == {"staged"}
-
-
-async def test_async_client(dataplane: Dataplane) -> None:
-    async with await AsyncClient.connect(
-        dataplane.client_socket, namespace="aio", timeout=DEFAULT_TIMEOUT
-    ) as client:
-        keys = random_keys(100)
-        assert await asyncio.gather(*(client.put([key], [key]) for key in keys)) == [[Status.OK]] * 100
-        assert await client.match_prefix(keys) == 100
-        view = client.allocate(32).view
-        assert await client.get(keys[:1], [view]) == [(Status.OK, 32)]
-        assert bytes(view) == keys[0]
-        assert await client.delete([keys[0], "absent"]) == [True, True]
-        assert await client.exists(keys[:2]) == [False, True]
-        assert set(await client.stats()) == set(dataplane.status().counters)

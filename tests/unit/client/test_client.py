@@ -7,7 +7,7 @@ from hashlib import blake2b
 from typing import Any
 
 import pytest
-from akv_client import AsyncClient, ClientConfig, GatewayUnavailableError, Status, connect
+from akv_client import ClientConfig, GatewayUnavailableError, Status, connect
 from akv_client._protocol.wire import encode_keys
 
 from tests.support.blocks import MISS
@@ -88,11 +88,9 @@ def test_absent_gateway_is_an_immediate_miss(caplog: pytest.LogCaptureFixture) -
     assert caplog.text.count(ABSENT) == 1
 
 
-async def test_strict_connect_raises() -> None:
+def test_strict_connect_raises() -> None:
     with pytest.raises(GatewayUnavailableError, match="No such file"):
         connect(ABSENT, namespace="test", strict=True)
-    with pytest.raises(GatewayUnavailableError):
-        await AsyncClient.connect(ABSENT, namespace="test", strict=True)
 
 
 def test_unpolled_completions_are_bounded() -> None:
