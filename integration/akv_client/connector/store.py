@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import logging
-import sys
 import threading
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import compress
+from itertools import compress, islice
 from typing import Any, TypeAlias, TypeVar
 
 from akv_client.connector.keys import part_key
@@ -52,16 +51,12 @@ class BlockStore:
     Args:
         options: The gateway's address and the timeouts.
         arena_bytes: Gateway memory for staging buffers that are not registered with `client`.
-
-    Attributes:
-        max_batch_blocks: The most blocks that `load_chain` or `store_chain` has in flight.
     """
 
     def __init__(self, options: ConnectorOptions, arena_bytes: int = 0) -> None:
         self.options = options
         self.client = options.connect(arena_bytes)
         self.stats = Stats()
-        self.max_batch_blocks = sys.maxsize
         self._closed = threading.Event()
 
     @property
@@ -69,73 +64,28 @@ class BlockStore:
         """False from a disconnect or a missed reply until the gateway responds again."""
         return self.client.connected
 
-    def match_prefix(self, chains: Sequence[Sequence[bytes]], deadline: float) -> int:
-        """Return the number of leading blocks that are stored in every chain (one chain per shard)."""
+    def match_prefix(self, keys: Sequence[bytes], deadline: float) -> int:
+        """Return the number of leading keys that are stored."""
+        return self._call("lookup", partial(self.client.match_prefix, keys), deadline) or 0
 
-        def match(timeout: float) -> int:
-            requests = [self.client.submit_match_prefix(keys, timeout=timeout) for keys in chains]
-            matched = min(request.result() for request in requests)
-            self.client.poll()  # Queued completions would keep the keys in memory.
-            return matched
-
-        return self._call("lookup", match, deadline) or 0
-
-    def exists(self, keys: Sequence[bytes], deadline: float) -> list[bool]:
+    def exists(self, keys: Sequence[bytes], deadline: float, anchor: bytes | None = None) -> list[bool]:
         """Return, per key, True if it is stored. The keys need not be consecutive blocks."""
-        found = self._call("lookup", lambda timeout: self.client.exists(keys, timeout=timeout), deadline)
+        found = self._call("lookup", partial(self.client.exists, keys, anchor=anchor), deadline)
         return found or [False] * len(keys)
 
-    def load(self, keys: Sequence[bytes], buffers: Sequence[Block], deadline: float) -> int:
-        """Read blocks and return the number of leading ones that arrived and filled their buffer exactly."""
-        results = self._call(
-            "load", lambda timeout: self.client.get(keys, buffers, timeout=timeout), deadline
-        )
-        loaded = 0
-        for result, buffer in zip(results or (), buffers, strict=False):
-            if result.status is not Status.OK or result.length != _size(buffer):
-                break
-            loaded += 1
-        self.stats.record("load_bytes", sum(map(_size, buffers[:loaded])))
-        return loaded
-
-    def store(
-        self,
-        keys: Sequence[bytes],
-        buffers: Sequence[Block],
-        prefix: Sequence[bytes],
-        deadline: float,
-        **placement: Any,
-    ) -> int:
-        """Write the blocks that follow `prefix` and return the number of leading ones that were stored."""
-        put = partial(self.client.put, keys, buffers, prefix, **placement)
-        statuses = self._call("store", lambda timeout: put(timeout=timeout), deadline)
-        stored = 0
-        for status in statuses or ():
-            if status is not Status.OK:
-                break
-            stored += 1
-        self.stats.record("store_bytes", sum(map(_size, buffers[:stored])))
-        return stored
-
     def load_chain(self, keys: Sequence[bytes], buffers: Sequence[Block], deadline: float) -> int:
-        """Like `load`, for any amount of data."""
+        """Read blocks and return the number of leading ones that arrived and filled their buffer exactly."""
         loaded = 0
-        for batch in self._batches(buffers, 0):
-            loaded += self.load(keys[batch], buffers[batch], deadline)
+        for batch in self._batches(buffers):
+            get = partial(self.client.get, keys[batch], buffers[batch])
+            for result in self._call("load", get, deadline) or ():
+                if result != (Status.OK, _size(buffers[loaded])):
+                    break
+                loaded += 1
             if loaded < batch.stop:
                 break
+        self.stats.record("load_bytes", sum(map(_size, buffers[:loaded])))
         return loaded
-
-    def store_chain(
-        self, keys: Sequence[bytes], buffers: Sequence[Block], prefix: Sequence[bytes], deadline: float
-    ) -> int:
-        """Like `store`, for any amount of data. Leading blocks that are already stored are not sent."""
-        stored = self.match_prefix([keys], deadline)
-        for batch in self._batches(buffers, stored):
-            stored += self.store(keys[batch], buffers[batch], [*prefix, *keys[: batch.start]], deadline)
-            if stored < batch.stop:
-                break
-        return stored
 
     def store_parts(
         self,
@@ -157,27 +107,25 @@ class BlockStore:
         """
         if not hashes:
             return True
-        anchor, complete = hashes[-1], True
-        keys = [part_key(block, part) for part in parts for block in hashes]
-        self._call("store", lambda timeout: self.client.anchor(hashes, timeout=timeout), deadline)
-        gather = partial(self.client.exists, keys, anchor=anchor)
-        found = self._call("lookup", lambda timeout: gather(timeout=timeout), deadline) or [False] * len(keys)
-        for index, (part, blocks) in enumerate(parts.items()):
-            start = index * len(hashes)
-            missing = [start + position for position in sorted(blocks) if not found[start + position]]
-            buffers = [blocks[i - start] for i in missing]
-            for batch in self._batches(buffers, 0):
+        self._call("store", partial(self.client.anchor, hashes), deadline)
+        keys = {part: [part_key(block, part) for block in hashes] for part in parts}
+        found = iter(self.exists([key for part in parts for key in keys[part]], deadline, hashes[-1]))
+        complete = True
+        for part, blocks in parts.items():
+            stored = list(islice(found, len(hashes)))
+            missing = [position for position in sorted(blocks) if not stored[position]]
+            put = partial(self.client.put, anchor=hashes[-1], trailing=part in trailing)
+            for batch in self._batches([blocks[position] for position in missing]):
                 new = missing[batch]
-                earlier = slice(start, start if part in trailing else new[0])
-                prefix = list(compress(keys[earlier], found[earlier]))
-                placement = {"anchor": anchor, "trailing": part in trailing}
-                if self.store([keys[i] for i in new], buffers[batch], prefix, deadline, **placement) < len(
-                    new
-                ):
+                prefix = [] if part in trailing else list(compress(keys[part], stored[: new[0]]))
+                values = [keys[part][position] for position in new], [blocks[position] for position in new]
+                statuses = self._call("store", partial(put, *values, prefix), deadline) or ()
+                for position, status in zip(new, statuses, strict=False):
+                    stored[position] = status is Status.OK
+                self.stats.record("store_bytes", sum(_size(blocks[at]) for at in new if stored[at]))
+                if not all(stored[position] for position in new):
                     complete = False
                     break
-                for i in new:
-                    found[i] = True
         return complete
 
     def is_busy(self, buffers: Sequence[Block]) -> bool:
@@ -214,19 +162,19 @@ class BlockStore:
         self.client.close()
         self._closed.set()
 
-    def _batches(self, blocks: Sequence[Block], start: int) -> list[slice]:
-        """Split `blocks[start:]` into batches that are small enough to finish within `io_timeout`."""
-        count = max(1, min(self.max_batch_blocks, _BATCH_BYTES // max(map(_size, blocks), default=1)))
-        return [slice(first, first + count) for first in range(start, len(blocks), count)]
+    def _batches(self, blocks: Sequence[Block]) -> list[slice]:
+        """Split blocks into batches that are small enough to finish within `io_timeout`."""
+        count = max(1, _BATCH_BYTES // max(map(_size, blocks), default=1))
+        return [slice(first, first + count) for first in range(0, len(blocks), count)]
 
-    def _call(self, operation: str, call: Callable[[float], _T], deadline: float) -> _T | None:
-        """Run `call(timeout)` unless the gateway is unavailable or the deadline has passed."""
+    def _call(self, operation: str, call: Callable[..., _T], deadline: float) -> _T | None:
+        """Run `call(timeout=...)` unless the gateway is unavailable or the deadline has passed."""
         started = time.monotonic()
         timeout = min(deadline - started, self.options.io_timeout)
         result, failed = None, True
         if timeout > 0 and self.available:
             try:
-                result = call(timeout)
+                result = call(timeout=timeout)
             except Exception:  # Even a client bug must be a miss, not a failed engine request.
                 logger.exception("akv %s failed", operation)
             elapsed = time.monotonic() - started

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from akv_client import Status
 from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.store import BlockStore
@@ -38,20 +39,17 @@ def test_absent_gateway_is_a_counted_miss(tmp_path: Path) -> None:
     store = BlockStore(ConnectorOptions(socket=str(tmp_path / "absent")))
     with store.client:
         shared = [store.client.allocate(SIZE).view]
-        assert store.store([b"key"], shared, [], NO_DEADLINE) == 0
-        assert store.load([b"key"], shared, NO_DEADLINE) == 0
-        assert store.match_prefix([[b"key"]], NO_DEADLINE) == 0
-    assert store.stats.drain() == {"lookup_failures": [1]}
+        assert not store.store_parts([b"key"], {b"part": {0: shared[0]}}, NO_DEADLINE)
+        assert store.load_chain([b"key"], shared, NO_DEADLINE) == 0
+        assert store.match_prefix([b"key"], NO_DEADLINE) == 0
+    assert store.stats.drain() == {"lookup_failures": [1, 1]}
 
 
-def test_prefix_must_be_stored_for_every_shard(store: BlockStore) -> None:
-    assert store.store([b"a0", b"a1", b"b0"], buffers(SIZE, SIZE, SIZE), [], NO_DEADLINE) == 3
-    assert store.match_prefix([[b"a0", b"a1"], [b"b0", b"b1"]], NO_DEADLINE) == 1
-
-
-def test_parts_are_stored_in_batches_and_only_once(store: BlockStore) -> None:
+def test_parts_are_stored_in_batches_and_only_once(
+    store: BlockStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hashes, (block,) = [b"h%d" % i for i in range(8)], buffers(SIZE)
-    store.max_batch_blocks = 2
+    monkeypatch.setattr("akv_client.connector.store._BATCH_BYTES", 2 * SIZE)
     first = {b"full": dict.fromkeys([4, 0, 1], block), b"window": {4: block}, b"state": {}}
     second = {b"full": dict.fromkeys(range(7), block), b"window": dict.fromkeys([4, 6], block)}
     for parts in (first, second, second):
@@ -65,16 +63,16 @@ def test_parts_are_stored_in_batches_and_only_once(store: BlockStore) -> None:
 
 def test_load_stops_at_a_value_of_another_size(store: BlockStore) -> None:
     keys = [b"whole", b"short", b"later"]
-    assert store.store(keys, buffers(SIZE, SIZE - 1, SIZE), [], NO_DEADLINE) == 3
-    assert store.load(keys, buffers(SIZE, SIZE, SIZE), NO_DEADLINE) == 1
+    assert store.client.put(keys, buffers(SIZE, SIZE - 1, SIZE)) == [Status.OK] * 3
+    assert store.load_chain(keys, buffers(SIZE, SIZE, SIZE), NO_DEADLINE) == 1
 
 
 def test_buffer_is_busy_while_a_frozen_gateway_holds_it(cluster: LocalCluster, store: BlockStore) -> None:
     shared = [store.client.allocate(SIZE).view]
-    assert store.store([b"key"], shared, [], NO_DEADLINE) == 1
+    assert store.client.put([b"key"], shared) == [Status.OK]
     cluster.gateway.dataplane.suspend()
     try:
-        assert store.load([b"key"], shared, time.monotonic() + 1) == 0
+        assert store.load_chain([b"key"], shared, time.monotonic() + 1) == 0
         assert store.is_busy(shared)
         cluster.wait_until(lambda: not store.available, "calls to stop waiting for the gateway")
     finally:
