@@ -49,6 +49,8 @@ class AkvConnector(OffloadingConnector):
             if type(value) is not kind or value < 0:
                 expected = "true or false" if kind is bool else "a whole number of bytes"
                 raise ValueError(f"akv option {name!r} must be {expected}, not {value!r}")
+        if "staging_bytes" in options:
+            raise ValueError("akv option 'staging_bytes' does not apply to vLLM; use 'cpu_bytes_to_use'")
         self._store = BlockStore(ConnectorOptions.parse(options))
         self.connector_scheduler: Any = None
         self.connector_worker: Any = None

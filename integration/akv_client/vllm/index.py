@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -34,11 +35,13 @@ class Prompt:
         block_hashes: vLLM's own list, which grows with the request.
         root: The prefix of the request's keys, or None if it bypasses the cache.
         results: Lookup result per chunk key; RETRY until the gateway has answered.
+        loads: The number of times that each chunk was loaded into the shared pool.
     """
 
     block_hashes: list[bytes]
     root: bytes | None = None
     results: dict[bytes, LookupResult] = field(default_factory=dict)
+    loads: Counter[bytes] = field(default_factory=Counter)
 
 
 def _part(shard: bytes, group: int) -> bytes:
@@ -124,7 +127,7 @@ class ChunkIndex:
         # A chain that is cut short by the deadline is useless without time for the other groups.
         chain_deadline = deadline - self._store.options.lookup_timeout / 4 * bool(sparse)
         for keys in chains.values():
-            count = self._store.match_prefix([self._cache_keys(prompt, keys)], chain_deadline)
+            count = self._store.match_prefix(self._cache_keys(prompt, keys), chain_deadline)
             count //= len(self._shards)
             found |= {key: position < count for position, key in enumerate(keys)}
             first_miss = min([first_miss, *(ends[key] for key in keys[count : count + 1])])

@@ -132,7 +132,7 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
     limit, free = (size // max(1, parallel.data_parallel_size_local) for size in host_memory())
     requested = options["cpu_bytes_to_use"]
     budget = requested or min(limit // 4, free // 2)
-    longest = min(kv_config.num_blocks, _longest_request(offloading))
+    longest = min(kv_config.num_blocks, restored_chunks(offloading, config.model_config.max_model_len))
     one_node = parallel.nnodes_within_dp == 1 and parallel.distributed_executor_backend in ("uni", "mp")
     # In a MultiConnector, only the top level's policy counts.
     recomputes = get_current_vllm_config().kv_transfer_config.kv_load_failure_policy == "recompute"
@@ -165,7 +165,7 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
     return Pool.create(chunks, worker_bytes, shard=b"%d" % (parallel.rank // replicas * replicas))
 
 
-def _longest_request(config: OffloadingConfig) -> int:
-    """Count the chunks that the restore of a request of `max_model_len` loads."""
-    counts = [(cdiv(config.model.max_model_len, g.tokens_per_block), g) for g in config.groups]
-    return sum(min(count, (g.sliding_window_size_in_chunks or count) + 1) for count, g in counts)
+def restored_chunks(config: OffloadingConfig, tokens: int) -> int:
+    """Count the chunks that the restore of a prompt loads, at most."""
+    counts = [(cdiv(tokens, group.tokens_per_block), group) for group in config.groups]
+    return sum(min(count, (group.sliding_window_size_in_chunks or count) + 1) for count, group in counts)

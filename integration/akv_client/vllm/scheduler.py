@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from vllm.config import VllmConfig
@@ -21,7 +23,7 @@ from vllm.v1.request import Request
 from akv_client.connector.keys import AdapterFingerprints, fingerprint
 from akv_client.vllm.identity import describe_model, request_root
 from akv_client.vllm.index import Prompt
-from akv_client.vllm.pool import Pool
+from akv_client.vllm.pool import Pool, restored_chunks
 from akv_client.vllm.spec import AkvSpec
 
 logger = init_logger("vllm.akv")
@@ -65,9 +67,12 @@ class AkvScheduler(OffloadingConnectorScheduler):
         options, layouts = spec.store.options, list(dict.fromkeys(worker.layout for worker in workers))
         self._fingerprint = fingerprint([describe_model(config, options.model_id), layouts])
         self._startup_checksums = {worker.rank: worker.checksum for worker in workers}
+        # vLLM restores a prompt only once all its chunks are in a shared pool at the same time.
+        lengths = range(1, config.model_config.max_model_len + 1)
+        self._max_load = bisect_right(lengths, spec.pool.chunks, key=partial(restored_chunks, spec.config))
         self._root: bytes | None = self._fingerprint
         self._resets = self._checked_reset = 0
-        self._check_weights = False
+        self._check_weights, self._offloading_enabled = False, True
         self._checksums: dict[int, bytes] = {}
         logger.info(
             "akv: namespace %s, fingerprint %s, gateway %s",
@@ -98,6 +103,9 @@ class AkvScheduler(OffloadingConnectorScheduler):
             prompt.root = request_root(self._vllm_config, self._root, request, self._adapters)
         if prompt.root is None:
             status.max_load_tokens = 0  # The pool's keys are as ambiguous as ours would be.
+        elif not self._spec.pool.shard and request.num_tokens > self._max_load + local_tokens:
+            requested = status.max_load_tokens
+            status.max_load_tokens = self._max_load if requested is None else min(requested, self._max_load)
         if status.load_failed:
             prompt.results.clear()  # So that the recomputed chunks are stored again.
         matched = super().get_num_new_matched_tokens(request, local_tokens, **options)

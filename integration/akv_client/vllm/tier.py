@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import Any
 
-from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadingEvent, OffloadPolicy, ReqContext
+from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadPolicy, ReqContext
 from vllm.v1.kv_offload.tiering.base import (
     JobResult,
     SecondaryTierManager,
@@ -20,6 +20,8 @@ from vllm.v1.kv_offload.tiering.manager import CPUPrimaryTierOffloadingManager, 
 from akv_client.vllm.index import Prompt
 
 _LOAD_THREADS = 4
+# Waiting requests can evict each other's chunks from the pool. This many loads of a chunk end that.
+_MAX_LOADS = 3
 
 
 @dataclass
@@ -56,16 +58,19 @@ class AkvTier(SecondaryTierManager):
         return SecondaryTierRequestContext(OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
+        if req_context.get_state(Prompt).loads[key] >= _MAX_LOADS:
+            return LookupResult.MISS
         return self._index.lookup(key, req_context)
 
     def on_schedule_end(self, context: Any) -> None:
         self._index.flush()
 
-    def take_events(self) -> list[OffloadingEvent]:
-        return [*self._index.take_events()]
+    def take_events(self) -> Any:
+        return self._index.take_events()
 
     def submit_load(self, job_metadata: TransferJob) -> None:
         chunks = self._index.locate(job_metadata.keys, job_metadata.req_context)
+        job_metadata.req_context.get_state(Prompt).loads.update(job_metadata.keys)
         self._start(job_metadata, self._load_threads, chunks.load)
 
     def submit_store(self, job_metadata: TransferJob) -> None:

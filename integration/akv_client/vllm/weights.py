@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from contextlib import suppress
 
 import torch
 from vllm.logger import init_logger
@@ -24,12 +25,16 @@ def _has_hidden_weights(layer: torch.nn.Module) -> bool:
     return bool(held * _MAX_COMPRESSION < declared)
 
 
-def _sum_slices(tensor: torch.Tensor, factors: torch.Tensor) -> list[int]:
-    """Reduce each slice of the tensor's storage to a random linear combination modulo 2^64."""
-    data = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
-    aligned = len(data) // 4 * 4
-    slices = [*data[:aligned].view(torch.int32).split(len(factors)), data[aligned:]]
-    return [*torch.stack([(part * factors[: len(part)]).sum() for part in slices]).tolist()]
+def _checksum(tensors: list[torch.Tensor]) -> bytes:
+    """Hash a random linear combination, modulo 2^64, of each slice of each tensor's storage."""
+    generator, digest = torch.Generator().manual_seed(0), hashlib.sha256()
+    factors = torch.randint(1 << 62, [_SLICE_BYTES // 4], generator=generator, device="cpu") * 2 + 1
+    for tensor in tensors:
+        data = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
+        aligned, factors = len(data) // 4 * 4, factors.to(tensor.device)
+        slices = [*data[:aligned].view(torch.int32).split(len(factors)), data[aligned:]]
+        digest.update(str(torch.stack([(s * factors[: len(s)]).sum() for s in slices]).tolist()).encode())
+    return digest.digest()
 
 
 def checksum_weights() -> bytes:
@@ -38,15 +43,8 @@ def checksum_weights() -> bytes:
     A connector is not given the model, so the layers come from vLLM's record for reloading weights.
     """
     layers = torch.nn.ModuleList(LAYERWISE_INFO)
-    if not layers or any(map(_has_hidden_weights, layers)):
-        logger.warning_once("akv: cannot read all weights; after a reset, this engine will share no blocks")
-        return os.urandom(32)
-    generator = torch.Generator().manual_seed(0)
-    factors = {"cpu": torch.randint(1 << 62, [_SLICE_BYTES // 4], generator=generator, device="cpu") * 2 + 1}
-    digest = hashlib.sha256()
-    for _, tensor in _weights(layers):
-        if not tensor.is_meta:
-            if tensor.device.type not in factors:
-                factors[tensor.device.type] = factors["cpu"].to(tensor.device)
-            digest.update(repr(_sum_slices(tensor, factors[tensor.device.type])).encode())
-    return digest.digest()
+    with suppress(RuntimeError):  # A tensor has no plain storage, or the device is out of memory.
+        if layers and not any(map(_has_hidden_weights, layers)):
+            return _checksum([tensor for _, tensor in _weights(layers) if not tensor.is_meta])
+    logger.warning_once("akv: cannot read all weights; after a reset, this engine will share no blocks")
+    return os.urandom(32)

@@ -7,7 +7,7 @@ import pytest
 
 from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
 from tests.support.engine_process import engine_command
-from tests.support.engine_testbed import TIMEOUTS, assert_no_exception
+from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
 
@@ -31,7 +31,7 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
     head, other = nodes = [
         with_own_shm(
             testbed.connector_server(f"node{rank}", "gemma3", None, gateway=rank, **flags, **own), "1g"
-        )  # type: ignore[arg-type]
+        )
         for rank, own in enumerate([{"node_rank": 0}, {"node_rank": 1, "headless": True}])
     ]
     prompt = testbed.tokens(1000)
@@ -65,7 +65,7 @@ def test_pipeline_stages_of_different_sizes_share_a_pool(testbed: VllmTestbed) -
         testbed.evict(server)
         warm = server.complete(prompt)
         assert (cold.cached_tokens, warm.cached_tokens) == (0, 992)
-        testbed.compare(server, warm, cold)
+        assert_same_output(warm, cold, tolerance=0.05)  # It varies this much even without akv.
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_mla_blocks_are_written_once_for_all_ranks(
         testbed.evict(server)
         warm = server.complete(prompt)
         assert (cold.cached_tokens, warm.cached_tokens) == (0, 4 * BLOCK)
-        testbed.compare(server, warm, cold)
+        assert_same_output(warm, cold)
         size = 4 * BLOCK * 2 * 576 * 4  # 2 layers x 576 dimensions x float32.
         testbed.expect_metrics(server, store_bytes_total=size, load_bytes_total=reads_per_write * size)
 
@@ -104,7 +104,7 @@ def test_beside_other_connectors_with_dockers_default_shm(testbed: VllmTestbed, 
     events = f"ipc://{testbed.cluster.directory}/events"
     server = testbed.server(
         "multi",
-        kv_transfer_config=multi_connector(),
+        kv_transfer_config=multi_connector(cpu_bytes_to_use=16 * BLOCK_BYTES),
         kv_events_config={"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": events},
         environment={"PYTHONPATH": REPO_ROOT},
     )
@@ -120,8 +120,12 @@ def test_beside_other_connectors_with_dockers_default_shm(testbed: VllmTestbed, 
             testbed.expect_metrics(server, load_failed_blocks_total=8)
             assert server.metric("kv_offload_store_bytes_total") > 0
 
+            # Without a policy to recompute, the connector uses a pool although it is too small for this.
+            long_prompt = testbed.stored_prompt(engine, blocks=30)
+            assert testbed.verify(server, long_prompt).cached_tokens == 16 * BLOCK
+
             # A subscriber misses what is published before it has connected.
-            stored = [prompt[start : start + BLOCK] for start in range(0, len(prompt), BLOCK)]
+            stored = [p[at : at + BLOCK] for p in (prompt, long_prompt) for at in range(0, len(p), BLOCK)]
 
             def announced() -> bool:
                 stored.append(testbed.stored_prompt(server, blocks=1)[:BLOCK])

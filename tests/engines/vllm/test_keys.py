@@ -6,7 +6,10 @@ import pytest
 
 from bench.vllm.server import VllmServer, server_port
 from controlplane.local import LocalClusterError
+from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
+
+HALF_PRECISION_TOLERANCE = 0.05
 
 
 def load_weights(testbed: VllmTestbed, engine: VllmServer, model: str) -> None:
@@ -45,7 +48,7 @@ def test_updated_weights_neither_read_nor_replace_old_blocks(
         warm = engine.complete(prompt)
         assert (cold.cached_tokens, warm.cached_tokens) == (0, 10 * BLOCK)
         assert cold.token_ids != testbed.uncached(engine, prompt).token_ids
-        testbed.compare(engine, warm, cold)
+        assert_same_output(warm, cold)
     finally:
         load_weights(testbed, engine, "llama")
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
@@ -69,14 +72,14 @@ def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: 
     testbed.cluster.add_gateway(bind_address="127.0.0.1", port=options["port"])
     testbed.cluster.wait_active()
     flags = {"dtype": "float16", "enable_lora": True, "lora_modules": f"tuned={adapter}"}
-    with testbed.connector_server("lora", "llama", options, **flags) as server:  # type: ignore[arg-type]
+    with testbed.connector_server("lora", "llama", options, **flags) as server:
         server.wait_ready()
         for fields in ({}, {"model": "tuned"}):
             cold = server.complete(prompt, 4, **fields)
             testbed.evict(server)
             warm = server.complete(prompt, 4, **fields)
             assert (cold.cached_tokens, warm.cached_tokens) == (0, 10 * BLOCK)
-            testbed.compare(server, warm, cold)
+            assert_same_output(warm, cold, HALF_PRECISION_TOLERANCE)
 
         (adapter / "adapter_model.safetensors").touch()
         server.wait_idle()
@@ -86,7 +89,7 @@ def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: 
 
 def test_recurrent_state_without_prefix_caching_is_refused_by_name(testbed: VllmTestbed) -> None:
     flags = {"no_enable_prefix_caching": True, "prefix_cache_retention_interval": None}
-    with testbed.connector_server("refused", "qwen3_next", None, **flags) as server:  # type: ignore[arg-type]
+    with testbed.connector_server("refused", "qwen3_next", None, **flags) as server:
         with pytest.raises(LocalClusterError):
             server.wait_ready()
         assert "does not support recurrent state without prefix caching" in server.read_log()

@@ -38,7 +38,7 @@ def test_output_comparison_detects_a_corrupted_state(testbed: VllmTestbed, engin
     corrupted = engine.complete(prompt)
     assert corrupted.cached_tokens == 10 * BLOCK
     with pytest.raises(AssertionError):
-        testbed.compare(engine, corrupted, testbed.uncached(engine, prompt))
+        assert_same_output(corrupted, testbed.uncached(engine, prompt))
 
 
 @pytest.mark.parametrize("engine", ["dense", "state"], indirect=True)
@@ -88,9 +88,15 @@ def test_reply_that_ends_on_a_stop_string_is_stored(testbed: VllmTestbed, engine
     reply = engine.complete(prompt, 300, stop=f"<{expected[end]}>").token_ids
     assert reply == expected[: end + 1]
     testbed.evict(engine)
-    cached = testbed.verify(engine, prompt + reply + testbed.tokens(40)).cached_tokens
+    next_prompt = prompt + reply + testbed.tokens(40)
+    restored = engine.complete(next_prompt)
     granularity = BLOCK if engine.name == "dense" else CHECKPOINT_INTERVAL
-    assert cached >= (len(prompt) + end) // granularity * granularity
+    assert restored.cached_tokens >= (len(prompt) + end) // granularity * granularity
+
+    # In 16 bits, decoding rounds differently from a prefill, so the reference must decode the reply too.
+    reference = testbed.reference_for(engine)
+    reference.complete(prompt, len(reply))
+    assert_same_output(restored, reference.complete(next_prompt))
 
 
 @all_engines
@@ -106,15 +112,15 @@ def test_concurrent_requests_read_and_hold_a_prefix_once(testbed: VllmTestbed, e
     assert {result.cached_tokens for result in results} == {len(prefix)}
     assert testbed.counter("gets") - reads == reads - start
     assert engine.metric("prefix_cache_hits_total") - local == 15 * len(prefix)
-    testbed.compare(engine, results[-1], testbed.uncached(engine, [*prefix, 15], 2))
+    assert_same_output(results[-1], testbed.uncached(engine, [*prefix, 15], 2))
 
 
 @all_engines
 def test_chat_stays_on_one_card(testbed: VllmTestbed, engine: VllmServer) -> None:
     chat = testbed.tokens(8 * BLOCK + 5)
-    with testbed.stores_on_one_card(14):
+    with testbed.stores_on_one_card(20):
         for _ in range(6):
-            chat += testbed.tokens(BLOCK)
+            chat += testbed.tokens(2 * BLOCK)
             testbed.verify(engine, chat)
 
 
