@@ -5,15 +5,17 @@ from __future__ import annotations
 import random
 import subprocess
 from contextlib import ExitStack
+from pathlib import Path
+from uuid import uuid4
 
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
-from bench.vllm.server import SMOLLM2, VllmServer, connector_config, offloading_config, tier_config
+from bench.vllm.server import SMOLLM2, VllmServer, connector_config, offloading_config
 from controlplane.local import LocalCluster
 
-_BASELINE, _CONNECTOR, _TIER, _FS_TIER = "no connector", "AkvConnector", "AkvTier", "vLLM fs tier"
-_POOL_BYTES = 256 << 20
+_BASELINE, _CONNECTOR, _FS_TIER = "no connector", "AkvConnector", "vLLM fs tier"
+_POOL_BYTES = 512 << 20  # Holds a request of max_model_len.
 _DECODE_TOKENS = 32
 _TTFT, _DECODE, _RATIO = "TTFT, ms", "decode, tokens/s", "paired ratio, %"
 
@@ -21,7 +23,7 @@ _TTFT, _DECODE, _RATIO = "TTFT, ms", "decode, tokens/s", "paired ratio, %"
 def run(options: Options, result: Result) -> None:
     """vLLM on CPU: warm TTFT against its filesystem tier, cold TTFT and decode rate against no connector.
 
-    The four engines run side by side and take turns. Before each warm request, the engine's prefix cache
+    The three engines run side by side and take turns. Before each warm request, the engine's prefix cache
     and host pool are emptied. The gateway's read cache is off, and the cards and the filesystem tier keep
     their files in the same directory.
     """
@@ -32,14 +34,14 @@ def run(options: Options, result: Result) -> None:
         cluster = stack.enter_context(
             LocalCluster(cards=4, capacity=512 << 20, persistent=True, settings={"read_cache_size": 0})
         )
-        socket = cluster.gateway.socket
+        engine_id, fs_tier = uuid4().hex, {"type": "fs", "root_dir": cluster.directory / "fs"}
+        tiering = offloading_config(_POOL_BYTES, spec_name="TieringOffloadingSpec", secondary_tiers=[fs_tier])
+        # vLLM leaves this pool behind when it exits.
+        stack.callback(Path(f"/dev/shm/vllm_offload_{engine_id}.mmap").unlink, missing_ok=True)  # noqa: S108
         configs = {
             _BASELINE: None,
-            _CONNECTOR: connector_config(socket=socket),
-            _TIER: tier_config(
-                _POOL_BYTES, socket=socket, model_id=SMOLLM2, direct_loads=True, clear_on_reset=False
-            ),
-            _FS_TIER: offloading_config(_POOL_BYTES, type="fs", root_dir=cluster.directory / "fs"),
+            _CONNECTOR: connector_config(socket=cluster.gateway.socket, cpu_bytes_to_use=_POOL_BYTES),
+            _FS_TIER: tiering | {"engine_id": engine_id},
         }
         engines = {
             name: stack.enter_context(VllmServer(name, SMOLLM2, cluster.log_dir, kv_transfer_config=config))
@@ -58,14 +60,15 @@ def _prompt(length: int, seed: object) -> list[int]:
 def _measure_warm(engines: dict[str, VllmServer], tokens: int, rounds: int, result: Result) -> None:
     prompt = _prompt(tokens + 1, "warm")  # Full blocks, and one token to compute.
     expected = engines[_BASELINE].complete(prompt, max_tokens=1).token_ids
-    systems = [_CONNECTOR, _TIER, _FS_TIER]
+    systems = [_CONNECTOR, _FS_TIER]
     for name in systems:
         engines[name].complete(prompt, max_tokens=1)
         engines[name].wait_idle()
     for round_number in range(rounds):
         ttft = {}
         for name in shuffled(systems, round_number, "warm"):
-            engines[name].drop_local_cache(reset_connector=name != _CONNECTOR)
+            engines[name].drop_local_cache()
+            engines[name].complete([0], max_tokens=1)  # After a reset, akv first checks the weights.
             completion = engines[name].complete(prompt, max_tokens=1)
             engines[name].wait_idle()
             require(completion.cached_tokens == tokens, f"{name} restored {completion.cached_tokens} tokens")

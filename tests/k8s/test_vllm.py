@@ -17,6 +17,7 @@ from tests.support.k8s.release import Pod, install
 
 MODEL = os.environ.get("AKV_TEST_MODEL", "")
 BLOCK_TOKENS = 128
+TOKEN_BYTES = 46_080  # Of SmolLM2-135M in float32.
 PROMPT = " ".join(f"Item {number} is in box {number * 7}." for number in range(70))
 ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
@@ -78,7 +79,10 @@ def test_replica_reuses_the_prompt_of_another(kubernetes: None, log_dir: Path, t
             assert complete(second, PROMPT[-400:])[1] == 0
         text, cached, total = complete(first, PROMPT)
         assert cached == 0
-        wait_for(lambda: first.metric("vllm:kv_cache_usage_perc", PORT) == 0, "the prompt is stored")
+        stored = (total - 1) // BLOCK_TOKENS * BLOCK_TOKENS * TOKEN_BYTES
+        wait_for(
+            lambda: (first.metric("vllm:akv_store_bytes_total", PORT) or 0) >= stored, "the prompt is stored"
+        )
         release.wait_cards(2)
         wait_for(
             lambda: second.metric("xkv_gateway_sessions") == first.metric("xkv_gateway_sessions"),
