@@ -121,7 +121,7 @@ def run_engine(
         for rank in range(ranks):
             socket = str(cluster.gateways[rank % 2].socket)
             stores.append(
-                BlockStore(ConnectorOptions(socket, namespace, io_timeout=120), arena_bytes=4 * MIB)
+                BlockStore(ConnectorOptions(socket, namespace=namespace, io_timeout=120), arena_bytes=4 * MIB)
             )
             cleanup.callback(stores[-1].close)
         cluster.wait_until(lambda: all(store.available for store in stores), "the connections")
