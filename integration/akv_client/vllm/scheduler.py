@@ -142,10 +142,26 @@ class AkvScheduler(OffloadingConnectorScheduler):
         for request_id, tokens in scheduler_output.num_scheduled_tokens.items():
             request = self._req_status[request_id].req
             self._stop_at_next_checkpoint(request, request.num_computed_tokens + tokens)
+        meta.void_jobs = self._void_jobs(meta.jobs_to_flush, scheduler_output)
         meta.check_weights_of_reset = self._resets if self._check_weights else 0
         if self._check_weights:
             self._check_weights, self._checked_reset = False, self._resets
         return meta
+
+    def _void_jobs(self, flushed: set[int], output: Any) -> set[int]:
+        """Fail the jobs whose device blocks are lost to a reset, or are overwritten before the flush.
+
+        vLLM zeroes reused blocks, and copies shared ones, before it waits for the stores that read them.
+        """
+        overwritten = {copy.dst_block_id for copy in output.kv_cache_block_copies or ()}
+        overwritten.update(output.new_block_ids_to_zero or ())
+        void = flushed - self._job_statuses.keys()
+        for job_id in flushed - void:
+            job = self._job_statuses[job_id]
+            if overwritten & {*(job.fenced_block_ids or ()), *(job.deferred_fence_block_ids or ())}:
+                job.failed = True
+                void.add(job_id)
+        return void
 
     def _storable_tokens(self, status: Any) -> int:
         """Store a reply once per checkpoint and at its end, because each store names the whole prefix."""

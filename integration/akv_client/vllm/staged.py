@@ -126,6 +126,7 @@ class StagedWorker(OffloadingWorker):
         }
         self._jobs: dict[int, _Job] = {}
         self._batches: list[Iterator[bool]] = []
+        self.void_jobs: set[int] = set()  # Their device blocks may have been overwritten in this step.
 
     def submit_store(self, job_id: int, device_ptrs: DevicePointers, dst_spec: Chunks) -> bool:
         chunks = dst_spec if self._is_writer else replace(dst_spec, entries=[])
@@ -149,13 +150,18 @@ class StagedWorker(OffloadingWorker):
         ]
         return [TransferResult(job_id, not self._jobs.pop(job_id).failed) for job_id in finished]
 
-    def wait(self, job_ids: set[int]) -> None:
-        """Stop using the jobs' device blocks. What is not staged yet is dropped: the model must not wait."""
+    def wait(self, job_ids: set[int] | None) -> None:
+        """Stop using the device blocks of these jobs, or of all. What is not staged by now is dropped."""
+        jobs = [job for job_id, job in self._jobs.items() if job_ids is None or job_id in job_ids]
         self._advance()
-        for job in filter(None, map(self._jobs.get, job_ids)):
-            if job.is_load or job.started < len(job.chunks.entries):
+        for job in jobs:
+            if job.is_load:
                 self._abandon(job)
             self._copier.wait(job.copies)
+        self._resume_batches()
+        for job in jobs:
+            if job.started < len(job.chunks.entries):
+                self._abandon(job)
 
     def _abandon(self, job: _Job) -> None:
         if not job.failed:
@@ -163,9 +169,14 @@ class StagedWorker(OffloadingWorker):
             self._store.stats.record(name, len(job.chunks.entries) - job.started)
         job.failed = True
 
-    def _advance(self) -> None:
+    def _resume_batches(self) -> None:
         self._copied |= {copy.job_id: copy.success for copy in self._copier.get_finished()}
         self._batches = [batch for batch in self._batches if next(batch, False)]
+
+    def _advance(self) -> None:
+        for job_id in self.void_jobs & self._jobs.keys():
+            self._abandon(self._jobs[job_id])
+        self._resume_batches()
         for job in self._jobs.values():
             free = self._free[job.is_load]
             while not job.failed and (remaining := len(job.chunks.entries) - job.started):
@@ -188,7 +199,7 @@ class StagedWorker(OffloadingWorker):
             done = done and not job.failed and (yield from self._copy(job, pointers, slots))
         else:
             done = yield from self._copy(job, pointers, slots)
-            done = done and (yield from self._transfer(job, chunks.store, buffers))
+            done = done and not job.failed and (yield from self._transfer(job, chunks.store, buffers))
         job.batches -= 1
         if not done:
             self._abandon(job)
