@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_bac
 from vllm.logger import init_logger
 from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
 from vllm.platforms import current_platform
-from vllm.v1.core.kv_cache_utils import get_none_hash_seed, is_mamba_group, is_mamba_prefix_caching_group
+from vllm.v1.core.kv_cache_utils import is_mamba_group, is_mamba_prefix_caching_group
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
@@ -105,7 +106,7 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, Any]:
         "code": [model.model_impl, model.code_revision],
         "dtype": [model.dtype, config.cache_config.cache_dtype],
         "quantization": [model.quantization, model.quantization_config],
-        "sliding_window": model.get_sliding_window(),
+        "sliding_window": [model.get_sliding_window(), config.cache_config.swa_bounded_replay],
         # LongRoPE chooses its scaling factors by the configured context length.
         "rope_length": model.max_model_len if "long_factor" in hf_config else None,
         "multimodal": [
@@ -120,7 +121,7 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, Any]:
         "draft": draft and [speculative.method, draft.model, draft.revision],
         "hashes": [
             config.cache_config.prefix_caching_hash_algo,
-            get_none_hash_seed(),
+            os.getenv("PYTHONHASHSEED"),
             config.num_hash_lookahead_tokens,
         ],
     }

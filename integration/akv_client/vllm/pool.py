@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import torch
 from vllm.config import VllmConfig, get_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.canonical_mapping import (
     derive_canonical_mappings,
@@ -129,7 +130,11 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
         chunk_bytes = worker_bytes
 
     # The choice depends only on the limit, so that equal replicas choose alike and can share blocks.
-    limit, free = (size // max(1, parallel.data_parallel_size_local) for size in host_memory())
+    # vLLM hides a dense model's data parallel size from its engines, so the node's devices count too.
+    engines = max(
+        1, parallel.data_parallel_size_local, torch.accelerator.device_count() // parallel.world_size
+    )
+    limit, free = (size // engines for size in host_memory())
     requested = options["cpu_bytes_to_use"]
     budget = requested or min(limit // 4, free // 2)
     longest = min(kv_config.num_blocks, restored_chunks(offloading, config.model_config.max_model_len))
