@@ -38,15 +38,17 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The partition tests take as long as the other modules together.
 _FAULTS = "tests/e2e/faults/"
 _PARTITIONS = f"{_FAULTS}test_partitions"
-_VLLM = "tests/engines/vllm/"  # These modules share servers, which one worker then starts only once.
+# vLLM's modules share servers, which one worker then starts only once. The deployments have their own.
+_VLLM = "tests/engines/vllm/"
+_DEPLOYMENTS = f"{_VLLM}test_deployments"
 _LONGEST = (_FAULTS, _VLLM, "tests/e2e/deploy/", "tests/e2e/apps/")
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
-    """Distributes tests by file, but confines the fault modules to two workers and vLLM's to one."""
+    """Distributes tests by file, but confines the fault modules to two workers and groups vLLM's."""
 
     def _split_scope(self, nodeid: str) -> str:
-        if nodeid.startswith(_VLLM):
+        if nodeid.startswith(_VLLM) and not nodeid.startswith(_DEPLOYMENTS):
             return _VLLM
         grouped = nodeid.startswith(_FAULTS) and not nodeid.startswith(_PARTITIONS)
         return _FAULTS if grouped else super()._split_scope(nodeid)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import os
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
@@ -91,7 +92,15 @@ def install() -> None:
         if name.endswith("_cpu"):
             setattr(_cpu_ops, name, function)
     CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: True)
-    check_config = patch("vllm.triton_utils.HAS_TRITON", True)(CpuPlatform.check_and_update_config)
+    check_on_cpu = CpuPlatform.check_and_update_config
+
+    def check_config(config: Any) -> None:
+        # The CPU platform insists on spawning, which imports everything again in each process.
+        method = os.environ.get("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
+        with patch("vllm.triton_utils.HAS_TRITON", True):
+            check_on_cpu(config)
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = method
+
     CpuPlatform.check_and_update_config = staticmethod(check_config)
 
     schema = "(Tensor sources, Tensor targets, Tensor sizes, bool any_order) -> ()"

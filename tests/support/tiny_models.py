@@ -54,6 +54,7 @@ def write_tokenizer(directory: Path) -> None:
     vocabulary = {f"<{token}>": token for token in range(512)}
     tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="<0>"))
     PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(directory)
+    AutoConfig.for_model("llama").save_pretrained(directory)  # Without one, vLLM retries for seconds.
 
 
 if __name__ == "__main__":

@@ -48,7 +48,11 @@ class VllmTestbed(EngineTestbed):
         **flags: Any,
     ) -> VllmServer:
         """Return a server that has not been started. A dense model's KV cache holds 1,280 tokens."""
-        variables = {"AKV_GATEWAY_SOCKET": self.cluster.gateways[gateway].socket, "OMP_NUM_THREADS": 1}
+        variables = {
+            "AKV_GATEWAY_SOCKET": self.cluster.gateways[gateway].socket,
+            "OMP_NUM_THREADS": 1,
+            "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # As on a GPU. It is safe with one OpenMP thread.
+        }
         defaults = {
             "tokenizer": self.directory / "tokenizer",
             "max_model_len": 1024,
