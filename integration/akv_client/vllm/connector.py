@@ -77,12 +77,12 @@ class AkvConnector(OffloadingConnector):
 
     def handle_preemptions(self, kv_connector_metadata: Any) -> None:
         if self._handshake.pool.shard:  # With a shared pool, the scheduler discards these jobs by itself.
-            self.connector_worker.worker.void_jobs = kv_connector_metadata.void_jobs
+            self.connector_worker.worker.flush = kv_connector_metadata.flush
         super().handle_preemptions(kv_connector_metadata)
 
     def unregister_kv_caches(self) -> None:
         if self._handshake.pool.shard:  # An engine in the caller's process sleeps without finishing its jobs.
-            self.connector_worker.worker.wait(None)
+            self.connector_worker.worker.abandon_all()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         super().start_load_kv(forward_context, **kwargs)

@@ -36,12 +36,14 @@ class Prompt:
         root: The prefix of the request's keys, or None if it bypasses the cache.
         results: Lookup result per chunk key; RETRY until the gateway has answered.
         loads: The number of times that each chunk was loaded into the shared pool.
+        waiting: Set when a lookup meets a chunk whose state is not settled yet.
     """
 
     block_hashes: list[bytes]
     root: bytes | None = None
     results: dict[bytes, LookupResult] = field(default_factory=dict)
     loads: Counter[bytes] = field(default_factory=Counter)
+    waiting: bool = False
 
 
 def _part(shard: bytes, group: int) -> bytes:
@@ -59,6 +61,7 @@ class Chunks(LoadStoreSpec):
     block_hashes: list[bytes]
     trailing: dict[int, bool]
     entries: list[tuple[int, int]]
+    block_ids: Sequence[int] = ()  # On the device. Only a worker's store has them.
 
     def load(self, store: BlockStore, shard: bytes, buffers: list[memoryview], deadline: float) -> int:
         """Read a shard of the chunks, and return the number of leading ones that arrived."""
@@ -94,13 +97,14 @@ class ChunkIndex:
     def lookup(self, key: bytes, context: ReqContext) -> LookupResult:
         """Return a chunk's state. The first call returns RETRY and queues the key for `flush`."""
         prompt = context.get_state(Prompt)
-        if (result := prompt.results.get(key)) is not None:
-            return result
-        if prompt.root is None or not self._store.available:
-            return LookupResult.MISS
-        prompt.results[key] = LookupResult.RETRY
-        self._queued.setdefault(context.req_id, (prompt, {}))[1][key] = context.get_offload_key_position(key)
-        return LookupResult.RETRY
+        if (result := prompt.results.get(key)) is None:
+            if prompt.root is None or not self._store.available:
+                return LookupResult.MISS
+            result = prompt.results[key] = LookupResult.RETRY
+            _, queued = self._queued.setdefault(context.req_id, (prompt, {}))
+            queued[key] = context.get_offload_key_position(key)
+        prompt.waiting |= result is LookupResult.RETRY
+        return result
 
     def flush(self) -> None:
         """Start the lookups of this step."""

@@ -34,7 +34,8 @@ from akv_client.vllm.identity import UnsupportedError
 logger = init_logger("vllm.akv")
 
 # Upper bounds of the automatic sizes, because pinning memory delays the engine's start.
-_SHARED_BYTES, _STAGING_BYTES = 128 << 30, 2 << 30
+_SHARED_BYTES, _STAGING_BYTES = 128 << 30, 8 << 30
+_CONCURRENT_RESTORES = 4
 # Per cgroup version: the controller, its limit, and its statistics of memory that cannot be reclaimed.
 _CGROUPS = {
     "": ("memory.max", "anon", "shmem"),
@@ -110,8 +111,8 @@ def host_memory(cgroup_root: Path = Path("/sys/fs/cgroup")) -> tuple[int, int]:
 def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, options: dict[str, Any]) -> Pool:
     """Choose and allocate this worker's pool. All workers of the engine must call this together.
 
-    The workers share one pool if they are on one node and it can hold the longest request, because vLLM
-    restores a request only once all its chunks are in the pool. Otherwise each worker streams its own slice.
+    The workers share one pool if they are on one node and it holds a few of the longest requests, because
+    vLLM restores a request only once all its chunks are in the pool. Otherwise each worker streams its slice.
 
     Raises:
         UnsupportedError: Workers would stream, and vLLM would fail a request whose load fails.
@@ -131,19 +132,18 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
 
     # The choice depends only on the limit, so that equal replicas choose alike and can share blocks.
     # vLLM hides a dense model's data parallel size from its engines, so the node's devices count too.
-    engines = max(
-        1, parallel.data_parallel_size_local, torch.accelerator.device_count() // parallel.world_size
-    )
-    limit, free = (size // engines for size in host_memory())
+    engines = max(parallel.data_parallel_size_local, torch.accelerator.device_count() // parallel.world_size)
+    limit, free = (size // max(1, engines) for size in host_memory())
     requested = options["cpu_bytes_to_use"]
     budget = requested or min(limit // 4, free // 2)
-    longest = min(kv_config.num_blocks, restored_chunks(offloading, config.model_config.max_model_len))
+    longest = restored_chunks(offloading, config.model_config.max_model_len)
+    needed = min(kv_config.num_blocks, _CONCURRENT_RESTORES * longest)
     one_node = parallel.nnodes_within_dp == 1 and parallel.distributed_executor_backend in ("uni", "mp")
     # In a MultiConnector, only the top level's policy counts.
     recomputes = get_current_vllm_config().kv_transfer_config.kv_load_failure_policy == "recompute"
-    if one_node and ((requested or limit // 4) >= longest * chunk_bytes or not recomputes):
+    if one_node and ((requested or limit // 4) >= needed * chunk_bytes or not recomputes):
         # Twice the device's cache leaves room for as many waiting stores as restores.
-        useful = max(longest, min(2 * kv_config.num_blocks, _SHARED_BYTES // chunk_bytes))
+        useful = max(needed, min(2 * kv_config.num_blocks, _SHARED_BYTES // chunk_bytes))
         chunks = max(1, requested // chunk_bytes if requested else min(budget // chunk_bytes, useful))
         pool = None
         if parallel.rank == 0:
@@ -163,8 +163,10 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
             "failing requests on a cache fault", 'set "kv_load_failure_policy": "recompute" on MultiConnector'
         )
     chunks = budget // parallel.local_world_size // worker_bytes
-    chunks = max(2, chunks if requested else min(chunks, _STAGING_BYTES // worker_bytes, 2 * longest))
-    reason = "host memory cannot hold a request of max_model_len" if one_node else "workers may span nodes"
+    chunks = max(
+        2, chunks if requested else min(chunks, _STAGING_BYTES // worker_bytes, 2 * kv_config.num_blocks)
+    )
+    reason = "too little host memory for a pool" if one_node else "workers may span nodes"
     logger.info("akv: %s; staging buffer of %.1f MiB per worker", reason, chunks * worker_bytes / 2**20)
     replicas = kv_config.kv_tp_replicas if parallel.prefill_context_parallel_size == 1 else 1
     return Pool.create(chunks, worker_bytes, shard=b"%d" % (parallel.rank // replicas * replicas))

@@ -17,14 +17,14 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler import Of
 from vllm.logger import init_logger
 from vllm.utils.math_utils import round_down, round_up
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.kv_offload.base import LookupResult
-from vllm.v1.request import Request
+from vllm.v1.request import Request, RequestStatus
 
 from akv_client.connector.keys import AdapterFingerprints, fingerprint
 from akv_client.vllm.identity import describe_model, request_root
 from akv_client.vllm.index import Prompt
 from akv_client.vllm.pool import Pool, restored_chunks
 from akv_client.vllm.spec import AkvSpec
+from akv_client.vllm.staged import Flush
 
 logger = init_logger("vllm.akv")
 
@@ -106,62 +106,73 @@ class AkvScheduler(OffloadingConnectorScheduler):
         elif not self._spec.pool.shard and request.num_tokens > self._max_load + local_tokens:
             requested = status.max_load_tokens
             status.max_load_tokens = self._max_load if requested is None else min(requested, self._max_load)
-        if status.load_failed:
+        if status.load_failed and prompt.results:
             prompt.results.clear()  # So that the recomputed chunks are stored again.
-        matched = super().get_num_new_matched_tokens(request, local_tokens, **options)
-        if self._spec.pool.shard and not status.load_failed and self._is_looking_up(status, local_tokens):
+            return None, False  # Requeues it. Otherwise it blocks the loads whose blocks it may need.
+        prompt.waiting = False
+        tokens, is_async = super().get_num_new_matched_tokens(request, local_tokens, **options)
+        if self._spec.pool.shard and not status.load_failed:
+            self._look_up_device_chunks(status, local_tokens)
+            # A load leaves room for a waiting recompute, so it could block the queue ahead of it forever.
+            prompt.waiting |= bool(tokens) and any(
+                other.load_failed and other.req.status is RequestStatus.WAITING
+                for other in self._req_status.values()
+            )
+        # vLLM would settle for less while the end of a shared prefix or a partial block is still unknown.
+        if tokens is None or prompt.waiting:
             return None, False
-        if matched[0] is not None:
-            self._stop_at_next_checkpoint(request, local_tokens + matched[0])
-        return matched
+        self._stop_at_next_checkpoint(request, local_tokens + tokens)
+        return tokens, is_async
 
     def _stop_at_next_checkpoint(self, request: Request, computed: int) -> None:
         """End the next prefill step at a checkpoint, because a recurrent state exists only between steps."""
         if self.config.supports_handoff and (interval := self.config.retention_interval):
             checkpoint = round_down(computed, interval) + interval
-            if (
-                checkpoint < request.num_prompt_tokens
-                and not computed < request.shared_prefix_boundary < checkpoint
-            ):
+            junction_is_first = computed < request.shared_prefix_boundary < checkpoint
+            if checkpoint < request.num_prompt_tokens and not junction_is_first:
                 request.shared_prefix_boundary = checkpoint
 
-    def _is_looking_up(self, status: Any, local_tokens: int) -> bool:
+    def _look_up_device_chunks(self, status: Any, local_tokens: int) -> None:
         """Look up the chunks on the device too, so that workers stage only those that the cards lack."""
-        return LookupResult.RETRY in [
-            self._spec.index.lookup(key, status.req_context)
-            for group, state in zip(self.config.kv_group_configs, status.group_states, strict=True)
-            if group.sliding_window_size_in_chunks is None
-            for key in state.offload_keys[: local_tokens // group.tokens_per_chunk]
-        ]
+        for group, state in zip(self.config.kv_group_configs, status.group_states, strict=True):
+            if group.sliding_window_size_in_chunks is None:
+                for key in state.offload_keys[: local_tokens // group.tokens_per_chunk]:
+                    self._spec.index.lookup(key, status.req_context)
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         for request_id in (*scheduler_output.num_scheduled_tokens, *scheduler_output.finished_req_ids):
             if status := self._req_status.get(request_id):
                 status.max_offload_tokens = self._storable_tokens(status)
+        allocated = self._current_batch_allocated_block_ids  # The base class adds to it, then replaces it.
         meta = super().build_connector_meta(scheduler_output)
         for request_id, tokens in scheduler_output.num_scheduled_tokens.items():
             request = self._req_status[request_id].req
             self._stop_at_next_checkpoint(request, request.num_computed_tokens + tokens)
-        meta.void_jobs = self._void_jobs(meta.jobs_to_flush, scheduler_output)
+        for job in meta.store_jobs.values() if self._spec.pool.shard else ():
+            job.dst_spec.block_ids = job.src_spec.block_ids.tolist()
+        meta.flush = self._describe_flush(meta.jobs_to_flush, allocated, scheduler_output)
         meta.check_weights_of_reset = self._resets if self._check_weights else 0
         if self._check_weights:
             self._check_weights, self._checked_reset = False, self._resets
         return meta
 
-    def _void_jobs(self, flushed: set[int], output: Any) -> set[int]:
-        """Fail the jobs whose device blocks are lost to a reset, or are overwritten before the flush.
+    def _describe_flush(self, job_ids: set[int], allocated: set[int], output: Any) -> Flush:
+        """Find the blocks that flushed jobs lose, and fail the jobs that lose some before the flush.
 
         vLLM zeroes reused blocks, and copies shared ones, before it waits for the stores that read them.
         """
         overwritten = {copy.dst_block_id for copy in output.kv_cache_block_copies or ()}
         overwritten.update(output.new_block_ids_to_zero or ())
-        void = flushed - self._job_statuses.keys()
-        for job_id in flushed - void:
+        flush = Flush(void_jobs=job_ids - self._job_statuses.keys())  # Those from before a reset.
+        for job_id in job_ids - flush.void_jobs:
             job = self._job_statuses[job_id]
-            if overwritten & {*(job.fenced_block_ids or ()), *(job.deferred_fence_block_ids or ())}:
+            blocks = {*(job.fenced_block_ids or ()), *(job.deferred_fence_block_ids or ())}
+            preempted = job.req_id in (output.preempted_req_ids or ())
+            flush.lost_blocks |= blocks if preempted else blocks & allocated
+            if blocks & overwritten:
                 job.failed = True
-                void.add(job_id)
-        return void
+                flush.void_jobs.add(job_id)
+        return flush
 
     def _storable_tokens(self, status: Any) -> int:
         """Store a reply once per checkpoint and at its end, because each store names the whole prefix."""
@@ -188,10 +199,7 @@ class AkvScheduler(OffloadingConnectorScheduler):
             self._checksums |= {rank: c for (n, rank), c in report.checksums.items() if n == self._resets}
             if len(self._checksums) == self.config.num_workers:
                 changed = not self._checksums.items() >= self._startup_checksums.items()
-                self._root = (
-                    fingerprint([self._fingerprint, self._checksums]) if changed else self._fingerprint
-                )
+                parts = [self._fingerprint, self._checksums]
+                self._root = root = fingerprint(parts) if changed else self._fingerprint
                 state = "may have changed" if changed else "are unchanged"
-                logger.info(
-                    "akv: after the reset the weights %s; fingerprint %s", state, self._root.hex()[:16]
-                )
+                logger.info("akv: after the reset the weights %s; fingerprint %s", state, root.hex()[:16])

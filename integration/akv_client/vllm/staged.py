@@ -76,31 +76,43 @@ class StagedManager(OffloadingManager):
 
 
 @dataclass
+class Flush:
+    """What a step does to the device blocks of unfinished jobs.
+
+    Attributes:
+        void_jobs: Jobs whose blocks may already be overwritten when the worker learns of it.
+        lost_blocks: Blocks that stay intact only until `StagedWorker.wait` returns.
+    """
+
+    void_jobs: set[int] = field(default_factory=set)
+    lost_blocks: set[int] = field(default_factory=set)
+
+
+@dataclass
 class _Job:
-    """A load or store, of which `started` chunks have entered batches and `batches` are still running."""
+    """A load or store. `queued` lists the chunks that are in no batch yet, and `batches` are running."""
 
     is_load: bool
     chunks: Chunks
     pointers: DevicePointers
     deadline: float
-    started: int = 0
+    queued: list[int]
     batches: int = 0
-    failed: bool = False
+    complete: bool = True
+    abandoned: bool = False
     copies: set[int] = field(default_factory=set)
 
 
-def _select(pointers: DevicePointers, start: int, stop: int) -> DevicePointers:
-    """Keep a range of the blocks. Pointers are ordered by group, then by layer, then by block."""
-    kept, counts, offset = [], [], 0
+def _select(pointers: DevicePointers, chunks: list[int]) -> DevicePointers:
+    """Keep the blocks of the given, sorted chunks. Pointers are ordered by group, then layer, then block."""
+    kept, counts, offset, wanted = [], [], 0, np.array(chunks)
     for blocks, layers in zip(pointers.group_block_counts, pointers.group_data_ref_counts, strict=True):
-        group = offset + np.arange(layers * blocks).reshape(layers, blocks)[:, max(0, start) : max(0, stop)]
-        kept.append(group.ravel())
-        counts.append(group.shape[1])
-        offset, start, stop = offset + layers * blocks, start - blocks, stop - blocks
-    index = np.concatenate(kept)
-    return replace(
-        pointers, ptrs=pointers.ptrs[index], sizes=pointers.sizes[index], group_block_counts=counts
-    )
+        own = wanted[(wanted >= 0) & (wanted < blocks)]
+        kept.append((offset + blocks * np.arange(layers)[:, None] + own).ravel())
+        counts.append(len(own))
+        offset, wanted = offset + layers * blocks, wanted - blocks
+    at = np.concatenate(kept)
+    return replace(pointers, ptrs=pointers.ptrs[at], sizes=pointers.sizes[at], group_block_counts=counts)
 
 
 class StagedWorker(OffloadingWorker):
@@ -126,80 +138,75 @@ class StagedWorker(OffloadingWorker):
         }
         self._jobs: dict[int, _Job] = {}
         self._batches: list[Iterator[bool]] = []
-        self.void_jobs: set[int] = set()  # Their device blocks may have been overwritten in this step.
+        self.flush = Flush()
 
     def submit_store(self, job_id: int, device_ptrs: DevicePointers, dst_spec: Chunks) -> bool:
-        chunks = dst_spec if self._is_writer else replace(dst_spec, entries=[])
-        return self._submit(job_id, False, chunks, device_ptrs)
+        entries = dst_spec.entries if self._is_writer else []
+        # Windows and states go first, because vLLM reuses their blocks first.
+        order = sorted(range(len(entries)), key=lambda chunk: not dst_spec.trailing[entries[chunk][0]])
+        return self._submit(job_id, False, dst_spec, device_ptrs, order)
 
     def submit_load(self, job_id: int, src_spec: Chunks, device_ptrs: DevicePointers, **_: Any) -> bool:
-        return self._submit(job_id, True, src_spec, device_ptrs)
+        return self._submit(job_id, True, src_spec, device_ptrs, list(range(len(src_spec.entries))))
 
-    def _submit(self, job_id: int, is_load: bool, chunks: Chunks, pointers: DevicePointers) -> bool:
+    def _submit(self, job_id: int, is_load: bool, chunks: Chunks, pointers: Any, order: list[int]) -> bool:
         deadline = time.monotonic() + self._store.options.transfer_timeout
-        self._jobs[job_id] = _Job(is_load, chunks, pointers, deadline)
+        self._jobs[job_id] = _Job(is_load, chunks, pointers, deadline, order)
         self._advance()
         return True
 
     def get_finished(self) -> list[TransferResult]:
         self._advance()
-        finished = [
-            job_id
-            for job_id, job in self._jobs.items()
-            if not job.batches and (job.failed or job.started == len(job.chunks.entries))
-        ]
-        return [TransferResult(job_id, not self._jobs.pop(job_id).failed) for job_id in finished]
+        finished = [job_id for job_id, job in self._jobs.items() if not job.batches and not job.queued]
+        return [TransferResult(job_id, self._jobs.pop(job_id).complete) for job_id in finished]
 
-    def wait(self, job_ids: set[int] | None) -> None:
-        """Stop using the device blocks of these jobs, or of all. What is not staged by now is dropped."""
-        jobs = [job for job_id, job in self._jobs.items() if job_ids is None or job_id in job_ids]
+    def wait(self, job_ids: set[int]) -> None:
+        """Stop reading lost blocks. Those not staged by now are dropped, because the model must not wait."""
         self._advance()
-        for job in jobs:
-            if job.is_load:
-                self._abandon(job)
+        for job in filter(None, map(self._jobs.get, job_ids)):
+            self._keep(job, [c for c in job.queued if job.chunks.block_ids[c] not in self.flush.lost_blocks])
             self._copier.wait(job.copies)
-        self._resume_batches()
-        for job in jobs:
-            if job.started < len(job.chunks.entries):
-                self._abandon(job)
+
+    def abandon_all(self) -> None:
+        """Stop accessing the device."""
+        for job in self._jobs.values():
+            self._abandon(job)
+            self._copier.wait(job.copies)
+
+    def _keep(self, job: _Job, queued: list[int]) -> None:
+        dropped, job.queued = len(job.queued) - len(queued), queued
+        job.complete &= not dropped
+        self._store.stats.record("load_failed_blocks" if job.is_load else "store_failed_blocks", dropped)
 
     def _abandon(self, job: _Job) -> None:
-        if not job.failed:
-            name = "load_failed_blocks" if job.is_load else "store_failed_blocks"
-            self._store.stats.record(name, len(job.chunks.entries) - job.started)
-        job.failed = True
-
-    def _resume_batches(self) -> None:
-        self._copied |= {copy.job_id: copy.success for copy in self._copier.get_finished()}
-        self._batches = [batch for batch in self._batches if next(batch, False)]
+        self._keep(job, [])
+        job.complete, job.abandoned = False, True
 
     def _advance(self) -> None:
-        for job_id in self.void_jobs & self._jobs.keys():
+        for job_id in self.flush.void_jobs & self._jobs.keys():
             self._abandon(self._jobs[job_id])
-        self._resume_batches()
+        self._copied |= {copy.job_id: copy.success for copy in self._copier.get_finished()}
+        self._batches = [batch for batch in self._batches if next(batch, False)]
         for job in self._jobs.values():
             free = self._free[job.is_load]
-            while not job.failed and (remaining := len(job.chunks.entries) - job.started):
-                if time.monotonic() > job.deadline or not self._store.available:
-                    self._abandon(job)
-                elif count := min(remaining, len(free), max(1, self._pool.chunks // 2 // _BATCHES)):
-                    self._batches.append(self._run_batch(job, [free.pop() for _ in range(count)]))
-                    next(self._batches[-1])
-                else:
-                    break
+            if job.queued and (time.monotonic() > job.deadline or not self._store.available):
+                self._abandon(job)
+            while count := min(len(job.queued), len(free), max(1, self._pool.chunks // 2 // _BATCHES)):
+                self._batches.append(self._run_batch(job, [free.pop() for _ in range(count)]))
+                next(self._batches[-1])
 
     def _run_batch(self, job: _Job, slots: list[int]) -> Iterator[bool]:
         """Move a job's next chunks through `slots`. Yields True whenever it has to wait."""
-        start, job.started = job.started, job.started + len(slots)
-        chunks = replace(job.chunks, entries=job.chunks.entries[start : job.started])
-        pointers, buffers = _select(job.pointers, start, job.started), self._pool.buffers(self._memory, slots)
+        batch, job.queued = sorted(job.queued[: len(slots)]), job.queued[len(slots) :]
+        chunks = replace(job.chunks, entries=[job.chunks.entries[chunk] for chunk in batch])
+        pointers, buffers = _select(job.pointers, batch), self._pool.buffers(self._memory, slots)
         job.batches += 1
         if job.is_load:
             done = yield from self._transfer(job, chunks.load, buffers)
-            done = done and not job.failed and (yield from self._copy(job, pointers, slots))
+            done = done and not job.abandoned and (yield from self._copy(job, pointers, slots))
         else:
             done = yield from self._copy(job, pointers, slots)
-            done = done and not job.failed and (yield from self._transfer(job, chunks.store, buffers))
+            done = done and not job.abandoned and (yield from self._transfer(job, chunks.store, buffers))
         job.batches -= 1
         if not done:
             self._abandon(job)

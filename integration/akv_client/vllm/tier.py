@@ -155,6 +155,11 @@ class PoolManager(TieringOffloadingManager):
         self.tier = AkvTier(spec, primary.get_kv_memoryview())
         super().__init__(primary, [self.tier])
 
+    def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
+        result = super().lookup(key, req_context)
+        req_context.get_state(Prompt).waiting |= result is LookupResult.HIT_PENDING
+        return result
+
     def has_pending_work(self) -> bool:
         # vLLM would spin, and could not pause or sleep, for as long as the gateway hangs.
         return bool(super().has_pending_work()) and not self.tier.is_blocked()

@@ -1,5 +1,6 @@
 """Cards and gateways fail under requests. The `engine` fixture checks recovery and leaks after each test."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -111,6 +112,14 @@ def test_failed_load_is_recomputed_and_not_retried(
         testbed.verify(engine, prompt)
     assert load_failures(engine) > failures
     assert testbed.counter("gets") - reads <= reads - start
+
+
+def test_failed_load_among_many_does_not_block_the_queue(testbed: VllmTestbed, engine: VllmServer) -> None:
+    # The loads fill the device, and a hybrid model needs more blocks to recompute a prompt than to load it.
+    prompts = [testbed.stored_prompt(engine, blocks=30) for _ in range(6)]
+    with testbed.card_fault("retrieve error count=1"), ThreadPoolExecutor(len(prompts)) as pool:
+        replies = list(pool.map(lambda prompt: engine.complete(prompt, max_tokens=1), prompts))
+    assert all(reply.token_ids for reply in replies)
 
 
 def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed, engine: VllmServer) -> None:

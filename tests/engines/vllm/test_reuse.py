@@ -81,6 +81,17 @@ def test_users_share_a_system_prompt(testbed: VllmTestbed, engine: VllmServer) -
         assert 600 - CHECKPOINT_INTERVAL < cached <= 600
 
 
+@hybrid_engines
+def test_prefix_shorter_than_an_interval_is_shared_from_its_third_user(
+    testbed: VllmTestbed, engine: VllmServer
+) -> None:
+    system, cached = testbed.tokens(2 * BLOCK + 5), []
+    for _ in range(3):
+        cached.append(testbed.verify(engine, system + testbed.tokens(300)).cached_tokens)
+        testbed.evict(engine)
+    assert cached[-1] == 2 * BLOCK
+
+
 @all_engines
 def test_reply_that_ends_on_a_stop_string_is_stored(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt = testbed.tokens(3 * BLOCK + 4)
