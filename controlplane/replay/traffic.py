@@ -12,7 +12,7 @@ from typing import Self
 
 from controlplane.local.gateway import GatewayMonitor
 from controlplane.local.process import wait_until
-from controlplane.replay.replayer import Prompt, Replayer, ReplayStats
+from controlplane.replay.replayer import Prompt, Replayer, ReplayStats, block_value
 
 
 @dataclass(eq=False)
@@ -68,15 +68,14 @@ class Traffic:
             The number of blocks that each prompt hit.
         """
         unplaced = {keys[-1]: dialog for dialog, keys in enumerate(self.dialogs)}
-        client, hits = self.replayer.client, []
+        hits = []
         for keys in self._prompts:
             before = gateway.puts_by_card()
             hits.append(self.replayer.serve(keys).hit_blocks)
-            wait_until(lambda: not client.stats().get("prefix_copies_pending"), "prefix copies to finish")
+            written = self._written_cards(before, gateway)
             if keys[-1] in unplaced:
-                self.dialogs_by_card.setdefault(self._locate(before, gateway), set()).add(
-                    unplaced.pop(keys[-1])
-                )
+                card = self._locate(keys, written, gateway)
+                self.dialogs_by_card.setdefault(card, set()).add(unplaced.pop(keys[-1]))
         self.read_only = {
             dialog for dialogs in self.dialogs_by_card.values() for dialog in sorted(dialogs)[::2]
         }
@@ -106,15 +105,20 @@ class Traffic:
         if self._loop.done():
             self._loop.result()
 
-    @staticmethod
-    def _locate(before: dict[str, int], gateway: GatewayMonitor) -> str:
-        """Find the card of a new prompt by its store counter. Read counters include background refreshes."""
+    def _written_cards(self, before: dict[str, int], gateway: GatewayMonitor) -> list[str]:
+        client = self.replayer.client
+        wait_until(lambda: not client.stats().get("prefix_copies_pending"), "prefix copies to finish")
+        return [serial for serial, puts in gateway.puts_by_card().items() if puts > before[serial]]
 
-        def written() -> list[str]:
-            return [serial for serial, puts in gateway.puts_by_card().items() if puts > before[serial]]
-
-        wait_until(written, "a card to count the blocks that were just stored", 10)
-        return written()[0]
+    def _locate(self, keys: Prompt, written: list[str], gateway: GatewayMonitor) -> str:
+        """Find the card of a new prompt among those that were just written."""
+        # Another card may have received a copy of a popular prefix. The last block goes only to its own.
+        while len(written) > 1:
+            before, client = gateway.puts_by_card(), self.replayer.client
+            client.delete(keys[-1:])
+            client.put(keys[-1:], [block_value(keys[-1], self.replayer.block_bytes)], prefix=keys[:-1])
+            written = self._written_cards(before, gateway)
+        return written[0]
 
     def _run(self) -> None:
         for dialog, keys in cycle(enumerate(self.dialogs)):
