@@ -60,9 +60,8 @@ class AkvL2Adapter(L2AdapterInterface):
         self._model_id = self._options.model_id
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._chains = ChainIndex()
-        self._parts: dict[
-            tuple[str, int], set[bytes]
-        ] = {}  # Of each rank, as far as lookups have named them.
+        # The parts that lookups have named so far, by model and rank.
+        self._parts: dict[tuple[str, int], set[bytes]] = {}
         self._lookups: TaskQueue[Bitmap] = TaskQueue("lookup")
         self._loads: TaskQueue[Bitmap] = TaskQueue("load")
         self._stores: TaskQueue[L2StoreResult] = TaskQueue("store")

@@ -77,7 +77,7 @@ class StagedManager(OffloadingManager):
 
 @dataclass
 class Flush:
-    """What a step does to the device blocks of unfinished jobs.
+    """The device blocks that unfinished jobs lose in one step.
 
     Attributes:
         void_jobs: Jobs whose blocks may already be overwritten when the worker learns of it.
