@@ -79,6 +79,7 @@ def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: 
             testbed.evict(server)
             warm = server.complete(prompt, 4, **fields)
             assert (cold.cached_tokens, warm.cached_tokens) == (0, 10 * BLOCK)
+            assert server.metric("akv_load_failed_blocks_total") == 0
             assert_same_output(warm, cold, HALF_PRECISION_TOLERANCE)
 
         (adapter / "adapter_model.safetensors").touch()

@@ -59,8 +59,10 @@ def test_growing_chats_survive_a_killed_engine(testbed: VllmTestbed, engine: Vll
     engine.start()
     engine.wait_ready()
 
+    hits, states = testbed.counter("hits"), 3 if engine.name == "state" else 0
     for chat in chats:
         assert testbed.verify(engine, chat + testbed.tokens(50)).cached_tokens == len(chat) // BLOCK * BLOCK
+    assert testbed.counter("hits") - hits == sum(len(chat) // BLOCK + states for chat in chats)
 
 
 @hybrid_engines
