@@ -14,9 +14,9 @@ from pathlib import Path, PurePosixPath
 # files directly in it. The software card shares just base/, nvme/ and verbs/ with the initiator that it is
 # tested against, and its store and transport are independent of each other.
 STACKS = (
-    "base nvme verbs fabric card card/spdk kv arena"
+    "base nvme verbs transport card card/spdk kv arena"
     " gateway/protocol gateway/cache gateway/io gateway/placement gateway/session gateway python",
-    "base nvme verbs fabric probe",
+    "base nvme verbs transport probe",
     "base nvme softcard/common softcard/store softcard/target softcard/cli",
     "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )

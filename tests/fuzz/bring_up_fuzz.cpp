@@ -8,14 +8,14 @@ namespace {
 constexpr int kMaxCommands = 2000;  // a controller lists at most 1,024 namespaces
 
 // Builds a completion and its Identify data from the fuzz input.
-fabric::Response make_response(const fabric::Command& command, Input& input) {
-  fabric::Response response;
+transport::Response make_response(const transport::Command& command, Input& input) {
+  transport::Response response;
   const auto flags = input.number<std::uint8_t>();
   if ((flags & 1U) != 0) response.cqe.set_status(input.number<std::uint16_t>() & 0x7FFFU);
   response.cqe.dw0 = input.number<std::uint32_t>();
   response.cqe.dw1 = input.number<std::uint32_t>();
   response.synthetic = (flags & 2U) != 0;
-  if (command.direction != fabric::Direction::controller_to_host) return response;
+  if (command.direction != transport::Direction::controller_to_host) return response;
   std::uint32_t capacity = 0;
   for (const iovec& part : command.data) {
     capacity += static_cast<std::uint32_t>(part.iov_len);

@@ -3,32 +3,32 @@
 #include <map>
 #include <vector>
 
-#include "fabric/tcp_queue_pair.hpp"
 #include "input.hpp"
 #include "loopback.hpp"
 #include "nvme/kv.hpp"
+#include "transport/tcp_queue_pair.hpp"
 
 namespace akv::fuzz {
 namespace {
 
 constexpr std::size_t kBuffer = 20'000;
 
-class Host final : public fabric::QueuePairListener {
+class Host final : public transport::QueuePairListener {
  public:
-  explicit Host(const fabric::TcpQueuePairConfig& config) : queue_pair(reactor_, config, *this) {}
+  explicit Host(const transport::TcpQueuePairConfig& config) : queue_pair(reactor_, config, *this) {}
 
   void pump(int times) {
     for (int i = 0; i < times; ++i)
       reactor_.run_once(std::chrono::milliseconds(0));
   }
-  void submit(fabric::Direction direction) {
+  void submit(transport::Direction direction) {
     if (!open || closed || outstanding.size() >= 16) return;
     const std::uint32_t tag = ++last_tag_;
     auto& buffer = outstanding[tag];
     buffer.assign(kBuffer, std::byte{0xA5});
     const std::array<iovec, 2> vectors{iovec{buffer.data(), 64}, iovec{buffer.data() + 64, kBuffer - 64}};
-    fabric::Command command{.sqe = {.opcode = 2}, .direction = direction};
-    if (direction != fabric::Direction::none) command.data = vectors;
+    transport::Command command{.sqe = {.opcode = 2}, .direction = direction};
+    if (direction != transport::Direction::none) command.data = vectors;
     if (!queue_pair.submit(command, tag)) outstanding.erase(tag);
     queue_pair.flush();
   }
@@ -46,12 +46,12 @@ class Host final : public fabric::QueuePairListener {
     check(!closed && outstanding.contains(tag), "data arrives for an outstanding command");
     check(bytes <= kBuffer, "no more than the buffer arrives");
   }
-  void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override {
+  void on_response(std::uint32_t tag, const transport::Response& response) noexcept override {
     check(!closed, "no response after close");
     check(response.received <= kBuffer, "no more than the buffer was received");
     check(outstanding.erase(tag) == 1, "each command completes once");
   }
-  void on_closed(fabric::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
+  void on_closed(transport::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
     check(!closed && !reason.empty(), "closed once, and for a reason");
     closed = true;
     outstanding.clear();
@@ -61,7 +61,7 @@ class Host final : public fabric::QueuePairListener {
   std::uint32_t last_tag_{0};
 
  public:
-  fabric::TcpQueuePair queue_pair;
+  transport::TcpQueuePair queue_pair;
 };
 
 // Sends arbitrary PDUs, mostly with valid command IDs.
@@ -141,7 +141,7 @@ class Target {
 void run(Input& input) {
   static const LoopbackListener listener;
   const auto flags = input.number<std::uint8_t>();
-  const auto policy = (flags & 4U) != 0 ? fabric::DigestPolicy::prefer : fabric::DigestPolicy::off;
+  const auto policy = (flags & 4U) != 0 ? transport::DigestPolicy::prefer : transport::DigestPolicy::off;
   Host host({.address = {"127.0.0.1", std::to_string(listener.port())},
              .in_capsule_bytes = (flags & 8U) != 0 ? 8192U : 0U,
              .header_digest = policy,
@@ -153,7 +153,7 @@ void run(Input& input) {
   if ((flags & 32U) == 0) target.handshake();
   while (!input.empty() && !host.closed) {
     const auto selector = input.number<std::uint8_t>();
-    if (selector % 8U == 7) host.submit(static_cast<fabric::Direction>(selector / 8U % 3U));
+    if (selector % 8U == 7) host.submit(static_cast<transport::Direction>(selector / 8U % 3U));
     target.step(input, selector);
     host.pump(2);
   }

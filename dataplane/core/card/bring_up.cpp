@@ -29,12 +29,12 @@ ControllerEnabler::ControllerEnabler(const Identity& identity, std::uint32_t kee
       required_sets_(desired),
       connect_data_(make_connect_data(identity, nvme::kDynamicController)) {}
 
-fabric::Command ControllerEnabler::command() {
-  fabric::Command command;
+transport::Command ControllerEnabler::command() {
+  transport::Command command;
   switch (step_) {
     case Step::connect:
       command.sqe = nvme::make_connect({.qid = 0, .sqsize = kAdminDepth, .kato_ms = keep_alive_ms_});
-      command.direction = fabric::Direction::host_to_controller;
+      command.direction = transport::Direction::host_to_controller;
       command.data = vector_;
       command.must_be_in_capsule = true;
       break;
@@ -54,7 +54,7 @@ fabric::Command ControllerEnabler::command() {
   return command;
 }
 
-NextStep ControllerEnabler::on_response(const fabric::Response& response) {
+NextStep ControllerEnabler::on_response(const transport::Response& response) {
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) return on_error_status(status);
   switch (step_) {
@@ -136,8 +136,8 @@ bool BringUp::returns_data() const noexcept {
   return step_ >= Step::controller && step_ <= Step::kv_namespace;
 }
 
-fabric::Command BringUp::command() {
-  fabric::Command command;
+transport::Command BringUp::command() {
+  transport::Command command;
   const std::uint32_t nsid = namespaces_.nsid[namespace_index_];
   switch (step_) {
     case Step::start:
@@ -163,7 +163,7 @@ fabric::Command BringUp::command() {
       break;
   }
   if (returns_data()) {
-    command.direction = fabric::Direction::controller_to_host;
+    command.direction = transport::Direction::controller_to_host;
     buffer_.fill(std::byte{0});
     vector_[0] = {buffer_.data(), buffer_.size()};
     command.data = vector_;
@@ -171,7 +171,7 @@ fabric::Command BringUp::command() {
   return command;
 }
 
-BringUp::Next BringUp::on_response(const fabric::Response& response) {
+BringUp::Next BringUp::on_response(const transport::Response& response) {
   if (step_ == Step::start) return on_enable_response(response);
   // This buffer is private, so a digest error can only mean corruption in transit.
   if (response.wrong_digest) {
@@ -230,7 +230,7 @@ BringUp::Next BringUp::on_error_status(nvme::Status status) {
   }
 }
 
-BringUp::Next BringUp::on_enable_response(const fabric::Response& response) {
+BringUp::Next BringUp::on_enable_response(const transport::Response& response) {
   const Next next = enabler_.on_response(response);
   if (next == Next::failed) return fail(enabler_.failure(), enabler_.reason());
   if (next != Next::done) return next;
@@ -239,7 +239,7 @@ BringUp::Next BringUp::on_enable_response(const fabric::Response& response) {
   return advance_to(Step::controller);
 }
 
-void BringUp::adopt(const fabric::AttachedController& controller) {
+void BringUp::adopt(const transport::AttachedController& controller) {
   adopted_ = true;
   info_.queues = std::min(controller.io_queues, requested_queues_);
   use_capabilities(nvme::Cap{controller.cap});

@@ -9,10 +9,10 @@
 #include <string>
 
 #include "card/card_set.hpp"
-#include "fabric/queue_pair.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/registers.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -47,9 +47,9 @@ class ControllerEnabler {
   ControllerEnabler& operator=(const ControllerEnabler&) = delete;
 
   // Returns the next command. This object owns its data buffer.
-  [[nodiscard]] fabric::Command command();
+  [[nodiscard]] transport::Command command();
   // Processes that command's completion.
-  [[nodiscard]] NextStep on_response(const fabric::Response& response);
+  [[nodiscard]] NextStep on_response(const transport::Response& response);
 
   [[nodiscard]] bool connected() const noexcept { return step_ != Step::connect; }
   // Valid after NextStep::done.
@@ -107,11 +107,11 @@ class BringUp {
   BringUp& operator=(const BringUp&) = delete;
 
   // Skips the steps that a driver has already taken. Call it before command().
-  void adopt(const fabric::AttachedController& controller);
+  void adopt(const transport::AttachedController& controller);
   // Returns the next command. This object owns its data buffer.
-  [[nodiscard]] fabric::Command command();
+  [[nodiscard]] transport::Command command();
   // Processes that command's completion.
-  [[nodiscard]] Next on_response(const fabric::Response& response);
+  [[nodiscard]] Next on_response(const transport::Response& response);
 
   [[nodiscard]] bool connected() const noexcept { return step_ != Step::start || enabler_.connected(); }
   [[nodiscard]] const ControllerInfo& info() const noexcept { return info_; }
@@ -131,7 +131,7 @@ class BringUp {
     done
   };
 
-  Next on_enable_response(const fabric::Response& response);
+  Next on_enable_response(const transport::Response& response);
   void use_capabilities(const nvme::Cap& cap);
   Next on_controller();
   Next on_namespaces();

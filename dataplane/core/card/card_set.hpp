@@ -13,7 +13,7 @@
 
 #include "base/reactor.hpp"
 #include "card/io.hpp"
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -24,8 +24,8 @@ struct CardPath {
   std::string trsvcid;
 
   // Throws std::invalid_argument.
-  [[nodiscard]] fabric::Address address() const {
-    return {traddr, trsvcid, fabric::parse_transport(transport)};
+  [[nodiscard]] transport::Address address() const {
+    return {traddr, trsvcid, transport::parse_transport(transport)};
   }
   bool operator==(const CardPath&) const = default;
 };
@@ -150,10 +150,10 @@ class CardSet {
   [[nodiscard]] virtual bool stop(std::chrono::milliseconds deadline) = 0;
 };
 
-using fabric::DigestPolicy;
+using transport::DigestPolicy;
 
 // Returns the factory for the admin queues of one subsystem.
-using Driver = std::function<fabric::QueuePairFactory(const std::string& subsystem_nqn)>;
+using Driver = std::function<transport::QueuePairFactory(const std::string& subsystem_nqn)>;
 
 struct NvmeCardConfig {
   Driver driver;                                    // empty selects the built-in initiator

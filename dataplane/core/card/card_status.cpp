@@ -71,8 +71,8 @@ CardState state_for(CardFault fault) noexcept {
   }
 }
 
-CardFault to_card_fault(fabric::DisconnectReason cause) noexcept {
-  using fabric::DisconnectReason;
+CardFault to_card_fault(transport::DisconnectReason cause) noexcept {
+  using transport::DisconnectReason;
   switch (cause) {
     case DisconnectReason::requested:
       return CardFault::none;

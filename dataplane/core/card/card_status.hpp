@@ -11,13 +11,13 @@
 
 #include "base/clock.hpp"
 #include "card/card_set.hpp"
-#include "fabric/transport_error.hpp"
+#include "transport/transport_error.hpp"
 
 namespace akv::card {
 
 // Returns the state of a card that is out of service because of `fault`.
 [[nodiscard]] CardState state_for(CardFault fault) noexcept;
-[[nodiscard]] CardFault to_card_fault(fabric::DisconnectReason cause) noexcept;
+[[nodiscard]] CardFault to_card_fault(transport::DisconnectReason cause) noexcept;
 
 // A card's most recent fault. Thread-safe; the last writer wins.
 class RecentFault {

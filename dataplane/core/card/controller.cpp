@@ -95,7 +95,7 @@ void Controller::connect() {
   });
 }
 
-void Controller::send(const fabric::Command& command, std::uint32_t tag) {
+void Controller::send(const transport::Command& command, std::uint32_t tag) {
   if (tag == kBringUp) bring_up_sent_ = monotonic_now();
   // The queue cannot be full: it holds at most Keep Alive, Property Get, AER, Get Log Page, Identify and
   // kMaxAborts.
@@ -107,7 +107,7 @@ void Controller::on_open() noexcept {
   send(bring_up_->command(), kBringUp);
 }
 
-void Controller::on_response(std::uint32_t tag, const fabric::Response& response) noexcept {
+void Controller::on_response(std::uint32_t tag, const transport::Response& response) noexcept {
   switch (static_cast<Tag>(tag)) {
     case kBringUp:
       return on_bring_up(response);
@@ -135,7 +135,7 @@ void Controller::on_keep_alive(nvme::Status status) {
     fail(CardFault::refused, "Keep Alive failed: " + nvme::describe_status(status));
 }
 
-void Controller::on_bring_up(const fabric::Response& response) {
+void Controller::on_bring_up(const transport::Response& response) {
   record_round_trip(bring_up_sent_);
   switch (bring_up_->on_response(response)) {
     case BringUp::Next::send:
@@ -168,7 +168,7 @@ void Controller::open_queues() {
   phase_ = Phase::queues;
   const ControllerInfo& info = bring_up_->info();
   queues_requested_ = info.queues;
-  std::optional<fabric::AttachedController> attached;
+  std::optional<transport::AttachedController> attached;
   if (admin_->attached() != nullptr) attached = *admin_->attached();
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
     const QueueParams params{generation_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
@@ -283,7 +283,7 @@ void Controller::poll_usage() {
   const iovec vector{&usage_, sizeof usage_};
   send({.sqe = nvme::make_identify(static_cast<std::uint8_t>(nvme::Cns::namespace_command_set),
                                    bring_up_->info().nsid, nvme::kCsiKeyValue),
-        .direction = fabric::Direction::controller_to_host,
+        .direction = transport::Direction::controller_to_host,
         .data = std::span(&vector, 1)},
        kUsage);
 }
@@ -297,7 +297,7 @@ void Controller::on_usage(nvme::Status status) {
     reconnect(CardFault::namespaces_changed, "the namespace changed its size");
 }
 
-void Controller::on_async_event(const fabric::Response& response) {
+void Controller::on_async_event(const transport::Response& response) {
   if (response.cqe.status() != nvme::kSuccess) return;  // AER is not supported
   const nvme::AsyncEvent event = nvme::parse_async_event(response.cqe.dw0);
   log_event(Level::warning, "card_async_event",
@@ -312,7 +312,7 @@ void Controller::on_async_event(const fabric::Response& response) {
 void Controller::read_log_page(std::uint8_t page) {
   const iovec vector{log_page_.data(), log_page_.size()};
   send({.sqe = nvme::make_get_log_page(page, static_cast<std::uint32_t>(log_page_.size())),
-        .direction = fabric::Direction::controller_to_host,
+        .direction = transport::Direction::controller_to_host,
         .data = std::span(&vector, 1)},
        kLogPage);
 }
@@ -325,7 +325,7 @@ void Controller::abort(std::size_t worker, std::uint64_t generation, std::uint16
   admin_->flush();
 }
 
-void Controller::on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept {
+void Controller::on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept {
   release_admin_queue();
   if (phase_ != Phase::closing) fail(to_card_fault(cause), reason);
 }

@@ -16,7 +16,7 @@
 #include "card/card_set.hpp"
 #include "card/path_probe.hpp"
 #include "card/path_selector.hpp"
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -24,7 +24,7 @@ class NvmeCard;
 
 // Owns a card's admin queue pair. Runs only on the card's owner thread and reaches the I/O queues through
 // NvmeCard::post(). Each connection attempt has a generation number, used to ignore stale notifications.
-class Controller final : private fabric::QueuePairListener {
+class Controller final : private transport::QueuePairListener {
  public:
   Controller(NvmeCard& card, std::function<void()> on_stopped);
   ~Controller();
@@ -46,12 +46,12 @@ class Controller final : private fabric::QueuePairListener {
   enum class Phase : std::uint8_t { idle, admin, queues, live, closing, waiting, stopped };
 
   void on_open() noexcept override;
-  void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override;
-  void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
+  void on_response(std::uint32_t tag, const transport::Response& response) noexcept override;
+  void on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept override;
 
   void connect();
-  void send(const fabric::Command& command, std::uint32_t tag);
-  void on_bring_up(const fabric::Response& response);
+  void send(const transport::Command& command, std::uint32_t tag);
+  void on_bring_up(const transport::Response& response);
   void open_queues();
   void on_queue_connect_done();
   void go_live();
@@ -64,7 +64,7 @@ class Controller final : private fabric::QueuePairListener {
   void on_controller_status(const nvme::Cqe& cqe);
   void poll_usage();
   void on_usage(nvme::Status status);
-  void on_async_event(const fabric::Response& response);
+  void on_async_event(const transport::Response& response);
   void read_log_page(std::uint8_t page);
   void fail(CardFault fault, const std::string& reason);
   void reconnect(CardFault fault, const std::string& reason);
@@ -89,8 +89,8 @@ class Controller final : private fabric::QueuePairListener {
   bool was_live_{false};
   TimePoint live_since_{};
 
-  std::optional<fabric::Address> address_;
-  std::shared_ptr<fabric::QueuePair> admin_;
+  std::optional<transport::Address> address_;
+  std::shared_ptr<transport::QueuePair> admin_;
   std::unique_ptr<BringUp> bring_up_;
   std::size_t queues_requested_{0};
   std::size_t queues_completed_{0};

@@ -32,8 +32,8 @@ IdentifySequence::IdentifySequence(const IdentifyTarget& target)
                 .namespace_uuid = {}},
                0, ControllerEnabler::CommandSets::any) {}
 
-fabric::Command IdentifySequence::command() {
-  fabric::Command command;
+transport::Command IdentifySequence::command() {
+  transport::Command command;
   const auto identify = [](Cns cns, std::uint32_t nsid) {
     return nvme::make_identify(static_cast<std::uint8_t>(cns), nsid, 0);
   };
@@ -56,12 +56,12 @@ fabric::Command IdentifySequence::command() {
   }
   buffer_.fill(std::byte{0});
   vector_[0] = {buffer_.data(), buffer_.size()};
-  command.direction = fabric::Direction::controller_to_host;
+  command.direction = transport::Direction::controller_to_host;
   command.data = vector_;
   return command;
 }
 
-Next IdentifySequence::on_response(const fabric::Response& response) {
+Next IdentifySequence::on_response(const transport::Response& response) {
   if (step_ == Step::start) return on_enable_response(response);
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) {
@@ -84,7 +84,7 @@ Next IdentifySequence::on_response(const fabric::Response& response) {
   }
 }
 
-Next IdentifySequence::on_enable_response(const fabric::Response& response) {
+Next IdentifySequence::on_enable_response(const transport::Response& response) {
   const Next next = enabler_.on_response(response);
   if (next == Next::failed) return fail(enabler_.reason());
   return next == Next::done ? advance_to(Step::controller) : next;
@@ -139,16 +139,16 @@ Next IdentifySequence::next_descriptors() {
 namespace {
 
 // Runs an IdentifySequence on a private reactor.
-class IdentifySession final : private fabric::QueuePairListener {
+class IdentifySession final : private transport::QueuePairListener {
  public:
   IdentifySession(const IdentifyTarget& target, std::chrono::milliseconds deadline)
       : sequence_(target), deadline_(deadline), address_(target.address.text()) {
-    queue_ = fabric::make_queue_pair(reactor_,
-                                     {.address = target.address,
-                                      .connect_timeout = deadline,
-                                      .depth = kAdminDepth,
-                                      .dhchap_secret = target.dhchap_secret},
-                                     *this);
+    queue_ = transport::make_queue_pair(reactor_,
+                                        {.address = target.address,
+                                         .connect_timeout = deadline,
+                                         .depth = kAdminDepth,
+                                         .dhchap_secret = target.dhchap_secret},
+                                        *this);
   }
 
   SubsystemInfo run() {
@@ -166,7 +166,7 @@ class IdentifySession final : private fabric::QueuePairListener {
   enum class Outcome : std::uint8_t { open, done, refused };
 
   void on_open() noexcept override { send_next(); }
-  void on_response(std::uint32_t /*tag*/, const fabric::Response& response) noexcept override {
+  void on_response(std::uint32_t /*tag*/, const transport::Response& response) noexcept override {
     switch (sequence_.on_response(response)) {
       case Next::send:
         return send_next();
@@ -184,8 +184,8 @@ class IdentifySession final : private fabric::QueuePairListener {
         return finish(reason_);
     }
   }
-  void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override {
-    if (cause == fabric::DisconnectReason::auth_failed) outcome_ = Outcome::refused;
+  void on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept override {
+    if (cause == transport::DisconnectReason::auth_failed) outcome_ = Outcome::refused;
     if (reason_.empty()) reason_ = reason;
     reactor_.stop();
   }
@@ -204,7 +204,7 @@ class IdentifySession final : private fabric::QueuePairListener {
   IdentifySequence sequence_;
   const std::chrono::milliseconds deadline_;
   const std::string address_;
-  std::shared_ptr<fabric::QueuePair> queue_;
+  std::shared_ptr<transport::QueuePair> queue_;
   Outcome outcome_{Outcome::open};
   std::string reason_;
 };

@@ -10,9 +10,9 @@
 #include <vector>
 
 #include "card/bring_up.hpp"
-#include "fabric/address.hpp"
-#include "fabric/queue_pair.hpp"
 #include "nvme/identify.hpp"
+#include "transport/address.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -34,7 +34,7 @@ struct SubsystemInfo {
 };
 
 struct IdentifyTarget {
-  fabric::Address address;
+  transport::Address address;
   std::string subsystem_nqn;
   std::string host_nqn;
   nvme::Uuid host_id{};
@@ -61,9 +61,9 @@ class IdentifySequence {
   IdentifySequence& operator=(const IdentifySequence&) = delete;
 
   // Returns the next command. This object owns its data buffer.
-  [[nodiscard]] fabric::Command command();
+  [[nodiscard]] transport::Command command();
   // Processes that command's completion.
-  [[nodiscard]] Next on_response(const fabric::Response& response);
+  [[nodiscard]] Next on_response(const transport::Response& response);
 
   [[nodiscard]] const SubsystemInfo& info() const noexcept { return info_; }
   [[nodiscard]] const std::string& reason() const noexcept { return reason_; }  // valid after Next::failed
@@ -71,7 +71,7 @@ class IdentifySequence {
  private:
   enum class Step : std::uint8_t { start, controller, namespaces, descriptors, kv_namespace };
 
-  Next on_enable_response(const fabric::Response& response);
+  Next on_enable_response(const transport::Response& response);
   Next on_controller();
   Next on_namespaces();
   Next on_descriptors();

@@ -52,7 +52,7 @@ IoResult from_status(IoOp op, nvme::Status status) noexcept {
   }
 }
 
-fabric::QueuePairConfig transport_config(const NvmeCardConfig& config, const QueueParams& params) {
+transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const QueueParams& params) {
   return {.address = params.address,
           .connect_timeout = config.connect_timeout,
           .qid = params.qid,
@@ -105,8 +105,8 @@ void NvmeIoQueue::open(const QueueParams& params) {
   fault_ = CardFault::none;
   in_grace_ = false;
   state_ = State::connecting;
-  const fabric::QueuePairFactory make =
-      params.attached ? params.attached->make_io_queue : fabric::make_queue_pair;
+  const transport::QueuePairFactory make =
+      params.attached ? params.attached->make_io_queue : transport::make_queue_pair;
   queue_pair_ = make(reactor_, transport_config(*card_.config, params), *this);
   queue_pair_->start();
 }
@@ -123,16 +123,16 @@ void NvmeIoQueue::on_open() noexcept {
   if (driver_connects_) return report_open();
   connect_data_ = make_connect_data(card_.identity, info_.cntlid);
   const iovec vector{&connect_data_, sizeof connect_data_};
-  fabric::Command command;
+  transport::Command command;
   command.sqe = nvme::make_connect({.qid = qid_, .sqsize = static_cast<std::uint16_t>(info_.queue_depth)});
-  command.direction = fabric::Direction::host_to_controller;
+  command.direction = transport::Direction::host_to_controller;
   command.data = std::span(&vector, 1);
   command.must_be_in_capsule = true;
   // The queue cannot be full: this is its first command.
   [[maybe_unused]] const bool accepted = queue_pair_->submit(command, kConnectTag);
 }
 
-void NvmeIoQueue::on_connected(const fabric::Response& response) noexcept {
+void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) {
     fault_ = CardFault::refused;
@@ -222,18 +222,18 @@ bool NvmeIoQueue::flush_then_prepare(const Tracker& tracker) noexcept {
   return true;
 }
 
-fabric::Command NvmeIoQueue::command_for(const Tracker& tracker) const noexcept {
+transport::Command NvmeIoQueue::command_for(const Tracker& tracker) const noexcept {
   const IoRequest& request = *tracker.request;
   nvme::KvCommand kv;
   kv.opcode = opcode_of(request.op);
   kv.key = {request.key, request.key_bytes};
   if (request.op == IoOp::store) kv.options = request.store_options;
-  fabric::Command command;
+  transport::Command command;
   if (request.op == IoOp::store || request.op == IoOp::retrieve || request.op == IoOp::list) {
     kv.size = tracker.bytes;
     command.data = tracker.staged.data(request);
-    command.direction = request.op == IoOp::store ? fabric::Direction::host_to_controller
-                                                  : fabric::Direction::controller_to_host;
+    command.direction = request.op == IoOp::store ? transport::Direction::host_to_controller
+                                                  : transport::Direction::controller_to_host;
   }
   command.sqe = nvme::make_kv(kv, info_.nsid, {});
   return command;
@@ -244,7 +244,7 @@ void NvmeIoQueue::on_data_received(std::uint32_t tag, std::uint32_t bytes) noexc
   trackers_[tag].request->arrived(bytes);
 }
 
-void NvmeIoQueue::on_response(std::uint32_t tag, const fabric::Response& response) noexcept {
+void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& response) noexcept {
   if (tag == kConnectTag) return on_connected(response);
   Tracker& tracker = trackers_[tag];
   if (tracker.timed_out) {
@@ -267,7 +267,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const fabric::Response& respons
   if (next_to_send_ != kNoIndex) dispatch_.request();
 }
 
-IoResult NvmeIoQueue::to_result(const Tracker& tracker, const fabric::Response& response) const noexcept {
+IoResult NvmeIoQueue::to_result(const Tracker& tracker, const transport::Response& response) const noexcept {
   const IoOp op = tracker.request->op;
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) return from_status(op, status);
@@ -282,7 +282,7 @@ IoResult NvmeIoQueue::to_result(const Tracker& tracker, const fabric::Response& 
 }
 
 // Records the card fault, if any, that a completion indicates.
-void NvmeIoQueue::record_fault(const Tracker& tracker, const fabric::Response& response,
+void NvmeIoQueue::record_fault(const Tracker& tracker, const transport::Response& response,
                                const IoResult& result) noexcept {
   const TimePoint now = reactor_.now();
   if (response.wrong_digest) {
@@ -397,9 +397,9 @@ void NvmeIoQueue::take_out_of_service(const std::string& reason) noexcept {
   queue_pair_->close(reason);
 }
 
-void NvmeIoQueue::on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept {
+void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept {
   state_ = State::idle;
-  if (cause != fabric::DisconnectReason::requested) fault_ = to_card_fault(cause);
+  if (cause != transport::DisconnectReason::requested) fault_ = to_card_fault(cause);
   std::uint64_t expected_generation = generation_;
   if (fault_ != CardFault::refused) card_.live_generation.compare_exchange_strong(expected_generation, 0);
   release_queue_pair();

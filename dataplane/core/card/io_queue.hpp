@@ -12,7 +12,7 @@
 #include "card/card_status.hpp"
 #include "card/io.hpp"
 #include "card/request_table.hpp"
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
@@ -23,12 +23,12 @@ struct QueueParams {
   std::uint64_t generation{0};
   std::uint16_t qid{1};
   ControllerInfo info;
-  fabric::Address address;
-  std::optional<fabric::AttachedController> attached;
+  transport::Address address;
+  std::optional<transport::AttachedController> attached;
 };
 
 // Lives as long as its card and is reopened on each reconnect. Used only on its worker's thread.
-class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
+class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
  public:
   NvmeIoQueue(NvmeCard& card, std::size_t worker);
 
@@ -52,18 +52,19 @@ class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
 
   void on_open() noexcept override;
   void on_data_received(std::uint32_t tag, std::uint32_t bytes) noexcept override;
-  void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override;
-  void on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept override;
+  void on_response(std::uint32_t tag, const transport::Response& response) noexcept override;
+  void on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept override;
 
-  void on_connected(const fabric::Response& response) noexcept;
+  void on_connected(const transport::Response& response) noexcept;
   void report_open() noexcept;
   void dispatch() noexcept;
   void dispatch_later() noexcept;
   [[nodiscard]] bool send_next(std::uint64_t& prepared) noexcept;
   [[nodiscard]] bool stage(Tracker& tracker) noexcept;
   [[nodiscard]] bool flush_then_prepare(const Tracker& tracker) noexcept;
-  [[nodiscard]] fabric::Command command_for(const Tracker& tracker) const noexcept;
-  [[nodiscard]] IoResult to_result(const Tracker& tracker, const fabric::Response& response) const noexcept;
+  [[nodiscard]] transport::Command command_for(const Tracker& tracker) const noexcept;
+  [[nodiscard]] IoResult to_result(const Tracker& tracker,
+                                   const transport::Response& response) const noexcept;
   [[nodiscard]] IoRequest& untrack(std::uint32_t index) noexcept;
   void finish(std::uint32_t index, const IoResult& result) noexcept;
   void on_timer() noexcept;
@@ -73,7 +74,7 @@ class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
   void request_abort(std::uint32_t index) noexcept;
   void arm_timer() noexcept;
   void take_out_of_service(const std::string& reason) noexcept;
-  void record_fault(const Tracker& tracker, const fabric::Response& response,
+  void record_fault(const Tracker& tracker, const transport::Response& response,
                     const IoResult& result) noexcept;
   void release_queue_pair() noexcept;
   void fail_all_requests() noexcept;
@@ -90,7 +91,7 @@ class NvmeIoQueue final : public IoQueue, private fabric::QueuePairListener {
   std::uint16_t qid_{1};
   ControllerInfo info_;
   nvme::ConnectData connect_data_{};
-  std::shared_ptr<fabric::QueuePair> queue_pair_;
+  std::shared_ptr<transport::QueuePair> queue_pair_;
   Staging staging_;
   RequestTable trackers_;
   std::uint32_t next_to_send_{kNoIndex};

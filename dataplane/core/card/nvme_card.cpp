@@ -51,9 +51,9 @@ void NvmeCard::post(std::size_t from, std::size_t to, std::function<void()> task
   post_or_retry(*workers[from], *workers[to], std::move(task));
 }
 
-std::shared_ptr<fabric::QueuePair> NvmeCard::make_admin_queue(const fabric::Address& address,
-                                                              fabric::QueuePairListener& listener) const {
-  const fabric::QueuePairFactory make = config->driver ? config->driver(nqn) : fabric::make_queue_pair;
+std::shared_ptr<transport::QueuePair> NvmeCard::make_admin_queue(
+    const transport::Address& address, transport::QueuePairListener& listener) const {
+  const transport::QueuePairFactory make = config->driver ? config->driver(nqn) : transport::make_queue_pair;
   return make(*workers[owner],
               {.address = address,
                .connect_timeout = config->connect_timeout,

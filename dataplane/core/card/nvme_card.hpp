@@ -34,8 +34,8 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
 
   // Creates an admin queue pair on the owner's reactor. Throws std::invalid_argument for an unusable
   // transport.
-  [[nodiscard]] std::shared_ptr<fabric::QueuePair> make_admin_queue(
-      const fabric::Address& address, fabric::QueuePairListener& listener) const;
+  [[nodiscard]] std::shared_ptr<transport::QueuePair> make_admin_queue(
+      const transport::Address& address, transport::QueuePairListener& listener) const;
   [[nodiscard]] std::unique_ptr<BringUp> make_bring_up() const;
 
   [[nodiscard]] CardSnapshot snapshot() const;

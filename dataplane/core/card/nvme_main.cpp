@@ -54,8 +54,8 @@ akv::card::IdentifyTarget to_target(const Arguments& arguments) {
                                : arguments.host_nqn;
   if (host.size() > akv::nvme::kNqnMaxBytes)
     throw std::invalid_argument("host-nqn must have at most 223 bytes");
-  return {.address = akv::fabric::Address(arguments.traddr, arguments.trsvcid,
-                                          akv::fabric::parse_transport(arguments.transport)),
+  return {.address = akv::transport::Address(arguments.traddr, arguments.trsvcid,
+                                             akv::transport::parse_transport(arguments.transport)),
           .subsystem_nqn = arguments.nqn,
           .host_nqn = host,
           .host_id = id,

@@ -26,7 +26,7 @@ void PathProbe::on_open() noexcept {
   send_next();
 }
 
-void PathProbe::on_response(std::uint32_t /*tag*/, const fabric::Response& response) noexcept {
+void PathProbe::on_response(std::uint32_t /*tag*/, const transport::Response& response) noexcept {
   const NextStep next = bring_up_->on_response(response);
   if (next == NextStep::send) return send_next();
   if (next == NextStep::wait_and_send) {
@@ -40,7 +40,7 @@ void PathProbe::on_response(std::uint32_t /*tag*/, const fabric::Response& respo
   admin_->close("the probe has ended");
 }
 
-void PathProbe::on_closed(fabric::DisconnectReason /*cause*/, const std::string& /*reason*/) noexcept {
+void PathProbe::on_closed(transport::DisconnectReason /*cause*/, const std::string& /*reason*/) noexcept {
   reactor_.cancel(std::exchange(timer_, 0));
 }
 

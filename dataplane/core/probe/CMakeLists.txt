@@ -1,5 +1,5 @@
 add_library(akv_probe STATIC connection.cpp load.cpp target.cpp)
-target_link_libraries(akv_probe PUBLIC akv_options akv_base akv_nvme akv_fabric)
+target_link_libraries(akv_probe PUBLIC akv_options akv_base akv_nvme akv_transport)
 
 add_executable(akv-initiator main.cpp)
 target_compile_definitions(akv-initiator PRIVATE AKV_VERSION="${PROJECT_VERSION}")

@@ -10,8 +10,8 @@ constexpr auto kPollInterval = std::chrono::milliseconds(50);
 
 }  // namespace
 
-Connection::Connection(Reactor& reactor, const fabric::QueuePairConfig& config)
-    : reactor_(reactor), queue_pair_(fabric::make_queue_pair(reactor, config, *this)) {
+Connection::Connection(Reactor& reactor, const transport::QueuePairConfig& config)
+    : reactor_(reactor), queue_pair_(transport::make_queue_pair(reactor, config, *this)) {
   queue_pair_->start();
   run_until([this] { return open_; }, "connecting");
 }
@@ -31,7 +31,7 @@ void Connection::run_until(Done done, const std::string& operation) {
   }
 }
 
-fabric::Response Connection::call(const fabric::Command& command, const std::string& operation) {
+transport::Response Connection::call(const transport::Command& command, const std::string& operation) {
   response_.reset();
   if (!queue_pair_->submit(command, 0)) throw ProbeError(operation + ": submission failed");
   queue_pair_->flush();
@@ -41,17 +41,17 @@ fabric::Response Connection::call(const fabric::Command& command, const std::str
   return *response_;
 }
 
-fabric::QueuePair& Connection::attach(fabric::QueuePairListener& listener) noexcept {
+transport::QueuePair& Connection::attach(transport::QueuePairListener& listener) noexcept {
   listener_ = &listener;
   return *queue_pair_;
 }
 
-void Connection::on_response(std::uint32_t tag, const fabric::Response& response) noexcept {
+void Connection::on_response(std::uint32_t tag, const transport::Response& response) noexcept {
   if (listener_ != nullptr) return listener_->on_response(tag, response);
   response_ = response;
 }
 
-void Connection::on_closed(fabric::DisconnectReason cause, const std::string& reason) noexcept {
+void Connection::on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept {
   closed_ = reason;
   if (listener_ != nullptr) listener_->on_closed(cause, reason);
 }

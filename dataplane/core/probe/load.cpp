@@ -54,7 +54,7 @@ class Buffers {
   std::optional<DmaMemory> registration_;
 };
 
-class Load final : private fabric::QueuePairListener {
+class Load final : private transport::QueuePairListener {
  public:
   Load(Reactor& reactor, Target& target, const LoadConfig& config)
       : reactor_(reactor),
@@ -93,7 +93,7 @@ class Load final : private fabric::QueuePairListener {
 
  private:
   void on_open() noexcept override {}
-  void on_response(std::uint32_t tag, const fabric::Response& response) noexcept override {
+  void on_response(std::uint32_t tag, const transport::Response& response) noexcept override {
     last_completion_ = monotonic_now();
     --outstanding_;
     reactor_.add_inflight(-1);
@@ -110,7 +110,7 @@ class Load final : private fabric::QueuePairListener {
     // The queue pair flushes after this callback, batching new commands with pending H2CData.
     submit_more();
   }
-  void on_closed(fabric::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
+  void on_closed(transport::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
     closed_ = reason;
   }
 
@@ -138,9 +138,10 @@ class Load final : private fabric::QueuePairListener {
     const std::uint64_t location = next_++ % location_count_;
     const iovec vector = buffers_.of(tag);
     const bool write = config_.op == Op::write;
-    fabric::Command command{
+    transport::Command command{
         .sqe = info_.kind == CommandSet::block ? block_command(location) : kv_command(location),
-        .direction = write ? fabric::Direction::host_to_controller : fabric::Direction::controller_to_host,
+        .direction =
+            write ? transport::Direction::host_to_controller : transport::Direction::controller_to_host,
         .data = std::span(&vector, 1)};
     if (!queue_.submit(command, tag)) closed_ = "submission failed";
   }
@@ -178,7 +179,7 @@ class Load final : private fabric::QueuePairListener {
   TimePoint keep_alive_{};
   std::optional<std::string> closed_;
   LoadResult result_;
-  fabric::QueuePair& queue_;
+  transport::QueuePair& queue_;
 };
 
 }  // namespace

@@ -63,12 +63,12 @@ PollMode parse_poll_mode(const std::string& text) {
   return text == "adaptive" ? PollMode::adaptive : PollMode::sleep;
 }
 
-fabric::Address parse_address(const std::string& text, const std::string& transport) {
+transport::Address parse_address(const std::string& text, const std::string& transport) {
   const auto colon = text.rfind(':');
   if (colon == std::string::npos) throw ProbeError("--target must be HOST:PORT, not \"" + text + "\"");
   std::string host = text.substr(0, colon);
   if (host.size() > 2 && host.front() == '[' && host.back() == ']') host = host.substr(1, host.size() - 2);
-  return {host, text.substr(colon + 1), fabric::parse_transport(transport)};
+  return {host, text.substr(colon + 1), transport::parse_transport(transport)};
 }
 
 LoadConfig make_load_config(const Arguments& arguments, const NamespaceInfo& info) {
@@ -124,7 +124,7 @@ nlohmann::ordered_json report(const Arguments& arguments, const NamespaceInfo& i
 int run(const Arguments& arguments) {
   Reactor reactor;
   reactor.set_poll_mode(parse_poll_mode(arguments.waiting));
-  const auto digests = arguments.digests ? fabric::DigestPolicy::require : fabric::DigestPolicy::off;
+  const auto digests = arguments.digests ? transport::DigestPolicy::require : transport::DigestPolicy::off;
   Target target(reactor, {.address = parse_address(arguments.target, arguments.transport),
                           .nqn = arguments.nqn,
                           .host_nqn = arguments.host_nqn,

@@ -14,7 +14,8 @@ constexpr std::uint32_t kAdminDepth = 31;
 constexpr std::uint32_t kKeepAliveMs = 60'000;
 constexpr int kReadyTries = 2000;
 
-fabric::QueuePairConfig transport(const TargetConfig& config, std::uint32_t depth, std::uint32_t in_capsule) {
+transport::QueuePairConfig transport(const TargetConfig& config, std::uint32_t depth,
+                                     std::uint32_t in_capsule) {
   return {.address = config.address,
           .connect_timeout = std::chrono::seconds(10),
           .depth = depth,
@@ -63,7 +64,7 @@ void Target::connect(Connection& connection, std::uint16_t qid, std::uint16_t sq
   const iovec vector{&data, sizeof data};
   const auto response = connection.call(
       {.sqe = nvme::make_connect({.qid = qid, .sqsize = sqsize, .kato_ms = qid == 0 ? kKeepAliveMs : 0}),
-       .direction = fabric::Direction::host_to_controller,
+       .direction = transport::Direction::host_to_controller,
        .data = std::span(&vector, 1),
        .must_be_in_capsule = true},
       "Connect to " + config_.nqn);
@@ -98,7 +99,7 @@ T Target::identify(std::uint8_t structure, std::uint32_t nsid, std::uint8_t csi,
   T page{};
   const iovec vector{&page, sizeof page};
   const auto response = admin_.call({.sqe = nvme::make_identify(structure, nsid, csi),
-                                     .direction = fabric::Direction::controller_to_host,
+                                     .direction = transport::Direction::controller_to_host,
                                      .data = std::span(&vector, 1)},
                                     operation);
   if (response.received && *response.received != sizeof page)
@@ -113,7 +114,7 @@ void Target::identify_controller() {
   constexpr unsigned kNoLimit = 20;
   const unsigned shift = id.mdts == 0 ? kNoLimit : std::min<unsigned>(id.mdts, kNoLimit);
   info_.max_io_bytes = std::uint64_t{page_bytes_} << shift;
-  if (config_.address.transport() == fabric::Transport::rdma)
+  if (config_.address.transport() == transport::Transport::rdma)
     info_.max_io_bytes = std::min<std::uint64_t>(info_.max_io_bytes, nvme::kMaxKeyedBytes);
 }
 

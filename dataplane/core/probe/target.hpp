@@ -10,11 +10,11 @@
 namespace akv::probe {
 
 struct TargetConfig {
-  fabric::Address address;
+  transport::Address address;
   std::string nqn;
   std::string host_nqn;
   std::uint32_t depth{1};  // commands outstanding
-  fabric::DigestPolicy digests{fabric::DigestPolicy::off};
+  transport::DigestPolicy digests{transport::DigestPolicy::off};
 };
 
 enum class CommandSet : std::uint8_t { block, key_value };

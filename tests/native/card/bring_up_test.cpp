@@ -51,15 +51,15 @@ class BringUpTest : public ::testing::Test {
     if (!bring_up_) bring_up_ = std::make_unique<BringUp>(identity, 5000, 128, 4);
     return *bring_up_;
   }
-  [[nodiscard]] static fabric::Response respond(nvme::Status status, std::uint64_t result = 0,
-                                                std::uint32_t received = 0) {
+  [[nodiscard]] static transport::Response respond(nvme::Status status, std::uint64_t result = 0,
+                                                   std::uint32_t received = 0) {
     nvme::Cqe cqe;
     cqe.set_status(status);
     cqe.set_result64(result);
     return {.cqe = cqe, .received = received};
   }
 
-  fabric::Response complete(const fabric::Command& command);
+  transport::Response complete(const transport::Command& command);
 
   Identity identity{.host_nqn = "nqn.host",
                     .host_id = {},
@@ -70,7 +70,7 @@ class BringUpTest : public ::testing::Test {
 
  private:
   template <nvme::WireStruct T>
-  static fabric::Response respond_with(const fabric::Command& command, const T& structure) {
+  static transport::Response respond_with(const transport::Command& command, const T& structure) {
     std::memcpy(command.data[0].iov_base, &structure, sizeof structure);
     return respond(nvme::kSuccess, 0, sizeof structure);
   }
@@ -78,7 +78,7 @@ class BringUpTest : public ::testing::Test {
   std::unique_ptr<BringUp> bring_up_;
 };
 
-fabric::Response BringUpTest::complete(const fabric::Command& command) {
+transport::Response BringUpTest::complete(const transport::Command& command) {
   const nvme::Sqe& sqe = command.sqe;
   if (sqe.opcode == nvme::kFabricsOpcode) {
     if (sqe.nsid != static_cast<std::uint32_t>(nvme::FabricsType::property_get))
@@ -118,9 +118,9 @@ TEST_F(BringUpTest, FailsOnAnyDataDigestError) {
     BringUp run(identity, 5000, 128, 4);
     Next next = Next::send;
     for (int seen = 0; next == Next::send;) {
-      const fabric::Command command = run.command();
-      fabric::Response response = complete(command);
-      const bool damaged = command.direction == fabric::Direction::controller_to_host && seen++ == index;
+      const transport::Command command = run.command();
+      transport::Response response = complete(command);
+      const bool damaged = command.direction == transport::Direction::controller_to_host && seen++ == index;
       if (damaged) {
         response.wrong_digest = true;
         response.cqe.set_status(nvme::kTransientTransportError);
@@ -135,7 +135,7 @@ TEST_F(BringUpTest, FailsOnAnyDataDigestError) {
 }
 
 TEST_F(BringUpTest, ConnectCarriesNqnsInCapsule) {
-  const fabric::Command command = bring_up().command();
+  const transport::Command command = bring_up().command();
   EXPECT_TRUE(command.must_be_in_capsule);
   ASSERT_EQ(command.data[0].iov_len, sizeof(nvme::ConnectData));
   nvme::ConnectData data;
@@ -259,7 +259,7 @@ TEST_F(BringUpTest, PollsReadyAndFailsOnFatalStatus) {
 }
 
 TEST_F(BringUpTest, RejectsShortIdentifyData) {
-  while (bring_up().command().direction != fabric::Direction::controller_to_host) {
+  while (bring_up().command().direction != transport::Direction::controller_to_host) {
     const auto sqe = bring_up().command().sqe;
     const bool cap = sqe.cdw10 == 1 && sqe.cdw11 == 0;
     const std::uint64_t result = cap ? script.cap.raw : 1;

@@ -12,12 +12,12 @@
 #include <vector>
 
 #include "card/card_set.hpp"
-#include "fabric/scripted_target.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/registers.hpp"
 #include "nvme/uuid.hpp"
+#include "transport/scripted_target.hpp"
 
 namespace akv::card::test {
 
@@ -49,7 +49,7 @@ struct TargetBehavior {
 class FakeCard {
  public:
   explicit FakeCard(TargetBehavior behavior = {})
-      : behavior_(std::move(behavior)), target_([this](fabric::test::Peer& peer) { serve(peer); }) {}
+      : behavior_(std::move(behavior)), target_([this](transport::test::Peer& peer) { serve(peer); }) {}
   ~FakeCard() {
     change([](TargetBehavior& current) { current.hold_io = current.stall_mid_transfer = false; });
     disconnect_all();
@@ -69,7 +69,7 @@ class FakeCard {
   // Closes current connections and returns the count to pass to wait_disconnects().
   std::size_t disconnect_all() {
     const std::lock_guard lock(mutex_);
-    for (fabric::test::Peer* const peer : peers_)
+    for (transport::test::Peer* const peer : peers_)
       peer->shutdown();
     return disconnects_ + peers_.size();
   }
@@ -105,7 +105,7 @@ class FakeCard {
   }
 
  private:
-  using Peer = fabric::test::Peer;
+  using Peer = transport::test::Peer;
 
   [[nodiscard]] TargetBehavior behavior() {
     const std::lock_guard lock(mutex_);
@@ -324,7 +324,7 @@ class FakeCard {
   std::map<nvme::Feature, std::uint32_t> features_;
   std::set<std::uint16_t> aborted_;
   std::atomic<std::size_t> connects_{0};
-  fabric::test::ScriptedTarget target_;
+  transport::test::ScriptedTarget target_;
 };
 
 }  // namespace akv::card::test

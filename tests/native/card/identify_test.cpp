@@ -13,7 +13,7 @@ constexpr std::chrono::milliseconds kDeadline{10000};
 
 IdentifyTarget target_of(const FakeCard& target) {
   const CardPath path = target.path();
-  return {.address = fabric::Address(path.traddr, path.trsvcid),
+  return {.address = transport::Address(path.traddr, path.trsvcid),
           .subsystem_nqn = "nqn.2024-01.io.akv:test",
           .host_nqn = "nqn.host",
           .host_id = {}};
@@ -54,14 +54,14 @@ TEST(Identify, TimesOutIfNeverReady) {
 }
 
 TEST(Identify, ClosedPortThrowsUnreachable) {
-  IdentifyTarget target{.address = fabric::Address("127.0.0.1", "1"),
+  IdentifyTarget target{.address = transport::Address("127.0.0.1", "1"),
                         .subsystem_nqn = "nqn.x",
                         .host_nqn = "nqn.host",
                         .host_id = {}};
   EXPECT_THROW(static_cast<void>(identify_subsystem(target, kDeadline)), Unreachable);
 }
 
-fabric::Response respond(nvme::Status status, std::uint64_t result = 0, std::uint32_t received = 0) {
+transport::Response respond(nvme::Status status, std::uint64_t result = 0, std::uint32_t received = 0) {
   nvme::Cqe cqe;
   cqe.set_status(status);
   cqe.set_result64(result);
@@ -85,7 +85,7 @@ class IdentifySequenceTest : public ::testing::Test {
     return sequence.on_response(respond(nvme::kSuccess, 0, sizeof structure));
   }
 
-  IdentifySequence sequence{{.address = fabric::Address("127.0.0.1", "4420"),
+  IdentifySequence sequence{{.address = transport::Address("127.0.0.1", "4420"),
                              .subsystem_nqn = "nqn.card",
                              .host_nqn = "nqn.host",
                              .host_id = {}}};

@@ -7,13 +7,13 @@
 #include "card/card_status.hpp"
 #include "card/fake_card.hpp"
 #include "card/fixtures.hpp"
-#include "fabric/test_client.hpp"
+#include "transport/test_client.hpp"
 
 namespace akv::card::test {
 namespace {
 
-using fabric::test::contains;
 using std::chrono::milliseconds;
+using transport::test::contains;
 
 // Matches a card that is out of service with `fault` and has `part` in last_error.
 auto failed_with(CardFault fault, std::string part) {
@@ -207,7 +207,7 @@ TEST(CardLifecycle, RemovalFailsOnlyThatCardsRequests) {
 }
 
 TEST(CardLifecycle, BringUpTimesOut) {
-  fabric::test::ScriptedTarget target([](fabric::test::Peer& peer) {
+  transport::test::ScriptedTarget target([](transport::test::Peer& peer) {
     peer.handshake();
     while (peer.ok())
       peer.skip();

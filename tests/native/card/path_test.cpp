@@ -60,12 +60,12 @@ TEST(CardPaths, FailsBackOnlyOnceThePreferredPathLeadsToTheCard) {
   config.failback_interval = milliseconds(200);
   // Carries the admin queue of the RDMA path over TCP, so that the test needs no device.
   config.driver = [&](const std::string&) {
-    return [&](Reactor& reactor, fabric::QueuePairConfig queue, fabric::QueuePairListener& listener) {
-      if (queue.address.transport() == fabric::Transport::rdma) {
+    return [&](Reactor& reactor, transport::QueuePairConfig queue, transport::QueuePairListener& listener) {
+      if (queue.address.transport() == transport::Transport::rdma) {
         ++rdma_attempts;
         queue.address = (repaired ? card : stranger).path().address();
       }
-      return fabric::make_queue_pair(reactor, queue, listener);
+      return transport::make_queue_pair(reactor, queue, listener);
     };
   };
   NvmeCards cards(config);

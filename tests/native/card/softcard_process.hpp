@@ -19,8 +19,8 @@
 #include "base/clock.hpp"
 #include "base/unique_fd.hpp"
 #include "card/card_set.hpp"
-#include "fabric/scripted_target.hpp"
 #include "paths.hpp"
+#include "transport/scripted_target.hpp"
 
 namespace akv::card::test {
 
@@ -47,7 +47,7 @@ class SoftcardProcess {
   // Starts a card on a free port and waits until it is ready.
   SoftcardProcess(const ScratchDirectory& directory, const std::string& serial,
                   const std::string& id = "xdp0", std::vector<std::string> extra_args = {})
-      : serial_(serial), host_(fabric::test::random_loopback()) {
+      : serial_(serial), host_(transport::test::random_loopback()) {
     std::vector<std::string> command{akv::test::kSoftcard, "serve",         "--id",       id,
                                      "--serial",           serial,          "--nqn",      nqn(),
                                      "--listen",           host_ + ":0",    "--capacity", "64M",

@@ -3,14 +3,14 @@
 #include <functional>
 #include <random>
 
-#include "fabric/test_client.hpp"
 #include "lab/fixtures.hpp"
+#include "transport/test_client.hpp"
 
 namespace akv::lab {
 namespace {
 
-using fabric::test::GuardedBuffer;
-using fabric::test::pattern;
+using transport::test::GuardedBuffer;
+using transport::test::pattern;
 
 void fill(GuardedBuffer& buffer, std::uint64_t seed) {
   std::ranges::copy(pattern(buffer.bytes().size(), seed), buffer.bytes().begin());

@@ -1,15 +1,15 @@
 // Connection loss, corruption, namespace changes and keep-alive against Linux nvmet. Run by `make lab`.
 #include <csignal>
 
-#include "fabric/test_client.hpp"
 #include "lab/fixtures.hpp"
 #include "lab/proxy.hpp"
+#include "transport/test_client.hpp"
 
 namespace akv::lab {
 namespace {
 
-using fabric::test::GuardedBuffer;
 using nvme::PduType;
+using transport::test::GuardedBuffer;
 
 struct Fault {
   const char* text;

@@ -14,18 +14,18 @@
 #include <vector>
 
 #include "base/unique_fd.hpp"
-#include "fabric/queue_pair.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/registers.hpp"
 #include "nvme/status.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::lab {
 
-using fabric::Command;
-using fabric::DigestPolicy;
-using fabric::Direction;
-using fabric::Response;
+using transport::Command;
+using transport::DigestPolicy;
+using transport::Direction;
+using transport::Response;
 
 // The target may be an emulated machine on a busy host.
 inline constexpr std::chrono::seconds kTimeout{60};
@@ -97,14 +97,14 @@ class Guest {
   UniqueFd socket_;
 };
 
-class Queue final : private fabric::QueuePairListener {
+class Queue final : private transport::QueuePairListener {
  public:
-  Queue(Reactor& reactor, const fabric::QueuePairConfig& config)
-      : reactor_(reactor), queue_pair_(fabric::make_queue_pair(reactor, config, *this)) {}
+  Queue(Reactor& reactor, const transport::QueuePairConfig& config)
+      : reactor_(reactor), queue_pair_(transport::make_queue_pair(reactor, config, *this)) {}
   Queue(const Queue&) = delete;
   Queue& operator=(const Queue&) = delete;
 
-  [[nodiscard]] fabric::QueuePair& transport() const { return *queue_pair_; }
+  [[nodiscard]] transport::QueuePair& transport() const { return *queue_pair_; }
   [[nodiscard]] bool open() {
     queue_pair_->start();
     return run_until([this] { return open_ || closed; }) && open_;
@@ -145,14 +145,14 @@ class Queue final : private fabric::QueuePairListener {
     EXPECT_FALSE(closed) << "completion after close";
     EXPECT_TRUE(responses.emplace(tag, response).second) << "completed twice";
   }
-  void on_closed(fabric::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
+  void on_closed(transport::DisconnectReason /*cause*/, const std::string& reason) noexcept override {
     EXPECT_FALSE(closed) << "closed twice";
     closed = reason;
   }
 
   Reactor& reactor_;
   bool open_{false};
-  std::shared_ptr<fabric::QueuePair> queue_pair_;
+  std::shared_ptr<transport::QueuePair> queue_pair_;
 };
 
 struct HostOptions {
@@ -163,7 +163,7 @@ struct HostOptions {
   DigestPolicy data_digest{DigestPolicy::off};
   std::uint32_t kato_ms{600'000};
   std::uint32_t in_capsule_bytes{0};  // 0: use IOCCSZ
-  fabric::Transport transport{fabric::Transport::tcp};
+  transport::Transport transport{transport::Transport::tcp};
 };
 
 // One controller of the target and any number of its queues.
@@ -173,7 +173,7 @@ class Host {
 
   std::unique_ptr<Queue> transport(std::uint32_t depth, std::uint16_t qid = 0) {
     return std::make_unique<Queue>(
-        reactor, fabric::QueuePairConfig{
+        reactor, transport::QueuePairConfig{
                      .address = {required_env("AKV_LAB_TRADDR"), options_.port, options_.transport},
                      .connect_timeout = kTimeout,
                      .qid = qid,

@@ -14,8 +14,8 @@
 #include <thread>
 
 #include "base/unique_fd.hpp"
-#include "fabric/address.hpp"
 #include "nvme/pdu.hpp"
+#include "transport/address.hpp"
 
 namespace akv::lab {
 
@@ -140,7 +140,7 @@ class Proxy {
     return true;
   }
 
-  const fabric::Address target_;
+  const transport::Address target_;
   const Rule rule_;
   UniqueFd listener_;
   std::string port_;

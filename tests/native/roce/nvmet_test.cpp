@@ -1,8 +1,8 @@
 // Block I/O against Linux nvmet-rdma.
 #include <filesystem>
 
-#include "fabric/test_client.hpp"
 #include "roce/fixtures.hpp"
+#include "transport/test_client.hpp"
 
 namespace akv::lab {
 namespace {
@@ -16,11 +16,11 @@ class Nvmet : public ::testing::TestWithParam<Access> {
   void SetUp() override {
     ASSERT_NO_FATAL_FAILURE(connect());
     memory.emplace(*queue, GetParam(), 2 * kHalf);
-    std::ranges::copy(fabric::test::pattern(kHalf, ++seed), memory->bytes().begin());
+    std::ranges::copy(transport::test::pattern(kHalf, ++seed), memory->bytes().begin());
   }
   void connect() {
     queue.reset();
-    host.emplace(HostOptions{.transport = fabric::Transport::rdma});
+    host.emplace(HostOptions{.transport = transport::Transport::rdma});
     ASSERT_TRUE(host->bring_up()) << host->last_error;
     queue = host->io_queue(1, kDepth);
     ASSERT_NE(queue, nullptr) << host->last_error;

@@ -9,11 +9,12 @@
 
 namespace akv::card::spdk {
 
-AdminQueue::AdminQueue(Reactor& reactor, Target target, bool busy_poll, fabric::QueuePairListener& listener)
+AdminQueue::AdminQueue(Reactor& reactor, Target target, bool busy_poll,
+                       transport::QueuePairListener& listener)
     : listener_(listener), busy_poll_(busy_poll) {
   Attachment::Events events{
       .attached = [this](std::uint64_t cap, std::uint16_t queues) { on_attached(cap, queues); },
-      .failed = [this](const fabric::TransportError& error) { disconnect(error); }};
+      .failed = [this](const transport::TransportError& error) { disconnect(error); }};
   attachment_ = std::make_shared<Attachment>(reactor, std::move(target), std::move(events));
 }
 
@@ -25,7 +26,7 @@ void AdminQueue::start() {
   try {
     attachment_->start();
   } catch (const std::system_error& error) {
-    disconnect({.reason = error.what(), .cause = fabric::DisconnectReason::local});
+    disconnect({.reason = error.what(), .cause = transport::DisconnectReason::local});
   }
 }
 
@@ -33,15 +34,16 @@ void AdminQueue::on_attached(std::uint64_t cap, std::uint16_t io_queues) {
   controller_.cap = cap;
   controller_.io_queues = io_queues;
   controller_.make_io_queue = [attachment = attachment_, busy_poll = busy_poll_](
-                                  Reactor& reactor, const fabric::QueuePairConfig& config,
-                                  fabric::QueuePairListener& listener) {
+                                  Reactor& reactor, const transport::QueuePairConfig& config,
+                                  transport::QueuePairListener& listener) {
     return make_io_queue_pair(reactor, attachment->controller(), config, busy_poll, listener);
   };
   listener_.on_open();
 }
 
-bool AdminQueue::submit(const fabric::Command& command, std::uint32_t tag) noexcept {
-  if (!attachment_ || command.data.size() > 1 || command.direction == fabric::Direction::host_to_controller)
+bool AdminQueue::submit(const transport::Command& command, std::uint32_t tag) noexcept {
+  if (!attachment_ || command.data.size() > 1 ||
+      command.direction == transport::Direction::host_to_controller)
     return false;
   const iovec buffer = command.data.empty() ? iovec{} : command.data.front();
   attachment_->submit(command.sqe, static_cast<std::uint32_t>(buffer.iov_len),
@@ -53,10 +55,10 @@ bool AdminQueue::submit(const fabric::Command& command, std::uint32_t tag) noexc
 }
 
 void AdminQueue::close(const std::string& reason) noexcept {
-  disconnect({.reason = reason, .cause = fabric::DisconnectReason::requested});
+  disconnect({.reason = reason, .cause = transport::DisconnectReason::requested});
 }
 
-void AdminQueue::disconnect(const fabric::TransportError& error) noexcept {
+void AdminQueue::disconnect(const transport::TransportError& error) noexcept {
   if (!attachment_) return;
   std::exchange(attachment_, nullptr)->close();
   listener_.on_closed(error.cause, error.reason);

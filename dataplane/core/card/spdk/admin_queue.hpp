@@ -7,35 +7,37 @@
 #include <string>
 
 #include "card/spdk/attachment.hpp"
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card::spdk {
 
 // Opens once SPDK has initialized the controller. Commands may read into one vector and carry no other data.
-class AdminQueue final : public fabric::QueuePair {
+class AdminQueue final : public transport::QueuePair {
  public:
-  AdminQueue(Reactor& reactor, Target target, bool busy_poll, fabric::QueuePairListener& listener);
+  AdminQueue(Reactor& reactor, Target target, bool busy_poll, transport::QueuePairListener& listener);
   ~AdminQueue() override;
   AdminQueue(const AdminQueue&) = delete;
   AdminQueue& operator=(const AdminQueue&) = delete;
 
   void start() override;
-  [[nodiscard]] bool submit(const fabric::Command& command, std::uint32_t tag) noexcept override;
+  [[nodiscard]] bool submit(const transport::Command& command, std::uint32_t tag) noexcept override;
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t /*tag*/) const noexcept override {
     return std::nullopt;
   }
-  [[nodiscard]] const fabric::AttachedController* attached() const noexcept override { return &controller_; }
+  [[nodiscard]] const transport::AttachedController* attached() const noexcept override {
+    return &controller_;
+  }
   void flush() noexcept override {}  // submit() wakes the controller's thread
   void close(const std::string& reason) noexcept override;
 
  private:
   void on_attached(std::uint64_t cap, std::uint16_t io_queues);
-  void disconnect(const fabric::TransportError& error) noexcept;
+  void disconnect(const transport::TransportError& error) noexcept;
 
-  fabric::QueuePairListener& listener_;
+  transport::QueuePairListener& listener_;
   const bool busy_poll_;
   std::shared_ptr<Attachment> attachment_;  // null once closed
-  fabric::AttachedController controller_;
+  transport::AttachedController controller_;
 };
 
 }  // namespace akv::card::spdk

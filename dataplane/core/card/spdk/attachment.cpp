@@ -20,9 +20,9 @@
 namespace akv::card::spdk {
 namespace {
 
-using fabric::DisconnectReason;
 using std::chrono::microseconds;
 using std::chrono::milliseconds;
+using transport::DisconnectReason;
 
 // SPDK's admin queue has no descriptor to wait on. Polling slows down while nothing is submitted.
 constexpr microseconds kShortestPoll{20};
@@ -73,7 +73,7 @@ class Threads {
 
 spdk_nvme_transport_id transport_id(const Target& target) {
   spdk_nvme_transport_id id{};
-  const bool rdma = target.address.transport() == fabric::Transport::rdma;
+  const bool rdma = target.address.transport() == transport::Transport::rdma;
   spdk_nvme_trid_populate_transport(&id, rdma ? SPDK_NVME_TRANSPORT_RDMA : SPDK_NVME_TRANSPORT_TCP);
   id.adrfam = target.address.family() == AF_INET6 ? SPDK_NVMF_ADRFAM_IPV6 : SPDK_NVMF_ADRFAM_IPV4;
   ::getnameinfo(target.address.get(), target.address.size(), id.traddr, sizeof id.traddr, id.trsvcid,
@@ -223,7 +223,7 @@ void Attachment::report_completions() {
   outstanding_.remove_if([](const AdminCommand& command) { return command.cqe.has_value(); });
 }
 
-void Attachment::report_failure(const fabric::TransportError& error) {
+void Attachment::report_failure(const transport::TransportError& error) {
   post([this, error] { events_.failed(error); });
 }
 

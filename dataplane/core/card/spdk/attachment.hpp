@@ -16,12 +16,12 @@
 #include <vector>
 
 #include "base/reactor.hpp"
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
 namespace akv::card::spdk {
 
 struct Target {
-  fabric::Address address;
+  transport::Address address;
   std::string subsystem_nqn;
   spdk_nvme_ctrlr_opts options;
 };
@@ -33,7 +33,7 @@ class Attachment : public std::enable_shared_from_this<Attachment> {
   // Called on the reactor's thread, and never after close().
   struct Events {
     std::function<void(std::uint64_t cap, std::uint16_t io_queues)> attached;
-    std::function<void(const fabric::TransportError&)> failed;
+    std::function<void(const transport::TransportError&)> failed;
   };
   using Completion = std::function<void(const nvme::Cqe&, std::span<const std::byte> data)>;
 
@@ -63,7 +63,7 @@ class Attachment : public std::enable_shared_from_this<Attachment> {
   void serve(spdk_nvme_ctrlr* ctrlr);
   [[nodiscard]] bool send(spdk_nvme_ctrlr* ctrlr, AdminCommand command);
   void report_completions();
-  void report_failure(const fabric::TransportError& error);
+  void report_failure(const transport::TransportError& error);
   void post(std::function<void()> event);
   [[nodiscard]] bool closed();
 

@@ -39,7 +39,8 @@ spdk_nvme_ctrlr_opts controller_options(const NvmeCardConfig& config, std::size_
 Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_poll) {
   initialize(workers, config.connect_timeout);
   return [options = controller_options(config, workers), busy_poll](const std::string& nqn) {
-    return [=](Reactor& reactor, const fabric::QueuePairConfig& queue, fabric::QueuePairListener& listener) {
+    return [=](Reactor& reactor, const transport::QueuePairConfig& queue,
+               transport::QueuePairListener& listener) {
       return std::make_shared<AdminQueue>(reactor, Target{queue.address, nqn, options}, busy_poll, listener);
     };
   };

@@ -25,7 +25,7 @@
 namespace akv::card::spdk {
 namespace {
 
-using fabric::DisconnectReason;
+using transport::DisconnectReason;
 
 // SPDK's heap holds queue descriptors but no values. dataplane/resources.py budgets the same amounts.
 constexpr std::size_t kHeapBaseMiB = 64;
@@ -142,7 +142,7 @@ spdk_key* add_key(const std::string& secret) {
   return spdk_keyring_get_key(name.c_str());
 }
 
-fabric::TransportError logged_error(DisconnectReason fallback) {
+transport::TransportError logged_error(DisconnectReason fallback) {
   return {.reason = "SPDK: " + (logged_message.empty() ? "the connection failed" : logged_message),
           .cause = logged_cause.value_or(fallback)};
 }

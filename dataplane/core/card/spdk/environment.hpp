@@ -9,7 +9,7 @@
 #include <string>
 #include <string_view>
 
-#include "fabric/transport_error.hpp"
+#include "transport/transport_error.hpp"
 
 namespace akv::card::spdk {
 
@@ -23,7 +23,7 @@ void initialize(std::size_t workers, std::chrono::milliseconds connect_timeout);
 
 // SPDK reports why a connection failed only in its log. Returns the most telling error that it logged on this
 // thread since forget_errors(), with cause `fallback` unless the message shows a better one.
-[[nodiscard]] fabric::TransportError logged_error(fabric::DisconnectReason fallback);
+[[nodiscard]] transport::TransportError logged_error(transport::DisconnectReason fallback);
 void forget_errors() noexcept;
 
 // Sets a NUL-terminated field of an SPDK structure, truncating the text if necessary.

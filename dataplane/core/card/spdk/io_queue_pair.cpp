@@ -19,8 +19,8 @@
 namespace akv::card::spdk {
 namespace {
 
-using fabric::DisconnectReason;
 using std::chrono::milliseconds;
+using transport::DisconnectReason;
 
 // SPDK's TCP transport has no descriptor to wait on, so a worker spins while it expects a completion. It
 // slows down when a card stays silent, and only looks for disconnects while idle.
@@ -79,13 +79,13 @@ class PollGroup {
 };
 
 // SPDK's callbacks only take notes. deliver() calls the listener afterwards, so that it never re-enters SPDK.
-class IoQueuePair final : public fabric::QueuePair {
+class IoQueuePair final : public transport::QueuePair {
  public:
   IoQueuePair(std::shared_ptr<PollGroup> group, std::shared_ptr<spdk_nvme_ctrlr> ctrlr,
-              const fabric::QueuePairConfig& config, fabric::QueuePairListener& listener)
+              const transport::QueuePairConfig& config, transport::QueuePairListener& listener)
       : group_(std::move(group)),
         ctrlr_(std::move(ctrlr)),
-        rdma_(config.address.transport() == fabric::Transport::rdma),
+        rdma_(config.address.transport() == transport::Transport::rdma),
         listener_(listener),
         requests_(config.depth) {
     for (Request& request : requests_)
@@ -106,7 +106,7 @@ class IoQueuePair final : public fabric::QueuePair {
   }
 
   // Sends raw commands because spdk_nvme_kv_store() and its siblings take only one buffer.
-  [[nodiscard]] bool submit(const fabric::Command& command, std::uint32_t tag) noexcept override {
+  [[nodiscard]] bool submit(const transport::Command& command, std::uint32_t tag) noexcept override {
     if (state_ != State::open || free_.empty() || !free_.back()->data.assign(command.data)) return false;
     Request& request = *free_.back();
     request.queue = this;
@@ -125,7 +125,7 @@ class IoQueuePair final : public fabric::QueuePair {
   }
 
   [[nodiscard]] std::size_t max_vectors() const noexcept override {
-    return std::min<std::size_t>(spdk_nvme_ctrlr_get_max_sges(ctrlr_.get()), fabric::kMaxVectors);
+    return std::min<std::size_t>(spdk_nvme_ctrlr_get_max_sges(ctrlr_.get()), transport::kMaxVectors);
   }
   [[nodiscard]] DmaDomain* dma_domain() const noexcept override { return rdma_ ? &rdma_domain() : nullptr; }
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t /*tag*/) const noexcept override {
@@ -183,7 +183,7 @@ class IoQueuePair final : public fabric::QueuePair {
   struct Request {
     IoQueuePair* queue{nullptr};
     std::optional<std::uint32_t> tag;  // set while outstanding
-    fabric::IovecList data;
+    transport::IovecList data;
     std::uint32_t offset{0};  // of the next SGL element
   };
 
@@ -223,7 +223,7 @@ class IoQueuePair final : public fabric::QueuePair {
            spdk_nvme_ctrlr_connect_io_qpair(ctrlr_.get(), qpair_) == 0;
   }
 
-  void disconnect(fabric::TransportError error) noexcept {
+  void disconnect(transport::TransportError error) noexcept {
     if (state_ == State::closing || state_ == State::closed) return;
     state_ = State::closing;
     error_ = std::move(error);
@@ -242,11 +242,11 @@ class IoQueuePair final : public fabric::QueuePair {
   const std::shared_ptr<PollGroup> group_;
   std::shared_ptr<spdk_nvme_ctrlr> ctrlr_;
   const bool rdma_;
-  fabric::QueuePairListener& listener_;
+  transport::QueuePairListener& listener_;
   spdk_nvme_qpair* qpair_{nullptr};
   State state_{State::connecting};
   bool disconnected_{false};
-  fabric::TransportError error_;
+  transport::TransportError error_;
   std::vector<Request> requests_;
   std::vector<Request*> free_;
   std::vector<std::pair<Request*, nvme::Cqe>> completed_;
@@ -274,10 +274,11 @@ void PollGroup::poll() {
 
 }  // namespace
 
-std::shared_ptr<fabric::QueuePair> make_io_queue_pair(Reactor& reactor,
-                                                      std::shared_ptr<spdk_nvme_ctrlr> ctrlr,
-                                                      const fabric::QueuePairConfig& config, bool busy_poll,
-                                                      fabric::QueuePairListener& listener) {
+std::shared_ptr<transport::QueuePair> make_io_queue_pair(Reactor& reactor,
+                                                         std::shared_ptr<spdk_nvme_ctrlr> ctrlr,
+                                                         const transport::QueuePairConfig& config,
+                                                         bool busy_poll,
+                                                         transport::QueuePairListener& listener) {
   return std::make_shared<IoQueuePair>(PollGroup::of_this_thread(reactor, busy_poll), std::move(ctrlr),
                                        config, listener);
 }

@@ -14,12 +14,12 @@
 
 #include "base/dma_memory.hpp"
 #include "base/reactor.hpp"
-#include "fabric/address.hpp"
-#include "fabric/iovec_list.hpp"
-#include "fabric/transport_error.hpp"
 #include "nvme/command.hpp"
+#include "transport/address.hpp"
+#include "transport/iovec_list.hpp"
+#include "transport/transport_error.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 enum class Direction : std::uint8_t { none, host_to_controller, controller_to_host };
 
@@ -127,4 +127,4 @@ class QueuePair {
 [[nodiscard]] std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
                                                          QueuePairListener& listener);
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

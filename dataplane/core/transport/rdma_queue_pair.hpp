@@ -6,11 +6,11 @@
 
 #include <memory>
 
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 [[nodiscard]] std::shared_ptr<QueuePair> make_rdma_queue_pair(Reactor& reactor, const QueuePairConfig& config,
                                                               QueuePairListener& listener);
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

@@ -1,9 +1,9 @@
-#include "fabric/transport_error.hpp"
+#include "transport/transport_error.hpp"
 
 #include <cerrno>
 #include <system_error>
 
-namespace akv::fabric {
+namespace akv::transport {
 
 DisconnectReason classify_error(int error) noexcept {
   switch (error) {
@@ -27,4 +27,4 @@ TransportError error_from_errno(const std::string& operation, int error) {
   return {operation + ": " + std::generic_category().message(error), std::nullopt, classify_error(error)};
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

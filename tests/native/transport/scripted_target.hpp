@@ -21,10 +21,10 @@
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
 #include "base/unique_fd.hpp"
-#include "fabric/address.hpp"
 #include "nvme/pdu.hpp"
+#include "transport/address.hpp"
 
-namespace akv::fabric::test {
+namespace akv::transport::test {
 
 // A loopback address that no other test is likely to use.
 inline std::string random_loopback() {
@@ -236,4 +236,4 @@ class ScriptedTarget {
   std::vector<std::thread> connections_;
 };
 
-}  // namespace akv::fabric::test
+}  // namespace akv::transport::test

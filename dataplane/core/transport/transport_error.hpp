@@ -7,7 +7,7 @@
 
 #include "nvme/pdu.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 enum class DisconnectReason : std::uint8_t {
   requested,          // close() was called
@@ -37,4 +37,4 @@ struct TransportError {
 // Describes a failed system call.
 [[nodiscard]] TransportError error_from_errno(const std::string& operation, int error);
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

@@ -4,10 +4,10 @@
 
 #include <algorithm>
 
-#include "fabric/scripted_target.hpp"
-#include "fabric/test_client.hpp"
+#include "transport/scripted_target.hpp"
+#include "transport/test_client.hpp"
 
-namespace akv::fabric::test {
+namespace akv::transport::test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -147,4 +147,4 @@ TEST(Connect, DoesNotLeakDescriptors) {
 }
 
 }  // namespace
-}  // namespace akv::fabric::test
+}  // namespace akv::transport::test

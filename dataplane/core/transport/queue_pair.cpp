@@ -1,10 +1,10 @@
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
-#include "fabric/authenticating_queue_pair.hpp"
-#include "fabric/rdma_queue_pair.hpp"
-#include "fabric/tcp_queue_pair.hpp"
+#include "transport/authenticating_queue_pair.hpp"
+#include "transport/rdma_queue_pair.hpp"
+#include "transport/tcp_queue_pair.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 std::shared_ptr<QueuePair> make_transport(Reactor& reactor, const QueuePairConfig& config,
@@ -29,4 +29,4 @@ std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConf
                                       : make_authenticating_queue_pair(config, listener, transport);
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

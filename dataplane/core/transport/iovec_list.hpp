@@ -9,7 +9,7 @@
 #include <cstdint>
 #include <span>
 
-namespace akv::fabric {
+namespace akv::transport {
 
 inline constexpr std::size_t kMaxVectors = 8;
 
@@ -61,4 +61,4 @@ class IovecList {
   std::uint32_t bytes_{0};
 };
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

@@ -4,9 +4,9 @@
 #include <functional>
 #include <memory>
 
-#include "fabric/queue_pair.hpp"
+#include "transport/queue_pair.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 using TransportFactory = std::function<std::shared_ptr<QueuePair>(QueuePairListener&)>;
 
@@ -16,4 +16,4 @@ using TransportFactory = std::function<std::shared_ptr<QueuePair>(QueuePairListe
 [[nodiscard]] std::shared_ptr<QueuePair> make_authenticating_queue_pair(
     const QueuePairConfig& config, QueuePairListener& listener, const TransportFactory& make_transport);
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

@@ -10,9 +10,9 @@
 #include <string>
 #include <vector>
 
-#include "fabric/tcp_queue_pair.hpp"
+#include "transport/tcp_queue_pair.hpp"
 
-namespace akv::fabric::test {
+namespace akv::transport::test {
 
 // Opcodes of the NVM command set.
 inline constexpr std::uint8_t kWrite = 0x01;
@@ -123,4 +123,4 @@ inline Command command(std::uint8_t opcode, Direction direction = Direction::non
   return result;
 }
 
-}  // namespace akv::fabric::test
+}  // namespace akv::transport::test

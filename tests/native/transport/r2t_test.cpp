@@ -6,10 +6,10 @@
 #include <map>
 #include <vector>
 
-#include "fabric/scripted_target.hpp"
-#include "fabric/test_client.hpp"
+#include "transport/scripted_target.hpp"
+#include "transport/test_client.hpp"
 
-namespace akv::fabric::test {
+namespace akv::transport::test {
 namespace {
 
 constexpr std::uint32_t kValueBytes = 70'001;
@@ -177,4 +177,4 @@ TEST(PendingR2ts, AreDroppedOnCompletion) {
 }
 
 }  // namespace
-}  // namespace akv::fabric::test
+}  // namespace akv::transport::test

@@ -7,11 +7,11 @@
 #include <cstdint>
 #include <vector>
 
-#include "fabric/iovec_list.hpp"
-#include "fabric/queue_pair.hpp"
-#include "fabric/tcp_sender.hpp"
+#include "transport/iovec_list.hpp"
+#include "transport/queue_pair.hpp"
+#include "transport/tcp_sender.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 struct PendingR2t {
   std::uint32_t end{0};  // R2TO + R2TL; the range starts where the previous R2T ends
@@ -113,4 +113,4 @@ class TcpRequestPool {
   std::vector<std::uint32_t> free_;
 };
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

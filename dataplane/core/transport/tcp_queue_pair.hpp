@@ -10,13 +10,13 @@
 
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
-#include "fabric/address.hpp"
-#include "fabric/queue_pair.hpp"
-#include "fabric/tcp_receiver.hpp"
-#include "fabric/tcp_request.hpp"
-#include "fabric/tcp_sender.hpp"
+#include "transport/address.hpp"
+#include "transport/queue_pair.hpp"
+#include "transport/tcp_receiver.hpp"
+#include "transport/tcp_request.hpp"
+#include "transport/tcp_sender.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 struct TcpQueuePairConfig {
   Address address;
@@ -97,4 +97,4 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
                                                              const TcpQueuePairConfig& config,
                                                              QueuePairListener& listener);
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

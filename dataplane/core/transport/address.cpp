@@ -1,4 +1,4 @@
-#include "fabric/address.hpp"
+#include "transport/address.hpp"
 
 #include <netdb.h>
 
@@ -7,7 +7,7 @@
 #include <memory>
 #include <stdexcept>
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 std::uint16_t parse_port(std::string_view text) {
@@ -46,4 +46,4 @@ Address::Address(std::string_view traddr, std::string_view trsvcid, Transport tr
           (family() == AF_INET6 ? "[" + host + "]" : host) + ":" + port;
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

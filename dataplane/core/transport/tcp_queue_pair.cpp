@@ -1,4 +1,4 @@
-#include "fabric/tcp_queue_pair.hpp"
+#include "transport/tcp_queue_pair.hpp"
 
 #include <netinet/in.h>
 #include <sys/epoll.h>
@@ -11,7 +11,7 @@
 #include "base/socket_options.hpp"
 #include "nvme/status.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 using nvme::FatalStatus;
@@ -358,4 +358,4 @@ std::shared_ptr<QueuePair> make_tcp_queue_pair(Reactor& reactor, const TcpQueueP
   return std::make_shared<TcpQueuePair>(reactor, config, listener);
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

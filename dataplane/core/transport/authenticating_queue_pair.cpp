@@ -1,4 +1,4 @@
-#include "fabric/authenticating_queue_pair.hpp"
+#include "transport/authenticating_queue_pair.hpp"
 
 #include <optional>
 #include <stdexcept>
@@ -8,7 +8,7 @@
 #include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 namespace dhchap = nvme::dhchap;
@@ -132,4 +132,4 @@ std::shared_ptr<QueuePair> make_authenticating_queue_pair(const QueuePairConfig&
   return std::make_shared<AuthenticatingQueuePair>(config, listener, make_transport);
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

@@ -1,4 +1,4 @@
-#include "fabric/tcp_sender.hpp"
+#include "transport/tcp_sender.hpp"
 
 #include <sys/socket.h>
 
@@ -10,7 +10,7 @@
 #include "base/crc32c.hpp"
 #include "base/guarded_memory.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 // Larger writes would only delay the reactor's other sockets.
@@ -120,4 +120,4 @@ std::optional<TransportError> TcpSender::flush(int fd, bool& blocked) noexcept {
   return std::nullopt;
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

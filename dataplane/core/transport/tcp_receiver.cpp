@@ -1,4 +1,4 @@
-#include "fabric/tcp_receiver.hpp"
+#include "transport/tcp_receiver.hpp"
 
 #include <sys/uio.h>
 
@@ -12,7 +12,7 @@
 #include "base/guarded_memory.hpp"
 #include "nvme/pdu.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 constexpr int kReadsPerCall = 16;
@@ -239,4 +239,4 @@ std::optional<TransportError> TcpReceiver::end_data() {
   return listener_.on_c2h_data_end(data_, digest_ok);
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

@@ -5,10 +5,10 @@
 #include <functional>
 #include <future>
 
-#include "fabric/scripted_target.hpp"
-#include "fabric/test_client.hpp"
+#include "transport/scripted_target.hpp"
+#include "transport/test_client.hpp"
 
-namespace akv::fabric::test {
+namespace akv::transport::test {
 namespace {
 
 struct Digests {
@@ -397,4 +397,4 @@ TEST(TransferQueue, FindsCidByTag) {
 }
 
 }  // namespace
-}  // namespace akv::fabric::test
+}  // namespace akv::transport::test

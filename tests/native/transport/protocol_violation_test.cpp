@@ -5,11 +5,11 @@
 #include <functional>
 #include <random>
 
-#include "fabric/scripted_target.hpp"
-#include "fabric/test_client.hpp"
 #include "nvme/status.hpp"
+#include "transport/scripted_target.hpp"
+#include "transport/test_client.hpp"
 
-namespace akv::fabric::test {
+namespace akv::transport::test {
 namespace {
 
 constexpr std::uint32_t kBytes = 65536;
@@ -338,4 +338,4 @@ TEST_P(RandomTarget, NeverWritesOutsideTheBuffer) {
 }
 
 }  // namespace
-}  // namespace akv::fabric::test
+}  // namespace akv::transport::test

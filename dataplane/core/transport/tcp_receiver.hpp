@@ -8,11 +8,11 @@
 #include <span>
 
 #include "base/crc32c.hpp"
-#include "fabric/iovec_list.hpp"
-#include "fabric/transport_error.hpp"
 #include "nvme/pdu.hpp"
+#include "transport/iovec_list.hpp"
+#include "transport/transport_error.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 // Destination of a C2HData payload. The list must stay valid until on_c2h_data_end() or stop().
 struct PayloadDestination {
@@ -93,4 +93,4 @@ class TcpReceiver {
   alignas(64) std::array<std::byte, kStagingBytes> staging_{};
 };
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

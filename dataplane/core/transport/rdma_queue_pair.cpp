@@ -1,4 +1,4 @@
-#include "fabric/rdma_queue_pair.hpp"
+#include "transport/rdma_queue_pair.hpp"
 
 #include <algorithm>
 #include <array>
@@ -10,7 +10,7 @@
 #include "nvme/rdma.hpp"
 #include "verbs/connection.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 namespace {
 
 constexpr std::uint32_t kMaxDescriptors = 2;  // an envelope and a value
@@ -362,4 +362,4 @@ std::shared_ptr<QueuePair> make_rdma_queue_pair(Reactor& reactor, const QueuePai
   return std::make_shared<RdmaQueuePair>(reactor, config, listener);
 }
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

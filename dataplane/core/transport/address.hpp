@@ -7,7 +7,7 @@
 #include <string>
 #include <string_view>
 
-namespace akv::fabric {
+namespace akv::transport {
 
 enum class Transport : std::uint8_t { tcp, rdma };
 
@@ -35,4 +35,4 @@ class Address {
   std::string text_;
 };
 
-}  // namespace akv::fabric
+}  // namespace akv::transport

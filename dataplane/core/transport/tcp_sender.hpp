@@ -8,11 +8,11 @@
 #include <span>
 #include <vector>
 
-#include "fabric/iovec_list.hpp"
-#include "fabric/tcp_receiver.hpp"
 #include "nvme/pdu.hpp"
+#include "transport/iovec_list.hpp"
+#include "transport/tcp_receiver.hpp"
 
-namespace akv::fabric {
+namespace akv::transport {
 
 // A queued PDU. The owner keeps it and its data alive until on_sent().
 struct OutgoingPdu {
@@ -91,4 +91,4 @@ class TcpSender {
   std::size_t count_{0};
 };
 
-}  // namespace akv::fabric
+}  // namespace akv::transport
