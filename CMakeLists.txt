@@ -56,19 +56,23 @@ find_package(Threads REQUIRED)
 
 add_subdirectory(dataplane/core)
 if(AKV_PYTHON)
+  set(programs akv-softcard akv-nvme)
   if(SKBUILD)
     add_subdirectory(protos)
     set(AKV_PROGRAMS_DIR ${SKBUILD_SCRIPTS_DIR})
+  else()
+    # For benchmarks, so not part of the wheel.
+    add_subdirectory(bench/loadgen)
+    list(APPEND programs akv-loadgen)
   endif()
-  set(programs akv-softcard akv-nvme akv-initiator)
   install(TARGETS ${programs} RUNTIME DESTINATION ${AKV_PROGRAMS_DIR})
   # Everything that is installed, without the tests.
   add_custom_target(akv_runtime)
   add_dependencies(akv_runtime _native ${programs})
 endif()
 if(AKV_SANITIZE)
-  # No native test runs these, and CLI11 is slow to compile with sanitizers.
-  set_target_properties(akv-nvme akv-initiator PROPERTIES EXCLUDE_FROM_ALL ON)
+  # No native test runs it, and CLI11 is slow to compile with sanitizers.
+  set_target_properties(akv-nvme PROPERTIES EXCLUDE_FROM_ALL ON)
 endif()
 if(AKV_TESTS)
   enable_testing()

@@ -16,7 +16,6 @@ from pathlib import Path, PurePosixPath
 STACKS = (
     "base nvme verbs transport card card/spdk kv arena"
     " gateway/protocol gateway/cache gateway/io gateway/placement gateway/session gateway python",
-    "base nvme verbs transport probe",
     "base nvme softcard/common softcard/store softcard/target softcard/cli",
     "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )

@@ -42,7 +42,7 @@ def run(options: Options, result: Result) -> None:
                     result.add(case, system, "GB/s", speed)
                     continue
                 output = run_command(
-                    *("taskset", "-c", cores[-1], find_program("akv-initiator"), "--waiting", system),
+                    *("taskset", "-c", cores[-1], find_program("akv-loadgen"), "--waiting", system),
                     *("--target", f"{address}:{port}", "--nqn", nqn, "--op", operation),
                     *("--io-size", size, "--qd", depth, "--seconds", 0.1 if options.quick else 1),
                 )

@@ -16,7 +16,7 @@ function(akv_add_python_module name)
 endfunction()
 
 # One static library per folder. tools/check_includes.py enforces the dependency order.
-foreach(part base nvme verbs transport card kv arena gateway softcard probe)
+foreach(part base nvme verbs transport card kv arena gateway softcard)
   add_subdirectory(${part})
 endforeach()
 if(AKV_PYTHON)

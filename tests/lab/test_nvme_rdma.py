@@ -130,7 +130,7 @@ async def test_discovery_lists_and_identifies_both_paths(card: Card) -> None:
 def test_load_generator_with_a_deep_queue(card: Card) -> None:
     target = ["--transport", "rdma", "--target", f"{RDMA_PATH.traddr}:{RDMA_PATH.trsvcid}", "--nqn", card.nqn]
     load = ["--io-size", "4096", "--qd", "300", "--span", "2M", "--seconds", "1"]
-    report = json.loads(subprocess.check_output(["akv-initiator", *target, *load]))
+    report = json.loads(subprocess.check_output(["akv-loadgen", *target, *load]))
     assert report["ios"] > 0
     assert report["errors"] == 0
 

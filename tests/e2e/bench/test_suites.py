@@ -25,7 +25,7 @@ def test_quick_run(name: str, tmp_path: Path) -> None:
 def test_initiator_program_measures_or_reports_why_it_cannot() -> None:
     with LocalCluster(gateways=0) as cluster:
         [card] = cluster.cards
-        command = (find_program("akv-initiator"), "--target", f"{card.address}:{card.port}", "--seconds", 0.2)
+        command = (find_program("akv-loadgen"), "--target", f"{card.address}:{card.port}", "--seconds", 0.2)
         output = json.loads(run_command(*command, "--nqn", card.nqn, "--digests", "--qd", 8))
         assert output["kind"] == "kv"
         assert output["gb_per_s"] > 0

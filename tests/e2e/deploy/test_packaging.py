@@ -15,7 +15,7 @@ from tests.support.paths import REPO_ROOT
 
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
-COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme", "akv-initiator"]
+COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme"]
 
 pytestmark = [pytest.mark.timeout(900)]
 
@@ -105,7 +105,7 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
     assert folders == {"akv", "clustercli", "controlplane", "dataplane"}
-    assert not (installed / "akv-bench").exists()
+    assert not (installed / "akv-loadgen").exists()
 
 
 def test_distributions_do_not_depend_on_each_other(installed: Path) -> None:

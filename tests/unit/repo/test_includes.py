@@ -18,10 +18,10 @@ def check_line(tree: Path, folder: str, line: str) -> list[str]:
 @pytest.mark.parametrize(
     ("folder", "line"),
     [
-        ("nvme", '#include "fabric/tcp.hpp"'),
+        ("nvme", '#include "transport/tcp.hpp"'),
         ("kv", '#include "gateway/engine.hpp"'),
         ("base", "#include <nvme/pdu.hpp>"),
-        ("softcard/transport", '#include "fabric/tcp.hpp"'),
+        ("softcard/transport", '#include "transport/tcp.hpp"'),
         ("softcard/cli", '  #  include "card/io.hpp"'),
         ("softcard/store", '#include "softcard/transport/receiver.hpp"'),
         ("softcard/transport", '#include "softcard/store/store.hpp"'),
@@ -70,4 +70,4 @@ def test_repository_has_no_violations() -> None:
 def test_only_programs_and_bindings_have_no_dependents() -> None:
     folders = set(" ".join(STACKS).split())
     dependencies = {lower for folder in folders for lower in allowed_folders(folder) - {folder}}
-    assert folders - dependencies == {"softcard/cli", "probe", "python"}
+    assert folders - dependencies == {"softcard/cli", "python"}

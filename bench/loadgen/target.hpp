@@ -5,9 +5,9 @@
 #include <memory>
 #include <string>
 
-#include "probe/connection.hpp"
+#include "connection.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 
 struct TargetConfig {
   transport::Address address;
@@ -32,7 +32,7 @@ struct NamespaceInfo {
 
 class Target {
  public:
-  // Throws ProbeError.
+  // Throws LoadError.
   Target(Reactor& reactor, const TargetConfig& config);
 
   [[nodiscard]] const NamespaceInfo& info() const noexcept { return info_; }
@@ -61,4 +61,4 @@ class Target {
   bool command_sets_{false};  // CAP.CSS reports I/O command sets
 };
 
-}  // namespace akv::probe
+}  // namespace akv::loadgen

@@ -1,4 +1,4 @@
-#include "probe/target.hpp"
+#include "target.hpp"
 
 #include <algorithm>
 #include <array>
@@ -7,7 +7,7 @@
 #include "nvme/identify.hpp"
 #include "nvme/rdma.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 namespace {
 
 constexpr std::uint32_t kAdminDepth = 31;
@@ -37,11 +37,11 @@ Target::Target(Reactor& reactor, const TargetConfig& config)
   identify_controller();
   find_namespace();
   const auto granted = admin_.call({.sqe = nvme::make_set_queues(1)}, "Set Features (Number of Queues)");
-  if (nvme::granted_queues(granted.cqe.dw0) == 0) throw ProbeError("the controller allocated no I/O queue");
+  if (nvme::granted_queues(granted.cqe.dw0) == 0) throw LoadError("the controller allocated no I/O queue");
   // A queue of n + 1 entries holds n commands, and MQES is 0's based.
   if (config.depth > mqes_) {
-    throw ProbeError("the controller's maximum queue depth is " + std::to_string(mqes_) + ", but --qd is " +
-                     std::to_string(config.depth));
+    throw LoadError("the controller's maximum queue depth is " + std::to_string(mqes_) + ", but --qd is " +
+                    std::to_string(config.depth));
   }
   auto queue = transport(config, config.depth, info_.in_capsule_bytes);
   queue.qid = 1;
@@ -59,7 +59,7 @@ void Target::connect(Connection& connection, std::uint16_t qid, std::uint16_t sq
   data.hostid = {0x61, 0x6B, 0x76, 0x2D, 0x70, 0x72, 0x6F, 0x62, 0x65, 1};
   data.cntlid = cntlid_;
   if (!nvme::set_nqn(data.subnqn, config_.nqn) || !nvme::set_nqn(data.hostnqn, config_.host_nqn)) {
-    throw ProbeError("an NQN must be at most 223 bytes");
+    throw LoadError("an NQN must be at most 223 bytes");
   }
   const iovec vector{&data, sizeof data};
   const auto response = connection.call(
@@ -69,7 +69,7 @@ void Target::connect(Connection& connection, std::uint16_t qid, std::uint16_t sq
        .must_be_in_capsule = true},
       "Connect to " + config_.nqn);
   const auto result = nvme::parse_connect_result(response.cqe.dw0);
-  if (result.authentication) throw ProbeError("the subsystem requires authentication");
+  if (result.authentication) throw LoadError("the subsystem requires authentication");
   cntlid_ = result.cntlid;
 }
 
@@ -86,10 +86,10 @@ void Target::enable() {
   for (int i = 0; i < kReadyTries; ++i) {
     const nvme::Csts status{
         admin_.call({.sqe = nvme::make_property_get(nvme::Property::csts)}, "reading CSTS").cqe.dw0};
-    if (status.fatal()) throw ProbeError("the controller reports a fatal status");
+    if (status.fatal()) throw LoadError("the controller reports a fatal status");
     if (status.ready()) return;
   }
-  throw ProbeError("timed out waiting for CSTS.RDY");
+  throw LoadError("timed out waiting for CSTS.RDY");
 }
 
 template <nvme::WireStruct T>
@@ -103,7 +103,7 @@ T Target::identify(std::uint8_t structure, std::uint32_t nsid, std::uint8_t csi,
                                      .data = std::span(&vector, 1)},
                                     operation);
   if (response.received && *response.received != sizeof page)
-    throw ProbeError(operation + " returned too few bytes");
+    throw LoadError(operation + " returned too few bytes");
   return page;
 }
 
@@ -126,7 +126,7 @@ void Target::find_namespace() {
   }
   const auto list =
       identify<nvme::NamespaceList>(cns(nvme::Cns::active_namespaces), 0, 0, "listing namespaces");
-  if (list.nsid[0] == 0) throw ProbeError("the subsystem has no namespace");
+  if (list.nsid[0] == 0) throw LoadError("the subsystem has no namespace");
   use_block_namespace(list.nsid[0]);
 }
 
@@ -144,11 +144,11 @@ void Target::use_block_namespace(std::uint32_t nsid) {
   const auto id =
       identify<nvme::IdentifyNamespace>(cns(nvme::Cns::namespace_nvm), nsid, 0, "Identify Namespace");
   const unsigned shift = id.lbaf[id.flbas & 0xFU] >> 16U & 0xFFU;
-  if (shift < 9 || shift > 16 || id.nsze == 0) throw ProbeError("the namespace has no usable block format");
+  if (shift < 9 || shift > 16 || id.nsze == 0) throw LoadError("the namespace has no usable block format");
   info_.kind = CommandSet::block;
   info_.nsid = nsid;
   info_.block_bytes = 1U << shift;
   info_.capacity = id.nsze << shift;
 }
 
-}  // namespace akv::probe
+}  // namespace akv::loadgen

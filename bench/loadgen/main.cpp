@@ -1,11 +1,11 @@
-// akv-initiator: benchmarks the NVMe-oF initiator against a block or key-value target.
+// akv-loadgen: benchmarks the NVMe-oF initiator against a block or key-value target.
 #include <CLI/CLI.hpp>
 #include <cstdio>
 #include <nlohmann/json.hpp>
 
-#include "probe/load.hpp"
+#include "load.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 namespace {
 
 struct Arguments {
@@ -25,7 +25,7 @@ struct Arguments {
 };
 
 void add_options(CLI::App& app, Arguments& arguments) {
-  app.set_version_flag("--version", "akv-initiator " AKV_VERSION);
+  app.set_version_flag("--version", "akv-loadgen " AKV_VERSION);
   app.add_option("--target", arguments.target, "HOST:PORT; HOST is an address literal, IPv6 in brackets")
       ->required();
   app.add_option("--transport", arguments.transport, "Transport type")
@@ -65,7 +65,7 @@ PollMode parse_poll_mode(const std::string& text) {
 
 transport::Address parse_address(const std::string& text, const std::string& transport) {
   const auto colon = text.rfind(':');
-  if (colon == std::string::npos) throw ProbeError("--target must be HOST:PORT, not \"" + text + "\"");
+  if (colon == std::string::npos) throw LoadError("--target must be HOST:PORT, not \"" + text + "\"");
   std::string host = text.substr(0, colon);
   if (host.size() > 2 && host.front() == '[' && host.back() == ']') host = host.substr(1, host.size() - 2);
   return {host, text.substr(colon + 1), transport::parse_transport(transport)};
@@ -73,16 +73,16 @@ transport::Address parse_address(const std::string& text, const std::string& tra
 
 LoadConfig make_load_config(const Arguments& arguments, const NamespaceInfo& info) {
   if (arguments.io_bytes == 0 || arguments.io_bytes > info.max_io_bytes) {
-    throw ProbeError("--io-size " + std::to_string(arguments.io_bytes) + ": this target accepts 1 to " +
-                     std::to_string(info.max_io_bytes) + " bytes per command");
+    throw LoadError("--io-size " + std::to_string(arguments.io_bytes) + ": this target accepts 1 to " +
+                    std::to_string(info.max_io_bytes) + " bytes per command");
   }
   std::uint64_t span = arguments.span_bytes;
   if (info.kind == CommandSet::block) {
     if (arguments.io_bytes % info.block_bytes != 0) {
-      throw ProbeError("--io-size must be a multiple of the namespace's " + std::to_string(info.block_bytes) +
-                       "-byte blocks");
+      throw LoadError("--io-size must be a multiple of the namespace's " + std::to_string(info.block_bytes) +
+                      "-byte blocks");
     }
-    if (info.capacity < arguments.io_bytes) throw ProbeError("the namespace is smaller than --io-size");
+    if (info.capacity < arguments.io_bytes) throw LoadError("the namespace is smaller than --io-size");
     span = std::min(span, info.capacity);
   }
   return {.op = arguments.op == "read" ? Op::read : Op::write,
@@ -138,21 +138,21 @@ int run(const Arguments& arguments) {
 }
 
 }  // namespace
-}  // namespace akv::probe
+}  // namespace akv::loadgen
 
 int main(int argc, char** argv) {
   CLI::App app("Benchmark the NVMe-oF initiator against a target and print the result as JSON.",
-               "akv-initiator");
-  akv::probe::Arguments arguments;
-  akv::probe::add_options(app, arguments);
+               "akv-loadgen");
+  akv::loadgen::Arguments arguments;
+  akv::loadgen::add_options(app, arguments);
   try {
     app.parse(argc, argv);
-    return akv::probe::run(arguments);
+    return akv::loadgen::run(arguments);
   } catch (const CLI::ParseError& error) {
     const int code = app.exit(error);
     return code == 0 ? 0 : 2;
   } catch (const std::exception& error) {
-    std::fprintf(stderr, "akv-initiator: %s\n", error.what());
+    std::fprintf(stderr, "akv-loadgen: %s\n", error.what());
     return 2;
   }
 }

@@ -9,22 +9,22 @@
 #include "base/reactor.hpp"
 #include "transport/queue_pair.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 
 // The benchmark cannot run against this target.
-struct ProbeError : std::runtime_error {
+struct LoadError : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
 class Connection final : private transport::QueuePairListener {
  public:
-  // Connects, or throws ProbeError on failure or timeout.
+  // Connects, or throws LoadError on failure or timeout.
   Connection(Reactor& reactor, const transport::QueuePairConfig& config);
   ~Connection();
   Connection(const Connection&) = delete;
   Connection& operator=(const Connection&) = delete;
 
-  // Runs one command. Throws ProbeError, prefixed with `operation`, on an error status or after ten seconds.
+  // Runs one command. Throws LoadError, prefixed with `operation`, on an error status or after ten seconds.
   transport::Response call(const transport::Command& command, const std::string& operation);
 
   [[nodiscard]] DmaDomain* dma_domain() const noexcept { return queue_pair_->dma_domain(); }
@@ -46,4 +46,4 @@ class Connection final : private transport::QueuePairListener {
   std::shared_ptr<transport::QueuePair> queue_pair_;
 };
 
-}  // namespace akv::probe
+}  // namespace akv::loadgen

@@ -1,4 +1,4 @@
-#include "probe/load.hpp"
+#include "load.hpp"
 
 #include <sys/mman.h>
 #include <sys/resource.h>
@@ -11,7 +11,7 @@
 #include "nvme/kv.hpp"
 #include "nvme/status.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 namespace {
 
 constexpr std::size_t kMaxLatencySamples = 1'000'000;
@@ -37,7 +37,7 @@ class Buffers {
     void* const start =
         ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
     if (start == MAP_FAILED)
-      throw ProbeError("cannot allocate " + std::to_string(bytes) + " bytes of buffers");
+      throw LoadError("cannot allocate " + std::to_string(bytes) + " bytes of buffers");
     memory_.reset(static_cast<std::byte*>(start), [bytes](std::byte* mapped) { ::munmap(mapped, bytes); });
     for (std::size_t i = 0; i < bytes; i += 64)
       memory_.get()[i] = static_cast<std::byte>(i >> 6U);
@@ -78,13 +78,13 @@ class Load final : private transport::QueuePairListener {
     while (outstanding_ > 0 && !closed_) {
       reactor_.run_once(std::chrono::milliseconds(100));
       const TimePoint now = monotonic_now();
-      if (now - last_completion_ > kTimeout) throw ProbeError("no command completed for 10 s");
+      if (now - last_completion_ > kTimeout) throw LoadError("no command completed for 10 s");
       if (now - keep_alive_ > kKeepAlive) {
         keep_alive_ = now;
         target.keep_alive();
       }
     }
-    if (closed_) throw ProbeError(*closed_);
+    if (closed_) throw LoadError(*closed_);
   }
   [[nodiscard]] LoadResult take_result() {
     std::ranges::sort(result_.latencies_us);
@@ -202,7 +202,7 @@ void fill(Reactor& reactor, Target& target, const LoadConfig& config) {
   Load load(reactor, target, writes);
   load.run(target, TimePoint::max(), std::max<std::uint64_t>(1, config.span_bytes / config.io_bytes));
   if (load.take_result().errors > 0)
-    throw ProbeError("cannot prefill the working set: the target rejected writes");
+    throw LoadError("cannot prefill the working set: the target rejected writes");
 }
 
-}  // namespace akv::probe
+}  // namespace akv::loadgen

@@ -5,9 +5,9 @@
 #include <cstdint>
 #include <vector>
 
-#include "probe/target.hpp"
+#include "target.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 
 enum class Op : std::uint8_t { read, write };
 
@@ -28,11 +28,11 @@ struct LoadResult {
   std::vector<std::uint32_t> latencies_us;  // sorted; the first million commands
 };
 
-// Runs the load. The caller validates sizes against Target::info(). Throws ProbeError on a disconnect or
+// Runs the load. The caller validates sizes against Target::info(). Throws LoadError on a disconnect or
 // after ten seconds without a completion.
 [[nodiscard]] LoadResult run_load(Reactor& reactor, Target& target, const LoadConfig& config);
 
-// Writes the whole working set once, before a read benchmark. Throws ProbeError on failure.
+// Writes the whole working set once, before a read benchmark. Throws LoadError on failure.
 void fill(Reactor& reactor, Target& target, const LoadConfig& config);
 
-}  // namespace akv::probe
+}  // namespace akv::loadgen

@@ -1,8 +1,8 @@
-#include "probe/connection.hpp"
+#include "connection.hpp"
 
 #include "nvme/status.hpp"
 
-namespace akv::probe {
+namespace akv::loadgen {
 namespace {
 
 constexpr auto kTimeout = std::chrono::seconds(10);
@@ -25,19 +25,19 @@ template <typename Done>
 void Connection::run_until(Done done, const std::string& operation) {
   const Deadline deadline(monotonic_now(), kTimeout);
   while (!done()) {
-    if (closed_) throw ProbeError(operation + ": " + *closed_);
-    if (deadline.passed(monotonic_now())) throw ProbeError(operation + ": timed out after 10 s");
+    if (closed_) throw LoadError(operation + ": " + *closed_);
+    if (deadline.passed(monotonic_now())) throw LoadError(operation + ": timed out after 10 s");
     reactor_.run_once(kPollInterval);
   }
 }
 
 transport::Response Connection::call(const transport::Command& command, const std::string& operation) {
   response_.reset();
-  if (!queue_pair_->submit(command, 0)) throw ProbeError(operation + ": submission failed");
+  if (!queue_pair_->submit(command, 0)) throw LoadError(operation + ": submission failed");
   queue_pair_->flush();
   run_until([this] { return response_.has_value(); }, operation);
   const auto status = response_->cqe.status();
-  if (status != nvme::kSuccess) throw ProbeError(operation + ": " + nvme::describe_status(status));
+  if (status != nvme::kSuccess) throw LoadError(operation + ": " + nvme::describe_status(status));
   return *response_;
 }
 
@@ -56,4 +56,4 @@ void Connection::on_closed(transport::DisconnectReason cause, const std::string&
   if (listener_ != nullptr) listener_->on_closed(cause, reason);
 }
 
-}  // namespace akv::probe
+}  // namespace akv::loadgen
