@@ -84,8 +84,8 @@ class AkvStorage(hicache.HiCacheStorage):
         if (name := str(host_pool_name)) in self._pools:  # SGLang registers the KV pool in both ways.
             return
         # The KV pool's tag describes how the model's layers are divided among all pools.
-        shard = [describe_rank(self._config, host_pool), self.mem_pool_host.storage_format_tag]
-        pages = HostPages(name, host_pool, shard)
+        slice_id = [describe_rank(self._config, host_pool), self.mem_pool_host.storage_format_tag]
+        pages = HostPages(name, host_pool, slice_id)
         if self._options.port:
             transfers = 'copied; use "socket" instead of "port"'
         elif name not in BATCH_SLOTS or not host_pool.allocator:

@@ -26,7 +26,7 @@ def _flatten(items: list[Any]) -> list[int]:
 
 
 class HostPages:
-    """The pages of one host pool, which holds one `shard` of the model. A Mamba page is one recurrent state.
+    """The pages of one host pool, with one rank's slice of the KV. A Mamba page is one recurrent state.
 
     Attributes:
         parts: The names of the values that make up a page, such as its K and its V.
@@ -37,7 +37,7 @@ class HostPages:
         ValueError: The pool does not hold whole pages, or cannot tell where they are.
     """
 
-    def __init__(self, name: str, pool: Any, shard: object) -> None:
+    def __init__(self, name: str, pool: Any, slice_id: object) -> None:
         refusal = f"akv does not support the {name} pool, a {type(pool).__name__}"
         if not isinstance(pool, (HostKVCache, LogicalHostPool)) or getattr(pool, "_is_dummy", False):
             raise ValueError(f"{refusal}; turn off KV cache sharding and host deduplication")
@@ -52,7 +52,8 @@ class HostPages:
         # A pool with a shared allocation domain moves its pages when it compacts them.
         self.shareable = hasattr(pool.allocator, "fds") and pool.shared_allocation_domain is None
         self.contiguous = len(sizes) <= _MAX_SMALL_PIECES or min(sizes) >= _LARGE_PIECE_BYTES
-        layout = [name, shard, type(pool).__name__, [getattr(pool, field, None) for field in _FORMAT_FIELDS]]
+        page_format = [getattr(pool, field, None) for field in _FORMAT_FIELDS]
+        layout = [name, slice_id, type(pool).__name__, page_format]
         count = len(sizes) if self.contiguous else 1
         self.parts = [fingerprint([layout, pool.page_size, sizes, count, index]) for index in range(count)]
 

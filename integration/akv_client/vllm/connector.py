@@ -69,19 +69,20 @@ class AkvConnector(OffloadingConnector):
         self.connector_worker = OffloadingConnectorWorker(spec, config, kv_config)
         self.connector_worker.register_kv_caches(kv_caches)
         description = describe_worker(config, kv_config, kv_caches, pool.canonical)
-        layout = fingerprint([description, pool.chunk_bytes, pool.shard])
+        layout = fingerprint([description, pool.chunk_bytes, pool.slice_id])
         self._handshake = Handshake(pool, layout, config.parallel_config.rank, checksum_weights())
 
     def get_handshake_metadata(self) -> Handshake:
         return self._handshake
 
     def handle_preemptions(self, kv_connector_metadata: Any) -> None:
-        if self._handshake.pool.shard:  # With a shared pool, the scheduler discards these jobs by itself.
+        if self._handshake.pool.slice_id:  # With a shared pool, the scheduler discards these jobs by itself.
             self.connector_worker.worker.flush = kv_connector_metadata.flush
         super().handle_preemptions(kv_connector_metadata)
 
     def unregister_kv_caches(self) -> None:
-        if self._handshake.pool.shard:  # An engine in the caller's process sleeps without finishing its jobs.
+        # An engine in the caller's process sleeps without finishing its jobs.
+        if self._handshake.pool.slice_id:
             self.connector_worker.worker.abandon_all()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
@@ -104,7 +105,8 @@ class AkvConnector(OffloadingConnector):
             workers = [metadata[rank] for rank in sorted(metadata)]
             pool = workers[0].pool
             offloading = offloading_config(config, kv_config, self._extra, pool.canonical)
-            spec = AkvSpec(offloading, pool, self._store, sorted({worker.pool.shard for worker in workers}))
+            slice_ids = sorted({worker.pool.slice_id for worker in workers})
+            spec = AkvSpec(offloading, pool, self._store, slice_ids)
             self.connector_scheduler = AkvScheduler(spec, config, kv_config, workers)
 
     # Metrics

@@ -46,8 +46,8 @@ class Prompt:
     waiting: bool = False
 
 
-def _part(shard: bytes, group: int) -> bytes:
-    return b"%b/%d" % (shard, group)
+def _part(slice_id: bytes, group: int) -> bytes:
+    return b"%b/%d" % (slice_id, group)
 
 
 @dataclass
@@ -63,19 +63,19 @@ class Chunks(LoadStoreSpec):
     entries: list[tuple[int, int]]
     block_ids: Sequence[int] = ()  # On the device. Only a worker's store has them.
 
-    def load(self, store: BlockStore, shard: bytes, buffers: list[memoryview], deadline: float) -> int:
-        """Read a shard of the chunks, and return the number of leading ones that arrived."""
-        keys = [part_key(self.root + self.block_hashes[at], _part(shard, g)) for g, at in self.entries]
+    def load(self, store: BlockStore, slice_id: bytes, buffers: list[memoryview], deadline: float) -> int:
+        """Read one slice of the chunks, and return the number of leading ones that arrived."""
+        keys = [part_key(self.root + self.block_hashes[at], _part(slice_id, g)) for g, at in self.entries]
         loaded = store.load_chain(keys, buffers, deadline)
         store.stats.record("load_failed_blocks", len(keys) - loaded)
         return loaded
 
-    def store(self, store: BlockStore, shard: bytes, buffers: list[memoryview], deadline: float) -> int:
-        """Write a shard of the chunks, and return their number, or 0 if any of them failed."""
-        parts: dict[bytes, dict[int, memoryview]] = {_part(shard, group): {} for group in self.trailing}
+    def store(self, store: BlockStore, slice_id: bytes, buffers: list[memoryview], deadline: float) -> int:
+        """Write one slice of the chunks, and return their number, or 0 if any of them failed."""
+        parts: dict[bytes, dict[int, memoryview]] = {_part(slice_id, group): {} for group in self.trailing}
         for (group, position), buffer in zip(self.entries, buffers, strict=True):
-            parts[_part(shard, group)][position] = buffer
-        trailing = {_part(shard, group) for group in self.trailing if self.trailing[group]}
+            parts[_part(slice_id, group)][position] = buffer
+        trailing = {_part(slice_id, group) for group in self.trailing if self.trailing[group]}
         if store.store_parts([self.root + block for block in self.block_hashes], parts, deadline, trailing):
             return len(buffers)
         store.stats.record("store_failed_blocks", len(buffers))
@@ -83,13 +83,13 @@ class Chunks(LoadStoreSpec):
 
 
 class ChunkIndex:
-    """The scheduler's view of akv. A chunk counts as stored if all of `shards` are."""
+    """The scheduler's view of akv. A chunk counts as stored if all of `slice_ids` are."""
 
-    def __init__(self, store: BlockStore, config: OffloadingConfig, shards: Sequence[bytes]) -> None:
+    def __init__(self, store: BlockStore, config: OffloadingConfig, slice_ids: Sequence[bytes]) -> None:
         self._store = store
         self._config = config
         self._groups = {group.group_id: group for group in config.groups}
-        self._shards = shards
+        self._slice_ids = slice_ids
         self._threads = ThreadPoolExecutor(_LOOKUP_THREADS, "akv-lookup")
         self._queued: dict[str, tuple[Prompt, dict[bytes, int]]] = {}
         self._events: list[OffloadingEvent] = []
@@ -132,7 +132,7 @@ class ChunkIndex:
         chain_deadline = deadline - self._store.options.lookup_timeout / 4 * bool(sparse)
         for keys in chains.values():
             count = self._store.match_prefix(self._cache_keys(prompt, keys), chain_deadline)
-            count //= len(self._shards)
+            count //= len(self._slice_ids)
             found |= {key: position < count for position, key in enumerate(keys)}
             first_miss = min([first_miss, *(ends[key] for key in keys[count : count + 1])])
         for group_id, keys in sparse.items():
@@ -143,7 +143,7 @@ class ChunkIndex:
             while keys and missing > 0:
                 keys[:], batch = keys[: -(missing + size)], keys[-(missing + size) :]
                 stored = iter(self._store.exists(self._cache_keys(prompt, batch), deadline))
-                hits = list(map(all, zip(*[stored] * len(self._shards), strict=True)))
+                hits = list(map(all, zip(*[stored] * len(self._slice_ids), strict=True)))
                 found.update(zip(batch, hits, strict=True))
                 missing, size = missing - sum(hits), 2 * size
 
@@ -156,9 +156,9 @@ class ChunkIndex:
     def _cache_keys(self, prompt: Prompt, keys: list[bytes]) -> list[bytes]:
         assert prompt.root is not None
         return [
-            part_key(prompt.root + get_offload_block_hash(key), _part(shard, get_offload_group_idx(key)))
+            part_key(prompt.root + get_offload_block_hash(key), _part(slice_id, get_offload_group_idx(key)))
             for key in keys
-            for shard in self._shards
+            for slice_id in self._slice_ids
         ]
 
     def locate(self, keys: Iterable[bytes], context: ReqContext) -> Chunks:

@@ -50,7 +50,7 @@ class Pool:
     Attributes:
         path: Opens the pool from any process of this node.
         chunk_bytes: The size of a chunk, and so of a value in akv.
-        shard: Empty if all workers share the pool. Otherwise the pool stages one worker's slice of each
+        slice_id: Empty if all workers share the pool. Otherwise the pool stages one worker's slice of each
             chunk, and this names the slice. Workers with identical KV, as with MLA, use the same name.
         canonical: True if a chunk's bytes do not depend on the tensor parallel size.
     """
@@ -58,7 +58,7 @@ class Pool:
     path: str
     chunks: int
     chunk_bytes: int
-    shard: bytes = b""
+    slice_id: bytes = b""
     canonical: bool = False
 
     @classmethod
@@ -125,8 +125,8 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
     if offloading.parallel.is_parallelism_agnostic and offloading.kv_cache_layout == "LBHNC":
         mappings = derive_canonical_mappings(config, kv_config, kv_caches).values()
         if canonical := all(mapping.parallelism_agnostic for mapping in mappings):
-            shards = max(m.canonical_page_size_bytes // m.local_page_size_bytes for m in mappings)
-            chunk_bytes = worker_bytes * shards
+            slices = max(m.canonical_page_size_bytes // m.local_page_size_bytes for m in mappings)
+            chunk_bytes = worker_bytes * slices
     if not canonical and offloading_config(config, kv_config, options, False).replicated_layout:
         chunk_bytes = worker_bytes
 
@@ -169,7 +169,7 @@ def plan_pool(config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Any, opti
     reason = "too little host memory for a pool" if one_node else "workers may span nodes"
     logger.info("akv: %s; staging buffer of %.1f MiB per worker", reason, chunks * worker_bytes / 2**20)
     replicas = kv_config.kv_tp_replicas if parallel.prefill_context_parallel_size == 1 else 1
-    return Pool.create(chunks, worker_bytes, shard=b"%d" % (parallel.rank // replicas * replicas))
+    return Pool.create(chunks, worker_bytes, slice_id=b"%d" % (parallel.rank // replicas * replicas))
 
 
 def restored_chunks(config: OffloadingConfig, tokens: int) -> int:

@@ -96,14 +96,14 @@ class AkvScheduler(OffloadingConnectorScheduler):
             self._check_weights = self._checked_reset != self._resets
             return None, False
         if not self._offloading_enabled:
-            self._offloading_enabled = bool(self._spec.pool.shard) or not self.manager.tier.is_pool_busy()
+            self._offloading_enabled = bool(self._spec.pool.slice_id) or not self.manager.tier.is_pool_busy()
         status = self._req_status[request.request_id]
         prompt = status.req_context.get_state(Prompt)
         if prompt.root is None:
             prompt.root = request_root(self._vllm_config, self._root, request, self._adapters)
         if prompt.root is None:
             status.max_load_tokens = 0  # The pool's keys are as ambiguous as ours would be.
-        elif not self._spec.pool.shard and request.num_tokens > self._max_load + local_tokens:
+        elif not self._spec.pool.slice_id and request.num_tokens > self._max_load + local_tokens:
             requested = status.max_load_tokens
             status.max_load_tokens = self._max_load if requested is None else min(requested, self._max_load)
         if status.load_failed and prompt.results:
@@ -111,7 +111,7 @@ class AkvScheduler(OffloadingConnectorScheduler):
             return None, False  # Requeues it. Otherwise it blocks the loads whose blocks it may need.
         prompt.waiting = False
         tokens, is_async = super().get_num_new_matched_tokens(request, local_tokens, **options)
-        if self._spec.pool.shard and not status.load_failed:
+        if self._spec.pool.slice_id and not status.load_failed:
             self._look_up_device_chunks(status, local_tokens)
             # A load leaves room for a waiting recompute, so it could block the queue ahead of it forever.
             prompt.waiting |= bool(tokens) and any(
@@ -148,7 +148,7 @@ class AkvScheduler(OffloadingConnectorScheduler):
         for request_id, tokens in scheduler_output.num_scheduled_tokens.items():
             request = self._req_status[request_id].req
             self._stop_at_next_checkpoint(request, request.num_computed_tokens + tokens)
-        for job in meta.store_jobs.values() if self._spec.pool.shard else ():
+        for job in meta.store_jobs.values() if self._spec.pool.slice_id else ():
             job.dst_spec.block_ids = job.src_spec.block_ids.tolist()
         meta.flush = self._describe_flush(meta.jobs_to_flush, allocated, scheduler_output)
         meta.check_weights_of_reset = self._resets if self._check_weights else 0

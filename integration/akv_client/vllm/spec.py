@@ -19,15 +19,15 @@ from akv_client.vllm.tier import PoolManager
 
 
 class AkvSpec(OffloadingSpec):
-    """Offloading through `pool`. The scheduler's instance needs the `shards` of all workers."""
+    """Offloading through `pool`. The scheduler's instance needs the `slice_ids` of all workers."""
 
     def __init__(
-        self, config: OffloadingConfig, pool: Pool, store: BlockStore, shards: Sequence[bytes] = ()
+        self, config: OffloadingConfig, pool: Pool, store: BlockStore, slice_ids: Sequence[bytes] = ()
     ) -> None:
         super().__init__(config)
         self.pool, self.store = pool, store
-        self.index = ChunkIndex(store, config, shards)
-        self.replicated_layout = config.replicated_layout and not pool.shard
+        self.index = ChunkIndex(store, config, slice_ids)
+        self.replicated_layout = config.replicated_layout and not pool.slice_id
 
     @classmethod
     def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
@@ -39,12 +39,12 @@ class AkvSpec(OffloadingSpec):
         return definitions
 
     def get_manager(self) -> Any:
-        return StagedManager(self.index) if self.pool.shard else PoolManager(self)
+        return StagedManager(self.index) if self.pool.slice_id else PoolManager(self)
 
     def get_worker(self, kv_caches: Any) -> Any:
         pool, rank, workers = self.pool, self.config.parallel.rank, self.config.parallel.world_size
-        if pool.shard:
-            return StagedWorker(self.store, pool, kv_caches, is_writer=int(pool.shard) == rank)
+        if pool.slice_id:
+            return StagedWorker(self.store, pool, kv_caches, is_writer=int(pool.slice_id) == rank)
         if pool.canonical or self.replicated_layout:
             region = pool.map(slot=0, populate_shard=(rank, workers))
         else:

@@ -215,7 +215,9 @@ class StagedWorker(OffloadingWorker):
         self._free[job.is_load] += slots
 
     def _transfer(self, job: _Job, call: Any, buffers: list[memoryview]) -> Generator[bool, None, bool]:
-        count = self._threads[job.is_load].submit(call, self._store, self._pool.shard, buffers, job.deadline)
+        count = self._threads[job.is_load].submit(
+            call, self._store, self._pool.slice_id, buffers, job.deadline
+        )
         yield True
         while not count.done():
             yield True
