@@ -1,4 +1,4 @@
-"""Node commands: nodes, node, logs, drain, weights, forget-node."""
+"""Node commands: nodes, node, logs, drain-node, weights, forget-node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def register(app: typer.Typer) -> None:
     app.command("nodes")(nodes)
     app.command("node")(node)
     app.command("logs")(logs)
-    app.command("drain")(drain)
+    app.command("drain-node")(drain_node)
     app.command("weights")(weights)
     app.command("forget-node")(forget_node)
 
@@ -114,7 +114,7 @@ def _print_lines(session: Session, document: dict[str, Any], *, follow: bool) ->
         typer.echo(json.dumps(document, ensure_ascii=False))
 
 
-def drain(
+def drain_node(
     context: typer.Context,
     name: NodeName,
     undo: Annotated[bool, typer.Option("--undo", help="Make the node schedulable again.")] = False,
@@ -124,7 +124,7 @@ def drain(
     """Mark a node unschedulable and move its replicas to other nodes."""
     session = session_of(context)
     request = fleet_pb2.DrainNodeRequest(node_id=name, undo=undo)
-    response = session.call("drain", request, WRITE_SECONDS)
+    response = session.call("drain-node", request, WRITE_SECONDS)
     if wait and not undo:
         progress.follow(
             lambda: _shards_on(session, name), lambda d: not d["shards"], f"drain of {name}", seconds

@@ -264,8 +264,8 @@ def check_leader_killed(fleet: FleetFixture) -> None:
 
 
 def check_drain(fleet: FleetFixture) -> None:
-    drained = fleet.run("drain", "gpu-1")
+    drained = fleet.run("drain-node", "gpu-1")
     assert "Node gpu-1 is unschedulable and is empty" in drained.stdout
     shards = fleet.wait_running("chat-0-0", "chat-1-0")
     assert {shard["node_id"] for shard in shards.values()} == {"gpu-2"}
-    fleet.cli("drain", "gpu-1", "--undo")
+    fleet.cli("drain-node", "gpu-1", "--undo")
