@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import tempfile
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -211,7 +212,9 @@ class LocalCluster:
         self, condition: Callable[[], object], description: str, timeout: float = DEFAULT_TIMEOUT
     ) -> float:
         """Poll `condition`, failing early if a process of the cluster crashes. Returns elapsed seconds."""
-        return wait_until(condition, description, timeout, self.processes)
+        started = time.monotonic()
+        wait_until(condition, description, timeout, self.processes)
+        return time.monotonic() - started
 
     def _start(self) -> None:
         for capacity in self._initial_capacities:

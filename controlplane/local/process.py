@@ -12,16 +12,17 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Self
+from typing import Self, TypeVar
 
 import psutil
 
 from controlplane.cluster.etcd import child_guard
 
 DEFAULT_TIMEOUT = 120.0
-_STOP_TIMEOUT = 15.0
 _POLL_INTERVAL = 0.025
 _TAIL_LINES = 15
+
+T = TypeVar("T")
 
 
 class LocalClusterError(Exception):
@@ -39,11 +40,15 @@ class Process:
     behind. Call `start` from a long-lived thread. As a context manager, it starts and stops the child.
     """
 
+    # Seconds between SIGTERM and SIGKILL.
+    stop_timeout = 15.0
+
     def __init__(self, name: str, command: Sequence[object], log_file: Path) -> None:
         self.name = name
         self.command = command
         self.log_file = log_file
         self._child: subprocess.Popen[bytes] | None = None
+        self._killed = False
 
     def __enter__(self) -> Self:
         self.start()
@@ -54,23 +59,70 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """The child's PID. Raises LocalClusterError before `start` and after `stop` or `kill`."""
+        """The child's PID. Raises LocalClusterError before `start`."""
         if self._child is None:
-            raise LocalClusterError(f"{self.name} is not running")
+            raise LocalClusterError(f"{self.name} was not started")
         return self._child.pid
 
     @property
+    def returncode(self) -> int | None:
+        """The exit code, negative after a signal, or None until the child has exited."""
+        return None if self._child is None else self._child.poll()
+
+    @property
     def running(self) -> bool:
-        return self._child is not None and self._child.poll() is None
+        return self._child is not None and self.returncode is None
 
     def start(self) -> None:
         """Start the process unless it is running. Its output is appended to the log file."""
+        if not self.running:
+            self._child, self._killed = self._spawn(), False
+
+    def stop(self) -> int | None:
+        """Send SIGTERM, and SIGKILL after `stop_timeout`. Returns the exit code."""
+        if self._child is not None and self.running:
+            self.resume()
+            self._child.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._child.wait(self.stop_timeout)
+        self.kill()
+        return self.returncode
+
+    def kill(self) -> None:
+        """Send SIGKILL and wait for the process to exit."""
+        self._killed = True
+        if self._child is not None:
+            self.send_signal(signal.SIGKILL)
+            self._child.wait(DEFAULT_TIMEOUT)
+
+    def suspend(self) -> None:
+        """Freeze the process with SIGSTOP. Its connections stay open."""
+        suspend(self.pid)
+
+    def resume(self) -> None:
+        self.send_signal(signal.SIGCONT)
+
+    def send_signal(self, number: int) -> None:
+        """Signal the process group, unless the process has exited."""
         if self.running:
-            return
+            os.killpg(self.pid, number)
+
+    def check(self) -> None:
+        """Raise LocalClusterError if the process exited without `stop` or `kill` being called."""
+        if self.returncode is not None and not self._killed:
+            tail = "\n    ".join(self.read_log().splitlines()[-_TAIL_LINES:])
+            raise LocalClusterError(
+                f"{self.name} exited with code {self.returncode}; last lines of {self.log_file}:\n    {tail}"
+            )
+
+    def read_log(self) -> str:
+        return self.log_file.read_text(encoding="utf-8", errors="replace")
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
         guard = [sys.executable, "-I", "-S", child_guard.__file__, os.getpid()]
         self.log_file.parent.mkdir(parents=True, exist_ok=True)
         with self.log_file.open("ab") as log:
-            self._child = subprocess.Popen(
+            return subprocess.Popen(
                 [str(argument) for argument in (*guard, *self.command)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -78,82 +130,47 @@ class Process:
                 start_new_session=True,
             )
 
-    def stop(self) -> None:
-        """Send SIGTERM, and SIGKILL if the process has not exited after a grace period."""
-        if self._child is not None and self.running:
-            self.resume()
-            self._child.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._child.wait(_STOP_TIMEOUT)
-        self.kill()
-
-    def kill(self) -> None:
-        """Send SIGKILL to the process group and wait for the process to exit."""
-        child, self._child = self._child, None
-        if child is not None and child.poll() is None:
-            os.killpg(child.pid, signal.SIGKILL)
-            child.wait(DEFAULT_TIMEOUT)
-
-    def suspend(self) -> None:
-        """Freeze the process with SIGSTOP. Its connections stay open."""
-        suspend(self.pid)
-
-    def resume(self) -> None:
-        os.killpg(self.pid, signal.SIGCONT)
-
-    def check(self) -> None:
-        """Raise LocalClusterError if the process exited without `stop` or `kill` being called."""
-        child = self._child
-        if child is not None and child.poll() is not None:
-            tail = "\n    ".join(self.read_log().splitlines()[-_TAIL_LINES:])
-            raise LocalClusterError(
-                f"{self.name} exited with code {child.returncode}; last lines of {self.log_file}:\n    {tail}"
-            )
-
-    def read_log(self) -> str:
-        return self.log_file.read_text(encoding="utf-8", errors="replace")
-
 
 def wait_until(
-    condition: Callable[[], object],
+    condition: Callable[[], T | None],
     description: str,
     timeout: float = DEFAULT_TIMEOUT,
     processes: Iterable[Process] = (),
-) -> float:
-    """Poll `condition` until it is true.
+    every: float = _POLL_INTERVAL,
+) -> T:
+    """Poll `condition` and return its first true result.
 
     Args:
         condition: The predicate to poll.
         description: Completes "timed out waiting for ..." in the error message.
         timeout: Seconds to wait.
         processes: Processes whose unexpected exit aborts the wait.
-
-    Returns:
-        The elapsed time in seconds.
+        every: Seconds between polls.
 
     Raises:
         WaitTimeoutError: The deadline passed.
         LocalClusterError: One of `processes` exited.
     """
     started = time.monotonic()
-    while not condition():
+    while not (result := condition()):
         for process in processes:
             process.check()
         if time.monotonic() - started > timeout:
             raise WaitTimeoutError(f"timed out after {timeout:.0f} s waiting for {description}")
-        time.sleep(_POLL_INTERVAL)
-    return time.monotonic() - started
+        time.sleep(every)
+    return result
 
 
 def suspend(pid: int) -> None:
-    """Send SIGSTOP and wait until every thread has stopped."""
+    """Send SIGSTOP and wait until every thread has stopped or the process has exited."""
     process = psutil.Process(pid)
     process.suspend()
 
     def stopped() -> bool:
         with contextlib.suppress(psutil.NoSuchProcess):  # A thread may exit just before the signal arrives.
-            return all(psutil.Process(t.id).status() == psutil.STATUS_STOPPED for t in process.threads())
-        return False
+            states = {psutil.Process(thread.id).status() for thread in process.threads()}
+            return states <= {psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE}
+        return not process.is_running()
 
     wait_until(stopped, f"process {pid} to stop")
 

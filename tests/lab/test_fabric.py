@@ -37,7 +37,7 @@ SMALL_MESSAGES = ("--message-bytes", "4096")
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    await asyncio.to_thread(wait_until, condition, what, 300, 1)
+    await asyncio.to_thread(wait_until, condition, what, 300, every=1)
 
 
 def perftests() -> list[psutil.Process]:

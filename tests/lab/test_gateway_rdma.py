@@ -77,7 +77,7 @@ def wait_for_transport(gateway: Dataplane, transport: str | None) -> None:
     def in_use() -> str | None:
         return next((card.path.partition(":")[0] for card in gateway.status().cards if card.active), None)
 
-    wait_until(lambda: in_use() == transport, f"transport {transport}", WAIT_SECONDS, POLL_SECONDS)
+    wait_until(lambda: in_use() == transport, f"transport {transport}", WAIT_SECONDS, every=POLL_SECONDS)
 
 
 def attach(gateway: Dataplane, *other_paths: CardPath) -> None:

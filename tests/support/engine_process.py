@@ -50,9 +50,10 @@ class EngineProcess(Process):
         )
         super().__init__(name, command, testbed.directory / f"{name}.log")
 
-    def stop(self) -> None:
+    def stop(self) -> int | None:
         """Kill the process, because the engines take seconds to shut down."""
         self.kill()
+        return self.returncode
 
     def kill(self) -> None:
         """Also remove the files that the killed processes leave in /dev/shm."""

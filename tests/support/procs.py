@@ -1,61 +1,41 @@
-"""Child processes for tests: startup, log capture, waiting and cleanup."""
+"""The process harness of `controlplane.local`, extended with access to a child's log lines and events."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import io
 import json
 import os
 import signal
-import socket
 import subprocess
-import sys
 import threading
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import Any, TypeVar
+from typing import IO, Any, Self, TypeVar
 
+from controlplane.local.process import DEFAULT_TIMEOUT, Process, python_module, suspend, wait_until
 from tests.support.paths import REPO_ROOT
 
+__all__ = [
+    "ARRIVED",
+    "DEFAULT_TIMEOUT",
+    "Program",
+    "descriptors",
+    "python_environment",
+    "python_module",
+    "suspend",
+    "wait_until",
+]
+
 KEPT_LINES = 20_000
-# Generous, because only a failing test waits this long.
-DEFAULT_TIMEOUT = 90.0
 # Field added to each event: its arrival time in Unix seconds. The child's own clock may be skewed.
 ARRIVED = "arrived"
 
 T = TypeVar("T")
-
-
-def wait_until(
-    probe: Callable[[], T | None], what: str, seconds: float = DEFAULT_TIMEOUT, every: float = 0.02
-) -> T:
-    """Poll `probe` and return its first truthy result. Raises AssertionError after `seconds`."""
-    deadline = time.monotonic() + seconds
-    while True:
-        value = probe()
-        if value:
-            return value
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {seconds} s: {what}")
-        time.sleep(every)
-
-
-def suspend(pid: int) -> None:
-    """Send SIGSTOP and wait until every thread has stopped."""
-    os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: _is_stopped(pid), f"process {pid} has stopped")
-
-
-def _is_stopped(pid: int) -> bool:
-    try:
-        threads = [(task / "stat").read_text() for task in Path(f"/proc/{pid}/task").iterdir()]
-    except (FileNotFoundError, ProcessLookupError):  # a thread or the whole process exited
-        return not Path(f"/proc/{pid}").exists()
-    return all(thread.rpartition(") ")[2][0] in "TZX" for thread in threads)
 
 
 def descriptors(pid: int) -> list[str]:
@@ -76,13 +56,14 @@ def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]
     return {**os.environ, **path, **tuning, **(extra or {})}
 
 
-def python_module(module: str, *arguments: str) -> list[str]:
-    """Command line of one of our Python programs."""
-    return [sys.executable, "-m", module, *arguments]
+class Program(Process):
+    """A process that starts at once and whose output is kept in memory.
 
+    It stays in the test's process group and is signalled alone, so that tests see what happens to its
+    children when it dies.
+    """
 
-class Program:
-    """A child process with captured output. As a context manager, it stops the process on exit."""
+    stop_timeout = DEFAULT_TIMEOUT
 
     def __init__(
         self,
@@ -91,41 +72,16 @@ class Program:
         env: Mapping[str, str] | None = None,
         name: str | None = None,
     ) -> None:
-        self.command = [str(part) for part in command]
-        self.name = name or Path(self.command[0]).name
+        super().__init__(name or Path(command[0]).name, command, Path(os.devnull))
         self.lines: deque[str] = deque(maxlen=KEPT_LINES)
         # Parsed once, because waiting tests scan them repeatedly.
         self._events: deque[dict[str, Any]] = deque(maxlen=KEPT_LINES)
         self._changed = threading.Condition(threading.RLock())
-        self._process = subprocess.Popen(
-            self.command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            env=dict(env) if env is not None else python_environment(),
-            text=True,
-            errors="replace",
-        )
-        _live.add(self)
-        self._reader = threading.Thread(target=self._read, name=f"log-{self.name}", daemon=True)
-        self._reader.start()
+        self._environment = python_environment() if env is None else env
+        self.start()
 
-    def __enter__(self) -> Program:
+    def __enter__(self) -> Self:
         return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.stop()
-
-    @property
-    def pid(self) -> int:
-        return self._process.pid
-
-    @property
-    def returncode(self) -> int | None:
-        """Exit code, or None while it runs; negative after a signal."""
-        return self._process.poll()
 
     def events(self, name: str | None = None) -> list[dict[str, Any]]:
         """Log lines that are JSON objects, all or those of one event name."""
@@ -151,68 +107,55 @@ class Program:
             lambda: next((x for x in list(self.lines) if text in x), None), f"line {text!r}", seconds
         )
 
-    def wait_port(self, host: str, port: int, seconds: float = DEFAULT_TIMEOUT) -> None:
-        """Wait until host:port accepts connections."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
-            self._check_alive(f"listen on {host}:{port}")
-            with contextlib.suppress(OSError), socket.create_connection((host, port), timeout=0.5):
-                return
-            time.sleep(0.02)
-        raise AssertionError(f"{self.name} does not listen on {host}:{port} after {seconds} s\n{self.tail()}")
-
     def wait_exit(self, seconds: float = DEFAULT_TIMEOUT) -> int:
-        """The exit code; AssertionError when it still runs after `seconds`."""
+        """Wait for the process to exit by itself, and return its exit code."""
+        assert self._child is not None
         try:
-            code = self._process.wait(seconds)
+            code = self._child.wait(seconds)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"{self.name} still runs after {seconds} s\n{self.tail()}") from None
-        self._close()
+        self.kill()
         return code
 
-    def suspend(self) -> None:
-        """Freeze the process. Its sockets stay open."""
-        suspend(self.pid)
-
-    def resume(self) -> None:
-        """SIGCONT."""
-        self._process.send_signal(signal.SIGCONT)
-
     def kill(self) -> None:
-        """Send SIGKILL and wait for the exit."""
-        self._process.kill()
-        self._process.wait(DEFAULT_TIMEOUT)
-        self._close()
+        """Send SIGKILL, and wait for the exit and the rest of the output."""
+        super().kill()
+        self._reader.join(5)
 
-    def stop(self, seconds: float = DEFAULT_TIMEOUT) -> int | None:
-        """SIGTERM (after a SIGCONT), SIGKILL when it is not gone in time. Returns the exit code."""
-        if self.returncode is None:
-            self._process.send_signal(signal.SIGCONT)
-            self._process.terminate()
-            try:
-                self._process.wait(seconds)
-            except subprocess.TimeoutExpired:
-                self._process.kill()
-                self._process.wait(DEFAULT_TIMEOUT)
-        self._close()
-        return self.returncode
+    def send_signal(self, number: int) -> None:
+        assert self._child is not None
+        self._child.send_signal(number)
+
+    def read_log(self) -> str:
+        return self.tail(KEPT_LINES)
 
     def tail(self, count: int = 30) -> str:
         """Return the last lines of output."""
         with self._changed:
             return "\n".join(list(self.lines)[-count:])
 
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            event = _json_event(line)
-            if event is not None:
-                event[ARRIVED] = time.time()
-            with self._changed:
-                self.lines.append(line.rstrip("\n"))
-                if event is not None:
-                    self._events.append(event)
-                self._changed.notify_all()
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        child = subprocess.Popen(
+            [str(argument) for argument in self.command],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=self._environment,
+        )
+        _live.add(self)
+        self._reader = threading.Thread(target=self._read, args=[child.stdout], daemon=True)
+        self._reader.start()
+        return child
+
+    def _read(self, pipe: IO[bytes]) -> None:
+        with io.TextIOWrapper(pipe, errors="replace") as output:
+            for line in output:
+                event = _json_event(line)
+                with self._changed:
+                    self.lines.append(line.rstrip("\n"))
+                    if event is not None:
+                        self._events.append({**event, ARRIVED: time.time()})
+                    self._changed.notify_all()
         with self._changed:
             self._changed.notify_all()
 
@@ -229,16 +172,6 @@ class Program:
         state = f"exited with {self.returncode}" if self.returncode is not None else "runs"
         raise AssertionError(f"{self.name} ({state}): no {what} within {seconds} s\n{self.tail()}")
 
-    def _check_alive(self, what: str) -> None:
-        if self.returncode is not None:
-            raise AssertionError(f"{self.name} exited with {self.returncode} before: {what}\n{self.tail()}")
-
-    def _close(self) -> None:
-        self._reader.join(5)
-        if self._process.stdout is not None and not self._reader.is_alive():
-            self._process.stdout.close()
-        _live.discard(self)
-
 
 _live: weakref.WeakSet[Program] = weakref.WeakSet()
 
@@ -246,7 +179,7 @@ _live: weakref.WeakSet[Program] = weakref.WeakSet()
 @atexit.register
 def _kill_leftovers() -> None:
     for program in list(_live):
-        program.kill()
+        program.send_signal(signal.SIGKILL)
 
 
 def _json_event(line: str) -> dict[str, Any] | None:

@@ -9,8 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
@@ -74,16 +73,11 @@ class Card(Program):
         ready = self.wait_event("ready")
         self.address: tuple[str, int] = (ready["traddr"], int(ready["trsvcid"]))
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         """Stop the card and require exit code 0, which also catches sanitizer reports."""
-        running = self.returncode is None
+        running = self.running
         code = self.stop()
-        assert error is not None or not running or code == 0, self.tail()
+        assert any(exc_info) or not running or code == 0, self.tail()
 
     def host(self, options: Options | None = None, kato: int = 0) -> Host:
         return Host(self.address, self.nqn, options, kato)

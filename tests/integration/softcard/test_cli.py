@@ -113,5 +113,5 @@ def test_unreadable_records(card: Card) -> None:
 
 
 def test_sigint_stops_cleanly(card: Card) -> None:
-    card._process.send_signal(signal.SIGINT)
+    card.send_signal(signal.SIGINT)
     assert card.wait_exit() == 0

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from controlplane.local import WaitTimeoutError
 from tests.hosts import HostNetwork, host_network, namespace_skip_reason
 from tests.support.netns_cluster.console import CommandResult, Console, health_of
 from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fresh
@@ -178,8 +179,8 @@ class ClusterFixture:
         """Poll until `probe` returns a true value. A timeout error includes the state of the cluster."""
         started = time.monotonic()
         try:
-            return wait_until(probe, description, seconds, every)
-        except AssertionError as error:
+            return wait_until(probe, description, seconds, every=every)
+        except (AssertionError, WaitTimeoutError) as error:
             error.add_note(self.describe())
             raise
         finally:

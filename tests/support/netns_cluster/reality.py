@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from controlplane.local import WaitTimeoutError
 from controlplane.model.cards import Health
 from tests.support.netns_cluster.console import alarms_of, health_of
 from tests.support.netns_cluster.faults import Fault
@@ -27,7 +28,7 @@ def assert_cli_agrees(cluster: ClusterFixture, fault: Fault) -> None:
 
     try:
         cluster.wait(agrees, f"clustercli on {viewer.name} agrees with reality")
-    except AssertionError as error:
+    except WaitTimeoutError as error:
         error.add_note("\n".join(found))
         raise
 

@@ -94,7 +94,7 @@ def restart(host: ClusterHost, **settings: str) -> None:
     host.running.stop()
     host.configure(**settings)
     host.start()
-    wait_until(lambda: responds(host), "the cluster responds again", TIMEOUT, 0.2)
+    wait_until(lambda: responds(host), "the cluster responds again", TIMEOUT, every=0.2)
 
 
 def responds(host: ClusterHost) -> bool:
