@@ -40,7 +40,8 @@ demo-vllm: setup-run ## Restore a long prompt in real vLLM after a restart (down
 lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs
 	@tools/lint
 
-docs: setup ## Build the manual into build/site
+docs: setup ## Regenerate the reference pages, and build the manual into build/site
+	@$(BIN)/python -m tools.docs_reference
 	@$(BIN)/mkdocs build --strict
 
 fmt: setup ## Format Python and C++

@@ -30,7 +30,7 @@ exit codes:
   2  invalid command line or configuration
   3  state_dir is unusable or locked by another akv-agent
 
-AKV_AGENT_<KEY> environment variables override the file. See docs/operate/agent.md.
+AKV_AGENT_<KEY> environment variables override the file. See docs/operate/fleet.md.
 """
 
 

@@ -15,7 +15,7 @@ MAX_REJECTIONS = 32
 
 @dataclass(frozen=True, slots=True, order=True)
 class Alarm:
-    """One alarm. `name` is a stable identifier from docs/runbooks/alarms.md. Critical alarms sort first."""
+    """One alarm. `name` is a stable id from docs/troubleshoot/alerts.md. Critical alarms sort first."""
 
     severity: Severity
     name: str

@@ -1,4 +1,4 @@
-"""Executes the shell blocks of a page in docs/runbooks, unchanged and in order."""
+"""Executes the shell blocks of a runbook in docs/runbooks, unchanged and in order."""
 
 from __future__ import annotations
 
@@ -18,11 +18,18 @@ BLOCK_SECONDS = 300
 _BLOCK = re.compile(r"^```sh\n# On (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
+def _read_section(title: str) -> str:
+    """Return the text under the second-level heading `title` of a page in docs/runbooks."""
+    pages = (page.read_text(encoding="utf-8") for page in (REPO_ROOT / "docs/runbooks").glob("*.md"))
+    (section,) = (part for page in pages for part in page.split("\n## ") if part.startswith(f"{title}\n"))
+    return section
+
+
 class Runbook:
     """Each block names its machine in a comment. One that is not in `hosts` has no admin socket."""
 
-    def __init__(self, page: str, hosts: Mapping[str, ClusterHost], directory: Path) -> None:
-        text = (REPO_ROOT / "docs/runbooks" / page).read_text(encoding="utf-8")
+    def __init__(self, title: str, hosts: Mapping[str, ClusterHost], directory: Path) -> None:
+        text = _read_section(title)
         self.remaining: deque[tuple[str, str]] = deque(_BLOCK.findall(text))
         assert len(self.remaining) == text.count("```sh"), "a block does not name its machine"
         self._hosts = hosts
@@ -82,8 +89,8 @@ class Runbook:
 
 
 @contextmanager
-def follow_runbook(page: str, hosts: Mapping[str, ClusterHost], directory: Path) -> Iterator[Runbook]:
+def follow_runbook(title: str, hosts: Mapping[str, ClusterHost], directory: Path) -> Iterator[Runbook]:
     """Open a runbook whose commands run in `directory`, and assert that none was left out."""
-    runbook = Runbook(page, hosts, directory)
+    runbook = Runbook(title, hosts, directory)
     yield runbook
     assert not runbook.remaining, runbook.remaining

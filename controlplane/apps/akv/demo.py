@@ -39,7 +39,7 @@ class CheckResult(BaseModel):
 
 
 class Report(BaseModel):
-    """The content of the `--report` file, described in docs/get-started/demo.md."""
+    """The content of the `--report` file, described in docs/get-started/local-cluster.md."""
 
     trace: str
     requests: int

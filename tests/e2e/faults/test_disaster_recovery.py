@@ -47,7 +47,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
     (survivor, *lost), cli = cluster.members, cluster.console.cli
     assert "still has a quorum" in cli(survivor, "recover", "--yes").err
     issue(cluster, survivor, "before-loss")
-    with follow_runbook("lost-quorum.md", cluster.hosts, tmp_path) as runbook:
+    with follow_runbook("Recover from a lost quorum", cluster.hosts, tmp_path) as runbook:
         with cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic, expect_no_impact(cluster, traffic):
             for host in lost:
                 host.running.kill()
@@ -99,7 +99,7 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
     (first, second, third), cli = cluster.members, cluster.console.cli
     backup = tmp_path / "kv-cache.zip"
     with (
-        follow_runbook("backup-restore.md", cluster.hosts, tmp_path) as runbook,
+        follow_runbook("Back up and restore", cluster.hosts, tmp_path) as runbook,
         cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic,
         expect_no_impact(cluster, traffic),
     ):
@@ -152,7 +152,7 @@ def test_hung_card_raises_an_alarm(cluster: ClusterFixture) -> None:
 def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, tmp_path: Path) -> None:
     """The duplicate's host sorts first by name and cannot reach the original to compare the two."""
     first, _, third = cluster.members
-    with follow_runbook("identity-conflict.md", cluster.hosts, tmp_path) as runbook:
+    with follow_runbook("Resolve an identity conflict", cluster.hosts, tmp_path) as runbook:
         block = (
             f"table inet cards {{ chain input {{ type filter hook input priority 0; "
             f"ip saddr {first.address} tcp dport 4420 reject; }}; }}"

@@ -23,7 +23,7 @@ def promotion_is_held(cluster: ClusterFixture, learner: str) -> bool:
 def test_no_promotion_until_the_peer_port_is_open(tmp_path: Path) -> None:
     with (
         empty_cluster(tmp_path) as cluster,
-        follow_runbook("peer-connectivity.md", cluster.hosts, tmp_path) as runbook,
+        follow_runbook("Open the etcd peer port", cluster.hosts, tmp_path) as runbook,
     ):
         first, second, third = hosts = [cluster.new_host(f"storage-{number}") for number in (1, 2, 3)]
         peers = {"PEERS": ",".join(host.address for host in hosts)}

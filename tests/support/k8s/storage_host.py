@@ -1,4 +1,4 @@
-"""A storage host with mTLS, run from the cluster image with the options in docs/deploy/images.md."""
+"""A storage host with mTLS, run from the cluster image with the options in docs/deploy/install.md."""
 
 from __future__ import annotations
 

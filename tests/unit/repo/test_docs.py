@@ -3,13 +3,12 @@
 import re
 
 import pytest
-from mkdocs.exceptions import PluginError
 from pydantic import BaseModel, Field
 
 from clustercli.main import main as clustercli_main
 from controlplane.apps.akv.cli import main as akv_main
 from tests.support.paths import REPO_ROOT
-from tools.docs_reference import describe_command, describe_settings
+from tools.docs_reference import describe_command, describe_settings, render_pages
 
 
 def test_settings_show_alias_default_range_and_nested_fields() -> None:
@@ -20,8 +19,8 @@ def test_settings_show_alias_default_range_and_nested_fields() -> None:
         devices: list[Device] = Field(alias="DEVICES", description="Cards.")
 
     assert list(describe_settings(Settings)) == [
-        "`DEVICES`\n:   Cards. **Required.**\n",
-        "`DEVICES.*.port`\n:   TCP port. Default: `80`. Range: ≥ 1.\n",
+        "- **`DEVICES`**: Cards. **Required.**",
+        "- **`DEVICES.*.port`**: TCP port. Default: `80`. Range: ≥ 1.",
     ]
 
 
@@ -29,13 +28,18 @@ def test_undocumented_setting_fails_the_build() -> None:
     class Settings(BaseModel):
         port: int
 
-    with pytest.raises(PluginError, match=r"Settings\.port"):
+    with pytest.raises(ValueError, match=r"Settings\.port"):
         list(describe_settings(Settings))
 
 
 def test_subcommands_are_documented() -> None:
     assert "# clustercli pki issue\n" in "".join(describe_command(clustercli_main, ["clustercli", "pki"]))
     assert "# akv up\n" in "".join(describe_command(akv_main, ["akv"]))
+
+
+def test_generated_pages_are_current() -> None:
+    stale = [path.name for path, text in render_pages().items() if path.read_text(encoding="utf-8") != text]
+    assert not stale, "run `make docs` and commit the result"
 
 
 def test_code_map_paths_exist() -> None:

@@ -193,7 +193,7 @@ def test_recovery_in_every_membership_state(tmp_path: Path, loopback_net: Loopba
 def test_every_view_shows_a_lasting_alarm(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with (
         cluster_hosts(tmp_path, loopback_net, 1, secure=True, AWC_ETCD_QUOTA_BYTES=str(QUOTA)) as (host,),
-        follow_runbook("etcd-nospace.md", {"storage-1": host}, tmp_path) as runbook,
+        follow_runbook("Free space in etcd", {"storage-1": host}, tmp_path) as runbook,
     ):
         cli = partial(run_cli, "--host", host.cli_target)
         host.start_exporter()

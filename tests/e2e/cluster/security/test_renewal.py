@@ -49,7 +49,10 @@ def certificate_alarms(host: ClusterHost) -> set[tuple[str, str]]:
 def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: Path) -> None:
     first, second = hosts
     issue(first, "admin", tmp_path / "alice", "--days", "1")
-    with ExitStack() as stack, follow_runbook("certificates.md", {"storage-1": first}, tmp_path) as runbook:
+    with (
+        ExitStack() as stack,
+        follow_runbook("Renew a certificate", {"storage-1": first}, tmp_path) as runbook,
+    ):
         keys = key_paths(issue(first, "gateway", tmp_path / "pod-1"))
         pod = Pod(tmp_path / "pod", [first.api], cluster_security="mtls", cluster_poll_ms=1000, **keys)
         dataplane = RecordingDataplane(pod.socket)
