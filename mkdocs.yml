@@ -6,8 +6,6 @@ theme:
   name: readthedocs
   highlightjs: false
 extra_css: [extra.css]
-# Use only syntax that forges render too.
-markdown_extensions: [pymdownx.superfences]
 validation:
   omitted_files: warn
   absolute_links: warn
