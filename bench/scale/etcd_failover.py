@@ -1,4 +1,4 @@
-"""Measure read latency and watch gaps of the etcd client while one of three members fails."""
+"""Measure the read latency of the etcd client while one of three members fails."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ import asyncio
 import contextlib
 import tempfile
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import StoreError
-from controlplane.store.watch import Changes, Watch
 from tests.support.etcd import EtcdCluster, run_etcd
 
 PREFIX = b"/bench/"
@@ -26,8 +25,6 @@ class Measurements:
     longest_read: float = 0.0
     last_failure: float = 0.0
     failed_reads: int = 0
-    watch_gap: float = 0.0
-    seen: set[bytes] = field(default_factory=set)
 
 
 async def read(client: EtcdClient, measured: Measurements, fault_time: float) -> None:
@@ -53,41 +50,24 @@ async def write(endpoints: list[str]) -> None:
             await asyncio.sleep(0.02)
 
 
-async def watch(client: EtcdClient, start: int, measured: Measurements) -> None:
-    """Record the keys that a watch delivers and the longest gap between its events."""
-    async with Watch(client, [PREFIX], start) as items:
-        last_event = time.monotonic()
-        async for item in items:
-            now = time.monotonic()
-            measured.watch_gap = max(measured.watch_gap, now - last_event)
-            last_event = now
-            if isinstance(item, Changes):
-                measured.seen.update(change.key for change in item.changes)
-
-
 async def measure(cluster: EtcdCluster, role: str, fault: str, seconds: float) -> None:
     """Kill or suspend the member that the client uses, and print the results."""
     victim = cluster.leader() if role == "leader" else cluster.follower()
     endpoints = [victim.endpoint, *(m.endpoint for m in cluster.members if m is not victim)]
     measured = Measurements()
     async with EtcdClient(endpoints) as client:
-        start = (await client.range(PREFIX)).header.revision + 1
-        tasks = [asyncio.create_task(write(endpoints)), asyncio.create_task(watch(client, start, measured))]
+        await client.get(PREFIX)
+        tasks = [asyncio.create_task(write(endpoints))]
         await asyncio.sleep(1.0)
         (victim.running.kill if fault == "kill" else victim.running.suspend)()
         tasks.append(asyncio.create_task(read(client, measured, time.monotonic())))
         await asyncio.sleep(seconds)
-        tasks[0].cancel()
-        await asyncio.sleep(1.0)
-        written = {pair.key for pair in (await client.range(PREFIX, kv.prefix_end(PREFIX))).kvs}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     print(
         f"{role:8} {fault:8} longest read {measured.longest_read * 1000:4.0f} ms, "
-        f"{measured.failed_reads} failed, the last after {measured.last_failure:.2f} s, "
-        f"longest watch gap {measured.watch_gap:.2f} s, "
-        f"lost {len(written - measured.seen)} of {len(written)}"
+        f"{measured.failed_reads} failed, the last after {measured.last_failure:.2f} s"
     )
 
 

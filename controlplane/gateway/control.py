@@ -34,6 +34,7 @@ from controlplane.model.debounce import PollLimits
 from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan
 from controlplane.model.view import Decision, GatewayView
 from controlplane.renewal import CertificateRenewer
+from controlplane.store.snapshot import SnapshotPoller
 
 log = get_logger("gateway")
 
@@ -251,7 +252,8 @@ def _certificate_expiry(config: GatewayConfig) -> dict[str, float]:
 def _longest_read(config: GatewayConfig) -> float:
     """Return the seconds that a read takes if, for each host, every lookup, call and member times out."""
     hosts = len(config.cluster_hosts())
-    return hosts * (2 * hosts + MAX_MEMBERS) * config.cluster_etcd_timeout_ms / 1000
+    calls = hosts * (2 * hosts + MAX_MEMBERS * SnapshotPoller.MAX_CALLS)
+    return calls * config.cluster_etcd_timeout_ms / 1000
 
 
 def _limits(config: GatewayConfig) -> PollLimits:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
@@ -11,11 +13,10 @@ from controlplane.base.tasks import take_event
 from controlplane.gateway.members import Members, MembersError, MemberSource
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.view import Decision, GatewayView
-from controlplane.store import schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.endpoints import CredentialsSource
 from controlplane.store.errors import StoreError
-from controlplane.store.snapshot import read_snapshot
+from controlplane.store.snapshot import PREFIXES, SnapshotPoller
 from controlplane.store.watch import Watch
 
 REFRESH_SECONDS = 10.0
@@ -27,7 +28,8 @@ log = get_logger("cluster-session")
 class EtcdSession:
     """An etcd client with a watch that sets `wake` on every change.
 
-    The watch only triggers early reads, so its failure delays a change by at most one poll interval.
+    Reads do not rely on the watch. It only triggers early reads, so its failure delays a change by at most
+    one poll interval.
 
     `seconds` is the timeout of each etcd call.
     """
@@ -40,9 +42,14 @@ class EtcdSession:
         credentials: CredentialsSource | None = None,
     ) -> None:
         self._client = EtcdClient(endpoints, call_seconds=seconds, credentials=credentials)
-        self._seconds = seconds
+        self._poller = SnapshotPoller(self._client)
         self._wake = wake
-        self._watch: asyncio.Task[None] | None = None
+        self._watch: Watch | None = None
+        self._watch_backoff = Backoff(1.0, 30.0)
+        self._next_watch_at = 0.0
+        self._accepted: ClusterSnapshot | None = None
+        # A read has found a change at this revision or later, so the watch must reach it too.
+        self._expected_revision = 0
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -53,20 +60,29 @@ class EtcdSession:
         self._client.set_endpoints(endpoints)
 
     async def read(self) -> ClusterSnapshot:
-        """Read a linearizable snapshot.
+        """Return a linearizable snapshot. While the records are unchanged, etcd only confirms the last one.
 
         Raises:
             StoreError: No member responded in time.
         """
-        return await read_snapshot(self._client, seconds=self._seconds)
+        return await self._poller.poll(self._watch.revision if self._watch is not None else 0)
 
-    def watch_after(self, revision: int) -> None:
-        """Watch for everything after `revision`, unless a watch runs already."""
-        if self._watch is not None and self._watch.done():
-            log.error("Cluster watch ended", error=repr(self._watch.exception()))
-            self._watch = None
-        if self._watch is None:
-            self._watch = asyncio.create_task(self._run_watch(revision + 1), name="cluster-watch")
+    async def keep_watching(self, snapshot: ClusterSnapshot) -> None:
+        """Check the watch after a read was accepted, and start one if it is missing or has failed."""
+        if self._watch is not None:
+            if (problem := self._watch_problem(self._watch)) is None:
+                self._watch_backoff.reset()
+            else:
+                log.warning("etcd watch lost", endpoint=self._watch.endpoint.address, reason=problem)
+                await self._stop_watch()
+        if self._watch is None and time.monotonic() >= self._next_watch_at:
+            self._next_watch_at = time.monotonic() + self._watch_backoff.next()
+            self._watch = Watch(
+                self._client.pool.candidates()[0], PREFIXES, snapshot.revision, self._wake.set
+            )
+        before, self._accepted = self._accepted, snapshot
+        if before is not None and replace(before, revision=snapshot.revision) != snapshot:
+            self._expected_revision = before.revision + 1
 
     async def avoid_current(self) -> None:
         """Switch away from a member that returned stale data, and stop the watch, which may use it too."""
@@ -77,24 +93,17 @@ class EtcdSession:
         await self._stop_watch()
         await self._client.close()
 
-    async def _stop_watch(self) -> None:
-        if self._watch is not None:
-            self._watch.cancel()
-            await asyncio.gather(self._watch, return_exceptions=True)
-            self._watch = None
+    def _watch_problem(self, watch: Watch) -> str | None:
+        if watch.endpoint is not self._client.pool.candidates()[0]:
+            return "reads have moved to another member"
+        if watch.error is None and watch.revision < self._expected_revision:
+            return "it missed a change"
+        return watch.error
 
-    async def _run_watch(self, start_revision: int) -> None:
-        backoff = Backoff(1.0, 30.0)
-        while True:
-            try:
-                async with Watch(
-                    self._client, (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX), start_revision
-                ) as items:
-                    async for _ in items:
-                        self._wake.set()
-            except StoreError as error:
-                log.warning("Cluster watch refused", error=str(error))
-            await asyncio.sleep(backoff.next())
+    async def _stop_watch(self) -> None:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            await watch.close()
 
 
 class ClusterReader:
@@ -193,7 +202,7 @@ class ClusterReader:
             snapshot = await session.read()
             decision = _merge(decision, self._view.observe(snapshot, now, is_poll))
             if decision.stale is None:
-                session.watch_after(snapshot.revision)
+                await session.keep_watching(snapshot)
                 break
             await session.avoid_current()
         return decision

@@ -22,6 +22,12 @@ def get_prefix(prefix: bytes) -> pb.RequestOp:
     return pb.RequestOp(request_range=pb.RangeRequest(key=prefix, range_end=prefix_end(prefix)))
 
 
+def count_prefix(prefix: bytes) -> pb.RequestOp:
+    """Count the keys with `prefix` without reading them."""
+    request = pb.RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True)
+    return pb.RequestOp(request_range=request)
+
+
 def put(key: bytes, value: bytes, lease: int = 0) -> pb.RequestOp:
     """Write one key; with a lease it disappears with the lease."""
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))

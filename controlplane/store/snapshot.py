@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from akv.etcd import etcd_pb2 as pb
 
@@ -29,6 +29,7 @@ from controlplane.store.client import EtcdClient
 DECODE_CACHE_SIZE = 2048
 # The most paths per card that the dataplane accepts.
 MAX_PATHS = 16
+PREFIXES = (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX)
 Record = ClusterConfig | RegistryEntry | HostRecord | CardRecord | HealthRecord | NamespaceRecord
 
 
@@ -41,10 +42,85 @@ async def read_snapshot(client: EtcdClient, *, seconds: float | None = None) -> 
     Raises:
         StoreError: etcd is unavailable or refused the read.
     """
-    reads = [kv.get_prefix(schema.CLUSTER_PREFIX), kv.get_prefix(schema.TARGETS_PREFIX)]
-    result = await client.txn([], reads, seconds=seconds)
-    pairs = (pair for response in result.responses for pair in response.response_range.kvs)
-    return build_snapshot(result.header.revision, pairs)
+    return (await _read_records(client, seconds)).snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class _Records:
+    """A snapshot, with etcd's cluster ID, the stored configuration and the number of keys per prefix."""
+
+    snapshot: ClusterSnapshot
+    cluster_id: int
+    config: list[pb.KeyValue]
+    counts: list[int]
+
+    def has_origin(self, header: pb.ResponseHeader, config: Iterable[pb.KeyValue]) -> bool:
+        """Return True if a response comes from the same cluster, at the same revision or a later one."""
+        same_cluster = header.cluster_id == self.cluster_id and list(config) == self.config
+        return same_cluster and header.revision >= self.snapshot.revision
+
+
+class SnapshotPoller:
+    """Returns what `read_snapshot` would, but reads the records only if they have changed.
+
+    Every call to etcd is linearizable, so a member without a quorum cannot confirm a snapshot.
+    """
+
+    # The most calls that one `poll` makes.
+    MAX_CALLS = 3
+
+    def __init__(self, client: EtcdClient) -> None:
+        self._client = client
+        self._records: _Records | None = None
+
+    async def poll(self, changed_at: int = 0) -> ClusterSnapshot:
+        """Return the current snapshot.
+
+        Args:
+            changed_at: The revision of a known change. An older snapshot is not worth confirming.
+
+        Raises:
+            StoreError: etcd is unavailable or refused the read.
+        """
+        # A failure discards the records, because etcd's data may be replaced during an outage.
+        records, self._records = self._records, None
+        if records is not None and records.snapshot.revision >= changed_at:
+            self._records = await self._confirm(records)
+        if self._records is None:
+            self._records = await _read_records(self._client)
+        return self._records.snapshot
+
+    async def _confirm(self, records: _Records) -> _Records | None:
+        """Return the records at the current revision, or None if they may have changed."""
+        revision = records.snapshot.revision
+        config = await self._client.range(schema.CONFIG_KEY)
+        if not records.has_origin(config.header, config.kvs):
+            return None
+        if config.header.revision == revision:
+            return records
+        # Some key was written. The compares find a write under the prefixes, and the counts a deletion.
+        result = await self._client.txn(
+            [kv.prefix_not_newer(prefix, revision) for prefix in PREFIXES],
+            [kv.get(schema.CONFIG_KEY), *map(kv.count_prefix, PREFIXES)],
+        )
+        if not result.succeeded:
+            return None
+        config, *counted = (response.response_range for response in result.responses)
+        if not records.has_origin(result.header, config.kvs) or [r.count for r in counted] != records.counts:
+            return None
+        return replace(records, snapshot=replace(records.snapshot, revision=result.header.revision))
+
+
+async def _read_records(client: EtcdClient, seconds: float | None = None) -> _Records:
+    result = await client.txn([], [kv.get_prefix(prefix) for prefix in PREFIXES], seconds=seconds)
+    ranges = [response.response_range.kvs for response in result.responses]
+    pairs = [pair for kvs in ranges for pair in kvs]
+    return _Records(
+        build_snapshot(result.header.revision, pairs),
+        result.header.cluster_id,
+        [pair for pair in pairs if pair.key == schema.CONFIG_KEY],
+        [len(kvs) for kvs in ranges],
+    )
 
 
 def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapshot:
@@ -81,7 +157,7 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapsh
 def _decode_pair(key: bytes, value: bytes) -> tuple[schema.RecordKey | None, Record | str | None]:
     """Return the parsed key with its record or error message.
 
-    Cached because a gateway decodes the same records on every poll.
+    Cached because most records are unchanged from one snapshot to the next.
     """
     parsed = schema.parse_key(key)
     if parsed is None:

@@ -1,4 +1,4 @@
-"""A member is killed or suspended under continuous reads, writes, a watch and a lease."""
+"""A member is killed or suspended under continuous reads, writes and a lease."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import StoreError, StoreUnavailable
 from controlplane.store.lease import Lease
-from controlplane.store.watch import Change, Changes, Watch
 from tests.support.etcd import EtcdCluster, EtcdMember
 from tests.support.waiting import eventually
 
@@ -25,7 +24,7 @@ SLACK_SECONDS = 5.0
 
 @dataclass
 class Load:
-    """Background reads, writes and a watch, with their results."""
+    """Background reads and writes, with their results."""
 
     client: EtcdClient
     reads: int = 0
@@ -33,8 +32,6 @@ class Load:
     consecutive_successes: int = 0
     longest: float = 0.0
     attempts_of_failed: list[int] = field(default_factory=list)
-    seen: list[Change] = field(default_factory=list)
-    watch: Watch | None = None
 
     async def read(self) -> None:
         while True:
@@ -52,7 +49,7 @@ class Load:
             await asyncio.sleep(0.02)
 
     async def write(self, endpoints: list[str]) -> None:
-        """Create keys continuously. Unacknowledged writes are checked at the end."""
+        """Create keys continuously."""
         async with EtcdClient(endpoints) as own:
             number = 0
             while True:
@@ -61,17 +58,8 @@ class Load:
                 number += 1
                 await asyncio.sleep(0.02)
 
-    async def follow(self, start: int) -> None:
-        async with Watch(self.client, [PREFIX], start) as self.watch:
-            async for item in self.watch:
-                assert isinstance(item, Changes), item
-                self.seen.extend(item.changes)
-
     async def until(self, reads: int, what: str) -> None:
         await eventually(lambda: self.consecutive_successes >= reads, what)
-
-    def watches_without(self, endpoint: str) -> bool:
-        return self.watch is not None and self.watch.endpoint not in {None, endpoint}
 
 
 @contextlib.asynccontextmanager
@@ -100,26 +88,6 @@ def clear_fault(cluster: EtcdCluster, member: EtcdMember, fault: str) -> None:
         member.running.resume()
 
 
-async def history(client: EtcdClient) -> list[tuple[bytes, int]]:
-    answer = await client.range(PREFIX, kv.prefix_end(PREFIX), seconds=5.0)
-    return sorted(((pair.key, pair.mod_revision) for pair in answer.kvs), key=lambda item: item[1])
-
-
-async def wait_for_watch(load: Load, client: EtcdClient) -> None:
-    """Wait until the watch matches the store.
-
-    Both are polled, because a resumed member may still apply a write that timed out.
-    """
-    deadline = client.clock() + 30.0
-    while True:
-        written = await history(client)
-        seen = [(change.key, change.revision) for change in load.seen]
-        if seen == written or client.clock() > deadline:
-            assert seen == written
-            return
-        await asyncio.sleep(0.05)
-
-
 @pytest.mark.parametrize("role", ["follower", "leader"])
 @pytest.mark.parametrize("fault", ["kill", "suspend"])
 async def test_one_member_lost(etcd_cluster: EtcdCluster, role: str, fault: str) -> None:
@@ -130,23 +98,14 @@ async def test_one_member_lost(etcd_cluster: EtcdCluster, role: str, fault: str)
         load = Load(client)
         lease = await Lease.grant(client, 6, seconds=5.0)
         await client.txn([], [kv.put(b"/held", b"x", lease.id)], seconds=5.0)
-        start = (await client.txn([], [kv.put(b"/w/start", b"x")], seconds=5.0)).header.revision
-        tasks = [
-            asyncio.create_task(load.read()),
-            asyncio.create_task(load.write(endpoints)),
-            asyncio.create_task(load.follow(start)),
-        ]
+        tasks = [asyncio.create_task(load.read()), asyncio.create_task(load.write(endpoints))]
         async with running(*tasks):
             await load.until(10, "reads succeed at first")
             inject_fault(victim, fault)
             load.consecutive_successes = 0
             await load.until(20, "reads succeed again while the member is down")
-            await eventually(lambda: load.watches_without(victim.endpoint), "the watch moved on")
             await asyncio.to_thread(clear_fault, etcd_cluster, victim, fault)
             await load.until(20, "reads succeed after the member is back")
-            tasks[1].cancel()
-            await asyncio.gather(tasks[1], return_exceptions=True)
-            await wait_for_watch(load, client)
         assert not lease.lost
         assert await client.get(b"/held") is not None, "the lease was kept alive"
         await lease.close()
@@ -165,9 +124,7 @@ def check_deadlines(load: Load, role: str) -> None:
 async def test_all_members_suspended_and_back(etcd_cluster: EtcdCluster) -> None:
     async with EtcdClient(etcd_cluster.endpoints) as client:
         load = Load(client)
-        start = (await client.txn([], [kv.put(b"/w/start", b"x")], seconds=5.0)).header.revision
-        tasks = [asyncio.create_task(load.read()), asyncio.create_task(load.follow(start))]
-        async with running(*tasks):
+        async with running(asyncio.create_task(load.read())):
             await load.until(5, "reads succeed at first")
             for member in etcd_cluster.members:
                 member.running.suspend()
@@ -175,8 +132,4 @@ async def test_all_members_suspended_and_back(etcd_cluster: EtcdCluster) -> None
             for member in etcd_cluster.members:
                 member.running.resume()
             await load.until(20, "reads succeed again")
-            at = (await client.txn([], [kv.put(b"/w/end", b"x")], seconds=5.0)).header.revision
-            last = Change(b"/w/end", b"x", at)
-            await eventually(lambda: load.seen[-1:] == [last], "the watch resumes")
-        assert [change.key for change in load.seen] == [b"/w/start", b"/w/end"]
         assert load.longest < client.call_seconds + SLACK_SECONDS

@@ -7,7 +7,7 @@ from akv.etcd import etcd_pb2 as pb
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.lease import Lease
-from controlplane.store.watch import Changes, Watch
+from controlplane.store.watch import Watch
 from tests.support.addresses import LoopbackNet
 from tests.support.blackhole import black_hole
 from tests.support.etcd import EtcdCluster
@@ -55,10 +55,11 @@ async def test_unrevoked_lease_keeps_keys_until_expiry(etcd: EtcdCluster) -> Non
         await lease.close(revoke=False)
         assert await client.get(b"/l") is not None
         revision = (await client.range(b"/l")).header.revision
-        async with Watch(client, [b"/l"], revision + 1) as changes, asyncio.timeout(60):
-            gone = await anext(changes)
-        assert isinstance(gone, Changes)
-        assert [(change.key, change.value) for change in gone.changes] == [(b"/l", None)]
+        changed = asyncio.Event()
+        watch = Watch(client.pool.candidates()[0], [b"/l"], revision, changed.set)
+        await eventually(changed.is_set, "the lease expires")
+        await watch.close()
+        assert await client.get(b"/l") is None
 
 
 async def test_lease_survives_endpoint_changes(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:

@@ -10,20 +10,25 @@ from uuid import uuid4
 import pytest
 
 from controlplane.base.addresses import HostPort
+from controlplane.base.tasks import take_event
+from controlplane.gateway import reader
 from controlplane.gateway.members import MemberSource
 from controlplane.gateway.reader import ClusterReader
+from controlplane.model.cards import Health
 from controlplane.model.debounce import PollLimits
 from controlplane.model.view import Decision, GatewayView
+from controlplane.store.snapshot import PREFIXES
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_records import ClusterRecords
 from tests.support.etcd import EtcdCluster
 from tests.support.grpc_peers import ClusterHost
+from tests.support.waiting import eventually
 
 
 class ReaderFixture:
     """A reader over two hosts of one cluster with one card."""
 
-    def __init__(self, etcd: EtcdCluster, net: LoopbackNet) -> None:
+    def __init__(self, etcd: EtcdCluster, net: LoopbackNet, seconds: float = 15.0) -> None:
         self.records = ClusterRecords(etcd.members[0], str(uuid4()))
         self.records.create()
         self.records.join("L0P0")
@@ -31,12 +36,24 @@ class ReaderFixture:
         self.view = GatewayView(PollLimits(), 128)
         self.wake = asyncio.Event()
         source = MemberSource([HostPort(host.address, host.port) for host in self.hosts], 15.0)
-        self.reader = ClusterReader(source, self.view, 15.0, self.wake)
+        self.reader = ClusterReader(source, self.view, seconds, self.wake)
         self.now = 0.0
 
     async def poll(self) -> Decision:
         self.now += 1.0
         return await self.reader.read(self.now, True)
+
+    @property
+    def routable(self) -> bool:
+        return self.view.plan is not None and self.view.plan.cards[0].routable
+
+    async def wait_for_watch(self) -> None:
+        """Change a record and poll, until the watch announces a change."""
+        self.wake.clear()
+        async with asyncio.timeout(60):
+            while not await take_event(self.wake, 0.2):
+                await asyncio.to_thread(self.records.join, f"W{len(self.records.cards)}")
+                await self.poll()
 
     async def close(self) -> None:
         await self.reader.close()
@@ -79,6 +96,53 @@ async def test_record_changes_wake_the_reader(fixture: ReaderFixture) -> None:
         await asyncio.to_thread(fixture.records.join, f"L1P{number}")
         async with asyncio.timeout(30):
             await fixture.wake.wait()
+
+
+@pytest.mark.parametrize("other_writes", [False, True])
+@pytest.mark.parametrize("fault", ["sick", "absent"])
+async def test_confirmations_count_as_polls(fixture: ReaderFixture, fault: str, other_writes: bool) -> None:
+    await fixture.poll()
+    card = fixture.records.cards["L0P0"]
+    if fault == "sick":
+        fixture.records.health(card, Health.SICK)
+    else:
+        fixture.records.unlist(card)
+    await eventually(fixture.wake.is_set, "the change is announced")
+    routable = []
+    for _ in range(3):
+        await fixture.reader.read(fixture.now + 0.5, False)
+        if other_writes:
+            fixture.records.put(b"/fleet/engines", b"{}")
+        await fixture.poll()
+        routable.append(fixture.routable)
+    assert routable == [True, True, False]
+
+
+async def test_silently_dead_watch_hides_nothing_and_is_replaced(
+    fixture: ReaderFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "PREFIXES", (b"/nothing/",))
+    await fixture.poll()
+    monkeypatch.setattr(reader, "PREFIXES", PREFIXES)
+    fixture.records.health(fixture.records.cards["L0P0"], Health.SICK)
+    for _ in range(3):
+        assert (await fixture.poll()).stale is None
+    assert not fixture.routable
+    await fixture.wait_for_watch()
+
+
+@pytest.mark.parametrize("fault", ["kill", "suspend"])
+async def test_watch_leaves_a_failed_member(
+    etcd_cluster: EtcdCluster, loopback_net: LoopbackNet, fault: str
+) -> None:
+    fixture = ReaderFixture(etcd_cluster, loopback_net, seconds=3.0)
+    try:
+        await fixture.wait_for_watch()
+        getattr(etcd_cluster.members[0].running, fault)()
+        fixture.records.member = await asyncio.to_thread(etcd_cluster.leader)
+        await fixture.wait_for_watch()
+    finally:
+        await fixture.close()
 
 
 async def test_member_refresh_leaks_no_descriptors(fixture: ReaderFixture) -> None:

@@ -37,8 +37,8 @@ from controlplane.store.membership import (
     member_status,
 )
 from controlplane.store.pki_records import NameRecord, TokenRecord, hash_of
-from controlplane.store.snapshot import read_snapshot
-from controlplane.store.watch import Changes, Watch
+from controlplane.store.snapshot import PREFIXES, SnapshotPoller, read_snapshot
+from controlplane.store.watch import Watch
 from tests.support.pki import TestAuthority
 from tests.support.tls_etcd import HOST, TlsEtcd, run_tls_etcd
 from tests.support.waiting import eventually
@@ -94,6 +94,13 @@ async def test_gateway_can_read_snapshots(root: EtcdClient, gateway: EtcdClient)
     assert snapshot.revision > 0
 
 
+async def test_gateway_can_confirm_snapshots(root: EtcdClient, gateway: EtcdClient) -> None:
+    poller = SnapshotPoller(gateway)
+    await poller.poll()
+    written = (await root.txn([], [kv.put(b"/leader", b"h")])).header.revision
+    assert (await poller.poll()).revision == written
+
+
 async def test_denied_status_probe_lifts_quarantine(gateway: EtcdClient) -> None:
     with pytest.raises(RequestRefused) as caught:
         await member_status(gateway, gateway.endpoints[0], seconds=SECONDS)
@@ -105,10 +112,9 @@ async def test_denied_status_probe_lifts_quarantine(gateway: EtcdClient) -> None
 
 async def test_gateway_can_watch_polled_prefixes(root: EtcdClient, gateway: EtcdClient) -> None:
     start = (await root.txn([], [kv.put(b"/targets/h/first", b"1")])).header.revision
-    async with Watch(gateway, (b"/cluster/", b"/targets/"), start) as items, asyncio.timeout(SECONDS):
-        item = await anext(items)
-        assert isinstance(item, Changes)
-        assert item.changes[0].key == b"/targets/h/first"
+    watch = Watch(gateway.pool.candidates()[0], PREFIXES, start - 1, lambda: None)
+    await eventually(lambda: watch.revision == start, "the write is announced", SECONDS)
+    await watch.close()
 
 
 @pytest.mark.parametrize(
