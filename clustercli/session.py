@@ -109,7 +109,7 @@ class Session:
                 text=str(error),
                 remedy="try another host with --host",
             )
-            return to_document(cluster_pb2.ListAlarmsResponse(alarms=[alarm]))
+            return to_document(cluster_pb2.ListAlarmsResponse(alarms=[alarm], gateways_unknown=True))
 
     def print_banner(self, status: dict[str, Any]) -> None:
         """Print the alarms on stderr, where a pipe cannot filter them out or mistake them for rows."""

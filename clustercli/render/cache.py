@@ -4,24 +4,26 @@ from __future__ import annotations
 
 from typing import Any
 
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
 
 from clustercli.render.common import new_table, time_text
+from clustercli.render.status import GATEWAYS_UNKNOWN
 
 
 def namespaces_table(document: dict[str, Any]) -> RenderableType:
     table = new_table("namespaces", ("name", "last cleared", "gateways with clients", "gateways behind"))
     for namespace in document["namespaces"]:
         cleared = time_text(namespace["generation"] / 1e6) or "never"
-        table.add_row(
-            namespace["name"], cleared, str(namespace["gateways"]), str(namespace["gateways_behind"])
-        )
+        counts = (namespace["gateways"], namespace["gateways_behind"])
+        table.add_row(namespace["name"], cleared, *("unknown" if n is None else str(n) for n in counts))
+    if document["gateways_unknown"]:
+        return Group(table, f"Namespaces may be missing: {GATEWAYS_UNKNOWN}.")
     return table
 
 
 def cleared_text(namespace: dict[str, Any]) -> str:
     text = f"Namespace {namespace['name']} is cleared."
-    if not namespace["gateways"]:
+    if namespace["gateways"] == 0:
         return f"{text} No gateway reports a client in it: check the name with `clustercli namespace list`."
     return f"{text} `clustercli namespace list` shows whether any gateway is still behind."
 
@@ -30,6 +32,11 @@ def drain_text(document: dict[str, Any]) -> str:
     serial, progress = document["xdp_serial"], document["progress"]
     if not document["draining"]:
         return f"Card {serial} is not draining and takes new data."
+    if progress is None:
+        return (
+            f"Card {serial} is draining, and its progress is unknown: {GATEWAYS_UNKNOWN}.\n"
+            "Keep the card running; follow with --watch."
+        )
     confirmed, behind = document["gateways"], document["gateways_behind"]
     if behind or not confirmed:
         advice = "Waiting for the gateways to confirm; follow with --watch."

@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 from clustercli.render.common import new_table
 
 MAX_BANNER_ALARMS = 8
+GATEWAYS_UNKNOWN = "the gateways' reports are incomplete, as they are for 20 s after an election"
 
 
 def age_text(status: dict[str, Any]) -> str:
@@ -28,12 +29,13 @@ def banner(status: dict[str, Any]) -> list[str]:
 
 
 def alarms_table(status: dict[str, Any]) -> RenderableType:
+    unknown = [f"Unreachable cards are unknown: {GATEWAYS_UNKNOWN}."] if status["gateways_unknown"] else []
     if not status["alarms"]:
-        return "no alarms"
+        return Group("no alarms", *unknown)
     table = new_table("alarms", ("severity", "alarm", "subject", "details", "fix"))
     for alarm in status["alarms"]:
         table.add_row(alarm["severity"], alarm["name"], alarm["subject"], alarm["text"], alarm["remedy"])
-    return Group(table, *_stale_notice(status))
+    return Group(table, *unknown, *_stale_notice(status))
 
 
 def _stale_notice(status: dict[str, Any]) -> list[str]:

@@ -21,6 +21,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.cluster.api.cache_service import CacheServicer
+from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
 from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.recovery_service import RecoveryServicer
@@ -172,7 +173,10 @@ class ClusterService:
             settings, self._supervisor, self._credentials, self._issuer, self._connection
         )
         monitor = QuorumMonitor(self._connection)
-        queries = ClusterQueries(self._supervisor, self._connection, monitor, self._credentials)
+        self._reports = GatewayReports(self._election_state, self._credentials.channel)
+        queries = ClusterQueries(
+            self._supervisor, self._connection, monitor, self._credentials, self._reports
+        )
         hosts = HostsAdmin(self._supervisor, self._connection, self._events, secure=self._credentials.secure)
         self._operations = HostOperations(queries, self._joiner, hosts)
         alarms = [self._discovery.alarms, hosts.alarms, *(plugin.alarms for plugin in plugins)]
@@ -194,7 +198,9 @@ class ClusterService:
             RecoveryServicer(settings.host, recovery, self._fence).register,
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
-            CacheServicer(settings.host, self._supervisor, self._connection, self._events).register,
+            CacheServicer(
+                settings.host, self._supervisor, self._connection, self._events, self._reports
+            ).register,
             PkiServicer(settings.host, self._issuer).register,
         )
         self._revocations = Revocations(self._connection, settings.state_dir / "revoked")
@@ -235,6 +241,7 @@ class ClusterService:
             yield
         finally:
             await self._listeners.stop()
+            await self._reports.close()
             await self._checker.close()
             await self._connection.close()
             await self._metrics.close()

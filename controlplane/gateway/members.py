@@ -170,7 +170,7 @@ async def fetch_members(
 
     async def get_members(channel: grpc.aio.Channel) -> cluster_pb2.GetMembersResponse:
         stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
-        return await stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=seconds)
+        return await stub.GetMembers(cluster_pb2.GetMembersRequest(cached=True), timeout=seconds)
 
     response = await _call(host, seconds, credentials, get_members)
     return Members(

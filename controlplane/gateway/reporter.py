@@ -21,6 +21,8 @@ log = get_logger("reporter")
 CALL_SECONDS = 5.0
 # Bounds the etcd writes that a client can cause by clearing in a loop.
 MIN_INTERVAL_SECONDS = 0.5
+# Well below REPORT_WARMUP_SECONDS.
+MAX_RETRY_SECONDS = 3.0
 
 
 class ReportBuilder:
@@ -73,22 +75,22 @@ class GatewayReporter:
 
     async def run(self, hosts: MemberSource) -> None:
         """Send reports until cancelled."""
-        backoff = Backoff(MIN_INTERVAL_SECONDS, 5.0)
+        backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
         failing = False
         while True:
-            await take_event(self._changed, REPORT_SECONDS if _has_content(self._report) else None)
+            repeat = REPORT_SECONDS if _has_content(self._report) else None
+            # A change ends the backoff: without a leader every report fails, but its clears are recorded.
+            await take_event(self._changed, backoff.next() if failing else repeat)
             try:
                 await hosts.call_current(self._send)
             except MembersError as error:
                 if not failing:
                     log.warning("Gateway report failed", error=str(error), clears=sorted(self._report.clears))
                 failing = True
-                self._changed.set()
-                await asyncio.sleep(backoff.next())
             else:
                 failing = False
                 backoff.reset()
-                await asyncio.sleep(MIN_INTERVAL_SECONDS)
+            await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     async def _send(self, channel: grpc.aio.Channel) -> None:
         stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)

@@ -9,11 +9,13 @@ from pydantic import AfterValidator, Field
 
 from controlplane.base.namespaces import check_namespace_name
 
-# Every poll of every gateway reads all of them.
+# Every gateway reads all of them after each change in the cluster.
 MAX_CLEARED_NAMESPACES = 1024
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
-REPORT_SECONDS = 30
+REPORT_SECONDS = 10
 REPORT_TTL_SECONDS = 75
+# A new leader has heard from every gateway by then, even from one that first had to find another host.
+REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
 Generation = Annotated[int, Field(ge=0, lt=2**57)]
@@ -34,11 +36,11 @@ class NamespaceRecord:
 
 @dataclass(frozen=True, slots=True)
 class GatewayReport:
-    """Stored under a lease at `/reports/<gateway id>`. The fields are those of `ReportGatewayRequest`."""
+    """Kept in the leader's memory. The fields are those of `ReportGatewayRequest`."""
 
     namespaces: Annotated[dict[NamespaceName, Generation], Field(max_length=1024)]
     draining_serials: _Serials
     blocks_moved: _Count
     copies_pending: _Count
     copies_failed: _Count
-    unreachable_serials: _Serials = ()
+    unreachable_serials: _Serials

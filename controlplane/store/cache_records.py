@@ -1,4 +1,4 @@
-"""Namespace generations, drain marks and gateway reports in etcd.
+"""Namespace generations and drain marks in etcd.
 
 Every function raises `StoreError` if etcd is unavailable, and `RecordError` if its input is invalid.
 """
@@ -9,18 +9,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.backoff import Attempts
 from controlplane.model.cards import RegistryEntry
-from controlplane.model.namespaces import REPORT_TTL_SECONDS, GatewayReport, NamespaceRecord
+from controlplane.model.namespaces import NamespaceRecord
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 
-# Outside the prefixes that gateways watch, so that a report does not wake them all.
-REPORTS_PREFIX = b"/reports/"
-_REPORT = codec.Codec(GatewayReport)
 _MAX_ATTEMPTS = 6
 
 
@@ -53,20 +48,3 @@ async def set_draining(client: EtcdClient, entry: RegistryEntry, draining: bool,
     value = codec.REGISTRY.encode(replace(entry, draining=draining))
     if not (await client.txn(compare, [kv.put(key, value)])).succeeded:
         raise StoreUnavailable("the card registry changed at the same time")
-
-
-async def write_report(client: EtcdClient, gateway_id: str, report: GatewayReport) -> None:
-    """Store a report for REPORT_TTL_SECONDS."""
-    value = _REPORT.encode(report)
-    _REPORT.decode(value)
-    lease = await client.write(lambda e: e.lease.LeaseGrant, pb.LeaseGrantRequest(ttl=REPORT_TTL_SECONDS))
-    await client.txn([], [kv.put(REPORTS_PREFIX + gateway_id.encode(), value, lease.id)])
-
-
-async def read_reports(client: EtcdClient) -> list[GatewayReport]:
-    """Return the readable reports that have not expired."""
-    reports = []
-    for pair in (await client.range(REPORTS_PREFIX, kv.prefix_end(REPORTS_PREFIX))).kvs:
-        with suppress(codec.RecordError):
-            reports.append(_REPORT.decode(pair.value))
-    return reports

@@ -5,7 +5,8 @@ Functions raise `StoreError` if etcd fails.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, field
 
 from akv.etcd import etcd_pb2 as pb
 
@@ -29,10 +30,14 @@ class LeaderInfo:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Fencing token of the leader: its lease and the create revision of the leader key."""
+    """Fencing token of the leader: its lease and the create revision of the leader key.
+
+    `won_at` is the start of the term in monotonic seconds.
+    """
 
     lease: Lease
     term: int
+    won_at: float = field(default_factory=time.monotonic, compare=False)
 
     def compares(self) -> list[pb.Compare]:
         """Conditions that hold only while the leader key is ours."""

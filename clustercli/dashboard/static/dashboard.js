@@ -79,11 +79,13 @@ function bytes(value) {
 
 // --- Panels ---
 
-function alarms({ alarms }) {
-  if (!alarms.length) return empty("No standing alarms.");
-  return alarms.map(({ severity, name, subject, text, remedy }) =>
+function alarms({ alarms, gateways_unknown }) {
+  const unknown = gateways_unknown ? " Unreachable cards are unknown until the gateways have reported." : "";
+  if (!alarms.length) return empty(`No standing alarms.${unknown}`);
+  const notices = alarms.map(({ severity, name, subject, text, remedy }) =>
     notice(toneOf(severity), badge(severity), " ", bold(subject), `: ${text}`, small(`${name} · ${remedy}`)),
   );
+  return unknown ? [...notices, empty(unknown)] : notices;
 }
 
 function quorum({ members, leader, current }) {
@@ -124,11 +126,12 @@ function cards({ cards }, state) {
       const states = cardStates(card, place, state);
       let reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
       if (states[0] === "unreachable") reason = "a gateway cannot use it";
+      if (states[0] === "healthy") reason = state.status.data?.gateways_unknown && "gateway access unknown";
       return [
         bold(card.xdp_serial),
         card.slot < 0 ? "none" : card.slot,
         place && `${place.host} ${place.device}`,
-        [states.map(badge), card.draining && badge("draining"), states[0] !== "healthy" && small(reason)],
+        [states.map(badge), card.draining && badge("draining"), reason && small(reason)],
         fill(card.xdp_serial, state.usage),
       ];
     }),

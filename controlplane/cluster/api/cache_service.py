@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -12,15 +12,15 @@ from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
 
 from controlplane.base.namespaces import check_namespace_name
-from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
+from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
 from controlplane.cluster.cards.admin import writable_serials
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
-from controlplane.model.namespaces import MAX_CLEARED_NAMESPACES, GatewayReport
+from controlplane.model.namespaces import MAX_CLEARED_NAMESPACES
 from controlplane.store import cache_records
 from controlplane.store.codec import RecordError
 from controlplane.store.errors import StoreError
@@ -32,12 +32,18 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
     """Records the operator's intent in etcd, and sums up what the gateways report about it."""
 
     def __init__(
-        self, host: str, supervisor: MemberSupervisor, connection: EtcdConnection, events: EventSink
+        self,
+        host: str,
+        supervisor: MemberSupervisor,
+        connection: EtcdConnection,
+        events: EventSink,
+        reports: GatewayReports,
     ) -> None:
         self._runner = RpcRunner(host)
         self._supervisor = supervisor
         self._connection = connection
         self._events = events
+        self._reports = reports
 
     def register(self, server: grpc.aio.Server) -> str:
         """Add the service to `server` and return its full name."""
@@ -57,31 +63,57 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         return await self._run(context, partial(self._get_drain, request.xdp_serial))
 
     async def ReportGateway(self, request: Any, context: Any) -> pb.ReportGatewayResponse:
-        return await self._run(context, partial(self._record_report, request))
-
-    async def _run(self, context: Any, handler: Callable[[ClusterSnapshot], Awaitable[T]]) -> T:
-        async def operation(_: float) -> T:
-            membership = require_cluster(self._supervisor.membership)
+        async def operation(_: float) -> pb.ReportGatewayResponse:
+            require_cluster(self._supervisor.membership)
+            # Clears come first because they need no leader. One that is refused must not hide the gateway.
             try:
-                return await handler(await self._connection.snapshot(membership))
-            except RecordError as error:
-                raise InvalidRequest(str(error)) from error
-            except StoreError as error:
-                raise Unavailable(f"etcd: {error}; check get_members and try again") from error
+                if request.clears:
+                    await self._with_snapshot(partial(self._record_clears, request.clears))
+            except RequestError:
+                await self._reports.submit(request)
+                raise
+            await self._reports.submit(request)
+            return pb.ReportGatewayResponse()
 
         return await self._runner.run(context, READ_SECONDS, operation)
 
+    async def ForwardReport(self, request: Any, context: Any) -> pb.ForwardReportResponse:
+        async def operation(_: float) -> pb.ForwardReportResponse:
+            self._reports.store(request.report)
+            return pb.ForwardReportResponse()
+
+        return await self._runner.run(context, READ_SECONDS, operation)
+
+    async def SummarizeReports(self, request: Any, context: Any) -> pb.SummarizeReportsResponse:
+        async def operation(_: float) -> pb.SummarizeReportsResponse:
+            return pb.SummarizeReportsResponse(summary=self._reports.local_summary())
+
+        return await self._runner.run(context, READ_SECONDS, operation)
+
+    async def _run(self, context: Any, handler: Callable[[ClusterSnapshot], Awaitable[T]]) -> T:
+        return await self._runner.run(context, READ_SECONDS, lambda _: self._with_snapshot(handler))
+
+    async def _with_snapshot(self, handler: Callable[[ClusterSnapshot], Awaitable[T]]) -> T:
+        membership = require_cluster(self._supervisor.membership)
+        try:
+            return await handler(await self._connection.snapshot(membership))
+        except RecordError as error:
+            raise InvalidRequest(str(error)) from error
+        except StoreError as error:
+            raise Unavailable(f"etcd: {error}; check get_members and try again") from error
+
     async def _list_namespaces(self, snapshot: ClusterSnapshot) -> pb.ListNamespacesResponse:
-        reports = await cache_records.read_reports(self._connection.client)
-        generations = {name: 0 for report in reports for name in report.namespaces} | snapshot.generations
+        reports = await self._reports.summary()
+        generations = dict.fromkeys(reports.namespaces, 0) | snapshot.generations
         return pb.ListNamespacesResponse(
-            namespaces=[_namespace(name, generations[name], reports) for name in sorted(generations)]
+            namespaces=[_namespace(name, generations[name], reports) for name in sorted(generations)],
+            gateways_unknown=not reports.complete,
         )
 
     async def _clear_namespace(self, name: str, snapshot: ClusterSnapshot) -> pb.ClearNamespaceResponse:
         _check_clearable([name], snapshot)
+        reports = await self._reports.summary()
         client, now = self._connection.client, time.time_ns() // 1000
-        reports = await cache_records.read_reports(client)
         generation = await cache_records.advance_generation(client, name, lambda old: max(old + 1, now))
         self._events.record("namespace", name, f"was cleared by an administrator (generation {generation})")
         return pb.ClearNamespaceResponse(namespace=_namespace(name, generation, reports))
@@ -101,48 +133,36 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         return pb.DrainCardResponse(changed=True)
 
     async def _get_drain(self, serial: str, snapshot: ClusterSnapshot) -> pb.GetDrainResponse:
-        response = pb.GetDrainResponse(
-            xdp_serial=serial, draining=_registered(serial, snapshot).draining, progress=pb.DrainProgress()
-        )
-        for report in await cache_records.read_reports(self._connection.client):
-            if serial in report.draining_serials:
-                response.gateways += 1
-                response.progress.blocks_moved += report.blocks_moved
-                response.progress.copies_pending += report.copies_pending
-                response.progress.copies_failed += report.copies_failed
-            elif report.namespaces:
-                response.gateways_behind += 1
+        response = pb.GetDrainResponse(xdp_serial=serial, draining=_registered(serial, snapshot).draining)
+        reports = await self._reports.summary()
+        if reports.complete:
+            drain = reports.drains[serial]
+            response.gateways = drain.gateways
+            response.gateways_behind = reports.gateways_with_clients - drain.gateways_with_clients
+            response.progress.CopyFrom(drain.progress)
         return response
 
-    async def _record_report(
-        self, request: pb.ReportGatewayRequest, snapshot: ClusterSnapshot
-    ) -> pb.ReportGatewayResponse:
-        if not is_uuid(request.gateway_id):
-            raise InvalidRequest("gateway_id is not a UUID")
-        client, progress = self._connection.client, request.progress
-        report = GatewayReport(
-            dict(request.namespaces),
-            tuple(request.draining_serials),
-            progress.blocks_moved,
-            progress.copies_pending,
-            progress.copies_failed,
-            tuple(request.unreachable_serials),
-        )
-        await cache_records.write_report(client, request.gateway_id, report)
+    async def _record_clears(self, clears: Mapping[str, int], snapshot: ClusterSnapshot) -> None:
+        generations = snapshot.generations
+        # A gateway repeats its clears until a report succeeds.
+        pending = {name for name in clears if clears[name] > generations.get(name, 0)}
         # Known namespaces go first, so that a new one over the limit does not hold back their clears.
-        known = request.clears.keys() & snapshot.generations.keys()
-        for names in (known, request.clears.keys() - known):
+        for names in (pending & generations.keys(), pending - generations.keys()):
             _check_clearable(names, snapshot)
             for name in sorted(names):
-                await cache_records.advance_generation(client, name, partial(max, request.clears[name]))
+                await cache_records.advance_generation(
+                    self._connection.client, name, partial(max, clears[name])
+                )
                 self._events.record("namespace", name, "was cleared by a client")
-        return pb.ReportGatewayResponse()
 
 
-def _namespace(name: str, generation: int, reports: Iterable[GatewayReport]) -> pb.CacheNamespace:
-    reported = [report.namespaces[name] for report in reports if name in report.namespaces]
-    behind = sum(other < generation for other in reported)
-    return pb.CacheNamespace(name=name, generation=generation, gateways=len(reported), gateways_behind=behind)
+def _namespace(name: str, generation: int, reports: pb.ReportSummary) -> pb.CacheNamespace:
+    namespace = pb.CacheNamespace(name=name, generation=generation)
+    if reports.complete:
+        gateways = reports.namespaces[name].gateways
+        namespace.gateways = sum(gateways.values())
+        namespace.gateways_behind = sum(count for used, count in gateways.items() if used < generation)
+    return namespace
 
 
 def _check_clearable(names: Iterable[str], snapshot: ClusterSnapshot) -> None:

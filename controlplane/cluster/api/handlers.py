@@ -76,8 +76,8 @@ def _truncate(message: str) -> str:
 class Operations(Protocol):
     """Implementation of ClusterService. Every method raises RequestError on failure."""
 
-    async def get_members(self, probe: bool) -> cluster_pb2.GetMembersResponse:
-        """List the etcd members and, with `probe`, their live state."""
+    async def get_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
+        """List the etcd members and, with `request.probe`, their live state."""
 
     async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
         """Return hosts, cards, health and quorum size."""
@@ -105,7 +105,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self._operations = operations
 
     async def GetMembers(self, request: Any, context: Any) -> cluster_pb2.GetMembersResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._operations.get_members(request.probe))
+        return await self._run(context, READ_SECONDS, lambda _: self._operations.get_members(request))
 
     async def GetCluster(self, request: Any, context: Any) -> cluster_pb2.GetClusterResponse:
         return await self._run(context, READ_SECONDS, lambda _: self._operations.get_cluster())

@@ -12,6 +12,7 @@ from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.request_errors import InvalidRequest, Unavailable
+from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
@@ -30,7 +31,6 @@ from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
-from controlplane.store.cache_records import read_reports
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_checks
 from controlplane.store.codec import RecordError
@@ -43,6 +43,8 @@ from controlplane.store.pki_records import read_names
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
 SERVICE_PROBE_SECONDS = 2.0
+# Keeps etcd's load from member discovery independent of the number of gateways.
+MEMBERS_CACHE_SECONDS = 1.0
 ETCD_UNAVAILABLE = "etcd is unavailable (quorum may be lost)"
 
 WAIT_LIMIT_SECONDS = 30.0
@@ -58,24 +60,30 @@ class ClusterQueries:
         connection: EtcdConnection,
         monitor: QuorumMonitor,
         host_credentials: HostCredentials,
+        reports: GatewayReports,
     ) -> None:
+        self._reports = reports
         self._credentials = host_credentials
         self._monitor = monitor
         self._supervisor = supervisor
         self._connection = connection
         self._cached_members: cluster_pb2.GetMembersResponse | None = None
+        self._members_read_at = 0.0
 
-    async def get_members(self, probe: bool) -> cluster_pb2.GetMembersResponse:
+    async def get_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
         """List the members. Without quorum, return the last known list; gateways only need addresses."""
         membership = require_cluster(self._supervisor.membership)
-        if probe:
+        if request.probe:
             return await self._probe_members(membership)
+        cached, now = self._known_members(membership), time.monotonic()
+        if request.cached and cached is not None and now < self._members_read_at + MEMBERS_CACHE_SECONDS:
+            return cached
+        self._members_read_at = now
         try:
             response = await self._read_members(membership)
             response.current = True
         except (StoreError, Unavailable):
-            cached, identity = self._cached_members, (membership.cluster_uuid, membership.announced_epoch)
-            if cached is None or (cached.cluster_uuid, cached.epoch) != identity:
+            if (cached := self._known_members(membership)) is None:
                 cached = self._cached_members = await self._local_members(membership)
             return cached
         self._cached_members = cluster_pb2.GetMembersResponse()
@@ -106,7 +114,6 @@ class ClusterQueries:
             client = self._connection.client
             try:
                 alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))
-                alarms += gateway_alarms(await read_reports(client))
                 alarms += certificate_alarms(await read_names(client, seconds=READ_SECONDS), time.time())
             except RecordError as error:
                 alarms.append(
@@ -115,13 +122,17 @@ class ClusterQueries:
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         alarms += quorum_alarms(state)
-        alarms += await self._service_alarms(state, membership.host)
+        services, reports = await asyncio.gather(
+            self._service_alarms(state, membership.host), self._reports.summary()
+        )
+        alarms += [*services, *gateway_alarms(reports.unreachable_serials)]
         if problem := self._supervisor.problem:
             alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
         return cluster_pb2.ListAlarmsResponse(
             alarms=[cluster_pb2.Alarm(**asdict(alarm)) for alarm in sorted(set(alarms))],
             stale=state.stale,
             age_seconds=self._monitor.age_seconds if state.stale else 0.0,
+            gateways_unknown=not reports.complete,
         )
 
     async def list_events(self, request: cluster_pb2.ListEventsRequest) -> cluster_pb2.ListEventsResponse:
@@ -157,6 +168,11 @@ class ClusterQueries:
             *(peer_client.is_up(self._credentials, api, SERVICE_PROBE_SECONDS) for api in apis.values())
         )
         return [service_alarm(host, apis[host]) for host, up in zip(apis, results, strict=True) if not up]
+
+    def _known_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse | None:
+        """Return the last member list, unless the host's cluster or epoch has changed since."""
+        cached, identity = self._cached_members, (membership.cluster_uuid, membership.announced_epoch)
+        return cached if cached is not None and (cached.cluster_uuid, cached.epoch) == identity else None
 
     async def _probe_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:
         state = await self._monitor.observe(membership)

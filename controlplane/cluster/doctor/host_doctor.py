@@ -83,12 +83,16 @@ class HostDoctor:
 
     async def _alarms(self) -> list[Finding]:
         """Report each standing alarm. A critical one is a failure."""
-        return [
+        response = await self._list_alarms()
+        findings = [
             (failed if alarm.severity == "critical" else warning)(
                 f"alarm-{alarm.name}", f"{alarm.subject}: {alarm.text}", alarm.remedy
             )
-            for alarm in (await self._list_alarms()).alarms
+            for alarm in response.alarms
         ] or [ok("alarms", "the cluster has no alarms")]
+        if response.gateways_unknown:
+            findings.append(skipped("gateways", "the leader does not have every gateway's report yet"))
+        return findings
 
     async def _check_cluster(
         self, via: str, token: JoinToken | None, cards: list[ListedCard], *, is_member: bool

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from itertools import permutations
 
@@ -14,7 +13,6 @@ from controlplane.cluster.status.quorum import MemberState, QuorumState
 from controlplane.model.alarms import IDENTITY_CONFLICT, Alarm
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
-from controlplane.model.namespaces import GatewayReport
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.store.pki_records import NameRecord
 
@@ -117,11 +115,9 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
 
 
-def gateway_alarms(reports: Iterable[GatewayReport]) -> Iterator[Alarm]:
+def gateway_alarms(unreachable: Mapping[str, int]) -> Iterator[Alarm]:
     """Yield the cards that fail on the data path. A hung card still looks healthy to its exporter."""
-    for serial, count in Counter(
-        serial for report in reports for serial in report.unreachable_serials
-    ).items():
+    for serial, count in unreachable.items():
         remedy = "check the card and the storage network; the gateways' logs name the fault"
         yield Alarm("warning", "card-unreachable", serial, f"gateways that cannot use it: {count}", remedy)
 

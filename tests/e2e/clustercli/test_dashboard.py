@@ -131,8 +131,10 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
     # A hung card keeps its stored health, and only has this alarm.
     state = page.request.get(f"{page.url}state.json").json()
     state["status"]["data"]["alarms"].append({"name": "card-unreachable", "subject": "L0P0"})
+    state["status"]["data"]["gateways_unknown"] = True
     page.route("**/state.json", lambda route: route.fulfill(json=state))
     expect(filled).to_contain_text("unreachable")
+    expect(page.locator("#alarms")).to_contain_text("Unreachable cards are unknown")
     expect(page.locator(".tile", has_text="Cards")).to_contain_text("0 of 2")
 
 

@@ -6,10 +6,12 @@ import time
 from typing import Any
 
 import pytest
+from akv.v1 import cache_pb2, cluster_pb2
 
 from clustercli.commands import nodes
-from clustercli.output import escape_controls, escape_document, escape_log_line
+from clustercli.output import escape_controls, escape_document, escape_log_line, to_document
 from clustercli.render import cache as render_cache
+from clustercli.render.status import GATEWAYS_UNKNOWN, alarms_table
 from clustercli.session import Output, Session
 from clustercli.target import Target
 
@@ -61,6 +63,21 @@ def test_log_follow_skips_pause_while_backlogged(
 def test_names_are_printed_verbatim(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     session = Session(Target("h"), Output.TABLE, None)
     namespace = {"name": name, "generation": 0, "gateways": 1, "gateways_behind": 0}
-    session.show({"namespaces": [namespace]}, render_cache.namespaces_table)
+    session.show({"namespaces": [namespace], "gateways_unknown": False}, render_cache.namespaces_table)
     session.show(namespace, render_cache.cleared_text)
     assert capsys.readouterr().out.count(name) == 2
+
+
+def test_missing_gateway_reports_are_shown_as_unknown(capsys: pytest.CaptureFixture[str]) -> None:
+    session, namespace = Session(Target("h"), Output.TABLE, None), cache_pb2.CacheNamespace(name="chat")
+    for message, render in (
+        (cache_pb2.ListNamespacesResponse(gateways_unknown=True), render_cache.namespaces_table),
+        (cache_pb2.GetDrainResponse(draining=True), render_cache.drain_text),
+        (cluster_pb2.ListAlarmsResponse(gateways_unknown=True), alarms_table),
+    ):
+        session.show(to_document(message), render)
+        assert GATEWAYS_UNKNOWN in " ".join(capsys.readouterr().out.split())
+    listing = cache_pb2.ListNamespacesResponse(namespaces=[namespace])
+    session.show(to_document(listing), render_cache.namespaces_table)
+    assert capsys.readouterr().out.count("unknown") == 2
+    assert "No gateway" not in render_cache.cleared_text(to_document(namespace))

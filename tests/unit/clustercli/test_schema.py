@@ -63,6 +63,7 @@ TYPES = {
     "alarms": "list of object",
     "severity": "str",
     "stale": "bool",
+    "gateways_unknown": "bool",
     "age_seconds": "float",
     **dict.fromkeys(("hosts", "cards", "places", "slots", "events", "checks"), "list of object"),
     **dict.fromkeys(("certificates", "tokens"), "list of object"),

@@ -1,0 +1,110 @@
+"""Gives every host access to the gateways' reports, which only the leader holds. Nothing here calls etcd."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import grpc
+from akv.v1 import cache_pb2 as pb
+from akv.v1 import cache_pb2_grpc
+
+from controlplane.base.backoff import Clock
+from controlplane.base.request_errors import InvalidRequest, RequestError, ResourceExhausted, Unavailable
+from controlplane.cluster.api.report_table import ReportTable
+from controlplane.store.election import ElectionState
+from controlplane.store.endpoints import CallFailed, await_rpc
+
+T = TypeVar("T")
+
+# Leaves time for the etcd calls within the deadline of the caller's request.
+FORWARD_SECONDS = 2.0
+_REFUSALS = {error.code: error for error in (InvalidRequest, ResourceExhausted)}
+
+
+class GatewayReports:
+    """Keeps the reports while this host leads, and calls the leader otherwise.
+
+    Args:
+        election: Returns this host's current view of the election.
+        open_channel: Opens a channel to another host's API.
+        clock: Monotonic time in seconds.
+    """
+
+    def __init__(
+        self,
+        election: Callable[[], ElectionState],
+        open_channel: Callable[[str], grpc.aio.Channel],
+        clock: Clock = time.monotonic,
+    ) -> None:
+        self._election = election
+        self._open_channel = open_channel
+        self._clock = clock
+        self._term = 0
+        self._table: ReportTable | None = None
+        self._leader_api = ""
+        self._channel: grpc.aio.Channel | None = None
+
+    async def submit(self, report: pb.ReportGatewayRequest) -> None:
+        """Store a report on the leader. Raises RequestError if it is unreachable or refuses the report."""
+        if self._election().leads:
+            self.store(report)
+            return
+        request = pb.ForwardReportRequest(report=report)
+        await self._call_leader(lambda stub: stub.ForwardReport(request, timeout=FORWARD_SECONDS))
+
+    async def summary(self) -> pb.ReportSummary:
+        """Return the leader's summary, or an empty and incomplete one if there is no leader to ask."""
+        request = pb.SummarizeReportsRequest()
+        try:
+            if self._election().leads:
+                return self.local_summary()
+            response = await self._call_leader(
+                lambda stub: stub.SummarizeReports(request, timeout=FORWARD_SECONDS)
+            )
+        except RequestError:
+            return pb.ReportSummary(complete=False)
+        return response.summary
+
+    def store(self, report: pb.ReportGatewayRequest) -> None:
+        """Store a report on this host. Raises Unavailable on a follower, or like `ReportTable.add`."""
+        self._current_table().add(report, self._clock())
+
+    def local_summary(self) -> pb.ReportSummary:
+        """Sum up the reports on this host. Raises Unavailable on a follower."""
+        return self._current_table().summary(self._clock())
+
+    async def close(self) -> None:
+        """Close the channel to the leader. The next call opens a new one."""
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    def _current_table(self) -> ReportTable:
+        election = self._election()
+        if election.leadership is None or not election.leads:
+            raise Unavailable("it is not the leader; try again after the election")
+        # Another leader may have received newer reports between two terms of this host.
+        if self._table is None or self._term != election.leadership.term:
+            self._term, self._table = election.leadership.term, ReportTable(election.leadership.won_at)
+        return self._table
+
+    async def _call_leader(self, rpc: Callable[[cache_pb2_grpc.CacheServiceAsyncStub], Awaitable[T]]) -> T:
+        api = self._election().leader_api
+        if not api:
+            raise Unavailable("no leader is elected: retry in a few seconds, or see clustercli alarms")
+        if api != self._leader_api:
+            await self.close()
+        if self._channel is None:
+            self._leader_api, self._channel = api, self._open_channel(api)
+        channel = self._channel
+        try:
+            return await await_rpc(rpc(cache_pb2_grpc.CacheServiceStub(channel)))
+        except CallFailed as failed:
+            if failed.code in _REFUSALS:
+                raise _REFUSALS[failed.code](failed.text) from None
+            # The connection may be half-open, or use a certificate that has been replaced since.
+            if channel is self._channel:
+                await self.close()
+            raise Unavailable(f"the leader at {api} is unavailable ({failed.text})") from None

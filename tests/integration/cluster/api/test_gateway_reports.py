@@ -1,0 +1,154 @@
+"""CacheService on two hosts with a real etcd, in an election that the test controls."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+from uuid import uuid4
+
+import grpc
+import pytest
+from akv.v1 import cache_pb2 as pb
+from akv.v1 import cache_pb2_grpc
+
+from controlplane.cluster.api.cache_service import CacheServicer
+from controlplane.cluster.api.gateway_reports import GatewayReports
+from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
+from controlplane.store.client import EtcdClient
+from controlplane.store.election import ElectionState, campaign
+from controlplane.store.lease import Lease
+from controlplane.store.snapshot import read_snapshot
+from tests.support.cluster_records import ClusterRecords
+from tests.support.etcd import EtcdCluster
+
+SECONDS = 30.0
+GATEWAY = str(uuid4())
+
+
+class Host:
+    """One host's CacheService. `skew` advances its clock."""
+
+    def __init__(self, etcd: EtcdCluster) -> None:
+        self.client = EtcdClient(etcd.endpoints, call_seconds=SECONDS)
+        self.election = ElectionState()
+        self.skew = 0.0
+        self.events: list[tuple[str, ...]] = []
+        self.reports = GatewayReports(
+            lambda: self.election, grpc.aio.insecure_channel, lambda: time.monotonic() + self.skew
+        )
+        rest: Any = SimpleNamespace(
+            membership=object(),
+            client=self.client,
+            snapshot=lambda _: read_snapshot(self.client),
+            record=lambda *event: self.events.append(event),
+        )
+        self.server = grpc.aio.server()
+        CacheServicer("host", rest, rest, rest, self.reports).register(self.server)
+        self.api = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self._channel = grpc.aio.insecure_channel(self.api)
+        self.stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(self._channel)
+
+    async def lead(self, follower: Host) -> None:
+        await follower.resign()
+        leadership = await campaign(self.client, await Lease.grant(self.client, 600), "host")
+        assert leadership is not None
+        self.election, self.skew = ElectionState(self.client, leadership, "host", self.api), 0.0
+        follower.election = ElectionState(leader="host", leader_api=self.api)
+
+    async def resign(self) -> None:
+        if self.election.leadership is not None:
+            await self.election.leadership.lease.close()
+        self.election = ElectionState()
+
+    async def report(self, **fields: Any) -> None:
+        await self.stub.ReportGateway(pb.ReportGatewayRequest(gateway_id=GATEWAY, **fields), timeout=SECONDS)
+
+    async def namespaces(self) -> pb.ListNamespacesResponse:
+        return await self.stub.ListNamespaces(pb.ListNamespacesRequest(), timeout=SECONDS)
+
+    async def drain(self) -> pb.GetDrainResponse:
+        return await self.stub.GetDrain(pb.GetDrainRequest(xdp_serial="L0P0"), timeout=SECONDS)
+
+    async def close(self) -> None:
+        await self.resign()
+        await self._channel.close()
+        await self.reports.close()
+        await self.server.stop(None)
+        await self.client.close()
+
+
+Hosts = tuple[Host, Host]
+UNKNOWN_DRAIN = pb.GetDrainResponse(xdp_serial="L0P0")
+
+
+@pytest.fixture
+async def hosts(etcd: EtcdCluster) -> AsyncIterator[Hosts]:
+    ClusterRecords(etcd.members[0], str(uuid4())).join("L0P0")
+    hosts = Host(etcd), Host(etcd)
+    for host in hosts:
+        await host.server.start()
+    yield hosts
+    for host in hosts:
+        await host.close()
+
+
+async def test_reports_reach_the_leader_without_a_call_to_etcd(hosts: Hosts) -> None:
+    leader, follower = hosts
+    await leader.lead(follower)
+    leader.skew = REPORT_WARMUP_SECONDS
+    for receiver, name in ((leader, "first"), (follower, "second")):
+        calls = [host.client.counts.calls for host in hosts]
+        await receiver.report(namespaces={name: 0})
+        assert [host.client.counts.calls for host in hosts] == calls
+        for host in hosts:
+            listed = pb.CacheNamespace(name=name, gateways=1, gateways_behind=0)
+            assert await host.namespaces() == pb.ListNamespacesResponse(namespaces=[listed])
+            drain = await host.drain()
+            assert (drain.gateways, drain.gateways_behind, drain.HasField("progress")) == (0, 1, True)
+
+
+async def test_each_term_starts_unknown_and_empty(hosts: Hosts) -> None:
+    first, second = hosts
+    for leader, follower in (hosts, (second, first), hosts):
+        await leader.lead(follower)
+        for host in hosts:
+            assert await host.namespaces() == pb.ListNamespacesResponse(gateways_unknown=True)
+        await follower.report(namespaces={"a": 0}, draining_serials=["L0P0"])
+        for host in hosts:
+            assert list((await host.namespaces()).namespaces) == [pb.CacheNamespace(name="a")]
+            assert await host.drain() == UNKNOWN_DRAIN
+        leader.skew = REPORT_WARMUP_SECONDS
+        assert (await follower.drain()).gateways == 1
+
+
+@pytest.mark.parametrize("leader_state", ["none", "deposed", "down"])
+async def test_clears_need_no_leader(hosts: Hosts, leader_state: str) -> None:
+    leader, follower = hosts
+    if leader_state != "none":
+        await leader.lead(follower)
+        leader.skew = REPORT_WARMUP_SECONDS
+        await (leader.resign() if leader_state == "deposed" else leader.server.stop(None))
+    for _ in range(2):
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await follower.report(clears={"a": 7})
+        assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert len(follower.events) == 1
+    cleared = pb.CacheNamespace(name="a", generation=7)
+    assert await follower.namespaces() == pb.ListNamespacesResponse(
+        namespaces=[cleared], gateways_unknown=True
+    )
+    assert await follower.drain() == UNKNOWN_DRAIN
+    response = await follower.stub.ClearNamespace(pb.ClearNamespaceRequest(name="a"), timeout=SECONDS)
+    assert response.namespace.generation > 7
+
+
+async def test_a_refused_clear_does_not_hide_its_gateway(hosts: Hosts) -> None:
+    leader, follower = hosts
+    await leader.lead(follower)
+    for fields in ({"namespaces": {"a": 0}, "clears": {"": 1}}, {"namespaces": {"": 0}}):
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await follower.report(**fields)
+        assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert [namespace.name for namespace in (await leader.namespaces()).namespaces] == ["a"]
