@@ -61,7 +61,7 @@ def make_engine(config: GatewayConfig) -> Engine:
         bind_address=config.bind_address,
         port=config.port,
         client_socket=config.client_socket,
-        client_socket_mode=config.client_socket_mode,
+        client_socket_mode=int(config.client_socket_mode, 8),
         client_socket_group=config.client_socket_gid(),
         max_value_size=config.max_value_size,
         lookup_timeout_ms=config.lookup_timeout_ms,

@@ -72,18 +72,16 @@ def describe_settings(model: type[BaseModel], prefix: str = "") -> Iterator[str]
         key = prefix + (field.alias or name)
         if not field.description:
             raise ValueError(f"{model.__name__}.{name} is undocumented: add Field(description=...)")
-        yield f"- **`{key}`**: {' '.join([field.description, *_default_and_range(name, field)])}"
+        yield f"- **`{key}`**: {' '.join([field.description, *_default_and_range(field)])}"
         for nested in _nested_models(field.annotation):
             yield from describe_settings(nested, f"{key}.*.")
 
 
-def _default_and_range(name: str, field: FieldInfo) -> Iterator[str]:
+def _default_and_range(field: FieldInfo) -> Iterator[str]:
     if field.is_required():
         yield "**Required.**"
     elif field.default_factory is None and field.default not in (None, "", [], {}):
         default = field.default if isinstance(field.default, str | Path) else json.dumps(field.default)
-        if name.endswith("_socket_mode"):
-            default = f"{field.default:04o}"
         yield f"Default: `{default}`."
     bounds = [
         f"{sign} {getattr(constraint, bound)}"

@@ -128,7 +128,6 @@ class Inventory:
             operating_system=operating_system(),
             kernel=platform.release(),
             address=config.address,
-            labels=config.labels,
             installable_engines=sorted(config.engine_recipes()),
         )
 

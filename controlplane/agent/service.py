@@ -18,7 +18,7 @@ from controlplane.agent.fabric.bandwidth import FabricTestConfig
 from controlplane.agent.heartbeat import LoadMeter, build_heartbeat, must_register, reported_after
 from controlplane.agent.inventory import Inventory, Sampler
 from controlplane.agent.launcher import ShardLauncher, WaitingStartStore
-from controlplane.agent.settings import INSECURE_LOOPBACK, AgentConfig
+from controlplane.agent.settings import AgentConfig
 from controlplane.agent.shards.cgroups import Cgroups
 from controlplane.agent.shards.shard import Shard, running_shard, shard_event
 from controlplane.agent.shards.spec_builder import NodeResources
@@ -56,7 +56,6 @@ class Agent:
             self._engines_changed,
             self._engines_in_use,
             has_cuda=lambda: self._inventory.has_cuda,
-            kept_versions=config.kept_engine_versions,
         )
         self._launcher = ShardLauncher(
             self._supervisor,
@@ -76,8 +75,8 @@ class Agent:
             fabric=FabricTestConfig(config.address, Path(config.sys_root), config.perftest_install),
             doctor=NodeDoctor(Path(config.sys_root), config.card_identifier()),
         )
-        hosts = HostSelector(config.hosts(), only_loopback=config.cluster_security == INSECURE_LOOPBACK)
-        self._connection = LeaderConnection(hosts, config.credentials(), self, heartbeat_seconds)
+        hosts = HostSelector(config.cluster_hosts(), only_loopback=config.cluster_security != "mtls")
+        self._connection = LeaderConnection(hosts, config.cluster_credentials(), self, heartbeat_seconds)
         self._sampler = Sampler(self._inventory.collectors(), self._inventory.set_problem)
         self._meter = LoadMeter()
         self.stop = asyncio.Event()
@@ -136,8 +135,8 @@ class Agent:
 
     async def _connect(self) -> None:
         await self._sampler.wait_first_samples(FIRST_SAMPLE_SECONDS)
-        files = self._config.credentials()
-        renewal = [CertificateRenewer(files, self._config.hosts()).run()] if files is not None else []
+        files = self._config.cluster_credentials()
+        renewal = [CertificateRenewer(files, self._config.cluster_hosts()).run()] if files is not None else []
         await until_first(self._connection.run(), *renewal)
 
     def _full_register(self) -> agent_pb2.Register:
@@ -175,6 +174,4 @@ class Agent:
             engines=self._provisioner.installed,
             gpu_uuids=frozenset(gpu.uuid for gpu in self._inventory.facts.gpus),
             gateway_socket=config.gateway_socket or "",
-            log_bytes=config.shard_log_size,
-            log_files=config.shard_log_files,
         )

@@ -12,7 +12,7 @@ from typing import TextIO
 
 from controlplane.agent.logs import RotatingLog
 from controlplane.agent.service import Agent
-from controlplane.agent.settings import AgentConfig, load_agent_config
+from controlplane.agent.settings import AgentConfig
 from controlplane.agent.state import AgentState, StateError
 from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
 from controlplane.base.config.errors import ConfigError
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         validate_help="validate FILE (or the --config file) and exit",
     )
     try:
-        config = load_agent_config(options.path, os.environ)
+        config = AgentConfig.load_yaml(options.path, os.environ)
     except ConfigError as error:
         print(error, file=sys.stderr)
         sys.exit(EXIT_CONFIG)

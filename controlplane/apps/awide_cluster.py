@@ -15,6 +15,7 @@ from typing import Annotated, NoReturn
 import grpc
 import typer
 
+from controlplane.base.config.errors import ConfigError
 from controlplane.base.logging import configure_logging
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.base.security.credentials import CredentialsError
@@ -23,8 +24,7 @@ from controlplane.cluster.etcd.binary import EtcdBinaryError, install_hint
 from controlplane.cluster.etcd.member_file import MembershipFileError
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.service import AlreadyRunningError, ClusterService, lock_state_dir
-from controlplane.cluster.settings import ClusterSettings, SettingsError, load_settings
-from controlplane.fleet.inventory.nodes import FleetTimeouts
+from controlplane.cluster.settings import ClusterSettings, load_settings
 from controlplane.fleet.service import Fleet
 
 PROGRAM = "awide-cluster"
@@ -54,10 +54,7 @@ async def _serve(settings: ClusterSettings) -> None:
         loop.add_signal_handler(number, stop.set)
     host_credentials = HostCredentials(settings)
     fleet = Fleet(
-        settings.host,
-        require_identity=host_credentials.secure,
-        channel=partial(_channel, host_credentials),
-        timeouts=FleetTimeouts(write=settings.agent_write_seconds),
+        settings.host, require_identity=host_credentials.secure, channel=partial(_channel, host_credentials)
     )
     await ClusterService(settings, host_credentials, plugins=[fleet]).run(stop)
 
@@ -77,7 +74,7 @@ def run(
     """Run the service, or check its settings."""
     try:
         settings = load_settings(config_dir, os.environ)
-    except SettingsError as error:
+    except ConfigError as error:
         _exit_with_error(str(error), EXIT_BAD_CONFIG)
     if validate_config:
         typer.echo(f"{PROGRAM}: the settings of host {settings.host} are valid")

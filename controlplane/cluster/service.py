@@ -39,7 +39,6 @@ from controlplane.cluster.etcd.nospace import NospaceRecovery
 from controlplane.cluster.etcd.runner import EtcdRunner, ProcessRunner
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.health.updater import HealthUpdater
-from controlplane.cluster.health.verdict import LossLimits
 from controlplane.cluster.leader import Leader
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.bootstrap import ClusterBootstrapper, ClusterJoiner
@@ -157,14 +156,13 @@ class ClusterService:
         self._nospace = NospaceRecovery(
             settings, self._connection, self._events, self._supervisor.restart_to_defragment
         )
-        limits = LossLimits(settings.ping_loss_percent, settings.ping_loss_percent / 2)
-        health = HealthUpdater(self._metrics, limits, self._events)
+        health = HealthUpdater(self._metrics, self._events)
         self._leader = Leader(
             settings, self._supervisor, self._connection, health, self._events, self._credentials
         )
         self._monitoring = ScrapeConfigWriter(settings, self._supervisor, self._connection)
         cli = CardCli(settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)))
-        identifier = CardIdentifier(settings.card_check, dhchap_secret_file=settings.dhchap_secret_file)
+        identifier = CardIdentifier(dhchap_secret_file=settings.dhchap_secret_file)
         self._checker = SerialChecker(identifier)
         self._discovery = CardDiscovery(
             settings, self._supervisor, self._connection, cli, self._checker, self._events
@@ -320,7 +318,7 @@ def _runner(settings: ClusterSettings) -> EtcdRunner:
         from controlplane.cluster.etcd.docker_runner import DockerRunner  # noqa: PLC0415 - slow import
 
         owner = f"{settings.host} {settings.data_dir}"
-        return DockerRunner(settings.docker_socket, settings.etcd_image, settings.etcd_container, owner)
+        return DockerRunner(settings.docker_socket, settings.etcd_image, owner)
     find_etcd(settings.etcd_binary)  # fail at startup rather than at the first create_cluster or add_node
     return ProcessRunner(lambda: find_etcd(settings.etcd_binary).path)
 

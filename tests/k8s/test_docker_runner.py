@@ -43,7 +43,7 @@ def config(loopback_net: LoopbackNet, tmp_path: Path) -> EtcdConfig:
 
 
 async def start_etcd(config: EtcdConfig, etcd_image: str = IMAGE, owner: str = "h1") -> DockerRunner:
-    runner = DockerRunner(SOCKET, etcd_image, "etcd", owner)
+    runner = DockerRunner(SOCKET, etcd_image, owner)
     await runner.start(config)
     health = ("podman", "exec", "etcd", "etcdctl", "endpoint", "health")
     await asyncio.to_thread(wait_for, lambda: succeeds(*health), "etcd serves")
@@ -103,7 +103,7 @@ async def test_errors_name_the_fix(client: docker.DockerClient, config: EtcdConf
         await start_etcd(config, image("old-etcd"))
     assert container_ids(client) == [], "the version check leaves no container"
     with pytest.raises(EtcdRunnerError, match=r"no\.sock cannot start etcd"):
-        await DockerRunner(Path("/run/no.sock"), IMAGE, "etcd", "h1").start(config)
+        await DockerRunner(Path("/run/no.sock"), IMAGE, "h1").start(config)
 
 
 def test_doctor_reports_a_missing_image() -> None:

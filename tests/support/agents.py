@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from controlplane.agent.service import Agent
-from controlplane.agent.settings import load_agent_config
+from controlplane.agent.settings import AgentConfig
 from controlplane.agent.state import AgentState
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
@@ -49,7 +49,7 @@ def write_config(folder: Path, node_id: str, hosts: str, **keys: Any) -> Path:
 @asynccontextmanager
 async def agent(path: Path) -> AsyncIterator[Agent]:
     """Run an agent. Its shards keep running after the context exits."""
-    config = load_agent_config(path, {})
+    config = AgentConfig.load_yaml(path, {})
     with AgentState(Path(config.state_dir)) as state:
         running = Agent(config, state)
         task = asyncio.create_task(running.run(), name="agent")

@@ -3,30 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 
+from pydantic import Field
 
-@dataclass(frozen=True, slots=True)
-class Variant:
-    """Extra pip arguments and environment variables for a build variant such as "cuda"."""
-
-    pip_arguments: tuple[str, ...] = ()
-    environment: Mapping[str, str] = field(default_factory=dict)
+from controlplane.base.config.settings import Section
 
 
-@dataclass(frozen=True, slots=True)
-class EngineRecipe:
-    """Installation recipe for one engine. `settings.EngineSettings` documents the fields."""
+class Variant(Section):
+    """Build options for one variant of an engine."""
 
-    name: str
-    package: str
-    requirement: str
-    command: tuple[str, ...]
-    probe: tuple[str, ...]
-    pip_arguments: tuple[str, ...] = ()
-    requirements: str = ""
-    variants: Mapping[str, Variant] = field(default_factory=dict)
+    pip_arguments: list[str] = Field(default=[], description="Extra arguments for `pip wheel`.")
+    environment: dict[str, str] = Field(default={}, description="Environment variables for `pip wheel`.")
+
+
+class EngineRecipe(Section):
+    """Recipe for an engine. `{version}` and `{env}` (its virtual environment) are substituted."""
+
+    package: str = Field(description="Distribution whose installed version is verified.")
+    requirement: str = Field(description="pip requirement, such as `mine=={version}`.")
+    command: list[str] = Field(
+        min_length=1, description="Command that runs the engine. The profile's arguments are appended."
+    )
+    probe: list[str] = Field(min_length=1, description="Command that must exit with 0 after installation.")
+    pip_arguments: list[str] = Field(default=[], description="Extra arguments for `pip wheel`.")
+    requirements: str = Field(
+        default="", description="Path of a hash-pinned requirements file that replaces `requirement`."
+    )
+    variants: dict[str, Variant] = Field(
+        default={}, description="Build variants by name, such as `cpu` and `cuda`."
+    )
 
     def select_variant(self, requested: str, *, has_cuda: bool) -> str | None:
         """Select the requested variant, or a default for the node's hardware.
@@ -47,31 +53,25 @@ class EngineRecipe:
 
 
 BUILT_IN: Mapping[str, EngineRecipe] = {
-    kind.name: kind
-    for kind in (
-        EngineRecipe(
-            name="vllm",
-            package="vllm",
-            requirement="vllm=={version}",
-            command=("{env}/bin/vllm", "serve"),
-            probe=("{env}/bin/python", "-c", "import vllm"),
-            variants={"cuda": Variant()},
-        ),
-        EngineRecipe(
-            name="sglang",
-            package="sglang",
-            requirement="sglang[all]=={version}",
-            command=("{env}/bin/python", "-m", "sglang.launch_server"),
-            probe=("{env}/bin/python", "-c", "import sglang"),
-            variants={"cuda": Variant()},
-        ),
-        EngineRecipe(
-            name="llamacpp",
-            package="llama-cpp-python",
-            requirement="llama-cpp-python[server]=={version}",
-            command=("{env}/bin/python", "-m", "llama_cpp.server"),
-            probe=("{env}/bin/python", "-c", "import llama_cpp.server"),
-            variants={"cpu": Variant(), "cuda": Variant(environment={"CMAKE_ARGS": "-DGGML_CUDA=on"})},
-        ),
-    )
+    "vllm": EngineRecipe(
+        package="vllm",
+        requirement="vllm=={version}",
+        command=["{env}/bin/vllm", "serve"],
+        probe=["{env}/bin/python", "-c", "import vllm"],
+        variants={"cuda": Variant()},
+    ),
+    "sglang": EngineRecipe(
+        package="sglang",
+        requirement="sglang[all]=={version}",
+        command=["{env}/bin/python", "-m", "sglang.launch_server"],
+        probe=["{env}/bin/python", "-c", "import sglang"],
+        variants={"cuda": Variant()},
+    ),
+    "llamacpp": EngineRecipe(
+        package="llama-cpp-python",
+        requirement="llama-cpp-python[server]=={version}",
+        command=["{env}/bin/python", "-m", "llama_cpp.server"],
+        probe=["{env}/bin/python", "-c", "import llama_cpp.server"],
+        variants={"cpu": Variant(), "cuda": Variant(environment={"CMAKE_ARGS": "-DGGML_CUDA=on"})},
+    ),
 }

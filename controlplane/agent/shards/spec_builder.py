@@ -31,8 +31,6 @@ class NodeResources:
     engines: Mapping[str, Mapping[str, InstalledEngine]] = field(default_factory=dict)
     gpu_uuids: frozenset[str] = frozenset()
     gateway_socket: str = ""
-    log_bytes: int = 16 << 20
-    log_files: int = 4
     environment: Mapping[str, str] = field(default_factory=lambda: dict(os.environ))
 
 
@@ -73,8 +71,6 @@ def build_spec(request: agent_pb2.StartShard, resources: NodeResources, model_pa
             drain_signal=request.drain_signal,
             memory_bytes=request.memory_bytes,
             stop_seconds=request.stop_grace_seconds,
-            log_bytes=resources.log_bytes,
-            log_files=resources.log_files,
         )
     )
 

@@ -1,1 +1,1 @@
-"""YAML configuration: strict loading, error messages and the `gateway.yaml` schema."""
+"""Settings of the daemons: the loader, file formats, error messages and the `gateway.yaml` schema."""

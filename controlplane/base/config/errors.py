@@ -5,9 +5,9 @@ from __future__ import annotations
 import difflib
 import re
 import reprlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 _UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
@@ -21,6 +21,7 @@ _SHORT.maxlevel = 2
 _NOT_A_NUMBER = frozenset({"int_type", "int_parsing", "int_from_float"})
 _REASONS = {
     "bool_type": "is not true or false; write true or false without quotes",
+    "float_parsing": "is not a number; write one without a unit",
     "string_type": "is not text; write it in quotes",
     "list_type": "is not a list; write one entry per line, starting with a dash",
     "model_type": "is not a mapping; write KEY: VALUE lines",
@@ -41,26 +42,24 @@ class ConfigError(Exception):
         super().__init__("\n".join(self.problems))
 
 
-def explain(error: ValidationError, keys: Collection[str], misplaced: Mapping[str, str]) -> list[str]:
-    """Describe each validation error in one line.
+def explain(error: ValidationError, schema: type[BaseModel]) -> Iterator[str]:
+    """Describe each validation error of `schema` in one line."""
+    for detail in error.errors(include_url=False):
+        key, kind = _format_location(detail["loc"]), detail["type"]
+        if kind == "extra_forbidden":
+            sections = schema.model_json_schema()["$defs"].values()
+            yield f"{key}: {_suggest(str(detail['loc'][-1]), [k for s in sections for k in s['properties']])}"
+        elif kind == "missing":
+            yield f"{key}: is missing; add it"
+        elif kind != "default_factory_not_called":  # a consequence of another error
+            # A secret may have been pasted in place of its file's name.
+            value = "the value" if "secret" in key.lower() else _format_value(detail["input"])
+            yield f"{key}: {value} {_reason(detail, key)}"
 
-    Args:
-        error: The failure from pydantic.
-        keys: Valid keys, used to suggest corrections.
-        misplaced: Advice for keys that belong in another file.
-    """
-    return [_format_problem(detail, keys, misplaced) for detail in error.errors(include_url=False)]
 
-
-def _format_problem(detail: ErrorDetails, keys: Collection[str], misplaced: Mapping[str, str]) -> str:
-    key = _format_location(detail["loc"])
-    if detail["type"] == "extra_forbidden":
-        return (
-            f"{key}: {_format_value(detail['input'])} under an unknown key; {_suggest(key, keys, misplaced)}"
-        )
-    if detail["type"] == "missing":
-        return f"{key}: is missing; add it"
-    return f"{key}: {_format_value(detail['input'])} {_reason(detail, key)}"
+def unknown_key(key: str, known: Iterable[str]) -> str:
+    """Describe a misspelt key or variable. Its value is left out, since it may be a secret."""
+    return f"{_format_key(key)}: {_suggest(key, known)}"
 
 
 def _format_location(loc: tuple[int | str, ...]) -> str:
@@ -86,12 +85,11 @@ def _format_value(value: object) -> str:
     return _SHORT.repr(value)
 
 
-def _suggest(key: str, keys: Collection[str], misplaced: Mapping[str, str]) -> str:
-    name = key.rpartition(".")[2]
-    if name in misplaced:
-        return misplaced[name]
-    matches = difflib.get_close_matches(name, keys, n=1, cutoff=0.6)
-    return f"did you mean {matches[0]}?" if matches else "remove it"
+def _suggest(name: str, known: Iterable[str]) -> str:
+    if name == "namespace":
+        return "this is a client setting; move it to the connector's configuration"
+    matches = difflib.get_close_matches(name, list(known), n=1)
+    return "is not a setting; " + (f"did you mean {matches[0]}?" if matches else "remove it")
 
 
 def _reason(detail: ErrorDetails, key: str) -> str:
@@ -106,7 +104,7 @@ def _reason(detail: ErrorDetails, key: str) -> str:
 
 def _number_remedy(key: str, value: object) -> str:
     """Suggest a plain integer, converting the value if it has a unit."""
-    text = str(value).strip()
+    text = str(value).strip() if isinstance(value, str | int | float) else ""
     if key.endswith("_size"):
         size = _SIZE.fullmatch(text)
         example = int(size[1]) * _UNITS[size[2].lower()] if size else 10 * 2**30

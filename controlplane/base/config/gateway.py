@@ -8,42 +8,33 @@ from __future__ import annotations
 import grp
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic_settings import SettingsConfigDict
 
 from controlplane.base.addresses import (
     AddressError,
-    HostPort,
     canonical_address,
     canonical_host,
     canonical_port,
     parse_host_port,
 )
-from controlplane.base.config.environment import apply_overrides, name_overrides
-from controlplane.base.config.errors import ConfigError, explain
-from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.config.cluster_client import ClusterClientSettings
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.config.fields import AbsolutePath, Address, Port, socket_path
+from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.nvme import Nqn, Serial, is_uuid
-from controlplane.base.security.credentials import CredentialFiles
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
 
 MAX_CARDS = 8
 MAX_CPU = 4095
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
-_UNIX_PATH_BYTES = 107
-
-_MISPLACED = {"namespace": "this is a client setting; move it to the connector's configuration"}
-
-
-def _address(text: str) -> str:
-    try:
-        return canonical_address(text)
-    except ValueError:
-        raise ValueError("is not an IP address; write an IPv4 or IPv6 address") from None
 
 
 def _address_or_name(text: str) -> str:
@@ -51,21 +42,6 @@ def _address_or_name(text: str) -> str:
         return canonical_host(text)
     except ValueError:
         raise ValueError("is not an IP address or a host name; write one, without a port") from None
-
-
-def _absolute(text: str) -> str:
-    if not text.startswith("/") or not text.isprintable():
-        raise ValueError("is not an absolute path; begin it with /")
-    return text
-
-
-def _socket_path(text: str) -> str:
-    length = len(_absolute(text).encode())
-    if length > _UNIX_PATH_BYTES:
-        raise ValueError(
-            f"has {length} bytes; a Unix socket's path has at most {_UNIX_PATH_BYTES}: choose a shorter one"
-        )
-    return text
 
 
 def _service_id(value: object) -> object:
@@ -83,11 +59,11 @@ def _flag(value: object) -> object:
     return int(value) if isinstance(value, bool) else value
 
 
-def _octal_mode(value: object) -> int:
+def _octal_mode(value: object) -> str:
     # The strict loader leaves `0660` as a string. An integer is ambiguous: 440 could be decimal or octal.
     if not isinstance(value, str) or not re.fullmatch(r"0o?[0-7]{3}", value):
         raise ValueError("is not a file mode; write it in octal with a leading zero, such as 0660")
-    return int(value, 8)
+    return value
 
 
 def _group(value: object) -> object:
@@ -103,28 +79,6 @@ def _cores(text: str) -> str:
     if text != "auto":
         parse_cpu_list(text)
     return text
-
-
-def _hosts(text: str) -> str:
-    entries = [entry.strip() for entry in text.split(",")]
-    if not all(entries):
-        raise ValueError("has an empty entry; write HOST,HOST,HOST")
-    hosts = [_host(entry) for entry in entries]
-    duplicates = [str(host) for host in hosts if hosts.count(host) > 1]
-    if duplicates:
-        raise ValueError(f"names {duplicates[0].removesuffix(':0')} twice; name each host once")
-    return text
-
-
-def _host(entry: str) -> HostPort:
-    """Parse a `cluster_hostname` entry. A missing port is returned as 0."""
-    try:
-        host = parse_host_port(entry, 0)
-    except ValueError as error:
-        raise ValueError(f"can't be used: {error}; write HOST, HOST:PORT or [IPV6]:PORT") from None
-    if host.port == 0 and entry.endswith(":0"):
-        raise ValueError("has port 0; write a port from 1 to 65535")
-    return host
 
 
 def _listen(text: str) -> str:
@@ -144,17 +98,11 @@ def _cluster_uuid(text: str) -> str:
     return text.lower()
 
 
-_Path = Annotated[str, AfterValidator(_absolute)]
-_Socket = Annotated[str, AfterValidator(_socket_path)]
-_Address = Annotated[str, AfterValidator(_address)]
+_Socket = Annotated[str, AfterValidator(socket_path)]
 _Polls = Annotated[int, Field(ge=1, le=1000)]
 
 
-class _Strict(BaseModel):
-    model_config = ConfigDict(strict=True, extra="forbid", frozen=True)
-
-
-class StorageDevice(_Strict):
+class StorageDevice(Section):
     """An entry of `storage_devices`."""
 
     serial: Serial = Field(description="Serial number of the NVMe-oF subsystem, as `nvme list` shows it.")
@@ -170,7 +118,7 @@ class StorageDevice(_Strict):
     )
 
 
-class NamespaceSettings(_Strict):
+class NamespaceSettings(Section):
     """An entry of `namespaces`."""
 
     encrypt: bool = Field(
@@ -186,27 +134,22 @@ class NamespaceSettings(_Strict):
     )
 
 
-class GatewayConfig(_Strict):
+class GatewayConfig(ClusterClientSettings):
     """Gateway settings. Keys that end in `_ms` are milliseconds, and those in `_size` are bytes."""
+
+    # Kubernetes itself sets AKV_PORT or AKV_GATEWAY_PORT next to a Service named akv or akv-gateway.
+    model_config = SettingsConfigDict(env_prefix="AKV_CONFIG_")
 
     storage_backend: Literal["kv-nvme", "kv-memory", "kv-spdk"] = Field(
         default="kv-nvme",
         description="`kv-nvme` is the built-in NVMe-oF initiator. `kv-memory` uses no cards and is for "
         "tests. `kv-spdk` uses SPDK's initiator and needs a build with SPDK.",
     )
-    cluster_hostname: Annotated[str, AfterValidator(_hosts)] | None = Field(
-        default=None,
-        description="Comma-separated cluster hosts (`host`, `host:port` or `[ipv6]:port`), tried in order "
-        "to find the etcd members. Excludes `storage_devices`.",
-    )
     storage_devices: list[StorageDevice] | None = Field(
         default=None,
         min_length=1,
-        description="Fixed list of up to 8 cards, used instead of a cluster. List a card once for each of "
-        "its paths. Gateways that share a cache need the same list.",
-    )
-    cluster_api_port: int = Field(
-        default=5000, ge=1, le=65535, description="Port for `cluster_hostname` entries that have none."
+        description="Fixed list of up to 8 cards, used instead of `cluster_hostname`. List a card once "
+        "for each of its paths. Gateways that share a cache need the same list.",
     )
     cluster_etcd_timeout_ms: int = Field(
         default=500, ge=20, le=60_000, description="Deadline of one call to etcd or a cluster host."
@@ -219,21 +162,6 @@ class GatewayConfig(_Strict):
     )
     cluster_absent_polls: _Polls = Field(
         default=3, description="Consecutive successful polls without a card before it is disconnected."
-    )
-    cluster_security: Literal["mtls", "insecure-loopback"] = Field(
-        default="mtls",
-        description="`mtls` uses mutual TLS. `insecure-loopback` uses plaintext and connects only to "
-        "loopback addresses.",
-    )
-    cluster_ca: _Path | None = Field(
-        default=None, description="CA certificate of the cluster. Required with `mtls`."
-    )
-    cluster_cert: _Path | None = Field(
-        default=None,
-        description="Certificate from `clustercli pki issue --role gateway`. Reloaded when the file changes.",
-    )
-    cluster_key: _Path | None = Field(
-        default=None, description="Private key of `cluster_cert`, with mode 0640 or stricter."
     )
     accept_cluster_uuid: Annotated[str, AfterValidator(_cluster_uuid)] | None = Field(
         default=None,
@@ -275,15 +203,15 @@ class GatewayConfig(_Strict):
         description="NVMe/TCP header and data digests (CRC-32C). `prefer` uses them if the card agrees. "
         "Stored values are checksummed regardless.",
     )
-    dhchap_secret_file: _Path | None = Field(
+    dhchap_secret_file: AbsolutePath | None = Field(
         default=None,
         description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) that authenticates this gateway.",
     )
-    dhchap_ctrl_secret_file: _Path | None = Field(
+    dhchap_ctrl_secret_file: AbsolutePath | None = Field(
         default=None, description="File with a second secret that every card must prove it has."
     )
-    port: int = Field(default=5557, ge=1, le=65535, description="TCP port for clients.")
-    bind_address: _Address = Field(
+    port: Port = Field(default=5557, description="TCP port for clients.")
+    bind_address: Address = Field(
         default="127.0.0.1",
         description="Listen address for `port`. A non-loopback address requires `namespace_secrets`.",
     )
@@ -339,7 +267,7 @@ class GatewayConfig(_Strict):
         default=False,
         description="Keep polling briefly after every event. Use it when workers have dedicated cores.",
     )
-    status_file: _Path = Field(
+    status_file: AbsolutePath = Field(
         default="/run/akv/status.prom", description="Status file in Prometheus text format."
     )
     dataplane_socket: _Socket = Field(
@@ -349,22 +277,22 @@ class GatewayConfig(_Strict):
     client_socket: _Socket = Field(
         default="/run/akv/gateway.sock", description="Unix socket for local clients."
     )
-    client_socket_mode: Annotated[int, BeforeValidator(_octal_mode)] = Field(
-        default=0o660,
+    client_socket_mode: Annotated[str, BeforeValidator(_octal_mode)] = Field(
+        default="0660",
         description="Permissions of `client_socket`, in octal with a leading zero.",
     )
     client_socket_group: Annotated[str | int, BeforeValidator(_group)] | None = Field(
         default=None,
         description="Group that owns `client_socket`, as a name or gid. Defaults to the dataplane's group.",
     )
-    state_dir: _Path = Field(
+    state_dir: AbsolutePath = Field(
         default="/run/akv",
         description="Directory for the last plan, the pinned cluster UUID and the NVMe host identifier.",
     )
     namespaces: dict[Annotated[str, AfterValidator(check_namespace_name)], NamespaceSettings] = Field(
         default={}, description="Encryption and write rate limits, by namespace."
     )
-    namespace_secrets: _Path | None = Field(
+    namespace_secrets: AbsolutePath | None = Field(
         default=None,
         description="YAML file with mode 0640 or stricter that maps each namespace to 64 quoted hex digits "
         "(`openssl rand -hex 32`). Reloaded when the file changes.",
@@ -387,18 +315,8 @@ class GatewayConfig(_Strict):
     )
     log_format: LogFormat = Field(default="json", description="Log lines as JSON objects or as logfmt.")
 
-    def cluster_hosts(self) -> tuple[HostPort, ...]:
-        """Return the API addresses of the cluster hosts in configured order."""
-        entries = self.cluster_hostname.split(",") if self.cluster_hostname else []
-        return tuple(parse_host_port(entry.strip(), self.cluster_api_port) for entry in entries)
-
-    def cluster_credentials(self) -> CredentialFiles | None:
-        """Return the mTLS files, or None if mTLS is off or a file is not configured."""
-        if self.cluster_security != "mtls" or not (
-            self.cluster_ca and self.cluster_cert and self.cluster_key
-        ):
-            return None
-        return CredentialFiles(Path(self.cluster_ca), Path(self.cluster_cert), Path(self.cluster_key))
+    def problems(self) -> Iterator[str]:
+        yield from (*_source_problems(self), *_size_problems(self), *_path_problems(self))
 
     def encrypted_namespaces(self) -> set[str]:
         return {name for name, settings in self.namespaces.items() if settings.encrypt}
@@ -427,27 +345,8 @@ class GatewayConfig(_Strict):
 
 
 def load_gateway_config(path: Path) -> GatewayConfig:
-    """Load `gateway.yaml`, apply the `AKV_CONFIG_*` environment variables and validate the result.
-
-    Cross-field checks run only after every field is valid on its own.
-
-    Raises:
-        ConfigError: The file is unreadable or invalid. Lists one problem per line.
-    """
-    origin = path.name
-    try:
-        document = load_mapping(path)
-    except YamlError as error:
-        raise ConfigError(str(path), [str(error)]) from error
-    try:
-        config = GatewayConfig.model_validate(apply_overrides(document, GatewayConfig))
-    except ValidationError as error:
-        keys = [*GatewayConfig.model_fields, *StorageDevice.model_fields, *NamespaceSettings.model_fields]
-        raise ConfigError(origin, name_overrides(explain(error, keys, _MISPLACED))) from error
-    problems = [*_source_problems(config), *_size_problems(config), *_path_problems(config)]
-    if problems:
-        raise ConfigError(origin, name_overrides(problems))
-    return config
+    """Load `gateway.yaml` with this process's `AKV_CONFIG_*` variables. Raises ConfigError."""
+    return GatewayConfig.load_yaml(path, os.environ)
 
 
 def _source_problems(config: GatewayConfig) -> list[str]:

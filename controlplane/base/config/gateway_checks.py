@@ -16,7 +16,7 @@ from pathlib import Path
 from controlplane.base.addresses import AddressError, canonical_address, is_loopback, parse_host_port
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
-from controlplane.base.security.credentials import CredentialsError, CredentialsValidityError
+from controlplane.base.security.credentials import CredentialFiles, CredentialsError, CredentialsValidityError
 from controlplane.base.security.pki import Role
 
 Check = Callable[[GatewayConfig], list[str]]
@@ -37,20 +37,12 @@ def check_cluster(config: GatewayConfig) -> list[str]:
     """Check the credentials that the control process presents to the cluster."""
     if not config.cluster_hostname:
         return []
-    return _credential_problems(config) if config.cluster_security == "mtls" else _insecure_problems(config)
-
-
-def _credential_problems(config: GatewayConfig) -> list[str]:
-    keys = ("cluster_ca", "cluster_cert", "cluster_key")
-    missing = [key for key in keys if getattr(config, key) is None]
-    if missing:
-        return [
-            f"{missing[0]}: is missing, but the cluster requires a certificate; set "
-            f"{', '.join(keys)} to the files of `clustercli pki issue --role gateway`, or, for a cluster on "
-            "loopback addresses, cluster_security: insecure-loopback"
-        ]
+    problems = list(config.security_problems(Role.GATEWAY, _may_be_loopback))
     files = config.cluster_credentials()
-    assert files is not None, "all three are named"
+    return problems if files is None else _certificate_problems(files)
+
+
+def _certificate_problems(files: CredentialFiles) -> list[str]:
     try:
         identity = files.load(allow_expired=True).identity
     except CredentialsValidityError:
@@ -59,7 +51,7 @@ def _credential_problems(config: GatewayConfig) -> list[str]:
         return [f"cluster_cert: {error}"]
     if identity.role is not Role.GATEWAY:
         return [
-            f"cluster_cert: {config.cluster_cert!r} is the certificate of {identity}; a gateway needs "
+            f"cluster_cert: {str(files.certificate)!r} is the certificate of {identity}; a gateway needs "
             "its own: run `clustercli pki issue --role gateway`"
         ]
     return []
@@ -76,21 +68,6 @@ def check_validity(config: GatewayConfig) -> list[str]:
     except CredentialsError:
         pass  # reported by check_cluster
     return []
-
-
-def _insecure_problems(config: GatewayConfig) -> list[str]:
-    remote_hosts = [host.host for host in config.cluster_hosts() if not _may_be_loopback(host.host)]
-    problems = [
-        f"{key}: {getattr(config, key)!r} is unused with cluster_security: insecure-loopback; remove one"
-        for key in ("cluster_ca", "cluster_cert", "cluster_key")
-        if getattr(config, key) is not None
-    ]
-    if remote_hosts:
-        problems.append(
-            f"cluster_hostname: {remote_hosts[0]} is not a loopback address, which cluster_security: "
-            "insecure-loopback requires; use hosts in 127.0.0.0/8 or ::1, or use certificates"
-        )
-    return problems
 
 
 def _may_be_loopback(host: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -11,7 +12,6 @@ from typing import NoReturn
 import yaml
 
 from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
-from controlplane.base.config.environment import name_overrides
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.gateway_checks import ALL_CHECKS, Check, check_machine
 from controlplane.base.config.reload import ConfigSource
@@ -45,12 +45,13 @@ def start_program(
     except ConfigError as error:
         exit_with(str(error))
     if options.only_print:
-        sys.stdout.write(_to_yaml(source.config))
+        # The settings name secret files but contain no secrets.
+        sys.stdout.write(yaml.safe_dump(source.config.model_dump(), sort_keys=False))
         sys.exit(0)
     if options.only_validate:
         checks = tuple(dict.fromkeys((*ALL_CHECKS, *checks)))
     if problems := check_machine(source.config, checks):
-        exit_with(str(ConfigError(options.path.name, name_overrides(problems))))
+        exit_with(str(ConfigError(options.path.name, GatewayConfig.name_variables(problems, os.environ))))
     if options.only_validate:
         sys.stdout.write(f"{options.path.name}: the configuration is valid\n")
         sys.exit(0)
@@ -71,9 +72,3 @@ def handle_signals(source: ConfigSource) -> asyncio.Event:
 def exit_with(message: str, code: int = EXIT_CONFIG) -> NoReturn:
     sys.stderr.write(f"{message}\n")
     sys.exit(code)
-
-
-def _to_yaml(config: GatewayConfig) -> str:
-    """Format the settings as a valid gateway.yaml. They name secret files but contain no secrets."""
-    settings = config.model_dump() | {"client_socket_mode": f"0{config.client_socket_mode:03o}"}
-    return yaml.safe_dump(settings, sort_keys=False)

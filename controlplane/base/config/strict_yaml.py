@@ -74,7 +74,7 @@ def load_mapping(path: Path) -> dict[str, Any]:
         raise YamlError(f"cannot be read: {error.strerror}; check path and permissions") from error
     except NotReadableError as error:
         raise YamlError(str(error)) from error
-    document = parse_value(data)
+    document = _parse(data)
     if document is None:
         return {}
     if not isinstance(document, dict):
@@ -82,8 +82,7 @@ def load_mapping(path: Path) -> dict[str, Any]:
     return document
 
 
-def parse_value(data: bytes) -> Any:
-    """Parse one YAML value. Raises YamlError."""
+def _parse(data: bytes) -> Any:
     try:
         return yaml.load(data.decode("utf-8"), Loader=_StrictLoader)  # noqa: S506 (it is a SafeLoader)
     except UnicodeDecodeError as error:

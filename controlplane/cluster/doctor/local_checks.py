@@ -168,7 +168,7 @@ async def check_cards(settings: ClusterSettings, cli: CardCli) -> tuple[list[Fin
     findings = [ok("card-cli", f"cards listed: {len(cards)}")]
     if not cards and not settings.witness:
         findings = [warning("card-cli", "no cards listed", "start the cards, or set AWC_WITNESS=1")]
-    identify = CardIdentifier(settings.card_check, dhchap_secret_file=settings.dhchap_secret_file)
+    identify = CardIdentifier(dhchap_secret_file=settings.dhchap_secret_file)
     checks = [_check_serial(card, settings.xdp_serials.get(card.device), identify) for card in cards]
     return findings + list(await asyncio.gather(*checks)), list(cards)
 

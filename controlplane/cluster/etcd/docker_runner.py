@@ -37,6 +37,7 @@ from controlplane.cluster.periodic import ChangeDetector
 CALL_SECONDS = 10
 POLL_SECONDS = 0.5
 OUTPUT_LINES = 100
+CONTAINER = "etcd"
 OWNER_LABEL = "akv.owner"
 _DOCKER_ERRORS = (DockerException, requests.exceptions.RequestException)
 
@@ -50,14 +51,12 @@ class DockerRunner:
     Args:
         socket: Socket of the Docker daemon.
         image: etcd image, which must already be on the host.
-        name: Container name.
         owner: Label value that identifies containers created by this service.
     """
 
-    def __init__(self, socket: Path, image: str, name: str, owner: str) -> None:
+    def __init__(self, socket: Path, image: str, owner: str) -> None:
         self._socket = socket
         self._image = image
-        self._name = name
         self._owner = owner
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="docker")
         self._client: docker.APIClient | None = None
@@ -133,7 +132,7 @@ class DockerRunner:
             self._image,
             command=etcd_arguments(config),
             entrypoint=["etcd"],
-            name=self._name,
+            name=CONTAINER,
             user=f"{os.getuid()}:{os.getgid()}",
             labels={OWNER_LABEL: self._owner},
             environment=etcdctl_environment(config),
@@ -169,13 +168,13 @@ class DockerRunner:
 
     def _remove(self, client: docker.APIClient) -> None:
         try:
-            container = client.inspect_container(self._name)
+            container = client.inspect_container(CONTAINER)
         except NotFound:
             return
         if (container["Config"].get("Labels") or {}).get(OWNER_LABEL) != self._owner:
             raise EtcdRunnerError(
-                f"container {self._name} was not created by this service: remove it with `docker rm -f "
-                f"{self._name}`, or change AWC_ETCD_CONTAINER"
+                f"container {CONTAINER} was not created by this service: remove it with `docker rm -f "
+                f"{CONTAINER}`"
             )
         client.stop(container["Id"], timeout=int(STOP_SECONDS))
         client.remove_container(container["Id"], force=True)

@@ -15,8 +15,6 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.health import damping
 from controlplane.cluster.health.damping import DampedHealth
 from controlplane.cluster.health.verdict import (
-    DEFAULT_LIMITS,
-    LossLimits,
     evaluate_health,
     find_loss,
     last_known_verdict,
@@ -85,9 +83,7 @@ class HealthPlan:
     notes: Mapping[str, str] = field(default_factory=dict)
 
 
-def plan_health(
-    inputs: HealthInput, state: Mapping[CardKey, DampedHealth], limits: LossLimits = DEFAULT_LIMITS
-) -> HealthPlan:
+def plan_health(inputs: HealthInput, state: Mapping[CardKey, DampedHealth]) -> HealthPlan:
     """Compute the health records to change. Cards of unmonitored (disabled) hosts are left alone."""
     previous = {(record.host, record.device): record for record in inputs.stored}
     listed = {(card.host, card.device): card for card in inputs.cards}
@@ -98,7 +94,7 @@ def plan_health(
         if card.host not in inputs.metrics.samples:
             continue
         key = (*location, card.xdp_serial)
-        damped[key], note = _evaluate_card(card, inputs, previous.get(location), state.get(key), limits)
+        damped[key], note = _evaluate_card(card, inputs, previous.get(location), state.get(key))
         if note:
             notes[card.xdp_serial] = note
         record = _record_to_write(card, damped[key], previous.get(location), inputs)
@@ -117,11 +113,10 @@ def _evaluate_card(
     inputs: HealthInput,
     stored: HealthRecord | None,
     previous_state: DampedHealth | None,
-    limits: LossLimits,
 ) -> tuple[DampedHealth, str | None]:
     """Return the card's new damping state and a description of any unconfirmed packet loss."""
     last_known = previous_state.last_known if previous_state is not None else last_known_verdict(card, stored)
-    loss = find_loss(card, inputs.metrics.loss, limits)
+    loss = find_loss(card, inputs.metrics.loss)
     verdict = evaluate_health(card, inputs.metrics.samples[card.host], loss)
     verdict = require_reachable_after_loss(
         verdict, last_known, loss, measured=bool(inputs.pinging - {card.host})
@@ -180,12 +175,10 @@ class HealthUpdater:
     def __init__(
         self,
         metrics: MetricSource,
-        limits: LossLimits,
         events: EventSink,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self._metrics = metrics
-        self._limits = limits
         self._events = events
         self._wall_clock = wall_clock
         self._state: Mapping[CardKey, DampedHealth] = {}
@@ -216,7 +209,7 @@ class HealthUpdater:
             unreadable=frozenset((r.host, r.name) for r in snapshot.unreadable if r.kind == "card"),
             pinging=frozenset(host for host, endpoints in hosts.items() if endpoints.ping),
         )
-        plan = plan_health(inputs, self._state, self._limits)
+        plan = plan_health(inputs, self._state)
         self._report_alerts(plan, metrics, witness_hosts(snapshot))
         self._state = plan.state
         await self._write(client, leadership, plan)

@@ -18,23 +18,10 @@ from controlplane.model.cards import CardRecord, Health, HealthRecord
 LOSS = "packet loss"
 NOT_REACHED_SINCE = "storage service is running, but no host has reached the card since the packet loss"
 
-
-@dataclass(frozen=True, slots=True)
-class LossLimits:
-    """Packet loss thresholds.
-
-    Attributes:
-        lost: Loss percentage at or above which a path is down.
-        reached: Loss percentage below which a path is up.
-        sources: Hosts that must agree to confirm loss.
-    """
-
-    lost: float = 50.0
-    reached: float = 25.0
-    sources: int = 2
-
-
-DEFAULT_LIMITS = LossLimits()
+# A path is down at LOST_PERCENT packet loss or more, and up below REACHED_PERCENT.
+LOST_PERCENT, REACHED_PERCENT = 50.0, 25.0
+# Hosts that must agree to confirm loss.
+CONFIRMING_HOSTS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +59,7 @@ def _verb(hosts: Sequence[str], one: str, many: str) -> str:
     return one if len(hosts) == 1 else many
 
 
-def find_loss(card: CardRecord, losses: Iterable[PathLoss], limits: LossLimits) -> LossFinding:
+def find_loss(card: CardRecord, losses: Iterable[PathLoss]) -> LossFinding:
     """Classify the other hosts by their packet loss to the card's addresses."""
     addresses = {path.traddr for path in card.paths}
     to_card: dict[str, dict[str, float]] = {}
@@ -83,24 +70,22 @@ def find_loss(card: CardRecord, losses: Iterable[PathLoss], limits: LossLimits) 
         if loss.address in addresses:
             loss_by_address = to_card.setdefault(loss.source, {})
             loss_by_address[loss.address] = max(loss.percent, loss_by_address.get(loss.address, 0.0))
-        elif loss.destination != card.host and loss.percent < limits.reached:
+        elif loss.destination != card.host and loss.percent < REACHED_PERCENT:
             reaches_others.add(loss.source)
-    lost = [
-        source for source, loss_by_address in to_card.items() if _all_lost(loss_by_address, addresses, limits)
-    ]
+    lost = [source for source, loss_by_address in to_card.items() if _all_lost(loss_by_address, addresses)]
     reporting_loss = tuple(sorted(source for source in lost if source in reaches_others))
     isolated = tuple(sorted(source for source in lost if source not in reaches_others))
     reaching = tuple(
-        sorted(s for s, loss_by_address in to_card.items() if min(loss_by_address.values()) < limits.reached)
+        sorted(s for s, loss_by_address in to_card.items() if min(loss_by_address.values()) < REACHED_PERCENT)
     )
     return LossFinding(
-        reporting_loss, isolated, reaching, len(reporting_loss) >= limits.sources and not reaching
+        reporting_loss, isolated, reaching, len(reporting_loss) >= CONFIRMING_HOSTS and not reaching
     )
 
 
-def _all_lost(loss_by_address: dict[str, float], addresses: set[str], limits: LossLimits) -> bool:
+def _all_lost(loss_by_address: dict[str, float], addresses: set[str]) -> bool:
     """Return True if every address is measured and down. An unmeasured path may still work."""
-    return loss_by_address.keys() == addresses and min(loss_by_address.values()) >= limits.lost
+    return loss_by_address.keys() == addresses and min(loss_by_address.values()) >= LOST_PERCENT
 
 
 NO_FINDING = LossFinding()

@@ -56,10 +56,10 @@ async def test_register_describes_the_node(agent_folder: Path, loopback_net: Loo
     (agent_folder / "weights" / "llama" / "model.safetensors").write_bytes(b"x" * 8192)
     async with run_leader(loopback_net.host(1)) as leader:
         roots = [{"path": str(agent_folder / "weights")}]
-        path = write_config(agent_folder, "gpu-1", leader.address, weight_roots=roots, labels={"rack": "r1"})
+        path = write_config(agent_folder, "gpu-1", leader.address, weight_roots=roots)
         async with agent(path):
             register = (await leader.stream()).register
-    assert (register.node_id, register.labels["rack"]) == ("gpu-1", "r1")
+    assert register.node_id == "gpu-1"
     assert register.incarnation > 0
     assert register.cpu.count > 0
     assert register.memory_total_bytes > 1 << 29

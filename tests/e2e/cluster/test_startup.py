@@ -47,7 +47,7 @@ def test_insecure_mode_must_be_explicit(tmp_path: Path, loopback_net: LoopbackNe
     configured(tmp_path, loopback_net, AWC_SECURITY="insecure")
     code, text = run_service("--config-dir", str(tmp_path / "config"), "--validate-config")
     assert code == 2
-    assert "AWC_SECURITY=insecure-loopback" in text
+    assert "AWC_SECURITY: 'insecure' is not allowed; write 'mtls' or 'insecure-loopback'" in text
     assert text.count("\n") == 0
 
 

@@ -15,7 +15,7 @@ from controlplane.agent.engines.environment import MANIFEST, DesiredEngine, Envi
 from controlplane.agent.files import DocumentError, read_document
 from controlplane.agent.launcher import WaitingStart, WaitingStartStore
 from controlplane.agent.procfs import ProcessId
-from controlplane.agent.settings import load_agent_config
+from controlplane.agent.settings import AgentConfig
 from controlplane.agent.shards.spec import ShardSpec
 from controlplane.agent.shards.state import INTENT, SPEC, STATE, Intent, ShardDir, ShimState
 from controlplane.agent.state import FILE, AgentState
@@ -29,7 +29,7 @@ from controlplane.base.security.credentials import CredentialsError, read_privat
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.runner import read_exit_reason
 from controlplane.cluster.monitoring.scrape_config import write_changed
-from controlplane.cluster.settings import SettingsError, load_settings
+from controlplane.cluster.settings import load_settings
 from controlplane.gateway.state import PIN_FILE, StateDir, StateError
 from dataplane.host import HOST_UUID_FILE, HostSetupError, host_uuid
 from tests.support.addresses import LoopbackNet
@@ -221,7 +221,7 @@ def test_truncated_settings_load_or_fail_with_one_line(tmp_path: Path, name: str
     for part in prefixes(tmp_path / name):
         try:
             settings = load_settings(tmp_path, {})
-        except SettingsError as error:
+        except ConfigError as error:
             messages.append(str(error))
         else:
             assert settings.state_dir != Path("/srv/awide-cluster"), part
@@ -247,7 +247,7 @@ def test_truncated_yaml_loads_or_raises_config_error(tmp_path: Path) -> None:
             refused += 1
     for _ in prefixes(agent):
         try:
-            load_agent_config(agent, {})
+            AgentConfig.load_yaml(agent, {})
         except ConfigError:
             refused += 1
     assert refused > 100

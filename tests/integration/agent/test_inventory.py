@@ -80,7 +80,6 @@ async def node(etcd: EtcdCluster, folder: Path, address: str) -> AsyncIterator[F
         "sys_root": str(folder / "sys"),
         "proc_root": str(folder / "proc"),
         "weight_roots": [{"path": str(shared)}],
-        "labels": {"rack": "r1"},
     }
     async with (
         leading(etcd, timeouts=FAST) as host,
@@ -166,4 +165,3 @@ def check_host(details: fleet_pb2.GetNodeResponse, folder: Path) -> None:
     assert (roce.link_layer, roce.network, roce.sm_guid) == ("Ethernet", "rdma0", "")
     assert list(details.summary.fabrics) == ["ib-fe80000000000000", "roce"]
     assert register.imex.state == "running"
-    assert register.labels["rack"] == "r1"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from controlplane.agent.settings import load_agent_config
+from controlplane.agent.settings import AgentConfig
 from controlplane.apps.akv_agent import main
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.security.pki import Role
@@ -29,13 +29,17 @@ def write(folder: Path, **keys: Any) -> Path:
 
 
 def load(folder: Path, environment: dict[str, str] | None = None, **keys: Any) -> Any:
-    return load_agent_config(write(folder, **{**LOOPBACK, **keys}), environment or {})
+    return AgentConfig.load_yaml(write(folder, **{**LOOPBACK, **keys}), environment or {})
 
 
 def test_minimal_config(tmp_path: Path) -> None:
     config = load(tmp_path)
-    assert [str(host) for host in config.hosts()] == ["127.0.0.2:5000", "127.0.0.3:5001", "[::1]:5000"]
-    assert config.credentials() is None
+    assert [str(host) for host in config.cluster_hosts()] == [
+        "127.0.0.2:5000",
+        "127.0.0.3:5001",
+        "[::1]:5000",
+    ]
+    assert config.cluster_credentials() is None
     assert sorted(config.engine_recipes()) == ["llamacpp", "sglang", "vllm"]
 
 
@@ -65,13 +69,14 @@ def test_custom_engine(tmp_path: Path) -> None:
         ({"node_id": None}, "node_id: is missing"),
         ({"node_id": "a/b"}, "node_id: 'a/b' can't be a node's name"),
         ({"address": "host"}, "address: 'host' is not an IP address"),
-        ({"cluster_hostname": "a,,b"}, "cluster_hostname: 'a,,b' can't be used"),
-        ({"cluster_hostname": "127.0.0.1,127.0.0.1"}, "names a host twice"),
-        ({"cluster_hostname": "10.0.0.1"}, "10.0.0.1:5000 is not loopback"),
-        ({"cluster_security": None}, "cluster_ca, cluster_cert and cluster_key: not all are set"),
-        ({"cluster_ca": "/x"}, "insecure-loopback conflicts with a certificate"),
+        ({"cluster_hostname": "a,,b"}, "cluster_hostname: 'a,,b' has an empty entry"),
+        ({"cluster_hostname": "127.0.0.1,127.0.0.1"}, "names 127.0.0.1 twice"),
+        ({"cluster_hostname": "10.0.0.1"}, "10.0.0.1 is not a loopback address"),
+        ({"cluster_hostname": "storage-1"}, "storage-1 is not a loopback address"),
+        ({"cluster_security": None}, "cluster_ca: is missing, but the cluster requires a certificate"),
+        ({"cluster_ca": "/x"}, "'/x' is unused with cluster_security: insecure-loopback"),
         ({"cluster_security": "none"}, "cluster_security: 'none' is not allowed"),
-        ({"heartbeat": 5}, "heartbeat: 5 under an unknown key; did you mean heartbeat_ms?"),
+        ({"heartbeat": 5}, "heartbeat: is not a setting; did you mean heartbeat_ms?"),
         ({"heartbeat_ms": "5s"}, "write milliseconds without a unit or quotes, 5000"),
         ({"state_dir": "relative"}, "state_dir: 'relative' is not an absolute path"),
         ({"weight_roots": [{"path": "/w", "share": True}]}, "did you mean shared?"),
@@ -81,9 +86,8 @@ def test_custom_engine(tmp_path: Path) -> None:
             "engines_dir: '/var/lib/akv/agent/engines' is inside",
         ),
         ({"fabrics": {"a": ["m0"], "b": ["m0"]}}, "has m0 on two fabrics"),
-        ({"labels": {"bad key!": "x"}}, "has the label 'bad key!'"),
         ({"engines": {"UPPER": {"package": "p"}}}, "engines.UPPER.requirement: is missing"),
-        ({"cgroup_root": "/sys/fs/cgroup\nx"}, "is not an absolute path"),
+        ({"cgroup_root": "/sys/fs/cgroup\nx"}, "has unprintable characters"),
     ],
 )
 def test_invalid_settings(tmp_path: Path, keys: dict[str, Any], expected: str) -> None:
@@ -95,8 +99,8 @@ def test_invalid_settings(tmp_path: Path, keys: dict[str, Any], expected: str) -
 @pytest.mark.parametrize(
     ("variable", "value", "expected"),
     [
-        ("AKV_AGENT_NODEID", "x", "the agent has no setting nodeid"),
-        ("AKV_AGENT_LABELS", "x", "labels has more than one value"),
+        ("AKV_AGENT_NODEID", "x", "AKV_AGENT_NODEID: is not a setting; did you mean AKV_AGENT_NODE_ID?"),
+        ("AKV_AGENT_FABRICS", "x", "AKV_AGENT_FABRICS: can't be parsed"),
         ("AKV_AGENT_HEARTBEAT_MS", "fast", "heartbeat_ms: 'fast' is not a whole number"),
     ],
 )
@@ -115,7 +119,7 @@ def test_certificates_are_validated_on_load(tmp_path: Path) -> None:
         return {"cluster_security": "mtls", **{key: str(path) for key, path in paths.items()}}
 
     config = load(tmp_path, **keys(Role.AGENT, "gpu-1"))
-    assert config.credentials().load().identity.name == "gpu-1"
+    assert config.cluster_credentials().load().identity.name == "gpu-1"
     wrong = {
         "belongs to host gpu-1; use an agent certificate": keys(Role.HOST, "gpu-1"),
         "is not the certificate's name, 'gpu-9'": keys(Role.AGENT, "gpu-9"),

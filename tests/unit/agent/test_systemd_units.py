@@ -28,5 +28,5 @@ def test_a_restart_of_the_agent_leaves_its_shards() -> None:
 
 def test_example_settings_are_valid() -> None:
     config = AgentConfig.model_validate(yaml.safe_load((DEPLOY / "settings" / "agent.yaml").read_text()))
-    assert config.credentials() is not None
-    assert str(config.hosts()[0]) == "storage-1:5000"
+    assert config.cluster_credentials() is not None
+    assert str(config.cluster_hosts()[0]) == "storage-1:5000"

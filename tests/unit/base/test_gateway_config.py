@@ -36,12 +36,12 @@ def test_example_file_is_accepted(tmp_path: Path) -> None:
 
 def test_cluster_hosts_may_have_ports_and_be_ipv6(tmp_path: Path) -> None:
     hosts = "storage-1, 127.0.0.1:5001,[::1]:5002,[::2]"
-    config = load(tmp_path, changed(cluster_hostname=hosts, cluster_api_port=6000))
+    config = load(tmp_path, changed(cluster_hostname=hosts))
     assert [str(host) for host in config.cluster_hosts()] == [
-        "storage-1:6000",
+        "storage-1:5000",
         "127.0.0.1:5001",
         "[::1]:5002",
-        "[::2]:6000",
+        "[::2]:5000",
     ]
 
 
@@ -100,9 +100,9 @@ INVALID_SETTINGS = [
     ),
     (
         {"cluster_sick_poll": 3, "cluster_sick_polls": None},
-        "cluster_sick_poll: 3 under an unknown key; did you mean cluster_sick_polls?",
+        "cluster_sick_poll: is not a setting; did you mean cluster_sick_polls?",
     ),
-    ({"zzz": 1}, "zzz: 1 under an unknown key; remove it"),
+    ({"zzz": 1}, "zzz: is not a setting; remove it"),
     ({"namespace": "llama"}, "this is a client setting"),
     ({"cluster_cert": "x"}, "cluster_cert: 'x' is not an absolute path; begin it with /"),
     ({"core_list": "100-103"}, "core_list: '100-103' has 4 cores, but thread_pool_size 4 needs 5"),
@@ -170,7 +170,7 @@ INVALID_SETTINGS = [
     ),
     (
         {"cluster_hostname": None, "storage_devices": [{**DEVICE, "address": 1}]},
-        "storage_devices[0].address: 1 under an unknown key; did you mean",
+        "storage_devices[0].address: is not a setting; did you mean",
     ),
     ({"cluster_hostname": None, "storage_devices": "L0P0"}, "storage_devices: 'L0P0' is not a list;"),
     ({"cluster_hostname": None, "storage_devices": [7]}, "storage_devices[0]: 7 is not a mapping;"),
@@ -218,7 +218,7 @@ INVALID_YAML = [
     ("- port\n", "is a list, not lines of KEY: VALUE"),
     ("5: 6\n", "line 1: a key must be a plain word"),
     ("port: !!python/object:os.system x\n", "correct the YAML syntax there"),
-    ("a: &a [*a]\nport: 1\n", "under an unknown key"),
+    ("a: &a [*a]\nport: 1\n", "is not a setting"),
     # YAML 1.1 would read 64 and 630 here, and a date.
     ("cluster_hostname: a\nport: 0100\n", "port: '0100' is not a whole number"),
     ("cluster_hostname: a\nio_timeout_ms: 10:30\n", "io_timeout_ms: '10:30' is not a whole number"),
@@ -226,9 +226,16 @@ INVALID_YAML = [
     ("cluster_hostname: a\nport: " + "9" * 5000, "line 2: the value can't be read"),
     ("port: !!int abc\n", "line 1: the value can't be read"),
     ("a: " + "[" * 5000, "is nested too deeply for a configuration"),
-    ('"po\\e[31mrt": 1\n', r"'po\x1b[31mrt': 1 under an unknown key"),
+    ('"po\\e[31mrt": 1\n', r"'po\x1b[31mrt': is not a setting"),
     ("? " + "k" * 900 + "\n: 1\n", "kkk...kkk"),
-    ("x0: &x0 [1]\n" + "".join(f"x{n}: &x{n} [*x{n - 1}, *x{n - 1}]\n" for n in range(1, 60)), "x59: [["),
+    (
+        "x0: &x0 [1]\n"
+        + "".join(f"x{n}: &x{n} [*x{n - 1}, *x{n - 1}]\n" for n in range(1, 60))
+        + "port: *x59",
+        "port: [[",
+    ),
+    # BaseSettings takes these names as options.
+    ("cluster_hostname: a\n_cli_parse_args: true\n", "_cli_parse_args: is not a setting"),
 ]
 
 
@@ -292,7 +299,7 @@ def test_invalid_cpu_list_is_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("mode", ["0640", "'0640'", "0o640"])
 def test_socket_mode_is_octal(tmp_path: Path, mode: str) -> None:
-    assert load(tmp_path, f"{EXAMPLE_YAML}client_socket_mode: {mode}\n").client_socket_mode == 0o640
+    assert int(load(tmp_path, f"{EXAMPLE_YAML}client_socket_mode: {mode}\n").client_socket_mode, 8) == 0o640
 
 
 @pytest.mark.parametrize(("group", "gid"), [(None, None), ("root", 0), (4242, 4242), ("4242", 4242)])

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.config.gateway import ConfigError
+from controlplane.base.config.gateway import ConfigError, NamespaceSettings
 from controlplane.base.config.gateway_program import start_program
 from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
 
@@ -19,7 +19,9 @@ from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
         ("bind_address", "::", "::"),
         ("cluster_hostname", "[::1]", "[::1]"),
         ("metrics", "[::]:9557", "[::]:9557"),
-        ("client_socket_mode", "0666", 0o666),
+        ("client_socket_mode", "0666", "0666"),
+        ("start_clean", "false", 0),
+        ("namespaces", '{"Llama": {}}', {"Llama": NamespaceSettings()}),
         ("client_socket_group", "1000", 1000),
         ("core_list", "", None),
     ],

@@ -9,8 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.cluster.settings import KEYS, SettingsError, load_settings
+from controlplane.base.config.errors import ConfigError
+from controlplane.cluster.settings import ClusterSettings, load_settings
 
+KEYS = {str(field.alias): field for field in ClusterSettings.model_fields.values()}
 INSECURE = {"AWC_SECURITY": "insecure-loopback"}
 
 
@@ -84,20 +86,17 @@ def test_ipv6_loopback_is_bracketed_in_urls(tmp_path: Path) -> None:
         ({"AWC_PROMETHEUS_URL": "http://127.0.0.1"}, ["AWC_PROMETHEUS_URL", "no port"]),
         ({"AWC_PROMETHEUS_URL": "http://192.0.2.9:9090"}, ["AWC_PROMETHEUS_URL", "own Prometheus"]),
         ({"AWC_DATA_ADDRESSES": "192.0.2.1,storage-1"}, ["AWC_DATA_ADDRESSES", "storage-1"]),
-        ({"AWC_PING_LOSS_PERCENT": "0"}, ["AWC_PING_LOSS_PERCENT", "from 1 to 100"]),
-        ({"AWC_AGENT_WRITE_SECONDS": "0"}, ["AWC_AGENT_WRITE_SECONDS", "from 1 to 3600"]),
         ({"AWC_SCRAPE_SECONDS": "0"}, ["AWC_SCRAPE_SECONDS"]),
-        ({"AWC_MONITORING_DIR": "here"}, ["AWC_MONITORING_DIR", "relative"]),
-        ({"AWC_DATA_DIR": "etcd"}, ["AWC_DATA_DIR", "relative"]),
+        ({"AWC_MONITORING_DIR": "here"}, ["AWC_MONITORING_DIR", "absolute"]),
+        ({"AWC_DATA_DIR": "etcd"}, ["AWC_DATA_DIR", "absolute"]),
         ({"AWC_DATA_DIR": "/etcd\0"}, ["AWC_DATA_DIR", "unprintable"]),
         ({"AWC_ETCD_RUNNER": "podman"}, ["AWC_ETCD_RUNNER", "'process' or 'docker'"]),
         ({"AWC_ETCD_IMAGE": "etcd image"}, ["AWC_ETCD_IMAGE", "quay.io"]),
-        ({"AWC_ETCD_CONTAINER": "-rm"}, ["AWC_ETCD_CONTAINER", "letters"]),
-        ({"AWC_DOCKER_SOCKET": "docker.sock"}, ["AWC_DOCKER_SOCKET", "relative"]),
+        ({"AWC_DOCKER_SOCKET": "docker.sock"}, ["AWC_DOCKER_SOCKET", "absolute"]),
         ({"AWC_ETCD_QUOTA_BYTES": "1M"}, ["AWC_ETCD_QUOTA_BYTES", "whole number"]),
-        ({"AWC_LEARNER_SECONDS": "0"}, ["AWC_LEARNER_SECONDS", "from 1"]),
-        ({"AWC_EVEN_VOTERS_SECONDS": "0"}, ["AWC_EVEN_VOTERS_SECONDS", "from 1"]),
-        ({"AWC_EXPORTER_TLS": "1"}, ["AWC_EXPORTER_TLS=1", "AWC_SECURITY=mtls"]),
+        ({"AWC_LEARNER_SECONDS": "0"}, ["AWC_LEARNER_SECONDS", "at least 1"]),
+        ({"AWC_EVEN_VOTERS_SECONDS": "0"}, ["AWC_EVEN_VOTERS_SECONDS", "at least 1"]),
+        ({"AWC_EXPORTER_TLS": "1"}, ["AWC_EXPORTER_TLS", "AWC_SECURITY=mtls"]),
         ({"AWC_CYCLE_SECONDS": "nan"}, ["AWC_CYCLE_SECONDS"]),
         ({"AWC_CARD_CLI": "list 'x"}, ["AWC_CARD_CLI", "quotes"]),
         ({"AWC_CARD_CLI": "  "}, ["AWC_CARD_CLI", "no command"]),
@@ -108,35 +107,70 @@ def test_ipv6_loopback_is_bracketed_in_urls(tmp_path: Path) -> None:
     ],
 )
 def test_bad_value_is_named(tmp_path: Path, environment: dict[str, str], expected: list[str]) -> None:
-    with pytest.raises(SettingsError) as error:
+    with pytest.raises(ConfigError) as error:
         load_settings(tmp_path, INSECURE | environment)
     assert all(word in str(error.value) for word in expected), str(error.value)
 
 
 def test_misspelt_key_in_a_file_is_refused_with_the_right_spelling(tmp_path: Path) -> None:
     (tmp_path / "awide-cluster.env").write_text("AWC_CYCLE_SECOND=3\n")
-    with pytest.raises(SettingsError, match="did you mean AWC_CYCLE_SECONDS"):
+    with pytest.raises(ConfigError, match="did you mean AWC_CYCLE_SECONDS"):
         load_settings(tmp_path, INSECURE)
+
+
+def test_misspelt_variable_is_refused_with_the_right_spelling(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="did you mean AWC_CYCLE_SECONDS"):
+        load_settings(tmp_path, INSECURE | {"AWC_CYCLE_SECOND": "3"})
+
+
+def test_variables_without_the_prefix_are_read(tmp_path: Path) -> None:
+    settings = load_settings(tmp_path, INSECURE | {"BAD_MEMBER_STRIKES": "7", "LEADER_WARMUP_CYCLES": "0"})
+    assert (settings.bad_member_strikes, settings.warmup_cycles) == (7, 0)
+
+
+def test_file_syntax(tmp_path: Path) -> None:
+    text = "# a\n; b\n\nexport AWC_HOST = 'a'\nAWC_CARD_CLI=list ${X} 'b c'\nAWC_API_PORT=\n"
+    (tmp_path / "awide-cluster.env").write_text(text)
+    settings = load_settings(tmp_path, INSECURE | {"AWC_HOST": ""})
+    assert (settings.host, settings.card_cli, settings.api_port) == ("a", ("list", "${X}", "b c"), 5000)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("SWORDFISH", "env:1: is not a KEY=VALUE line"),
+        ("AWC_HOST=a\nAWC_HOST=SWORDFISH", "env:2: AWC_HOST is set twice"),
+        ("AWC_HOST='SWORDFISH", "env:1: AWC_HOST has misplaced quotes"),
+        ("AWC_HOST='a' SWORDFISH", "env:1: AWC_HOST has misplaced quotes"),
+        ("AWC_DHCHAP_SECRET=SWORDFISH", "did you mean AWC_DHCHAP_SECRET_FILE"),
+        ("AWC_DHCHAP_SECRET_FILE=SWORDFISH", "is not an absolute path"),
+    ],
+)
+def test_bad_line_is_named_without_its_value(tmp_path: Path, text: str, expected: str) -> None:
+    (tmp_path / "awide-cluster.env").write_text(text)
+    with pytest.raises(ConfigError, match=expected) as error:
+        load_settings(tmp_path, INSECURE)
+    assert "SWORDFISH" not in str(error.value)
 
 
 def test_special_or_oversized_settings_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "awide-cluster.env"
     os.mkfifo(path)
-    with pytest.raises(SettingsError, match="is a pipe or a device; name a regular file"):
+    with pytest.raises(ConfigError, match="is a pipe or a device; name a regular file"):
         load_settings(tmp_path, INSECURE)
     path.unlink()
     path.symlink_to("/dev/zero")
-    with pytest.raises(SettingsError, match="is a pipe or a device; name a regular file"):
+    with pytest.raises(ConfigError, match="is a pipe or a device; name a regular file"):
         load_settings(tmp_path, INSECURE)
     path.unlink()
     path.write_text("#" * (2**16 + 1))
-    with pytest.raises(SettingsError, match="at most 65536 are read"):
+    with pytest.raises(ConfigError, match="at most 65536 are read"):
         load_settings(tmp_path, INSECURE)
 
 
 def test_missing_config_dir_is_refused(tmp_path: Path) -> None:
     for path in (tmp_path / "none", tmp_path / ("long" * 2000), tmp_path / "a\0b"):
-        with pytest.raises(SettingsError, match="not a directory"):
+        with pytest.raises(ConfigError, match="not a directory"):
             load_settings(path, INSECURE)
 
 
@@ -145,7 +179,7 @@ def test_arbitrary_values_raise_only_settings_error(key: str, text: str) -> None
     with tempfile.TemporaryDirectory() as directory:
         (Path(directory) / "awide-cluster.env").write_text(f"{key}={text}\n", encoding="utf-8")
         for environment in (INSECURE, {key: text} | INSECURE):
-            with contextlib.suppress(SettingsError):
+            with contextlib.suppress(ConfigError):
                 load_settings(Path(directory), environment)
 
 

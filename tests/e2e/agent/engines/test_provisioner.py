@@ -29,15 +29,14 @@ SECONDS = 90.0
 
 def recipe(wheels: Path, **fields: object) -> EngineRecipe:
     values: dict[str, object] = {
-        "name": "tiny",
         "package": "tiny-engine",
         "requirement": "tiny-engine=={version}",
-        "command": ("{env}/bin/tiny-engine", "serve"),
-        "probe": ("{env}/bin/python", "-c", "import tiny_engine"),
-        "pip_arguments": ("--no-index", "--find-links", str(wheels)),
+        "command": ["{env}/bin/tiny-engine", "serve"],
+        "probe": ["{env}/bin/python", "-c", "import tiny_engine"],
+        "pip_arguments": ["--no-index", "--find-links", str(wheels)],
         **fields,
     }
-    return EngineRecipe(**values)  # type: ignore[arg-type]
+    return EngineRecipe.model_validate(values)
 
 
 @asynccontextmanager
@@ -46,7 +45,7 @@ async def provisioner(
 ) -> AsyncIterator[Provisioner]:
     installer = Provisioner(
         root,
-        {engine.name: engine},
+        {"tiny": engine},
         on_change,
         retry=Backoff(0.05, 0.1),
         **fields,  # type: ignore[arg-type]
@@ -122,7 +121,7 @@ async def test_failed_install_is_retried_and_unused_versions_are_pruned(
         mark_installed(root, f"{number}.0")
     # These produce long warnings before the actual error, which forces truncation.
     nowhere = [word for n in range(5) for word in ("--find-links", f"/nowhere/{n}{'x' * 200}")]
-    engine = recipe(wheels, pip_arguments=("--no-index", "--find-links", str(wheels), *nowhere))
+    engine = recipe(wheels, pip_arguments=["--no-index", "--find-links", str(wheels), *nowhere])
     async with provisioner(root, engine, in_use=lambda: [("tiny", "1.0")], kept_versions=1) as installer:
         installer.set_desired([DesiredEngine("tiny", "9.0")])
         output = await wait_state(installer, "failed")

@@ -205,13 +205,15 @@ def test_second_serial_for_an_nqn_is_a_duplicate_until_the_first_is_forgotten(
 
 @pytest.mark.parametrize("one_card", [True, False])
 def test_same_serial_on_two_hosts_is_one_card_only_if_namespaces_match(
-    tmp_path: Path, loopback_net: LoopbackNet, one_card: bool
+    tmp_path: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch, one_card: bool
 ) -> None:
     uuids = [f"11111111-2222-3333-4444-{last:012d}" for last in (1, 1 if one_card else 2)]
     # Each serial check outlasts a discovery cycle, which must not write the card in the meantime.
-    slow_check = tmp_path / "slow-check"
-    slow_check.write_text(f'sleep {2 * CYCLE_SECONDS}; exec {find_program("akv-nvme")} "$@"\n')
-    settings: dict[str, Any] = {"AWC_CARD_CHECK_SECONDS": "3600", "AWC_CARD_CHECK": f"sh {slow_check}"}
+    slow_check = tmp_path / "akv-nvme"
+    slow_check.write_text(f'#!/bin/sh\nsleep {2 * CYCLE_SECONDS}; exec {find_program("akv-nvme")} "$@"\n')
+    slow_check.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    settings: dict[str, Any] = {"AWC_CARD_CHECK_SECONDS": "3600"}
     with (
         Card(tmp_path / "a", loopback_net.host(11), serial="L0P0", extra=("--uuid", uuids[0])) as first_card,
         Card(tmp_path / "b", loopback_net.host(12), serial="L0P0", extra=("--uuid", uuids[1])) as second_card,

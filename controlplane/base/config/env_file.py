@@ -1,0 +1,48 @@
+"""Reads files in the format of systemd's `EnvironmentFile=`.
+
+The dotenv source of pydantic-settings expands `${NAME}` and skips malformed lines, so it would not read the
+same values as the units that share the file.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.files import NotReadableError, read_bounded
+
+MAX_BYTES = 1 << 16
+_ASSIGNMENT = re.compile(r"(?:export )?\s*([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
+
+
+def read_env_file(path: Path) -> dict[str, str]:
+    """Parse `KEY=VALUE` lines, with comments, `export` and quotes. A missing file counts as empty.
+
+    Raises:
+        ConfigError: The file is unreadable, a line is malformed, or a key is set twice.
+    """
+    try:
+        text = read_bounded(path, MAX_BYTES).decode("utf-8")
+    except FileNotFoundError:
+        return {}
+    except NotReadableError as error:
+        raise ConfigError(str(path), [str(error)]) from error
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(str(path), [f"cannot be read ({error}); make it a readable UTF-8 file"]) from error
+    values: dict[str, str] = {}
+    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
+        if not line or line[0] in "#;":
+            continue
+        location, assignment = f"{path}:{number}", _ASSIGNMENT.fullmatch(line)
+        if assignment is None:
+            raise ConfigError(location, ["is not a KEY=VALUE line; correct or remove it"])
+        key, value = assignment.groups()
+        if key in values:
+            raise ConfigError(location, [f"{key} is set twice; keep one of the lines"])
+        try:
+            (values[key],) = shlex.split(value) if value.startswith(("'", '"')) else [value]
+        except ValueError:
+            raise ConfigError(location, [f"{key} has misplaced quotes; quote the whole value"]) from None
+    return values

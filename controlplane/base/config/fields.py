@@ -1,0 +1,44 @@
+"""Field types and validators that several daemons' settings share.
+
+A validator's message continues a line that begins with the key and the value.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from controlplane.base.addresses import canonical_address
+
+_UNIX_PATH_BYTES = 107
+
+
+def ip_address(text: str) -> str:
+    try:
+        return canonical_address(text)
+    except ValueError:
+        raise ValueError("is not an IP address; write an IPv4 or IPv6 address") from None
+
+
+def absolute_path(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("has unprintable characters; remove them")
+    if not text.startswith("/"):
+        raise ValueError("is not an absolute path; begin it with /")
+    return text
+
+
+def socket_path(text: str) -> str:
+    length = len(absolute_path(text).encode())
+    if length > _UNIX_PATH_BYTES:
+        raise ValueError(
+            f"has {length} bytes; a Unix socket's path has at most {_UNIX_PATH_BYTES}: choose a shorter one"
+        )
+    return text
+
+
+Address = Annotated[str, AfterValidator(ip_address)]
+AbsolutePath = Annotated[str, AfterValidator(absolute_path)]
+Port = Annotated[int, Field(ge=1, le=65535)]
+Security = Literal["mtls", "insecure-loopback"]
