@@ -7,6 +7,7 @@ it raises `OutcomeUnknown`, and the caller reads the key to learn the result.
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -130,6 +131,12 @@ class EtcdClient:
     async def close(self) -> None:
         """Close all channels. Close this client's leases and watches first."""
         await self.pool.close()
+
+    def with_timeout(self, seconds: float) -> EtcdClient:
+        """Return a client with another default timeout, which shares the channels and needs no `close`."""
+        client = copy.copy(self)
+        client.call_seconds = seconds
+        return client
 
     @property
     def endpoints(self) -> tuple[str, ...]:

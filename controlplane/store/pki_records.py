@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote
 
@@ -121,7 +122,13 @@ async def add_token(client: EtcdClient, token: TokenRecord, drop: Sequence[Token
     """Store a token and delete those in `drop`, in one transaction."""
     value = _TOKEN.encode(token)
     operations = [kv.put(_token_key(token.token_id), value)]
-    await client.txn([], operations + [kv.delete(_token_key(old.token_id)) for old in drop])
+    operations += [kv.delete(_token_key(old.token_id)) for old in drop]
+    async for _ in Attempts(_MAX_ATTEMPTS):
+        # A write that reaches a failing Raft leader is lost. A repeat is safe: nobody has the token yet.
+        with suppress(OutcomeUnknown):
+            await client.txn([], operations)
+            return
+    raise StoreUnavailable(f"etcd did not confirm the token in {_MAX_ATTEMPTS} attempts")
 
 
 async def find_token(client: EtcdClient, token_id: str, secret: bytes) -> TokenRecord | None:

@@ -97,7 +97,7 @@ class CardsAdmin:
                 return unconfirmed, snapshot
             response = _plan_forget(membership, snapshot, serial, even_if_listed)
             try:
-                if await forget_card_if_unchanged(self._connection.client, serial, snapshot.revision):
+                if await forget_card_if_unchanged(self._connection.request_client, serial, snapshot.revision):
                     return response, snapshot
             except OutcomeUnknown:
                 unconfirmed = response
@@ -108,7 +108,7 @@ class CardsAdmin:
         enabled = {record.host for record in snapshot.hosts if record.enabled}
         for card in snapshot.cards:
             if card.xdp_serial == serial and card.host not in enabled:
-                await delete_card(self._connection.client, card.host, card.device)
+                await delete_card(self._connection.request_client, card.host, card.device)
 
     async def _snapshot(self, membership: Membership) -> ClusterSnapshot:
         return await self._connection.snapshot(membership, READ_SECONDS)

@@ -16,6 +16,8 @@ from controlplane.store.snapshot import read_snapshot
 
 CALL_SECONDS = 1.0
 PROBE_SECONDS = 0.5
+# Longer than a Raft election, and within clustercli's default deadline.
+REQUEST_SECONDS = 5.0
 NO_CLUSTER = (
     "this host is not in a cluster: run clustercli create_cluster on the first host, add_node on the others"
 )
@@ -42,6 +44,11 @@ class EtcdConnection:
         if self._client is None:
             raise RequestError(NO_CLUSTER)
         return self._client
+
+    @property
+    def request_client(self) -> EtcdClient:
+        """Like `client`, for an operator's request, which no later cycle would repeat after a timeout."""
+        return self.client.with_timeout(REQUEST_SECONDS)
 
     async def sync_membership(self, membership: Membership | None) -> None:
         """Reconnect if the host's cluster, epoch or member has changed. None disconnects.

@@ -125,7 +125,7 @@ class Issuer:
     async def revoke(self, name: str) -> pki_pb2.RevokeNameResponse:
         """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError."""
         self._require_mtls()
-        client = self._connection.client
+        client = self._connection.request_client
         try:
             holder = await pki_records.read_name(client, name)
             if holder is None:
@@ -152,13 +152,13 @@ class Issuer:
         now = self._now().timestamp()
         record = TokenRecord(token.token_id, pki_records.hash_of(token.secret), now + ttl)
         try:
-            tokens = await pki_records.read_tokens(self._connection.client)
+            tokens = await pki_records.read_tokens(self._connection.request_client)
             expired = [old for old in tokens if old.expires <= now]
             if len(tokens) - len(expired) >= MAX_OPEN_TOKENS:
                 raise RequestError(
                     f"{MAX_OPEN_TOKENS} unused join tokens already exist: use one, or wait for them to expire"
                 )
-            await pki_records.add_token(self._connection.client, record, expired)
+            await pki_records.add_token(self._connection.request_client, record, expired)
         except StoreError as error:
             raise Unavailable(f"cannot create a token: etcd: {error}; try again") from error
         log.info("join token created", id=token.token_id, ttl_seconds=ttl)
@@ -221,8 +221,8 @@ class Issuer:
         authority = pki.load_certificate(ca_pem)
         now = self._now().timestamp()
         try:
-            names = await pki_records.read_names(self._connection.client)
-            tokens = await pki_records.read_tokens(self._connection.client)
+            names = await pki_records.read_names(self._connection.request_client)
+            tokens = await pki_records.read_tokens(self._connection.request_client)
         except StoreError as error:
             raise Unavailable(f"etcd is unavailable: {error}") from error
         return pki_pb2.GetPkiResponse(
@@ -272,9 +272,9 @@ class Issuer:
         """Record the certificate, and create an etcd user if the role needs one."""
         record = self._name(identity, certificate)
         try:
-            holder = await pki_records.claim_name(self._connection.client, record)
+            holder = await pki_records.claim_name(self._connection.request_client, record)
             if holder == record and identity.role in _ETCD_ROLES:
-                await add_user(self._connection.client, identity.name, _ETCD_ROLES[identity.role])
+                await add_user(self._connection.request_client, identity.name, _ETCD_ROLES[identity.role])
         except StoreError as error:
             raise Unavailable(
                 f"cannot issue a certificate for {identity}: etcd: {error}; try again"
@@ -283,7 +283,7 @@ class Issuer:
 
     async def _consume_token(self, token_id: str, secret: bytes, identity: Identity) -> None:
         """Delete the token if it is valid and the name is available. Raises RequestError or StoreError."""
-        client = self._connection.client
+        client = self._connection.request_client
         token = await self._find_valid_token(token_id, secret)
         holder = await pki_records.read_name(client, identity.name)
         if holder is not None:
@@ -295,7 +295,7 @@ class Issuer:
 
     async def _find_valid_token(self, token_id: str, secret: bytes) -> TokenRecord:
         """Look up an unexpired token with this secret. Raises RequestError or StoreError."""
-        token = await pki_records.find_token(self._connection.client, token_id, secret)
+        token = await pki_records.find_token(self._connection.request_client, token_id, secret)
         if token is None:
             raise PermissionDenied(
                 "unknown join token: it was already used or was copied incorrectly; create another with "

@@ -14,7 +14,7 @@ import pytest
 
 from controlplane.local import WaitTimeoutError
 from tests.hosts import HostNetwork, host_network, namespace_skip_reason
-from tests.support.netns_cluster.console import CommandResult, Console, health_of
+from tests.support.netns_cluster.console import Console, health_of
 from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fresh
 from tests.support.netns_cluster.host import CardSpec, StorageHost, running, wait_for
 from tests.support.netns_cluster.monitored_host import MonitoredHost
@@ -156,13 +156,8 @@ class ClusterFixture:
         self.console.cli(host, "add_node", "-n", via.api, *token).document()
 
     def request(self, host: StorageHost, *arguments: str) -> dict[str, Any]:
-        """Run a clustercli command that is safe to repeat, and retry it while it fails because of etcd."""
-
-        def probe() -> CommandResult | None:
-            result = self.console.cli(host, *arguments)
-            return None if result.code and "etcd" in result.err else result
-
-        return self.wait(probe, f"etcd responds to {' '.join(arguments)}").document()
+        """Run a clustercli command that must succeed, and return its JSON output."""
+        return self.console.cli(host, *arguments).document()
 
     def _joined(self, host: StorageHost) -> None:
         self.members.append(host)

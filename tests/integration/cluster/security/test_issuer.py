@@ -25,7 +25,7 @@ from controlplane.base.request_errors import (
 from controlplane.base.security import pki
 from controlplane.base.security.credentials import write_file
 from controlplane.base.security.pki import Identity, Role
-from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.etcd.connection import CALL_SECONDS, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.security.enrollment import EnrollServer, enroll
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
@@ -221,6 +221,14 @@ async def test_renewal_keeps_the_callers_identity(signer: SigningHost) -> None:
     assert pki.identity_of(response.certificate_pem.encode()) == Identity(Role.AGENT, "gpu-2")
     with pytest.raises(InvalidRequest, match="renewed automatically"):
         await signer.issuer.renew(Identity(Role.HOST, HOST), request, timedelta(days=1))
+
+
+async def test_requests_outlast_a_stall_of_etcd(signer: SigningHost, etcd: TlsEtcd) -> None:
+    signer.connection.client.call_seconds = CALL_SECONDS
+    _, request = request_of(Identity(Role.GATEWAY, "stalled"))
+    etcd.program.suspend()
+    asyncio.get_running_loop().call_later(2 * CALL_SECONDS, etcd.program.resume)
+    await asyncio.gather(signer.token(), signer.issuer.issue("gateway", "stalled", request, 0))
 
 
 async def test_token_is_single_use(enrolling_signer: SigningHost) -> None:
