@@ -23,8 +23,8 @@ SPDK_FAULTS = {
     "closed": "reset",
     "wrong-id": "reset",
     "wrong-length": "corrupt-values",
-    # SPDK overwrites a digest error with the card's status. The value is intact, as its own checksum shows.
-    "wrong-digest": "",
+    # SPDK overwrites a digest error with the card's status. The value's own checksum finds the damage.
+    "wrong-digest": "corrupt-values",
 }
 
 

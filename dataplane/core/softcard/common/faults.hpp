@@ -44,7 +44,7 @@ enum class FaultKind : std::uint8_t {
   half_close,  // shut down the sending side and discard input
   wrong_id,    // complete with an unknown CID
   short_data,  // send half the data but report the full size
-  bad_digest,  // send a wrong data digest, if digests are enabled
+  bad_digest,  // like corrupt, but the data digest does not match, as after damage in transit
   torn,        // perform half of a file write, then fail
 };
 

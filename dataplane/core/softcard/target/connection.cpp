@@ -149,7 +149,7 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
   if (!is_open()) return;
   const auto fault = take_response_fault(cid);
   if (fault == FaultKind::short_data) data.bytes = data.bytes.first(data.bytes.size() / 2);
-  if (fault == FaultKind::corrupt) data = corrupted_copy(data);
+  if (fault == FaultKind::corrupt || fault == FaultKind::bad_digest) data = corrupted_copy(data);
   nvme::Cqe cqe;  // SQID is reserved in Fabrics
   cqe.set_result64(result);
   cqe.sqhd = sq_flow_control_ ? sqhd_ : nvme::kSqhdDisabled;
