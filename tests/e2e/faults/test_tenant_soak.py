@@ -119,4 +119,4 @@ def test_no_wrong_block_and_flat_memory(tmp_path: Path) -> None:
     assert all(tenant.hits for tenant in tenants)
     for name, samples in heaps.items():
         middle, last = samples[KILLS // 3 : -(KILLS // 3)], samples[-(KILLS // 3) :]
-        assert median(last) < max(middle) + 8, f"{name} grew: {samples}"
+        assert median(last) < median(middle) + 8, f"{name} grew: {samples}"
