@@ -14,16 +14,14 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from controlplane.cluster.etcd import child_guard
 from tests.support.addresses import LoopbackNet
-from tests.support.procs import wait_until
+from tests.support.procs import GUARD, wait_until
 
 _COMMAND_SECONDS = 60.0
 _PREFIX = "akvt"
@@ -76,8 +74,7 @@ class NetHost:
         """
         program = shutil.which(str(command[0])) or str(command[0])
         rest = [str(part) for part in command[1:]]
-        guard = [sys.executable, "-I", "-S", str(child_guard.__file__), str(os.getpid())]
-        return [*guard, _find_tool("ip"), "netns", "exec", self.namespace, program, *rest]
+        return [*GUARD, _find_tool("ip"), "netns", "exec", self.namespace, program, *rest]
 
     def nft(self, script: str) -> None:
         """Change this host's firewall."""

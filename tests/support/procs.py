@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import io
 import json
 import os
-import signal
 import subprocess
 import threading
 import time
-import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
@@ -23,6 +21,7 @@ from tests.support.paths import REPO_ROOT
 __all__ = [
     "ARRIVED",
     "DEFAULT_TIMEOUT",
+    "GUARD",
     "Program",
     "descriptors",
     "python_environment",
@@ -34,6 +33,11 @@ __all__ = [
 KEPT_LINES = 20_000
 # Field added to each event: its arrival time in Unix seconds. The child's own clock may be skewed.
 ARRIVED = "arrived"
+
+# Does the work of `child_guard` without starting an interpreter, for thousands of processes.
+GUARD = ("/usr/bin/setpriv", "--pdeathsig", "KILL")
+# The guard fires when the parent thread exits, and this one lasts as long as the test run.
+_PARENT_THREAD = ThreadPoolExecutor(1)
 
 T = TypeVar("T")
 
@@ -59,8 +63,7 @@ def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]
 class Program(Process):
     """A process that starts at once and whose output is kept in memory.
 
-    It stays in the test's process group and is signalled alone, so that tests see what happens to its
-    children when it dies.
+    Any thread may start it. Signals go to it alone, so that tests see what happens to its children.
     """
 
     stop_timeout = DEFAULT_TIMEOUT
@@ -135,14 +138,16 @@ class Program(Process):
             return "\n".join(list(self.lines)[-count:])
 
     def _spawn(self) -> subprocess.Popen[bytes]:
-        child = subprocess.Popen(
-            [str(argument) for argument in self.command],
+        child = _PARENT_THREAD.submit(
+            subprocess.Popen[bytes],
+            [str(argument) for argument in (*GUARD, *self.command)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env=self._environment,
-        )
-        _live.add(self)
+            # Linux shares the CPU by session. A cluster in a single session would starve beside other tests.
+            start_new_session=True,
+        ).result()
         self._reader = threading.Thread(target=self._read, args=[child.stdout], daemon=True)
         self._reader.start()
         return child
@@ -171,15 +176,6 @@ class Program(Process):
                 self._changed.wait(min(0.2, max(0.0, deadline - time.monotonic())))
         state = f"exited with {self.returncode}" if self.returncode is not None else "runs"
         raise AssertionError(f"{self.name} ({state}): no {what} within {seconds} s\n{self.tail()}")
-
-
-_live: weakref.WeakSet[Program] = weakref.WeakSet()
-
-
-@atexit.register
-def _kill_leftovers() -> None:
-    for program in list(_live):
-        program.send_signal(signal.SIGKILL)
 
 
 def _json_event(line: str) -> dict[str, Any] | None:

@@ -26,15 +26,13 @@ while True:
 """
 _CONNECT = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 0.5).close()"
 _OWNER = """
-import sys, time
+import subprocess, time
 from tests.hosts import HostNetwork
-from tests.support.procs import Program
 network = HostNetwork().__enter__()
 host = network.add("a")
 print("namespace", host.namespace, flush=True)
-program = Program(["ip", "netns", "exec", host.namespace, "sh", "-c", "echo here; exec sleep 600"])
-program.wait_line("here")
-print("sleeper", program.pid, flush=True)
+script = "echo sleeper $$; exec sleep 600 >&- 2>&-"
+subprocess.Popen(["ip", "netns", "exec", host.namespace, "sh", "-c", script])
 time.sleep(600)
 """
 

@@ -31,7 +31,7 @@ class Gateway(GatewayMonitor):
             "bind_address": net.address,
             "shared_memory_size": 64 << 20,
             # Tests count hits exactly, so a lookup must not skip a card just because the machine is busy.
-            "lookup_timeout_ms": 2000,
+            "lookup_timeout_ms": 3500,
         }
         self.config_file.write_text(yaml.safe_dump(defaults | self.path_settings() | settings))
 

@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -148,7 +149,7 @@ class StorageHost(ClusterHost):
     def _patch_card_cli(self, edit: str) -> None:
         """Pipe the real CLI's output through `edit`, a Python statement that modifies the document `d`."""
         script = f"import json, sys\nd = json.load(sys.stdin)\n{edit}\njson.dump(d, sys.stdout)"
-        self.set_cli(f"{self._real_cli} | python3 -I -S -c {shlex.quote(script)}")
+        self.set_cli(f"{self._real_cli} | {sys.executable} -I -S -c {shlex.quote(script)}")
 
     @property
     def _real_cli(self) -> str:

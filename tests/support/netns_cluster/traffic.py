@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from uuid import uuid4
 
@@ -66,8 +67,10 @@ class ClusterTraffic:
 
     @contextmanager
     def _observe(self) -> Iterator[list[Observation]]:
-        with ExitStack() as stack:
-            yield [stack.enter_context(stream.observe()) for stream in self.streams]
+        with ExitStack() as cleanup, ThreadPoolExecutor() as pool:
+            stacks = [cleanup.enter_context(ExitStack()) for _ in self.streams]
+            yield [stack.enter_context(s.observe()) for stack, s in zip(stacks, self.streams, strict=True)]
+            list(pool.map(ExitStack.close, stacks))  # Each waits for a pass, and the passes can overlap.
 
 
 @contextmanager
