@@ -1,4 +1,4 @@
-"""A lost quorum, a restore, and alarms about cards, under mTLS and with traffic."""
+"""A lost quorum, a restore, and a duplicate card, under mTLS and with traffic."""
 
 from __future__ import annotations
 
@@ -136,17 +136,6 @@ def with_bad_hash(backup: Path) -> Path:
             content = source.read(name)
             target.writestr(name, content[:-32] + bytes(32) if name == "etcd.snapshot" else content)
     return damaged
-
-
-def test_hung_card_raises_an_alarm(cluster: ClusterFixture) -> None:
-    host = cluster.members[0]
-    with cluster.traffic(populate=False, pause_seconds=PAUSE_SECONDS):
-        host.suspend(host.cards["L0P0"].pid)
-        cluster.wait(
-            lambda: ("card-unreachable", "L0P0") in (cluster.console.alarms(host) or ()), "the alarm"
-        )
-        host.resume()
-        cluster.wait_no_alarms()
 
 
 def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, tmp_path: Path) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
+import time
+from typing import Any
 
 from tests.support.netns_cluster.checks import (
     CARD_IN,
@@ -26,11 +27,29 @@ MONITORED = True
 
 VICTIM = "L1P0"
 OTHERS = {"L0P0", "L2P0"}
+HEALTHY, SICK, UNKNOWN = 0, 1, 2
 
 
 def member_ids(cluster: ClusterFixture, via: StorageHost) -> dict[str, str]:
     document = cluster.wait(lambda: cluster.console.get_members(via), "get_members succeeds")
     return {member["host"]: member["member_id"] for member in document["members"]}
+
+
+def wait_reason(cluster: ClusterFixture, health: int, text: str) -> dict[str, Any]:
+    """Wait until the victim has this health for a reason that contains `text`, and return its entry."""
+
+    def probe() -> dict[str, Any] | None:
+        document = cluster.console.get_cluster(cluster.hosts["storage-1"])
+        card = cards_of(document).get(VICTIM) if document else None
+        return card if card and card["health_xdp"] == health and text in card["reason"] else None
+
+    return cluster.wait(probe, f"health {health} because of {text!r}")
+
+
+def marked_sick(cluster: ClusterFixture, since: float) -> set[str]:
+    """Return the serials that a leader marked sick after the Unix time `since`."""
+    events = [event for host in cluster.members for event in host.logged("health")]
+    return {event["serial"] for event in events if event["health_xdp"] == "sick" and logged_at(event) > since}
 
 
 def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
@@ -91,37 +110,36 @@ def test_etcd_member_that_lost_its_data_is_replaced(cluster: ClusterFixture) -> 
     cluster.wait_quorum(3, 1)
 
 
-@pytest.mark.parametrize("fault", ["exporters killed", "Prometheus suspended"])
-def test_missing_metrics_take_no_card_out_of_service(cluster: ClusterFixture, fault: str) -> None:
+def test_missing_metrics_take_no_card_out_of_service(cluster: ClusterFixture) -> None:
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
-        for host in cluster.monitored_hosts():
+        for host in cluster.members:
             assert host.exporter is not None
-            assert host.prometheus is not None
-            if fault == "exporters killed":
-                host.exporter.kill()
-            else:
-                host.suspend(host.prometheus.pid)
-        cluster.wait_health(dict.fromkeys(cluster.serials, 2))
+            host.exporter.kill()
+        wait_reason(cluster, UNKNOWN, "Prometheus cannot scrape")
+        cluster.wait_health(dict.fromkeys(cluster.serials, UNKNOWN))
         traffic.wait_pass()
         cluster.heal()
 
 
 def test_packet_loss_marks_a_card_sick_only_when_two_hosts_see_it(cluster: ClusterFixture) -> None:
-    first, victim, second = cluster.monitored_hosts()
+    (first, victim, second), started = cluster.monitored_hosts(), time.time()
 
     def loss_reported() -> bool:
-        lines = [line for host in cluster.members for line in tuple(host.running.lines)]
-        return any(f"packet loss reported by {first.name} is unconfirmed" in line for line in lines)
+        events = [event for host in cluster.members for event in host.logged("packet loss unconfirmed")]
+        reasons = [event["reason"] for event in events if event["subject"] == VICTIM]
+        return any(f"packet loss reported by {first.name} is unconfirmed" in reason for reason in reasons)
 
     with cluster.traffic() as traffic:
         with expect_no_impact(cluster, traffic):
             victim.drop_pings(first.net)
             cluster.wait(loss_reported, "the leader reports the loss")
             traffic.wait_pass()
-            cluster.wait_health({VICTIM: 0})
+            cluster.wait_health({VICTIM: HEALTHY})
+        assert not marked_sick(cluster, started)
         with traffic.expect_card_lost(VICTIM):
             victim.drop_pings(second.net)
-            cluster.wait_health({VICTIM: 1, "L0P0": 0, "L2P0": 0})
+            wait_reason(cluster, SICK, f"{first.name}, {second.name} cannot reach")
+            cluster.wait_health(dict.fromkeys(OTHERS, HEALTHY))
             cluster.wait_in_use(OTHERS)
         victim.allow_pings()
         cluster.wait_in_use(cluster.serials)
@@ -134,7 +152,7 @@ def test_sick_card_leaves_service_until_healthy(cluster: ClusterFixture) -> None
         logs = LogCursor(cluster)
         with traffic.expect_card_lost(VICTIM):
             host.report_sick(VICTIM)
-            card = cards_of(cluster.wait_health({VICTIM: 1}))[VICTIM]
+            card = cards_of(cluster.wait_health({VICTIM: SICK}))[VICTIM]
             out = logs.wait_all(CARD_OUT, VICTIM)
             cluster.wait_in_use(OTHERS)
         assert "storage service" in card["reason"]
@@ -150,23 +168,26 @@ def test_sick_card_leaves_service_until_healthy(cluster: ClusterFixture) -> None
         cluster.wait_in_use(cluster.serials)
         traffic.assert_all_hits()
     assert cluster.wait_same_plan() == fingerprint
+    for gateway in cluster.gateways:
+        assert [event["event"] for event in logs.events(gateway, CARD_OUT, CARD_IN)] == [CARD_OUT, CARD_IN]
 
 
 def test_card_keeps_its_slot_under_a_new_device_name_and_port(cluster: ClusterFixture) -> None:
     host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
-    first = host.specs[VICTIM]
+    first, started = host.specs[VICTIM], time.time()
     try:
         with cluster.traffic() as traffic:
             with traffic.expect_card_lost(VICTIM):
                 host.cards[VICTIM].kill()
                 cluster.wait_in_use(OTHERS)
-                cluster.wait_health({VICTIM: 1})
+                wait_reason(cluster, SICK, "xdp_service_status 0")
             host.start_card(CardSpec(VICTIM, "xdp7", first.port + 1))
             cluster.wait_in_use(cluster.serials)
             traffic.assert_all_hits()
         assert cluster.wait_same_plan() == fingerprint
         document = cluster.wait(cluster.get_cluster, "get_cluster succeeds")
         assert cards_of(document)[VICTIM]["device"] == "xdp7"
+        assert marked_sick(cluster, started) == {VICTIM}
     finally:
         host.cards[VICTIM].stop()
         host.specs[VICTIM] = first
@@ -202,22 +223,32 @@ def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> 
         with traffic.expect_card_lost(VICTIM):
             host.power_off()
             cluster.wait_in_use(OTHERS)
-            cluster.wait_health({VICTIM: 2, "L0P0": 0, "L2P0": 0}, via)
+            cluster.wait_health({VICTIM: UNKNOWN, "L0P0": HEALTHY, "L2P0": HEALTHY}, via)
         cluster.wait_quorum(3, 0, via)
         host.start_all()
         cluster.wait_in_use(cluster.serials)
         traffic.assert_all_hits()
 
 
-@pytest.mark.parametrize("fault", ["card suspended", "host isolated"])
-def test_silent_card_is_detected_by_timeouts(cluster: ClusterFixture, fault: str) -> None:
-    host = cluster.hosts["storage-2"]
+def test_hung_card_is_detected_by_timeouts_and_raises_an_alarm(cluster: ClusterFixture) -> None:
+    host, alarm = cluster.hosts["storage-2"], ("card-unreachable", VICTIM)
     with cluster.traffic() as traffic:
         with traffic.expect_card_lost(VICTIM):
-            if fault == "card suspended":
-                host.suspend(host.cards[VICTIM].pid)
-            else:
-                cluster.network.isolate(host.net)
+            host.suspend(host.cards[VICTIM].pid)
             cluster.wait_in_use(OTHERS)
+        cluster.wait(lambda: alarm in (cluster.console.alarms(host) or ()), "the alarm")
+        cluster.heal()
+        traffic.assert_all_hits()
+        cluster.wait_no_alarms()
+
+
+def test_isolated_host_costs_only_its_own_card(cluster: ClusterFixture) -> None:
+    started = time.time()
+    with cluster.traffic() as traffic:
+        with traffic.expect_card_lost(VICTIM):
+            cluster.network.isolate(cluster.hosts["storage-2"].net)
+            cluster.wait_in_use(OTHERS)
+            assert wait_reason(cluster, SICK, "")["reason"].startswith("packet loss")
+        assert marked_sick(cluster, started) == {VICTIM}
         cluster.heal()
         traffic.assert_all_hits()

@@ -49,11 +49,13 @@ def _new_leader(cluster: ClusterFixture, via: StorageHost, old: StorageHost) -> 
 def test_suspended_leader_is_replaced(cluster: ClusterFixture, with_etcd: bool) -> None:
     leader = cluster.leader()
     assert leader.service is not None
+    lost = len(leader.logged("leadership lost"))
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         leader.suspend(leader.service.pid, *([leader.wait_etcd()] if with_etcd else []))
         wait_other_leader(cluster, leader)
         traffic.wait_pass()
         leader.resume()
+        cluster.wait(lambda: len(leader.logged("leadership lost")) > lost, "the old leader steps down")
         cluster.wait_healthy()
         assert with_etcd or cluster.leader() is not leader
 

@@ -161,7 +161,7 @@ def test_ninth_card_is_reported_but_not_used(cluster: ClusterFixture, extra_host
     used = set(cluster.serials)
     extra_host.start_card(CardSpec("L5P0", "xdp90", 4490))
     problems = logs.wait_all("Cluster problem")
-    assert all("L5P0" in event["problem"] for event in problems)
+    assert all("L5P0" in event["problem"] and event["level"] == "error" for event in problems)
     cluster.wait(lambda: slot_of(cluster, "L5P0") == -1, "clustercli shows that it has no slot")
     for gateway in cluster.gateways:
         cluster.wait(partial(counts_one_without_slot, gateway), "the status file counts it")

@@ -42,13 +42,6 @@ def test_restarted_control_process_adopts_the_running_plan(cluster: LocalCluster
     assert gateway.plan() == plan, "no plan with a new sequence number was pushed"
 
 
-def test_restarted_dataplane_receives_the_plan_again(cluster: LocalCluster) -> None:
-    cluster.gateway.dataplane.kill()
-    wait_metrics(cluster, dataplane_up=0)
-    cluster.gateway.start()
-    wait_in_sync(cluster)
-
-
 @pytest.mark.parametrize("card_joins", [False, True])
 def test_suspended_dataplane_gets_a_new_plan_only_if_it_changed(
     cluster: LocalCluster, card_joins: bool

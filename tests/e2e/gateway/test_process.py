@@ -95,40 +95,6 @@ def test_watch_delivers_changes_between_polls(
     assert moved.serial in serials(plan)
 
 
-def test_sick_card_leaves_and_returns(
-    pod: Pod, records: ClusterRecords, dataplane: RecordingDataplane
-) -> None:
-    program = pod.start()
-    full = dataplane.wait_plan(lambda plan: len(serials(plan)) == 2, "both cards")
-    card = records.cards["L0P0"]
-    records.health(card, Health.SICK)
-    plan = dataplane.wait_plan(lambda plan: serials(plan) == {"L0P1"}, "the sick card is out")
-    assert plan.fingerprint == full.fingerprint
-    assert [slot.reason for slot in plan.slots if not slot.routable] == ["sick"]
-    pod.wait_status('xkv_gateway_storage_group_active{group="L0P0"}', 0)
-    records.health(card, Health.HEALTHY)
-    dataplane.wait_plan(lambda plan: len(serials(plan)) == 2, "both cards again")
-    program.wait_event("Cluster card in service")
-    order = [event["event"] for event in program.events() if event["event"].startswith("Cluster card")]
-    assert order == ["Cluster card out of service", "Cluster card in service"]
-
-
-def test_absent_card_is_disconnected_and_keeps_its_slot(
-    pod: Pod, records: ClusterRecords, dataplane: RecordingDataplane
-) -> None:
-    pod.start()
-    full = dataplane.wait_plan(lambda plan: len(serials(plan)) == 2, "both cards")
-    records.unlist(records.cards["L0P0"])
-    plan = dataplane.wait_plan(lambda plan: serials(plan) == {"L0P1"}, "the absent card is out")
-    gone = next(slot for slot in plan.slots if not slot.routable)
-    assert (gone.reason, list(gone.card.paths)) == ("absent", [])
-    records.come_back(records.cards["L0P0"], "xdp5", 4421)
-    back = dataplane.wait_plan(lambda plan: len(serials(plan)) == 2, "both cards again")
-    assert [(slot.slot, slot.card.serial) for slot in back.slots] == [
-        (slot.slot, slot.card.serial) for slot in full.slots
-    ]
-
-
 def test_control_process_resumes_plan_after_kill(
     pod: Pod, records: ClusterRecords, dataplane: RecordingDataplane
 ) -> None:
@@ -188,20 +154,6 @@ def test_corrupt_pin_is_refused(pod: Pod) -> None:
     program = pod.start()
     assert program.wait_exit() == 3
     assert "remove it to pin the cluster that answers next" in program.tail()
-
-
-def test_ninth_card_is_logged_and_unused(
-    pod: Pod, records: ClusterRecords, dataplane: RecordingDataplane
-) -> None:
-    for number in range(2, 9):
-        records.join(f"L0P{number}")
-    program = pod.start()
-    plan = dataplane.wait_plan(lambda plan: len(plan.slots) == 8, "eight cards")
-    assert "L0P8" not in serials(plan)
-    problem = program.wait_event("Cluster problem")
-    assert "L0P8" in problem["problem"]
-    assert problem["level"] == "error"
-    pod.wait_status("xkv_gateway_cluster_cards_without_slot", 1)
 
 
 def test_unreadable_record_removes_no_card(

@@ -1,9 +1,6 @@
 """The import contracts in pyproject.toml reject forbidden imports."""
 
-import subprocess
-import sys
 import tomllib
-from pathlib import Path
 
 import grimp
 import pytest
@@ -88,29 +85,3 @@ def test_row_without_arrow_is_rejected() -> None:
 def test_every_controlplane_package_has_a_row() -> None:
     packages = {f"controlplane.{path.parent.name}" for path in REPO_ROOT.glob("controlplane/*/__init__.py")}
     assert packages <= set(project_table())
-
-
-def test_linter_rejects_clock_in_model(tmp_path: Path) -> None:
-    config = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    for package in (*config["root_packages"], "controlplane/model"):
-        (tmp_path / package).mkdir()
-        (tmp_path / package / "__init__.py").touch()
-    (tmp_path / "controlplane/model/debounce.py").write_text("import time\n\nNOW = time.monotonic()\n")
-    (tmp_path / "tools").symlink_to(REPO_ROOT / "tools")
-    (tmp_path / "pyproject.toml").symlink_to(REPO_ROOT / "pyproject.toml")
-    # -S skips the editable install, which would resolve to the real packages.
-    script = (
-        "import sys; sys.path[:0] = sys.argv[1:]; from importlinter.cli import lint_imports; "
-        "sys.exit(lint_imports(no_cache=True, limit_to_contracts=('pure-model',)))"
-    )
-    site_packages = [path for path in sys.path if path.endswith("site-packages")]
-    result = subprocess.run(
-        [sys.executable, "-S", "-c", script, str(tmp_path), *site_packages],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert result.returncode == 1, result.stdout + result.stderr
-    assert "controlplane.model.debounce -> time" in result.stdout

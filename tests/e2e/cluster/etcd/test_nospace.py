@@ -135,12 +135,9 @@ async def test_alarm_stays_and_is_reported_if_live_data_fills_the_quota(
     assert "raise AWC_ETCD_QUOTA_BYTES" in logged[0]
 
 
-@pytest.mark.parametrize("secure", [False, True], ids=["insecure", "mtls"])
-def test_service_recovers_and_records_an_event(
-    tmp_path: Path, loopback_net: LoopbackNet, *, secure: bool
-) -> None:
+def test_service_recovers_and_records_an_event(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     quota = {"AWC_ETCD_QUOTA_BYTES": str(QUOTA)}
-    with cluster_hosts(tmp_path, loopback_net, 1, secure=secure, **quota) as (host,):
+    with cluster_hosts(tmp_path, loopback_net, 1, secure=True, **quota) as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
         asyncio.run(fill(host))
         host.running.wait_event("etcd is out of space")

@@ -1,4 +1,4 @@
-"""Card health under faults: real failures make a card sick, and missing metrics never do.
+"""Missing metrics never make a card sick. Real failures are in ../../faults/test_failure_table.py.
 
 Runs two storage hosts, a witness and a gateway in network namespaces, with a real Prometheus on each host.
 """
@@ -50,11 +50,8 @@ class MonitoredCluster:
 
     def heal(self) -> None:
         """Undo what a test did, and wait until both cards are healthy."""
-        self.cluster.network.heal()
         for host in self.hosts:
             host.resume()
-            host.allow_pings()
-            host.restore_card_cli()
         self.cluster.start_hosts(self.hosts)
         for host in self.hosts:
             host.start_prometheus()
@@ -138,15 +135,6 @@ def test_every_host_watches_all_hosts_and_pings_the_others(monitored: MonitoredC
     assert cycle["summary"].startswith("leading")
 
 
-def test_card_that_is_killed_is_sick_and_healthy_when_it_is_back(monitored: MonitoredCluster) -> None:
-    monitored.storage.cards[VICTIM].kill()
-    document = monitored.cluster.wait_health({VICTIM: SICK, OTHER: HEALTHY})
-    assert "xdp_service_status 0" in cards_of(document)[VICTIM]["reason"]
-    monitored.storage.start_all()
-    monitored.cluster.wait_health(ALL_HEALTHY)
-    assert monitored.marked_sick() == {VICTIM}
-
-
 def test_no_card_is_marked_sick_while_prometheus_is_suspended(
     monitored: MonitoredCluster,
 ) -> None:
@@ -164,48 +152,14 @@ def test_no_card_is_marked_sick_while_prometheus_is_suspended(
     monitored.cluster.wait_health({VICTIM: SICK, OTHER: HEALTHY})
 
 
-@pytest.mark.parametrize("how", ["killed", "suspended"])
-def test_exporter_that_is_gone_makes_its_card_unknown(monitored: MonitoredCluster, how: str) -> None:
-    exporter = monitored.storage.exporter
-    assert exporter is not None
-    if how == "killed":
-        exporter.kill()
-    else:
-        monitored.storage.suspend(exporter.pid)
+def test_suspended_exporter_makes_only_its_card_unknown(monitored: MonitoredCluster) -> None:
+    assert monitored.storage.exporter is not None
+    monitored.storage.suspend(monitored.storage.exporter.pid)
     document = monitored.cluster.wait_health({VICTIM: UNKNOWN, OTHER: HEALTHY})
     assert "Prometheus cannot scrape" in cards_of(document)[VICTIM]["reason"]
     monitored.wait_cycles(3)
     assert monitored.marked_sick() == set()
     assert monitored.cluster.all_gateways_use({VICTIM, OTHER})
-
-
-def test_loss_that_two_hosts_see_makes_a_card_sick(monitored: MonitoredCluster) -> None:
-    monitored.storage.drop_pings(monitored.second.net, monitored.witness.net)
-    document = monitored.cluster.wait_health({VICTIM: SICK, OTHER: HEALTHY})
-    assert "storage-2, witness-1 cannot reach" in cards_of(document)[VICTIM]["reason"]
-    monitored.cluster.wait_in_use({OTHER})
-    monitored.storage.allow_pings()
-    monitored.cluster.wait_health(ALL_HEALTHY)
-    monitored.cluster.wait_in_use({VICTIM, OTHER})
-
-
-def test_loss_seen_by_one_host_is_only_logged(monitored: MonitoredCluster) -> None:
-    monitored.storage.drop_pings(monitored.second.net)
-    logged = monitored.wait_event("packet loss unconfirmed", lambda e: e["subject"] == VICTIM)
-    assert "storage-2" in logged["reason"]
-    monitored.wait_cycles(4)
-    assert monitored.marked_sick() == set()
-
-
-def test_isolated_host_makes_only_its_own_card_sick(monitored: MonitoredCluster) -> None:
-    cut = monitored.follower()
-    (serial,) = cut.specs
-    (other,) = {VICTIM, OTHER} - {serial}
-    monitored.cluster.network.isolate(cut.net)
-    document = monitored.cluster.wait_health({serial: SICK, other: HEALTHY})
-    monitored.wait_cycles(4)
-    assert monitored.marked_sick() == {serial}
-    assert cards_of(document)[serial]["reason"].startswith("packet loss")
 
 
 def test_unreachable_witness_is_logged_once_and_changes_no_card(monitored: MonitoredCluster) -> None:

@@ -108,30 +108,6 @@ def test_clean_stop_transfers_leadership(hosts: list[ClusterHost]) -> None:
     settle(hosts)
 
 
-def test_member_is_replaced_after_losing_data_while_running(hosts: list[ClusterHost]) -> None:
-    ids = member_ids(hosts[0])
-    shutil.rmtree(hosts[1].data_dir)
-    wait_until(
-        lambda: member_ids(hosts[0]).get("host-2") not in {None, ids["host-2"]},
-        "a new member of host-2",
-    )
-    settle(hosts)
-    now = member_ids(hosts[0])
-    assert (now["host-1"], now["host-3"]) == (ids["host-1"], ids["host-3"])
-    quorum = {"members": 3, "tolerated_failures": 1}
-    wait_document(hosts[1], lambda document: document["etcd_quorum"] == quorum, "the quorum is restored")
-
-
-def test_member_is_replaced_after_losing_data_while_stopped(hosts: list[ClusterHost]) -> None:
-    leader = leader_of(hosts)
-    ids = member_ids(hosts[0])
-    leader.running.kill()
-    shutil.rmtree(leader.data_dir)
-    leader.start()
-    settle(hosts)
-    assert member_ids(hosts[0])[leader.name] != ids[leader.name]
-
-
 def test_another_members_data_is_never_served(hosts: list[ClusterHost]) -> None:
     victim, donor = hosts[2], hosts[1]
     ids = member_ids(hosts[0])
@@ -159,22 +135,6 @@ def test_suspended_member_is_kept_and_works_again(hosts: list[ClusterHost]) -> N
         assert member_ids(hosts[0]) == ids
     finally:
         os.kill(pid, signal.SIGCONT)
-    settle(hosts)
-
-
-def test_suspended_leader_is_replaced_and_steps_down_on_resume(
-    hosts: list[ClusterHost],
-) -> None:
-    leader = leader_of(hosts)
-    other = next(host for host in hosts if host is not leader)
-    lost = len(leader.running.events("leadership lost"))
-    leader.running.suspend()
-    try:
-        wait_until(lambda: leader_of(hosts, other) is not leader, "another host is leader")
-    finally:
-        leader.running.resume()
-    wait_until(lambda: len(leader.running.events("leadership lost")) > lost, "the old leader steps down")
-    assert leader_of(hosts, other) is not leader
     settle(hosts)
 
 
