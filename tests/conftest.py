@@ -35,9 +35,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 # Each fault module runs a whole cluster under traffic, so more than two at once starve each other of CPU.
-# The partition tests take as long as the other modules together.
+# These two take about as long as the other modules together.
 _FAULTS = "tests/e2e/faults/"
-_PARTITIONS = f"{_FAULTS}test_partitions"
+_LONG_FAULTS = (f"{_FAULTS}test_partitions", f"{_FAULTS}test_random")
 # vLLM's modules share servers, which one worker then starts only once. The deployments have their own.
 _VLLM = "tests/engines/vllm/"
 _DEPLOYMENTS = f"{_VLLM}test_deployments"
@@ -50,8 +50,9 @@ class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist h
     def _split_scope(self, nodeid: str) -> str:
         if nodeid.startswith(_VLLM) and not nodeid.startswith(_DEPLOYMENTS):
             return _VLLM
-        grouped = nodeid.startswith(_FAULTS) and not nodeid.startswith(_PARTITIONS)
-        return _FAULTS if grouped else super()._split_scope(nodeid)
+        if nodeid.startswith(_LONG_FAULTS):
+            return _LONG_FAULTS[0]
+        return _FAULTS if nodeid.startswith(_FAULTS) else super()._split_scope(nodeid)
 
 
 @pytest.hookimpl(optionalhook=True)
