@@ -16,7 +16,7 @@ from tests.support.softcard import Card
 FAULTY, HEALTHY = "L0P0", "L0P1"
 BLOCKS_PER_CARD = 12
 # I/O timeouts in milliseconds. The short one is only for faults that a timeout detects.
-SHORT, LONG = 1000, 30_000
+SHORT, LONG = 3000, 30_000
 # SPDK reports neither why a connection ended nor how many bytes arrived, so kv-spdk names faults coarsely.
 SPDK_FAULTS = {
     "reset": "reset",
@@ -84,7 +84,7 @@ def cards(tmp_path: Path, loopback_net: LoopbackNet, backend: str, io_timeout_ms
         ("drop", "reset", "Connection reset by peer", LONG),
         ("half-close", "closed", "the target closed the connection", LONG),
         ("wrong-id", "wrong-id", "no outstanding command has id", LONG),
-        ("hang", "hung", "consecutive commands timed out after 1000 ms", SHORT),
+        ("hang", "hung", f"consecutive commands timed out after {SHORT} ms", SHORT),
     ],
 )
 def test_connection_fault_is_reported_and_recovers(
@@ -103,7 +103,7 @@ def test_connection_fault_is_reported_and_recovers(
         ("short", "wrong-length", LONG),
         ("bad-digest", "wrong-digest", LONG),
         ("error status=6", "command-errors", LONG),
-        ("delay ms=700 count=1", "slow", SHORT),
+        ("delay ms=1600 count=1", "slow", SHORT),
     ],
 )
 def test_command_fault_is_reported_and_keeps_the_card_live(

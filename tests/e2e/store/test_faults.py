@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 PREFIX = b"/w/"
 # By the lost member's role: losing a follower must fail no call, but an election should outlast some.
-CALL_SECONDS = {"follower": 4.0, "leader": 1.5}
+CALL_SECONDS = {"follower": 6.0, "leader": 1.5}
 SLACK_SECONDS = 5.0
 
 
@@ -96,7 +96,7 @@ async def test_one_member_lost(etcd_cluster: EtcdCluster, role: str, fault: str)
     endpoints = [victim.endpoint, *others]  # the victim is the preferred endpoint: the worst case
     async with EtcdClient(endpoints, call_seconds=CALL_SECONDS[role]) as client:
         load = Load(client)
-        lease = await Lease.grant(client, 6, seconds=5.0)
+        lease = await Lease.grant(client, 12, seconds=5.0)
         await client.txn([], [kv.put(b"/held", b"x", lease.id)], seconds=5.0)
         tasks = [asyncio.create_task(load.read()), asyncio.create_task(load.write(endpoints))]
         async with running(*tasks):

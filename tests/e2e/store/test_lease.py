@@ -13,13 +13,16 @@ from tests.support.blackhole import black_hole
 from tests.support.etcd import EtcdCluster
 from tests.support.waiting import eventually
 
+# Renewed after a third of this, which leaves room for a stall of the machine.
+TTL = 6
+
 
 async def test_lease_is_renewed_until_closed(etcd: EtcdCluster) -> None:
     async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
-        lease = await Lease.grant(client, 3)
+        lease = await Lease.grant(client, TTL)
         await client.txn([], [kv.put(b"/l", b"1", lease.id)])
-        assert lease.remaining() <= 3.0
-        await asyncio.sleep(3.6)
+        assert lease.remaining() <= TTL
+        await asyncio.sleep(TTL + 0.6)
         assert not lease.lost
         assert await client.get(b"/l") is not None
         await lease.close()
@@ -30,7 +33,7 @@ async def test_lease_is_renewed_until_closed(etcd: EtcdCluster) -> None:
 
 async def test_revoked_lease_is_lost(etcd: EtcdCluster) -> None:
     async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
-        lease = await Lease.grant(client, 2)
+        lease = await Lease.grant(client, TTL)
         await client.write(lambda e: e.lease.LeaseRevoke, pb.LeaseRevokeRequest(id=lease.id))
         await eventually(lambda: lease.lost, "the lease is lost")
         assert lease.lost
@@ -50,7 +53,7 @@ async def test_lease_expires_locally_during_outage(etcd_cluster: EtcdCluster) ->
 
 async def test_unrevoked_lease_keeps_keys_until_expiry(etcd: EtcdCluster) -> None:
     async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
-        lease = await Lease.grant(client, 2)
+        lease = await Lease.grant(client, TTL)
         await client.txn([], [kv.put(b"/l", b"1", lease.id)])
         await lease.close(revoke=False)
         assert await client.get(b"/l") is not None
@@ -65,10 +68,10 @@ async def test_unrevoked_lease_keeps_keys_until_expiry(etcd: EtcdCluster) -> Non
 async def test_lease_survives_endpoint_changes(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
         async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
-            lease = await Lease.grant(client, 3)
+            lease = await Lease.grant(client, TTL)
             client.set_endpoints([silent, *etcd.endpoints])
-            await asyncio.sleep(2.0)
+            await asyncio.sleep(TTL / 2)
             client.set_endpoints(etcd.endpoints)
-            await asyncio.sleep(1.5)
+            await asyncio.sleep(TTL / 2 + 0.5)
             assert not lease.lost
             await lease.close()

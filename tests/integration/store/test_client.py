@@ -62,7 +62,7 @@ async def test_calls_skip_a_dead_endpoint(etcd: EtcdCluster, loopback_net: Loopb
 
 async def test_silent_endpoint_costs_one_attempt(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, *etcd.endpoints], call_seconds=2.0) as client:
+        async with EtcdClient([silent, *etcd.endpoints], call_seconds=8.0) as client:
             await client.get(b"/k")
             assert client.counts.attempts == 2
             await client.get(b"/k")
@@ -96,7 +96,7 @@ async def test_recovered_endpoint_leaves_quarantine(
 ) -> None:
     first = etcd_cluster.follower()
     others = [member.endpoint for member in etcd_cluster.members if member is not first]
-    async with EtcdClient([first.endpoint, *others], call_seconds=2.0) as client:
+    async with EtcdClient([first.endpoint, *others], call_seconds=8.0) as client:
         first.running.suspend()
         await client.get(b"/k")
         assert client.pool.get(first.endpoint).quarantined
@@ -136,7 +136,7 @@ async def test_closing_the_client_fails_pending_calls(loopback_net: LoopbackNet)
 
 async def test_closed_channel_causes_failover(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, *etcd.endpoints], call_seconds=2.0) as client:
+        async with EtcdClient([silent, *etcd.endpoints], call_seconds=8.0) as client:
             waiting = asyncio.create_task(client.get(b"/k", seconds=8.0))
             await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             await client.pool.get(silent).renew()

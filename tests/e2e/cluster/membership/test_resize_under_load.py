@@ -20,6 +20,7 @@ from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_program
 from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, wait_quorum, wait_voters
+from tests.support.etcd import EtcdCluster
 from tests.support.procs import wait_until
 
 GATEWAYS = 4
@@ -83,11 +84,7 @@ async def under_load(hosts: list[ClusterHost]) -> AsyncIterator[tuple[list[Gatew
 
 
 def raft_leader(hosts: list[ClusterHost]) -> str:
-    for host in hosts:
-        status = host.etcd.status()
-        if status is not None and status["header"]["member_id"] == status.get("leader"):
-            return host.name
-    raise AssertionError("no raft leader among the hosts")
+    return EtcdCluster([host.etcd for host in hosts]).leader().name
 
 
 async def run_command(host: ClusterHost, *arguments: str) -> None:
