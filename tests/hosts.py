@@ -152,8 +152,7 @@ class HostNetwork:
     def heal(self) -> None:
         """Undo all cuts."""
         for host in self.hosts.values():
-            for name in ("cut", "cut_control", "cut_raft"):
-                _nft(host, "flush", "set", "inet", "akv", name)
+            _nft(host, "; ".join(f"flush set inet akv {name}" for name in ("cut", "cut_control", "cut_raft")))
 
     def close(self) -> None:
         _remove([*(host.namespace for host in self.hosts.values()), self._hub])

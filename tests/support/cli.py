@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import logging
 import subprocess
@@ -12,10 +13,14 @@ from dataclasses import dataclass
 from unittest import mock
 
 import structlog
+import typer
 
 from clustercli.main import main
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, python_module
+
+# Building the commands takes seven times as long as running one, and tests poll with them.
+_get_command = functools.cache(typer.main.get_command)
 
 
 @dataclass(frozen=True)
@@ -29,7 +34,8 @@ class Outcome:
 
 def run_cli(*arguments: str) -> Outcome:
     """Run clustercli once. What other threads write to stdout meanwhile is in its output."""
-    return run_main(main, "clustercli", *arguments)
+    with mock.patch("typer.main.get_command", _get_command):
+        return run_main(main, "clustercli", *arguments)
 
 
 def run_main(entry: Callable[[], object], program: str, *arguments: str) -> Outcome:

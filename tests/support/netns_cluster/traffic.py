@@ -89,9 +89,11 @@ def run_traffic(
             )
         traffic = ClusterTraffic(streams)
         traffic.wait_connected()
-        for stream, gateway in zip(streams, gateways, strict=True):
-            if populate:
-                assert stream.populate(gateway) == unlimited_cache_hits(prompts), "hits differ from one cache"
+        if populate:
+            with ThreadPoolExecutor() as pool:
+                for hits in pool.map(Traffic.populate, streams, gateways):
+                    assert hits == unlimited_cache_hits(prompts), "hits differ from one cache"
+        for stream in streams:
             stack.enter_context(stream)
         yield traffic
     traffic.assert_no_wrong_blocks()
