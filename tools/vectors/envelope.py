@@ -10,9 +10,6 @@ from typing import Any
 
 from tools.vectors.frames import u32
 
-# Each example is the first block of a PUT of four blocks without a prefix.
-PUT_CLASS = 3
-
 
 def crc32c(data: bytes) -> int:
     """CRC-32C, bit by bit."""
@@ -42,8 +39,8 @@ def namespace_id(namespace: str) -> bytes:
 
 
 def envelope(namespace: str, key: bytes, value: bytes, index: int, count: int, parent: bytes) -> bytes:
-    """The envelope of segment `index` of `count`, which follows the card key `parent`."""
-    fixed = struct.pack("<IBBHH6s", 0x45564B41, 2, PUT_CLASS, index, count, parent)
+    """The envelope of segment `index` of `count`, which follows the card key `parent` and has no flags."""
+    fixed = struct.pack("<IBBHH6s", 0x45564B41, 2, 0, index, count, parent)
     body = fixed + key + namespace_id(namespace) + struct.pack("<II", len(value), crc32c(value))
     return body + u32(crc32c(body))
 

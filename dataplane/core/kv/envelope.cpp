@@ -1,7 +1,6 @@
 #include "kv/envelope.hpp"
 
 #include <algorithm>
-#include <bit>
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
@@ -13,7 +12,7 @@ namespace {
 // Offsets of the fields.
 constexpr std::size_t kMagic = 0;
 constexpr std::size_t kVersion = 4;
-constexpr std::size_t kPutClass = 5;
+constexpr std::size_t kFlags = 5;
 constexpr std::size_t kSegmentIndex = 6;
 constexpr std::size_t kSegmentCount = 8;
 constexpr std::size_t kParent = 10;
@@ -33,10 +32,6 @@ Mismatch verify_common(const Envelope& envelope, const Expected& expected) noexc
 
 void Link::set_parent(const CardKey& key) noexcept {
   std::copy_n(key.begin(), parent.size(), parent.begin());
-}
-
-std::uint8_t put_class(std::size_t index, std::size_t count) noexcept {
-  return index + 1 == count ? std::uint8_t{0} : static_cast<std::uint8_t>(std::bit_width(count));
 }
 
 std::uint32_t Envelope::payload_length() const noexcept {
@@ -77,7 +72,7 @@ EnvelopeBytes encode(const Envelope& envelope) noexcept {
   store_le(bytes.data() + kSegmentCount, envelope.segment_count);
   store_le(bytes.data() + kNamespace, envelope.namespace_id);
   std::ranges::copy(envelope.key, bytes.data() + kKey);
-  store_le(bytes.data() + kPutClass, envelope.link.put_class);
+  store_le(bytes.data() + kFlags, envelope.link.flags);
   std::ranges::copy(envelope.link.parent, bytes.data() + kParent);
   store_le(bytes.data() + kTotalLength, envelope.total_length);
   store_le(bytes.data() + kValueCrc, envelope.value_crc);
@@ -95,7 +90,7 @@ Mismatch decode(std::span<const std::byte, kEnvelopeBytes> bytes, Envelope& enve
   envelope.segment_count = load_le<std::uint16_t>(bytes.data() + kSegmentCount);
   envelope.namespace_id = load_le<std::uint32_t>(bytes.data() + kNamespace);
   std::copy_n(bytes.data() + kKey, envelope.key.size(), envelope.key.begin());
-  envelope.link.put_class = load_le<std::uint8_t>(bytes.data() + kPutClass);
+  envelope.link.flags = load_le<std::uint8_t>(bytes.data() + kFlags);
   std::copy_n(bytes.data() + kParent, envelope.link.parent.size(), envelope.link.parent.begin());
   envelope.total_length = load_le<std::uint32_t>(bytes.data() + kTotalLength);
   envelope.value_crc = load_le<std::uint32_t>(bytes.data() + kValueCrc);

@@ -20,17 +20,14 @@ using EnvelopeBytes = std::array<std::byte, kEnvelopeBytes>;
 // A value's place in its chain. It guides a software card's eviction and plays no part in verification.
 struct Link {
   std::array<std::byte, 6> parent{};  // the start of the previous value's card key; zero if there is none
-  std::uint8_t put_class{0};
+  std::uint8_t flags{0};
 
   void set_parent(const CardKey& key) noexcept;
   bool operator==(const Link&) const = default;
 };
 
-// The Link::put_class of a block that later blocks do not need, such as one of a sliding window.
-inline constexpr std::uint8_t kTrailingClass = 0x80;
-
-// Returns Link::put_class for block `index` of a PUT of `count` blocks.
-[[nodiscard]] std::uint8_t put_class(std::size_t index, std::size_t count) noexcept;
+// In Link::flags: a block that later blocks do not need, such as one of a sliding window.
+inline constexpr std::uint8_t kTrailingFlag = 0x80;
 
 struct Envelope {
   EngineKey key{};

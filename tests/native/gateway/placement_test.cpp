@@ -389,7 +389,7 @@ TEST_F(GatewayPlacement, TrailingBlocksFormNoChain) {
   for (const auto& [key, value] : queue(1).values) {
     kv::Envelope envelope;
     ASSERT_EQ(kv::decode(std::span(value).first<kv::kEnvelopeBytes>(), envelope), kv::Mismatch::none);
-    EXPECT_EQ(envelope.link, kv::Link{.put_class = kv::kTrailingClass});
+    EXPECT_EQ(envelope.link, kv::Link{.flags = kv::kTrailingFlag});
   }
 }
 

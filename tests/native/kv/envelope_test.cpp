@@ -20,7 +20,7 @@ Envelope sample() {
   for (std::size_t i = 0; i < envelope.key.size(); ++i)
     envelope.key[i] = static_cast<std::byte>(i + 1);
   envelope.namespace_id = 0x01020304;
-  envelope.link = {.parent = {std::byte{7}, std::byte{8}}, .put_class = 2};
+  envelope.link = {.parent = {std::byte{7}, std::byte{8}}, .flags = kTrailingFlag};
   envelope.total_length = 1000;
   envelope.value_crc = 0xCAFEBABE;
   return envelope;
@@ -46,7 +46,7 @@ TEST(KvEnvelope, MatchesVectors) {
     ASSERT_TRUE(split && split->count() == row["segments"].size());
     for (std::uint16_t i = 0; i < split->count(); ++i) {
       const auto& segment = row["segments"][i];
-      Link link{.put_class = put_class(0, 4)};
+      Link link;
       link.set_parent(array_from_hex<CardKey>(segment["parent"]));
       const Envelope envelope{.key = key,
                               .namespace_id = namespace_id(name),

@@ -25,8 +25,8 @@ class Policy : public testing::Test {
   using Blocks = std::vector<std::uint64_t>;
 
   void add(std::uint64_t block, std::uint64_t parent = 0, std::uint32_t space = 1,
-           std::uint8_t put_class = 0) {
-    Lineage lineage{.namespace_id = space, .put_class = put_class};
+           std::uint8_t flags = 0) {
+    Lineage lineage{.namespace_id = space, .flags = flags};
     std::copy_n(block_key(parent).bytes.begin(), lineage.parent.size(), lineage.parent.begin());
     handles[block] = policy.insert(block_key(block), lineage, 1000, now);
   }
@@ -65,7 +65,7 @@ TEST_F(Policy, UseOfABlockProtectsItsPrefix) {
 
 TEST_F(Policy, OnlyAReadCountsAsAUseOfATrailingBlock) {
   for (const std::uint64_t block : {1U, 2U, 3U})
-    add(block, 0, 1, /*put_class=*/0x80);
+    add(block, 0, 1, kTrailingFlag);
   read(2);
   policy.touch(handles.at(1), EvictionPolicy::Use::lookup, now);
   EXPECT_EQ(evict(1), Blocks{1});
@@ -82,20 +82,14 @@ TEST_F(Policy, OrphansGoFirstUnlessNewOrRead) {
   EXPECT_EQ(evict(3), (Blocks{21, 22, 1}));
 }
 
-TEST_F(Policy, KeepsAClassThatIsReusedBeyondTheReachOfLru) {
-  int hits = 0;
-  for (std::uint64_t step = 1; step <= 2000; ++step) {
-    add(step, 0, 1, /*put_class=*/1);
-    add(10'000 + step, 0, 1, /*put_class=*/2);
-    if (step > 60 && handles.contains(step - 60)) {
-      read(step - 60);
-      ++hits;
-    } else if (step > 60) {
-      add(step - 60, 0, 1, /*put_class=*/1);
-    }
-    if (policy.size() > 100) evict(policy.size() - 100);
+TEST_F(Policy, EvictsTheLeastRecentlyUsedLeafHoweverOftenItWasUsed) {
+  add(1);
+  for (std::uint64_t block = 2; block <= 4; ++block) {
+    read(1);
+    add(block);
   }
-  EXPECT_GT(hits, 1500);
+  read(2);
+  EXPECT_EQ(evict(4), (Blocks{3, 1, 4, 2}));
 }
 
 TEST_F(Policy, SmallNamespacesLeaveTheirUnusedSharesToTheOthers) {

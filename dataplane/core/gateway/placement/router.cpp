@@ -467,8 +467,8 @@ class Router::PutOperation final : public RequestOperation {
   }
 
   [[nodiscard]] kv::Link link_of(std::size_t position) const {
-    if ((request().header.status & wire::kTrailing) != 0) return {.put_class = kv::kTrailingClass};
-    kv::Link link{.put_class = kv::put_class(position - first_stored_, chain_length() - first_stored_)};
+    if ((request().header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
+    kv::Link link;
     if (position != 0) link.set_parent(request().keyspace->keys.value_key(chain_key(position - 1)));
     return link;
   }

@@ -10,15 +10,10 @@
 namespace akv::softcard {
 namespace {
 
-// One request looks a block up, reads it and extends it. Uses count as one until 1/256 of the card's contents
-// has been written between them.
-constexpr std::uint64_t kSameUseDivisor = 256;
 // A missing parent may still be on its way until 1/16 of the card's contents has been written.
 constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // Segment 0 is stored last, so the next block's segments overtake it by up to the gateway's window.
 constexpr std::uint64_t kSegmentGraceBytes = std::uint64_t{16} << 20U;
-// Reuse rates cover about this many times the number of stored values.
-constexpr std::uint64_t kRateWindow = 8;
 constexpr int kMaxCycleCheckDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;
@@ -30,10 +25,6 @@ std::uint64_t short_key(const nvme::KvKey& key) noexcept {
 std::uint64_t mix(std::uint64_t word) noexcept {
   word = (word ^ (word >> 32U)) * 0x9E3779B97F4A7C15U;
   return word ^ (word >> 32U);
-}
-
-std::uint64_t hash_of(const nvme::KvKey& key) noexcept {
-  return mix(mix(load_le<std::uint64_t>(key.bytes.data())) ^ load_le<std::uint64_t>(key.bytes.data() + 8));
 }
 
 }  // namespace
@@ -52,20 +43,16 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   ++size_;
 
   Handle handle = find(key, namespace_id);
-  if (handle != kNone && nodes_[handle].placeholder()) {
+  if (handle != kNone && nodes_[handle].placeholder) {
     dequeue(handle);
   } else {
     handle = allocate(key, namespace_id, /*hashed=*/handle == kNone);
   }
   Node& node = nodes_[handle];
   node.key = key;
+  node.placeholder = false;
   node.bytes = bytes;
   node.trailing = lineage.trailing();
-  if (const auto before = ghosts_.take(hash_of(key))) {
-    count_reuse(node, *before);
-  } else {
-    enter_class(node, std::min<ReuseClass>(lineage.put_class, kPutClasses - 1));
-  }
   // Later than every earlier use, and earlier than every later one.
   clock_ += bytes;
   stamp(node);
@@ -81,12 +68,11 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   // An engine looks up all the windows and states of a dialog, but needs only those that it reads.
   if (node.trailing && use == Use::lookup) return;
   dequeue(handle);
-  if (clock_ - node.last_use > bytes_ / kSameUseDivisor) count_reuse(node, node.reuse_class);
   stamp(node);
   enqueue(handle);
   // A read shows that the prefix exists elsewhere. A lookup does not, because it runs ahead of its first
   // miss.
-  if (use == Use::read && node.parent != kNone && nodes_[node.parent].placeholder()) {
+  if (use == Use::read && node.parent != kNone && nodes_[node.parent].placeholder) {
     dequeue(node.parent);
     stamp(nodes_[node.parent]);
     enqueue(node.parent);
@@ -96,20 +82,15 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
 nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
   const Handle victim = choose_victim(now);
   const nvme::KvKey key = nodes_[victim].key;
-  ghosts_.add(hash_of(key), nodes_[victim].reuse_class, size_);
   // Only an orphan is evicted before its children, and they get no grace period of their own.
   remove(victim, /*missing_since=*/0);
   return key;
 }
 
 std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
-  std::uint64_t total =
-      nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle) + ghosts_.memory_bytes();
-  for (const auto& [id, space] : namespaces_) {
-    total += sizeof space;
-    for (const Queue& queue : space.queues)
-      total += queue.size() * kQueueEntryBytes;
-  }
+  std::uint64_t total = nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle);
+  for (const auto& [id, space] : namespaces_)
+    total += sizeof space + (space.leaves.size() + space.placeholders.size()) * kQueueEntryBytes;
   return total;
 }
 
@@ -128,35 +109,19 @@ EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
   for (const auto& item : namespaces_) {
     if (active(item) && (item.second.bytes < largest || largest * shares < bytes_)) continue;
     const Candidate candidate = candidate_of(item.second);
-    if (candidate.score > best.score) best = candidate;
+    if (best.handle == kNone || candidate.age > best.age) best = candidate;
   }
   return best.handle;
 }
 
 EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) const noexcept {
-  if (const Queue& missing = space.queues[kPlaceholder]; !missing.empty()) {
-    const auto& [since, tie_break, handle] = *missing.begin();
+  if (!space.placeholders.empty()) {
+    const auto& [since, tie_break, handle] = *space.placeholders.begin();
     if (clock_ > since + bytes_ / kOrphanGraceDivisor)
-      return {nodes_[handle].first_child, std::numeric_limits<double>::infinity()};
+      return {nodes_[handle].first_child, std::numeric_limits<std::uint64_t>::max()};
   }
-  Candidate best;
-  for (ReuseClass reuse_class = 0; reuse_class < kReuseClasses; ++reuse_class) {
-    if (space.queues[reuse_class].empty()) continue;
-    const auto& [last_use, tie_break, handle] = *space.queues[reuse_class].begin();
-    const double score = static_cast<double>(clock_ - last_use) / space.rates.lifetime(reuse_class);
-    if (score > best.score) best = {handle, score};
-  }
-  return best;
-}
-
-void EvictionPolicy::enter_class(Node& node, ReuseClass reuse_class) {
-  node.reuse_class = reuse_class;
-  namespaces_[node.namespace_id].rates.count_entry(reuse_class, kRateWindow * size_);
-}
-
-void EvictionPolicy::count_reuse(Node& node, ReuseClass before) {
-  namespaces_[node.namespace_id].rates.count_reuse(before);
-  enter_class(node, class_after_reuse(before));
+  const auto& [last_use, tie_break, handle] = *space.leaves.begin();
+  return {handle, clock_ - last_use};
 }
 
 // Lookups and reads go in prompt order. Evicting the last of simultaneous uses first therefore shortens a
@@ -177,7 +142,7 @@ void EvictionPolicy::remove(Handle handle, std::uint64_t missing_since) {
   if (node.first_child == kNone) {
     release(handle);
   } else {
-    node.reuse_class = kPlaceholder;
+    node.placeholder = true;
     node.last_use = missing_since;
     enqueue(handle);
   }
@@ -213,9 +178,9 @@ void EvictionPolicy::unlink(Handle child) {
   Handle& incoming =
       node.previous_sibling == kNone ? parent.first_child : nodes_[node.previous_sibling].next_sibling;
   incoming = node.next_sibling;
-  if (parent.placeholder() && parent.first_child == kNone) return release(handle);
+  if (parent.placeholder && parent.first_child == kNone) return release(handle);
   // A use of a block is a use of its prefix.
-  if (!parent.placeholder()) parent.last_use = std::max(parent.last_use, node.last_use);
+  if (!parent.placeholder) parent.last_use = std::max(parent.last_use, node.last_use);
   enqueue(handle);
 }
 
@@ -228,16 +193,19 @@ bool EvictionPolicy::may_form_cycle(Handle child, Handle parent) const noexcept 
   return ancestor != kNone;
 }
 
+EvictionPolicy::Queue& EvictionPolicy::queue_of(const Node& node) {
+  Namespace& space = namespaces_[node.namespace_id];
+  return node.placeholder ? space.placeholders : space.leaves;
+}
+
 void EvictionPolicy::dequeue(Handle handle) {
   const Node& node = nodes_[handle];
-  if (node.queued())
-    namespaces_[node.namespace_id].queues[node.reuse_class].erase({node.last_use, node.tie_break, handle});
+  if (node.queued()) queue_of(node).erase({node.last_use, node.tie_break, handle});
 }
 
 void EvictionPolicy::enqueue(Handle handle) {
   const Node& node = nodes_[handle];
-  if (node.queued())
-    namespaces_[node.namespace_id].queues[node.reuse_class].emplace(node.last_use, node.tie_break, handle);
+  if (node.queued()) queue_of(node).emplace(node.last_use, node.tie_break, handle);
 }
 
 EvictionPolicy::Handle& EvictionPolicy::bucket(const nvme::KvKey& key) noexcept {

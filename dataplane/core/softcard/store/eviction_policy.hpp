@@ -1,7 +1,6 @@
 // Chooses the values that a full card evicts. Free of I/O and clocks. docs/design/eviction.md has the rules.
 #pragma once
 
-#include <array>
 #include <chrono>
 #include <cstdint>
 #include <deque>
@@ -12,7 +11,6 @@
 
 #include "nvme/kv.hpp"
 #include "softcard/store/lineage.hpp"
-#include "softcard/store/reuse.hpp"
 
 namespace akv::softcard {
 
@@ -47,12 +45,9 @@ class EvictionPolicy {
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
 
  private:
-  // The class of a placeholder: a node for an absent value that has children on the card.
-  static constexpr ReuseClass kPlaceholder = kReuseClasses;
-
   struct Node {
     nvme::KvKey key;  // of a placeholder, only the ShortKey is known
-    ReuseClass reuse_class{kPlaceholder};
+    bool placeholder{true};  // stands for an absent value that has children on the card
     bool hashed{false};  // false if another node has the same ShortKey
     bool trailing{false};
     std::uint32_t namespace_id{0};
@@ -65,8 +60,7 @@ class EvictionPolicy {
     Handle previous_sibling{kNone};
     Handle next{kNone};  // in its hash bucket, or in the free list
 
-    [[nodiscard]] bool placeholder() const noexcept { return reuse_class == kPlaceholder; }
-    [[nodiscard]] bool queued() const noexcept { return placeholder() || first_child == kNone; }
+    [[nodiscard]] bool queued() const noexcept { return placeholder || first_child == kNone; }
   };
   static_assert(sizeof(Node) == 64);
 
@@ -74,25 +68,24 @@ class EvictionPolicy {
   struct Namespace {
     std::uint64_t bytes{0};
     Time last_use{};
-    ReuseRates rates;
-    std::array<Queue, kReuseClasses + 1> queues;  // the leaves of each class, and the placeholders
+    Queue leaves;
+    Queue placeholders;
   };
   struct Candidate {
     Handle handle{kNone};
-    double score{-1};  // the highest is evicted
+    std::uint64_t age{0};  // the highest is evicted
   };
 
   [[nodiscard]] Handle choose_victim(Time now) const noexcept;
   [[nodiscard]] Candidate candidate_of(const Namespace& space) const noexcept;
-  void enter_class(Node& node, ReuseClass reuse_class);
-  void count_reuse(Node& node, ReuseClass before);
   void stamp(Node& node) noexcept;
   void remove(Handle handle, std::uint64_t missing_since);
 
   void link(Handle child, const Lineage& lineage);
   void unlink(Handle child);
   [[nodiscard]] bool may_form_cycle(Handle child, Handle parent) const noexcept;
-  // Every change to a node's class, last use or children lies between these two calls.
+  [[nodiscard]] Queue& queue_of(const Node& node);
+  // Every change to a node's placeholder flag, last use or children lies between these two calls.
   void dequeue(Handle handle);
   void enqueue(Handle handle);
 
@@ -106,7 +99,6 @@ class EvictionPolicy {
   Handle free_{kNone};
   std::vector<Handle> buckets_;                    // by ShortKey; the size is a power of two
   std::map<std::uint32_t, Namespace> namespaces_;  // those that have values
-  GhostTable ghosts_;
   std::uint64_t clock_{0};  // bytes ever inserted, so ages do not depend on the rate of traffic
   std::uint32_t tie_break_{0};
   std::uint64_t size_{0};

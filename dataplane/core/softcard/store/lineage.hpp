@@ -14,22 +14,24 @@ namespace akv::softcard {
 // The first bytes of a key. A collision affects only the order of eviction.
 using ShortKey = std::array<std::byte, 6>;
 
+inline constexpr std::uint8_t kTrailingFlag = 0x80;
+
 // Part of the card file format. The fields are untrusted.
 struct Lineage {
   std::uint32_t namespace_id{0};
   ShortKey parent{};  // the value before this one in its chain; zero if there is none
-  std::uint8_t put_class{0};
+  std::uint8_t flags{0};  // of the envelope
   std::uint8_t later_segment{0};  // 1 for a segment other than 0
 
   // A sliding window's block or a recurrent state, which later blocks of its dialog do not need.
-  [[nodiscard]] bool trailing() const noexcept { return (put_class & 0x80U) != 0; }
+  [[nodiscard]] bool trailing() const noexcept { return (flags & kTrailingFlag) != 0; }
 };
 static_assert(sizeof(Lineage) == 12);
 
 // A value without an envelope has no parent and belongs to namespace 0.
 [[nodiscard]] inline Lineage read_lineage(std::span<const std::byte> value) noexcept {
   constexpr std::size_t envelope_bytes = 64;
-  constexpr std::size_t put_class_offset = 5;
+  constexpr std::size_t flags_offset = 5;
   constexpr std::size_t segment_index_offset = 6;
   constexpr std::size_t parent_offset = 10;
   constexpr std::size_t namespace_offset = 48;
@@ -38,7 +40,7 @@ static_assert(sizeof(Lineage) == 12);
       !std::ranges::equal(value.first(magic_and_version.size()), magic_and_version))
     return {};
   Lineage lineage{.namespace_id = load_le<std::uint32_t>(&value[namespace_offset]),
-                  .put_class = load_le<std::uint8_t>(&value[put_class_offset])};
+                  .flags = load_le<std::uint8_t>(&value[flags_offset])};
   if (load_le<std::uint16_t>(&value[segment_index_offset]) != 0) lineage.later_segment = 1;
   std::copy_n(&value[parent_offset], lineage.parent.size(), lineage.parent.begin());
   return lineage;
