@@ -1,13 +1,19 @@
-// Minimal controller initialization with one I/O queue, for any NVMe-oF target.
+// One I/O queue to a block or key-value namespace of any NVMe-oF target.
 #pragma once
 
 #include <cstdint>
 #include <memory>
+#include <stdexcept>
 #include <string>
 
-#include "connection.hpp"
+#include "card/blocking_queue.hpp"
 
 namespace akv::loadgen {
+
+// The benchmark cannot run against this target.
+struct LoadError : std::runtime_error {
+  using std::runtime_error::runtime_error;
+};
 
 struct TargetConfig {
   transport::Address address;
@@ -26,39 +32,26 @@ struct NamespaceInfo {
   std::uint32_t block_bytes{0};   // block namespaces only
   std::uint64_t capacity{0};      // in bytes; block namespaces only
   std::uint64_t max_io_bytes{0};  // per command
-  std::uint32_t in_capsule_bytes{0};
   std::string model;
 };
 
 class Target {
  public:
-  // Throws LoadError.
+  // Throws LoadError, card::Unreachable or card::Refused.
   Target(Reactor& reactor, const TargetConfig& config);
 
   [[nodiscard]] const NamespaceInfo& info() const noexcept { return info_; }
-  [[nodiscard]] Connection& queue() noexcept { return *queue_; }
+  [[nodiscard]] card::BlockingQueue& queue() noexcept { return *queue_; }
   // Sends Keep Alive. Call every few seconds.
   void keep_alive();
 
  private:
-  void connect(Connection& connection, std::uint16_t qid, std::uint16_t sqsize);
-  void enable();
-  void identify_controller();
-  void find_namespace();
-  [[nodiscard]] bool try_kv_namespace(std::uint32_t nsid);
+  void select_namespace(const card::SubsystemInfo& subsystem);
   void use_block_namespace(std::uint32_t nsid);
-  template <nvme::WireStruct T>
-  [[nodiscard]] T identify(std::uint8_t cns, std::uint32_t nsid, std::uint8_t csi,
-                           const std::string& operation);
 
-  Connection admin_;
-  std::unique_ptr<Connection> queue_;
+  card::BlockingQueue admin_;
+  std::unique_ptr<card::BlockingQueue> queue_;
   NamespaceInfo info_;
-  const TargetConfig config_;
-  std::uint32_t page_bytes_{4096};
-  std::uint16_t cntlid_{0xFFFF};
-  std::uint16_t mqes_{0};
-  bool command_sets_{false};  // CAP.CSS reports I/O command sets
 };
 
 }  // namespace akv::loadgen

@@ -37,21 +37,25 @@ void run(Input& input) {
                           .subsystem_nqn = "nqn.2024-01.org.akv:card",
                           .serial = "L0P0",
                           .namespace_uuid = {}};
-  if ((input.number<std::uint8_t>() & 1U) != 0) identity.namespace_uuid.emplace();
-  card::BringUp bring_up(identity, 5000, 128, 2);
+  const auto options = input.number<std::uint8_t>();
+  if ((options & 1U) != 0) identity.namespace_uuid.emplace();
+  using Target = card::BringUpConfig::Target;
+  const Target target = (options & 2U) != 0 ? Target::any_subsystem : Target::card;
+  card::BringUp bring_up(identity,
+                         {.target = target, .keep_alive_ms = 5000, .queue_depth = 128, .queues = 2});
   for (int i = 0; i < kMaxCommands; ++i) {
     const auto next = bring_up.on_response(make_response(bring_up.command(), input));
-    if (next == card::BringUp::Next::failed)
-      return check(!bring_up.reason().empty(), "a failure has a reason");
-    if (next == card::BringUp::Next::done) {
+    if (next == card::NextStep::failed) return check(!bring_up.reason().empty(), "a failure has a reason");
+    if (next == card::NextStep::done) {
       const auto& info = bring_up.info();
       check(info.queues >= 1 && info.queues <= 2, "queue count is within the request");
       check(info.queue_depth >= 1 && info.queue_depth <= 128, "queue depth is within the request");
-      check(info.nsid != 0 && info.max_value_bytes > 0, "the namespace is usable");
+      if (target == Target::card)
+        check(info.nsid != 0 && info.max_value_bytes > 0, "the namespace is usable");
       return;
     }
     // Exhausted input reads as CSTS.RDY = 0 forever. In production, connect_timeout handles that.
-    if (input.empty() && next == card::BringUp::Next::wait_and_send) return;
+    if (input.empty() && next == card::NextStep::wait_and_send) return;
   }
   check(input.empty(), "bring-up terminates");
 }

@@ -1,4 +1,4 @@
-add_library(akv_card STATIC bring_up.cpp card_status.cpp controller.cpp identify.cpp io_queue.cpp
+add_library(akv_card STATIC blocking_queue.cpp bring_up.cpp card_status.cpp controller.cpp io_queue.cpp
             memory_card_set.cpp nvme_card.cpp nvme_card_set.cpp path_probe.cpp path_selector.cpp registry.cpp staging.cpp)
 target_link_libraries(akv_card PUBLIC akv_transport)
 

@@ -1,4 +1,4 @@
-// Controller initialization over Fabrics (NVMe Base 2.0, 3.5.2), as state machines that perform no I/O.
+// Controller initialization over Fabrics (NVMe Base 2.0, 3.5.2), as a state machine that performs no I/O.
 #pragma once
 
 #include <array>
@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "card/card_set.hpp"
 #include "nvme/connect.hpp"
@@ -23,8 +24,8 @@ struct Identity {
   std::string host_nqn;
   nvme::Uuid host_id{};
   std::string subsystem_nqn;
-  std::string serial;
-  std::optional<nvme::Uuid> namespace_uuid;
+  std::string serial{};  // checked only for a card
+  std::optional<nvme::Uuid> namespace_uuid{};
 };
 
 // Builds the Connect data. `cntlid` is kDynamicController for the admin queue.
@@ -34,60 +35,45 @@ struct Identity {
 enum class NextStep : std::uint8_t { send, wait_and_send, done, failed };
 inline constexpr std::chrono::milliseconds kReadyPollInterval{20};
 
-class ControllerEnabler {
- public:
-  enum class CommandSets : std::uint8_t {
-    all,  // require CAP.CSS to report I/O command sets
-    any,  // also accept an NVM-only controller
+struct BringUpConfig {
+  enum class Target : std::uint8_t {
+    card,           // must have the expected serial number and a usable KV namespace, which is selected
+    any_subsystem,  // all of its active namespaces are identified, and none is selected
   };
 
-  // Runs Connect, reads CAP, sets CC.EN and polls CSTS.RDY. A `keep_alive_ms` of 0 disables keep-alive.
-  ControllerEnabler(const Identity& identity, std::uint32_t keep_alive_ms, CommandSets desired);
-  ControllerEnabler(const ControllerEnabler&) = delete;
-  ControllerEnabler& operator=(const ControllerEnabler&) = delete;
-
-  // Returns the next command. This object owns its data buffer.
-  [[nodiscard]] transport::Command command();
-  // Processes that command's completion.
-  [[nodiscard]] NextStep on_response(const transport::Response& response);
-
-  [[nodiscard]] bool connected() const noexcept { return step_ != Step::connect; }
-  // Valid after NextStep::done.
-  [[nodiscard]] std::uint16_t cntlid() const noexcept { return cntlid_; }
-  [[nodiscard]] const nvme::Cap& capabilities() const noexcept { return capabilities_; }
-  // Valid after NextStep::failed.
-  [[nodiscard]] CardFault failure() const noexcept { return failure_; }
-  [[nodiscard]] const std::string& reason() const noexcept { return reason_; }
-
- private:
-  enum class Step : std::uint8_t { connect, capabilities, enable, ready };
-
-  NextStep on_error_status(nvme::Status status);
-  NextStep on_connect(const nvme::Cqe& cqe);
-  NextStep on_capabilities(const nvme::Cqe& cqe);
-  NextStep on_ready(const nvme::Cqe& cqe);
-  NextStep advance_to(Step step) noexcept;
-  NextStep fail(CardFault fault, std::string reason);
-
-  const std::string subsystem_nqn_;
-  const std::uint32_t keep_alive_ms_;
-  const CommandSets required_sets_;
-  nvme::ConnectData connect_data_;
-  const std::array<iovec, 1> vector_{iovec{&connect_data_, sizeof connect_data_}};
-  Step step_{Step::connect};
-  std::uint16_t cntlid_{0};
-  nvme::Cap capabilities_{};
-  CardFault failure_{CardFault::none};
-  std::string reason_;
+  Target target{Target::card};
+  std::uint32_t keep_alive_ms{0};  // 0 disables keep-alive
+  std::uint32_t queue_depth{0};
+  std::uint16_t queues{0};  // I/O queues to request; may be 0
 };
 
-// Controller and namespace properties discovered during bring-up.
+struct NamespaceInfo {
+  std::uint32_t nsid{0};
+  nvme::NamespaceIdentifiers identifiers{};
+  // Of a KV namespace; 0 for any other.
+  std::uint64_t capacity_bytes{0};   // NSZE
+  std::uint64_t used_bytes{0};       // NUSE
+  std::uint32_t max_value_bytes{0};  // within the controller's transfer limit
+};
+
+// Identify data of a subsystem. Non-printable bytes in strings are replaced with '?'.
+struct SubsystemInfo {
+  std::string serial;
+  std::string model;
+  std::string firmware;
+  std::string nqn;
+  bool multi_controller{false};  // CMIC bit 1
+  std::vector<NamespaceInfo> namespaces;
+};
+
+// Limits of a controller and, for a card, of its selected namespace.
 struct ControllerInfo {
   std::uint16_t cntlid{0};
   std::uint32_t nsid{0};
   std::uint32_t max_value_bytes{0};
-  std::uint64_t capacity_bytes{0};  // NSZE of the KV namespace
-  std::uint64_t used_bytes{0};      // NUSE
+  std::uint64_t capacity_bytes{0};      // NSZE of the KV namespace
+  std::uint64_t used_bytes{0};          // NUSE
+  std::uint64_t max_transfer_bytes{0};  // per command
   std::uint32_t in_capsule_bytes{0};
   std::uint8_t max_sgl_descriptors{1};  // MSDBD
   std::uint32_t sgl_support{0};         // SGLS
@@ -96,13 +82,11 @@ struct ControllerInfo {
   std::uint16_t aborts{1};              // concurrent Abort commands allowed (ACL + 1)
 };
 
-// Enables a controller, verifies its serial number, selects the KV namespace and negotiates I/O queues. The
+// Connects to a controller, enables it, identifies it and its namespaces, and negotiates I/O queues. The
 // caller alternates command() and on_response().
 class BringUp {
  public:
-  using Next = NextStep;
-
-  BringUp(Identity identity, std::uint32_t keep_alive_ms, std::uint32_t queue_depth, std::uint16_t queues);
+  BringUp(Identity identity, const BringUpConfig& config);
   BringUp(const BringUp&) = delete;
   BringUp& operator=(const BringUp&) = delete;
 
@@ -111,56 +95,61 @@ class BringUp {
   // Returns the next command. This object owns its data buffer.
   [[nodiscard]] transport::Command command();
   // Processes that command's completion.
-  [[nodiscard]] Next on_response(const transport::Response& response);
+  [[nodiscard]] NextStep on_response(const transport::Response& response);
 
-  [[nodiscard]] bool connected() const noexcept { return step_ != Step::start || enabler_.connected(); }
+  // Valid after NextStep::done.
   [[nodiscard]] const ControllerInfo& info() const noexcept { return info_; }
-  // Valid after Next::failed.
+  [[nodiscard]] const SubsystemInfo& subsystem() const noexcept { return subsystem_; }
+  // Valid after NextStep::failed.
   [[nodiscard]] CardFault failure() const noexcept { return failure_; }
   [[nodiscard]] const std::string& reason() const noexcept { return reason_; }
 
  private:
   enum class Step : std::uint8_t {
-    start,
+    connect,
+    capabilities,
+    enable,
+    ready,
     controller,
     namespaces,
     descriptors,
     kv_namespace,
     queues,
     async_events,
-    done
   };
 
-  Next on_enable_response(const transport::Response& response);
-  void use_capabilities(const nvme::Cap& cap);
-  Next on_controller();
-  Next on_namespaces();
-  Next on_descriptors();
-  Next on_kv_namespace();
-  Next on_queues(const nvme::Cqe& cqe);
-  Next on_error_status(nvme::Status status);
-  Next advance_to(Step step) noexcept;
-  Next fail(CardFault fault, std::string reason);
-  Next try_next_namespace();
-  [[nodiscard]] bool returns_data() const noexcept;
+  [[nodiscard]] transport::Command identify(nvme::Cns cns, std::uint32_t nsid = 0, std::uint8_t csi = 0);
+  NextStep on_error_status(nvme::Status status);
+  NextStep on_connect(const nvme::Cqe& cqe);
+  NextStep on_capabilities(const nvme::Cqe& cqe);
+  NextStep on_ready(const nvme::Cqe& cqe);
+  NextStep on_controller();
+  NextStep on_namespaces();
+  NextStep on_descriptors();
+  NextStep on_kv_namespace();
+  NextStep on_queues(const nvme::Cqe& cqe);
+  NextStep next_namespace();
+  NextStep set_features();
+  NextStep advance_to(Step step) noexcept;
+  NextStep fail(CardFault fault, std::string reason);
+  [[nodiscard]] bool is_card() const noexcept { return config_.target == BringUpConfig::Target::card; }
+  [[nodiscard]] NamespaceInfo& current_namespace() { return subsystem_.namespaces[namespace_index_]; }
 
   const Identity identity_;
-  const std::uint32_t requested_depth_;
-  const std::uint16_t requested_queues_;
-  ControllerEnabler enabler_;
-  Step step_{Step::start};
+  const BringUpConfig config_;
+  Step step_{Step::connect};
   bool adopted_{false};
+  nvme::Cap capabilities_{};
   ControllerInfo info_;
-  std::uint32_t page_bytes_{4096};
-  std::uint64_t transfer_limit_{0};
+  SubsystemInfo subsystem_;
   std::uint32_t events_{0};  // asynchronous events to enable (OAES bits)
-  nvme::NamespaceList namespaces_{};
   std::size_t namespace_index_{0};
   CardFault failure_{CardFault::none};
   std::string reason_;
   std::string seen_uuids_;
-  std::array<iovec, 1> vector_{};
+  nvme::ConnectData connect_data_;
   std::array<std::byte, nvme::kIdentifyBytes> buffer_{};
+  std::array<iovec, 1> vector_{};
 };
 
 }  // namespace akv::card

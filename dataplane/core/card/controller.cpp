@@ -138,19 +138,19 @@ void Controller::on_keep_alive(nvme::Status status) {
 void Controller::on_bring_up(const transport::Response& response) {
   record_round_trip(bring_up_sent_);
   switch (bring_up_->on_response(response)) {
-    case BringUp::Next::send:
+    case NextStep::send:
       send(bring_up_->command(), kBringUp);
       break;
-    case BringUp::Next::wait_and_send:
+    case NextStep::wait_and_send:
       step_timer_ = reactor_.call_after(kReadyPollInterval, [this] {
         step_timer_ = 0;
         send(bring_up_->command(), kBringUp);
         admin_->flush();
       });
       break;
-    case BringUp::Next::done:
+    case NextStep::done:
       return open_queues();
-    case BringUp::Next::failed:
+    case NextStep::failed:
       return fail(bring_up_->failure(), bring_up_->reason());
   }
   // The controller starts its keep-alive timer at Connect.

@@ -66,8 +66,10 @@ std::shared_ptr<transport::QueuePair> NvmeCard::make_admin_queue(
 }
 
 std::unique_ptr<BringUp> NvmeCard::make_bring_up() const {
-  return std::make_unique<BringUp>(identity, static_cast<std::uint32_t>(config->keep_alive.count()),
-                                   config->queue_depth, static_cast<std::uint16_t>(workers.size()));
+  return std::make_unique<BringUp>(
+      identity, BringUpConfig{.keep_alive_ms = static_cast<std::uint32_t>(config->keep_alive.count()),
+                              .queue_depth = config->queue_depth,
+                              .queues = static_cast<std::uint16_t>(workers.size())});
 }
 
 CardSnapshot NvmeCard::snapshot() const {

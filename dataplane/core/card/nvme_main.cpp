@@ -7,7 +7,7 @@
 #include <nlohmann/json.hpp>
 #include <string>
 
-#include "card/identify.hpp"
+#include "card/blocking_queue.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/dhchap_crypto.hpp"
 #include "nvme/uuid.hpp"
@@ -44,7 +44,7 @@ akv::nvme::Uuid host_id() {
   return akv::nvme::parse_uuid(id).value_or(akv::nvme::Uuid{0x61, 0x6B, 0x76});
 }
 
-akv::card::IdentifyTarget to_target(const Arguments& arguments) {
+akv::card::Identity to_identity(const Arguments& arguments) {
   if (arguments.nqn.empty() || arguments.nqn.size() > akv::nvme::kNqnMaxBytes) {
     throw std::invalid_argument("nqn must have 1 to 223 bytes");
   }
@@ -54,14 +54,23 @@ akv::card::IdentifyTarget to_target(const Arguments& arguments) {
                                : arguments.host_nqn;
   if (host.size() > akv::nvme::kNqnMaxBytes)
     throw std::invalid_argument("host-nqn must have at most 223 bytes");
-  return {.address = akv::transport::Address(arguments.traddr, arguments.trsvcid,
-                                             akv::transport::parse_transport(arguments.transport)),
-          .subsystem_nqn = arguments.nqn,
-          .host_nqn = host,
-          .host_id = id,
-          .dhchap_secret = arguments.dhchap_secret_file.empty()
-                               ? ""
-                               : dhchap::Secret::load(arguments.dhchap_secret_file).text()};
+  return {.host_nqn = host, .host_id = id, .subsystem_nqn = arguments.nqn};
+}
+
+akv::card::SubsystemInfo identify_subsystem(const Arguments& arguments) {
+  akv::card::BringUp bring_up(to_identity(arguments),
+                              {.target = akv::card::BringUpConfig::Target::any_subsystem});
+  const akv::transport::Address address(arguments.traddr, arguments.trsvcid,
+                                        akv::transport::parse_transport(arguments.transport));
+  const std::string& secret_file = arguments.dhchap_secret_file;
+  const std::string secret = secret_file.empty() ? "" : dhchap::Secret::load(secret_file).text();
+  akv::Reactor reactor;
+  akv::card::BlockingQueue admin(reactor, {.address = address,
+                                           .connect_timeout = std::chrono::milliseconds(arguments.timeout_ms),
+                                           .depth = akv::card::kAdminDepth,
+                                           .dhchap_secret = secret});
+  admin.initialize(bring_up);
+  return bring_up.subsystem();
 }
 
 // Makes a secret from the hexadecimal key in `path`, or from random bytes if `path` is empty.
@@ -158,9 +167,7 @@ int main(int argc, char** argv) {
       std::cout << generate_secret(key_file).text() << "\n";
       return 0;
     }
-    const auto info =
-        akv::card::identify_subsystem(to_target(arguments), std::chrono::milliseconds(arguments.timeout_ms));
-    print(info, arguments.json);
+    print(identify_subsystem(arguments), arguments.json);
     return 0;
   } catch (const std::invalid_argument& error) {
     return fail(kUsageError, error);

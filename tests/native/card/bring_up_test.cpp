@@ -12,7 +12,7 @@
 namespace akv::card {
 namespace {
 
-using Next = BringUp::Next;
+using Next = NextStep;
 
 constexpr const char* kUuid = "11112222-3333-4444-5555-666677778888";
 
@@ -48,7 +48,7 @@ class BringUpTest : public ::testing::Test {
     return next;
   }
   BringUp& bring_up() {
-    if (!bring_up_) bring_up_ = std::make_unique<BringUp>(identity, 5000, 128, 4);
+    if (!bring_up_) bring_up_ = std::make_unique<BringUp>(identity, config);
     return *bring_up_;
   }
   [[nodiscard]] static transport::Response respond(nvme::Status status, std::uint64_t result = 0,
@@ -66,6 +66,7 @@ class BringUpTest : public ::testing::Test {
                     .subsystem_nqn = "nqn.card",
                     .serial = "CARD0",
                     .namespace_uuid = std::nullopt};
+  BringUpConfig config{.keep_alive_ms = 5000, .queue_depth = 128, .queues = 4};
   Script script;
 
  private:
@@ -92,6 +93,7 @@ transport::Response BringUpTest::complete(const transport::Command& command) {
   switch (static_cast<nvme::Cns>(sqe.cdw10)) {
     case nvme::Cns::controller:
       return respond_with(command, script.controller);
+    case nvme::Cns::active_namespaces:
     case nvme::Cns::active_namespaces_command_set:
       return respond_with(command, script.namespaces);
     case nvme::Cns::namespace_descriptors:
@@ -115,7 +117,7 @@ TEST_F(BringUpTest, ReportsControllerInfo) {
 
 TEST_F(BringUpTest, FailsOnAnyDataDigestError) {
   const auto run_with_error_at = [this](int index) {
-    BringUp run(identity, 5000, 128, 4);
+    BringUp run(identity, config);
     Next next = Next::send;
     for (int seen = 0; next == Next::send;) {
       const transport::Command command = run.command();
@@ -274,6 +276,27 @@ TEST_F(BringUpTest, ReportsWrongSerial) {
   EXPECT_EQ(run(), Next::failed);
   EXPECT_EQ(bring_up().failure(), CardFault::wrong_serial);
   EXPECT_NE(bring_up().reason().find("OTHER"), std::string::npos);
+}
+
+TEST_F(BringUpTest, AnySubsystemHasAllNamespacesIdentified) {
+  config.target = BringUpConfig::Target::any_subsystem;
+  nvme::set_padded(script.controller.sn, "OTHER");
+  script.controller.mdts = 4;
+  script.namespaces = {.nsid = {3, 4, 9}};  // Identify fails for NSID 4
+  ASSERT_EQ(run(), Next::done);
+  EXPECT_EQ(bring_up().subsystem().serial, "OTHER");
+  std::vector<std::uint32_t> value_limits;
+  for (const NamespaceInfo& found : bring_up().subsystem().namespaces)
+    value_limits.push_back(found.max_value_bytes);
+  EXPECT_EQ(value_limits, (std::vector<std::uint32_t>{65536, 0, 65536}));
+  EXPECT_EQ(bring_up().info().queues, 4);
+}
+
+TEST_F(BringUpTest, TruncatesLongNamespaceList) {
+  config = {.target = BringUpConfig::Target::any_subsystem};
+  std::ranges::fill(script.namespaces.nsid, 4U);
+  ASSERT_EQ(run(), Next::done);
+  EXPECT_EQ(bring_up().subsystem().namespaces.size(), 64U);
 }
 
 TEST(Uuid, RoundTripsAndRejectsBadText) {

@@ -24,8 +24,7 @@ class Policy : public testing::Test {
  protected:
   using Blocks = std::vector<std::uint64_t>;
 
-  void add(std::uint64_t block, std::uint64_t parent = 0, std::uint32_t space = 1,
-           std::uint8_t flags = 0) {
+  void add(std::uint64_t block, std::uint64_t parent = 0, std::uint32_t space = 1, std::uint8_t flags = 0) {
     Lineage lineage{.namespace_id = space, .flags = flags};
     std::copy_n(block_key(parent).bytes.begin(), lineage.parent.size(), lineage.parent.begin());
     handles[block] = policy.insert(block_key(block), lineage, 1000, now);

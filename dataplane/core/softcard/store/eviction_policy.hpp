@@ -46,9 +46,9 @@ class EvictionPolicy {
 
  private:
   struct Node {
-    nvme::KvKey key;  // of a placeholder, only the ShortKey is known
+    nvme::KvKey key;         // of a placeholder, only the ShortKey is known
     bool placeholder{true};  // stands for an absent value that has children on the card
-    bool hashed{false};  // false if another node has the same ShortKey
+    bool hashed{false};      // false if another node has the same ShortKey
     bool trailing{false};
     std::uint32_t namespace_id{0};
     std::uint64_t last_use{0};  // a value of clock_

@@ -19,8 +19,8 @@ inline constexpr std::uint8_t kTrailingFlag = 0x80;
 // Part of the card file format. The fields are untrusted.
 struct Lineage {
   std::uint32_t namespace_id{0};
-  ShortKey parent{};  // the value before this one in its chain; zero if there is none
-  std::uint8_t flags{0};  // of the envelope
+  ShortKey parent{};              // the value before this one in its chain; zero if there is none
+  std::uint8_t flags{0};          // of the envelope
   std::uint8_t later_segment{0};  // 1 for a segment other than 0
 
   // A sliding window's block or a recurrent state, which later blocks of its dialog do not need.
