@@ -25,7 +25,9 @@ class Policy : public testing::Test {
   using Blocks = std::vector<std::uint64_t>;
 
   void add(std::uint64_t block, std::uint64_t parent = 0, std::uint32_t space = 1, std::uint8_t flags = 0) {
-    Lineage lineage{.namespace_id = space, .flags = flags};
+    insert(block, parent, {.namespace_id = space, .flags = flags});
+  }
+  void insert(std::uint64_t block, std::uint64_t parent, Lineage lineage) {
     std::copy_n(block_key(parent).bytes.begin(), lineage.parent.size(), lineage.parent.begin());
     handles[block] = policy.insert(block_key(block), lineage, 1000, now);
   }
@@ -79,6 +81,18 @@ TEST_F(Policy, OrphansGoFirstUnlessNewOrRead) {
   add(31, 30);
   read(11);
   EXPECT_EQ(evict(3), (Blocks{21, 22, 1}));
+}
+
+TEST_F(Policy, SegmentedOrphanIsSparedOnlyUntilItIsComplete) {
+  add(1);
+  add(2);
+  insert(11, 10, {.namespace_id = 1, .later_segment = 1});
+  insert(12, 11, {.namespace_id = 1, .later_segment = 1});
+  add(3);
+  EXPECT_EQ(evict(1), Blocks{1});
+  add(13, 12);
+  add(4);
+  EXPECT_EQ(evict(4), (Blocks{11, 12, 13, 2}));
 }
 
 TEST_F(Policy, EvictsTheLeastRecentlyUsedLeafHoweverOftenItWasUsed) {

@@ -14,7 +14,7 @@ namespace {
 constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // Segment 0 is stored last, so the next block's segments overtake it by up to the gateway's window.
 constexpr std::uint64_t kSegmentGraceBytes = std::uint64_t{16} << 20U;
-constexpr int kMaxCycleCheckDepth = 1 << 16;
+constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;
 
@@ -53,12 +53,14 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   node.placeholder = false;
   node.bytes = bytes;
   node.trailing = lineage.trailing();
+  node.later_segment = lineage.later_segment != 0;
   // Later than every earlier use, and earlier than every later one.
   clock_ += bytes;
   stamp(node);
   ++clock_;
   enqueue(handle);
   if (lineage.parent != ShortKey{}) link(handle, lineage);
+  if (!node.later_segment) end_segment_grace(handle);
   return handle;
 }
 
@@ -184,11 +186,26 @@ void EvictionPolicy::unlink(Handle child) {
   enqueue(handle);
 }
 
+// Once a value is complete, its parent is as overdue as that of a value in one piece.
+void EvictionPolicy::end_segment_grace(Handle first_segment) {
+  Handle ancestor = nodes_[first_segment].parent;
+  for (int depth = 0; depth < kMaxWalkDepth && ancestor != kNone; ++depth) {
+    Node& node = nodes_[ancestor];
+    if (node.placeholder) {
+      dequeue(ancestor);
+      node.last_use = std::min(node.last_use, clock_);
+      return enqueue(ancestor);
+    }
+    if (!node.later_segment) return;
+    ancestor = node.parent;
+  }
+}
+
 // A cycle has no leaf, so it would never be evicted.
 bool EvictionPolicy::may_form_cycle(Handle child, Handle parent) const noexcept {
   if (nodes_[child].first_child == kNone) return parent == child;
   Handle ancestor = parent;
-  for (int depth = 0; depth < kMaxCycleCheckDepth && ancestor != kNone && ancestor != child; ++depth)
+  for (int depth = 0; depth < kMaxWalkDepth && ancestor != kNone && ancestor != child; ++depth)
     ancestor = nodes_[ancestor].parent;
   return ancestor != kNone;
 }

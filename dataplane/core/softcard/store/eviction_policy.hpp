@@ -46,10 +46,11 @@ class EvictionPolicy {
 
  private:
   struct Node {
-    nvme::KvKey key;         // of a placeholder, only the ShortKey is known
-    bool placeholder{true};  // stands for an absent value that has children on the card
-    bool hashed{false};      // false if another node has the same ShortKey
-    bool trailing{false};
+    nvme::KvKey key;              // of a placeholder, only the ShortKey is known
+    bool placeholder : 1 {true};  // stands for an absent value that has children on the card
+    bool hashed : 1 {false};      // false if another node has the same ShortKey
+    bool trailing : 1 {false};
+    bool later_segment : 1 {false};
     std::uint32_t namespace_id{0};
     std::uint64_t last_use{0};  // a value of clock_
     std::uint32_t tie_break{0};
@@ -83,6 +84,7 @@ class EvictionPolicy {
 
   void link(Handle child, const Lineage& lineage);
   void unlink(Handle child);
+  void end_segment_grace(Handle first_segment);
   [[nodiscard]] bool may_form_cycle(Handle child, Handle parent) const noexcept;
   [[nodiscard]] Queue& queue_of(const Node& node);
   // Every change to a node's placeholder flag, last use or children lies between these two calls.
