@@ -40,8 +40,6 @@ def run(options: Options, result: Result) -> None:
             ours = _replay(prompts, per_card)
             for system, hits in (("LRU", lru), ("akv", ours), ("optimum", best)):
                 result.add(case, system, "% hits", 100 * hits / sum(map(len, prompts)))
-            if best > lru:
-                result.add(case, "% of gap closed", "% hits", 100 * (ours - lru) / (best - lru))
 
 
 def lru_hits(prompts: Sequence[Prompt], capacity: int) -> int:
