@@ -1,50 +1,21 @@
-"""Helpers for periodic tasks."""
+"""Helpers for the housekeeping that runs beside the controller."""
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 
-from controlplane.base.backoff import Clock
-from controlplane.base.logging import get_logger
-
-log = get_logger("cycle")
+from controlplane.base.tasks import take_event
 
 
 async def run_periodically(
-    name: str,
-    work: Callable[[], Awaitable[object]],
-    interval: Callable[[], float],
-    wake: asyncio.Event,
-    clock: Clock = time.monotonic,
+    work: Callable[[], Awaitable[object]], seconds: float, wake: asyncio.Event | None = None
 ) -> None:
-    """Run `work` at a fixed rate until cancelled. Consecutive overruns are logged once.
-
-    Args:
-        name: Task name for the log.
-        work: Runs one cycle.
-        interval: Returns the seconds from the start of one cycle to the start of the next.
-        wake: Starts the next cycle early when set.
-        clock: Monotonic clock.
-    """
-    overran = False
+    """Repeat `work` until cancelled, pausing for `seconds` or until `wake` is set."""
+    wake = wake or asyncio.Event()
     while True:
-        started_at = clock()
-        wake.clear()
         await work()
-        remaining = interval() - (clock() - started_at)
-        if (remaining < 0) != overran:
-            overran = remaining < 0
-            if overran:
-                log.warning(
-                    "cycle overran", cycle=name, seconds=round(clock() - started_at, 3), interval=interval()
-                )
-        try:
-            async with asyncio.timeout(max(0.0, remaining)):
-                await wake.wait()
-        except TimeoutError:
-            continue
+        await take_event(wake, seconds)
 
 
 class ChangeDetector:

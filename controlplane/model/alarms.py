@@ -7,6 +7,7 @@ from typing import Literal
 
 Severity = Literal["critical", "warning"]
 
+CLOCK_WRONG = "clock-wrong"
 IDENTITY_CONFLICT = "identity-conflict"
 # Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
 REJECTION_SECONDS = 60.0

@@ -25,6 +25,7 @@ class HostReport:
         member_id: The host's etcd member.
         reachable: IDs of the members whose peer URL responds to this host.
         unreachable: IDs of those whose peer URL does not. Members in neither list were not probed yet.
+        rejected: Those of `unreachable` whose port is open, but whose TLS handshake fails.
         alarms: Alarms about the host itself.
         leader_alarms: Alarms that count only while the host is the leader.
     """
@@ -33,6 +34,7 @@ class HostReport:
     member_id: int
     reachable: tuple[int, ...] = ()
     unreachable: tuple[int, ...] = ()
+    rejected: tuple[int, ...] = ()
     alarms: tuple[Alarm, ...] = ()
     leader_alarms: tuple[Alarm, ...] = ()
 

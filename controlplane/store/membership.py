@@ -82,6 +82,13 @@ async def list_members(
     return _members(response.members)
 
 
+async def read_members(client: EtcdClient, *, seconds: float | None = None) -> tuple[int, list[Member]]:
+    """List the members through the quorum, after the ID of the etcd cluster that responded."""
+    request = pb.MemberListRequest(linearizable=True)
+    response = await client.read(lambda e: e.cluster.MemberList, request, seconds)
+    return response.header.cluster_id, _members(response.members)
+
+
 async def add_learner(
     client: EtcdClient, peer_url: str, *, guard: Guard = lambda: None
 ) -> tuple[Member, list[Member]]:

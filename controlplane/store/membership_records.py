@@ -1,16 +1,13 @@
-"""Records that coordinate etcd membership changes.
-
-`/cluster/joins/<host>` queues hosts that need a member. `/cluster/step` is an intent record: a membership
-change cannot be part of a transaction, so the leader records it first and clears it afterwards. A new leader
-completes or clears a pending step before starting another.
+"""The queue of hosts that need an etcd member, at `/cluster/joins/<host>`.
 
 Functions raise `StoreError` if etcd fails, and `LeadershipLost` if a fenced write is rejected.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated
 from urllib.parse import quote, unquote
 
 from pydantic import Field
@@ -19,8 +16,7 @@ from controlplane.model.cards import NonEmptyStr
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import Leadership
-from controlplane.store.errors import OutcomeUnknown
-from controlplane.store.writes import delete_key, fenced_txn, put_if_changed
+from controlplane.store.writes import delete_key, put_if_changed
 
 JOINS_PREFIX = schema.CLUSTER_PREFIX + b"joins/"
 
@@ -49,11 +45,14 @@ def _join_key(host: str) -> bytes:
     return JOINS_PREFIX + quote(host, safe="").encode("ascii")
 
 
-async def read_joins(client: EtcdClient) -> tuple[JoinRecord, ...]:
-    """Return all join requests, oldest first."""
-    response = await client.range(JOINS_PREFIX, kv.prefix_end(JOINS_PREFIX))
-    pairs = sorted(response.kvs, key=lambda pair: pair.create_revision)
-    return tuple(_decode_join(pair.key, pair.value) for pair in pairs)
+async def read_joins(client: EtcdClient, *, seconds: float | None = None) -> tuple[JoinRecord, ...]:
+    """Return the readable join requests, oldest first."""
+    response = await client.range(JOINS_PREFIX, kv.prefix_end(JOINS_PREFIX), seconds=seconds)
+    joins = []
+    for pair in sorted(response.kvs, key=lambda pair: pair.create_revision):
+        with suppress(codec.RecordError):
+            joins.append(_decode_join(pair.key, pair.value))
+    return tuple(joins)
 
 
 async def write_join(client: EtcdClient, record: JoinRecord, fence: Leadership | None = None) -> bool:
@@ -80,51 +79,3 @@ async def clear_join(client: EtcdClient, host: str, fence: Leadership | None = N
 
 def _decode_join(key: bytes, value: bytes) -> JoinRecord:
     return _JOIN.decode(value, host=unquote(key.removeprefix(JOINS_PREFIX).decode("ascii", "replace")))
-
-
-StepAction = Literal["add", "promote", "remove"]
-
-
-@dataclass(frozen=True, slots=True)
-class MembershipStep:
-    """A membership change in progress.
-
-    Attributes:
-        member_id: The affected member, or 0 for `add`.
-        members: IDs of all members before the change.
-    """
-
-    id: NonEmptyStr
-    action: StepAction
-    host: NonEmptyStr
-    member_id: MemberId
-    peer_url: NonEmptyStr
-    members: tuple[int, ...]
-
-
-STEP_CODEC = codec.Codec(MembershipStep)
-
-
-async def begin_step(client: EtcdClient, leadership: Leadership, step: MembershipStep) -> bool:
-    """Record a step. Returns False if another step is in progress."""
-    operation = kv.put(schema.STEP_KEY, STEP_CODEC.encode(step))
-    try:
-        return await fenced_txn(client, leadership, [kv.absent(schema.STEP_KEY)], [operation])
-    except OutcomeUnknown:
-        return await read_step(client) == step
-
-
-async def read_step(client: EtcdClient) -> MembershipStep | None:
-    """Return the step in progress, or None."""
-    pair = await client.get(schema.STEP_KEY)
-    return None if pair is None else STEP_CODEC.decode(pair.value)
-
-
-async def clear_step(client: EtcdClient, leadership: Leadership, step: MembershipStep) -> None:
-    """Delete the step record if it still holds `step`. Idempotent."""
-    pair = await client.get(schema.STEP_KEY)
-    if pair is None or pair.value != STEP_CODEC.encode(step):
-        return
-    await fenced_txn(
-        client, leadership, [kv.unchanged(schema.STEP_KEY, pair.mod_revision)], [kv.delete(schema.STEP_KEY)]
-    )

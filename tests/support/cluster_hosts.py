@@ -309,20 +309,11 @@ def wait_voters(host: ClusterHost, voters: int, seconds: float = 60.0) -> dict[s
 
 
 def wait_quorum(host: ClusterHost, voters: int) -> dict[str, Any]:
-    """Wait until get_cluster reports this many voters and full fault tolerance, and return the result.
-
-    One call is not enough, because a voter that is slow to answer its probe counts as failed.
-    """
-    quorum = {"members": voters, "tolerated_failures": (voters - 1) // 2}
-
-    def probe() -> dict[str, Any] | None:
-        try:
-            cluster = get_cluster(host)
-        except CallError:
-            return None
-        return cluster if cluster["etcd_quorum"] == quorum else None
-
-    return wait_until(probe, f"a quorum of {voters}", every=0.1)
+    """Wait for this many voters, check that get_cluster reports full fault tolerance, and return that."""
+    wait_voters(host, voters)
+    cluster = get_cluster(host)
+    assert cluster["etcd_quorum"] == {"members": voters, "tolerated_failures": (voters - 1) // 2}
+    return cluster
 
 
 def wait_cycles(hosts: list[ClusterHost], count: int) -> list[str]:

@@ -18,7 +18,7 @@ from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
 from controlplane.cluster.cards.admin import writable_serials
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.model.namespaces import MAX_CLEARED_NAMESPACES
 from controlplane.store import cache_records
@@ -34,13 +34,13 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
     def __init__(
         self,
         host: str,
-        supervisor: MemberSupervisor,
+        local: LocalMember,
         connection: EtcdConnection,
         events: EventSink,
         reports: GatewayReports,
     ) -> None:
         self._runner = RpcRunner(host)
-        self._supervisor = supervisor
+        self._local = local
         self._connection = connection
         self._events = events
         self._reports = reports
@@ -64,7 +64,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
 
     async def ReportGateway(self, request: Any, context: Any) -> pb.ReportGatewayResponse:
         async def operation(_: float) -> pb.ReportGatewayResponse:
-            require_cluster(self._supervisor.membership)
+            require_cluster(self._local.membership)
             # Clears come first because they need no leader. One that is refused must not hide the gateway.
             try:
                 if request.clears:
@@ -94,7 +94,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         return await self._runner.run(context, READ_SECONDS, lambda _: self._with_snapshot(handler))
 
     async def _with_snapshot(self, handler: Callable[[ClusterSnapshot], Awaitable[T]]) -> T:
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         try:
             return await handler(await self._connection.snapshot(membership))
         except RecordError as error:

@@ -17,7 +17,8 @@ from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import peer_client
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.cluster.membership.monitor import QuorumMonitor, QuorumState
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.status.alarms import (
     card_alarms,
@@ -26,8 +27,7 @@ from controlplane.cluster.status.alarms import (
     quorum_alarms,
     service_alarm,
 )
-from controlplane.cluster.status.quorum import QuorumMonitor, QuorumState
-from controlplane.model.alarms import Alarm
+from controlplane.model.alarms import CLOCK_WRONG, Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
@@ -56,7 +56,7 @@ class ClusterQueries:
 
     def __init__(
         self,
-        supervisor: MemberSupervisor,
+        local: LocalMember,
         connection: EtcdConnection,
         monitor: QuorumMonitor,
         host_credentials: HostCredentials,
@@ -65,14 +65,14 @@ class ClusterQueries:
         self._reports = reports
         self._credentials = host_credentials
         self._monitor = monitor
-        self._supervisor = supervisor
+        self._local = local
         self._connection = connection
         self._cached_members: cluster_pb2.GetMembersResponse | None = None
         self._members_read_at = 0.0
 
     async def get_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
         """List the members. Without quorum, return the last known list; gateways only need addresses."""
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         if request.probe:
             return await self._probe_members(membership)
         cached, now = self._known_members(membership), time.monotonic()
@@ -93,7 +93,7 @@ class ClusterQueries:
 
     async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
         """Return the current cluster state. Raises Unavailable rather than serving cached data."""
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         state = await self._monitor.observe(membership)
         if state.snapshot is None:
             raise self._no_quorum(state.error)
@@ -107,7 +107,7 @@ class ClusterQueries:
 
     async def list_alarms(self) -> cluster_pb2.ListAlarmsResponse:
         """Return the standing alarms. Raises RequestError only if this host is not in a cluster."""
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         state = await self._monitor.observe(membership)
         alarms: list[Alarm] = []
         if state.snapshot is not None:
@@ -121,12 +121,13 @@ class ClusterQueries:
                 )
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
-        alarms += quorum_alarms(state)
+        alarms += [*quorum_alarms(state), *self._credentials.alarms()]
+        wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == CLOCK_WRONG}
         services, reports = await asyncio.gather(
-            self._service_alarms(state, membership.host), self._reports.summary()
+            self._service_alarms(state, membership.host, wrong_clocks), self._reports.summary()
         )
         alarms += [*services, *gateway_alarms(reports.unreachable_serials)]
-        if problem := self._supervisor.problem:
+        if problem := self._local.problem:
             alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
         return cluster_pb2.ListAlarmsResponse(
             alarms=[cluster_pb2.Alarm(**asdict(alarm)) for alarm in sorted(set(alarms))],
@@ -143,7 +144,7 @@ class ClusterQueries:
         """
         if not 0 <= request.wait_seconds <= WAIT_LIMIT_SECONDS:
             raise InvalidRequest(f"wait_seconds {request.wait_seconds:g} is not in 0..{WAIT_LIMIT_SECONDS:g}")
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         deadline = Deadline(request.wait_seconds)
         while True:
             try:
@@ -159,9 +160,11 @@ class ClusterQueries:
             cluster_uuid=membership.cluster_uuid, events=map(_event, newest)
         )
 
-    async def _service_alarms(self, state: QuorumState, own_host: str) -> list[Alarm]:
+    async def _service_alarms(self, state: QuorumState, own_host: str, wrong_clocks: set[str]) -> list[Alarm]:
         """Probe the other hosts whose etcd works. It outlives a hung service and, in Docker, a dead one."""
-        names = {member.name for member in state.live_members} - {own_host}
+        if own_host in wrong_clocks:  # the handshakes would fail, and the alarm about the clock says why
+            return []
+        names = {member.name for member in state.live_members} - {own_host, *wrong_clocks}
         hosts = state.snapshot.hosts if state.snapshot is not None else ()
         apis = {r.host: r.addresses["api"] for r in hosts if r.host in names and "api" in r.addresses}
         results = await asyncio.gather(
@@ -181,11 +184,11 @@ class ClusterQueries:
         response = members_response(membership, state.members, state.hosts_by_peer_url, state.leader)
         response.current = state.snapshot is not None
         for member in response.members:
-            member.state = state.states[int(member.member_id, 16)].value
+            member.state = state.probes[int(member.member_id, 16)].state.value
         return response
 
     def _no_quorum(self, error: str | None) -> Unavailable:
-        problem = self._supervisor.problem or "see clustercli alarms and get_members"
+        problem = self._local.problem or "see clustercli alarms and get_members"
         return Unavailable(f"{ETCD_UNAVAILABLE}: {error}; {problem}")
 
     async def _read_members(self, membership: Membership) -> cluster_pb2.GetMembersResponse:

@@ -11,16 +11,14 @@ from akv.v1 import recovery_pb2_grpc
 
 from controlplane.cluster.api.handlers import CHANGE_SECONDS, READ_SECONDS, RpcRunner
 from controlplane.cluster.recovery.admin import RecoveryAdmin
-from controlplane.cluster.recovery.fencing import EpochFence
 
 
 class RecoveryServicer(recovery_pb2_grpc.RecoveryServiceServicer):
     """Handlers for backup, restore, recovery and fencing."""
 
-    def __init__(self, host: str, admin: RecoveryAdmin, fence: EpochFence) -> None:
+    def __init__(self, host: str, admin: RecoveryAdmin) -> None:
         self._run = RpcRunner(host).run
         self._admin = admin
-        self._fence = fence
 
     def register(self, server: grpc.aio.Server) -> str:
         """Add the service to `server` and return its full name."""
@@ -44,4 +42,4 @@ class RecoveryServicer(recovery_pb2_grpc.RecoveryServiceServicer):
         return await self._run(context, CHANGE_SECONDS, lambda _: self._admin.restore(chunks))
 
     async def ExchangeEpoch(self, request: Any, context: Any) -> pb.ExchangeEpochResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._fence.handle(request))
+        return await self._run(context, READ_SECONDS, lambda _: self._admin.exchange_epoch(request))

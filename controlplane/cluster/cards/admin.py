@@ -14,7 +14,7 @@ from controlplane.base.request_errors import InvalidRequest, NotFound, RequestEr
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.events import EventSink
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, RegistryEntry
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
@@ -36,14 +36,14 @@ log = get_logger("cards")
 class CardsAdmin:
     """Reads and edits the card registry. Methods raise RequestError on failure."""
 
-    def __init__(self, supervisor: MemberSupervisor, connection: EtcdConnection, events: EventSink) -> None:
-        self._supervisor = supervisor
+    def __init__(self, local: LocalMember, connection: EtcdConnection, events: EventSink) -> None:
+        self._local = local
         self._connection = connection
         self._events = events
 
     async def list_cards(self) -> pb.ListCardsResponse:
         """List every card that is registered or reported by a host."""
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         try:
             snapshot, checks = await asyncio.gather(
                 self._snapshot(membership), read_checks(self._connection.client, seconds=READ_SECONDS)
@@ -56,7 +56,7 @@ class CardsAdmin:
         """Return the slot plan as a gateway with this `num_dbs` computes it. 0 selects the default."""
         if num_dbs > MAX_NUM_DBS:
             raise InvalidRequest(f"num_dbs {num_dbs} is not in 1..{MAX_NUM_DBS}")
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         try:
             snapshot = await self._snapshot(membership)
         except StoreError as error:
@@ -72,7 +72,7 @@ class CardsAdmin:
         """
         if not serial:
             raise InvalidRequest("missing serial number: specify the card to forget")
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         try:
             response, snapshot = await self._forget(membership, serial, even_if_listed)
             await self._drop_stale_records(snapshot, serial)

@@ -1,6 +1,6 @@
 """Publish this host's cards and addresses to etcd.
 
-`plan_cards` computes the changes without I/O, and `CardDiscovery` applies them every cycle. If the card CLI
+`plan_cards` computes the changes without I/O, and `CardDiscovery` applies them. If the card CLI
 hangs, fails or prints invalid output, no card is written or removed.
 """
 
@@ -12,12 +12,9 @@ from dataclasses import dataclass, field, replace
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import CardPath
-from controlplane.base.request_errors import RequestError
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.etcd.connection import EtcdConnection
-from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.events import EventLog
-from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.alarms import Alarm
@@ -30,8 +27,6 @@ from controlplane.model.card_check import (
 )
 from controlplane.model.cards import CardRecord, ClusterSnapshot, HostRecord, RegistryEntry
 from controlplane.store.cluster_records import IdentityConflict, register_card, update_host, write_checks
-from controlplane.store.codec import RecordError
-from controlplane.store.errors import StoreError
 from controlplane.store.writes import delete_card, write_card
 
 # Maximum time a cycle waits for pending serial checks.
@@ -198,20 +193,17 @@ class CardDiscovery:
     def __init__(
         self,
         settings: ClusterSettings,
-        supervisor: MemberSupervisor,
         connection: EtcdConnection,
         cli: CardCli,
         checker: SerialChecker,
         events: EventLog,
     ) -> None:
         self._settings = settings
-        self._supervisor = supervisor
         self._connection = connection
         self._cli = cli
         self._checker = checker
         self._events = events
         self._cli_state = ChangeDetector()
-        self._etcd_state = ChangeDetector()
         self._card_errors = ChangeDetector()
         self._checks: tuple[CardCheck, ...] | None = None
 
@@ -221,22 +213,8 @@ class CardDiscovery:
         text = f"its card records are not updated: {self._cli_state.last}"
         return [Alarm("warning", "card-cli-failed", self._settings.host, text, "correct AWC_CARD_CLI")]
 
-    async def cycle(self) -> None:
-        """Run the card CLI and update etcd. Errors are logged and retried in the next cycle."""
-        membership = self._supervisor.membership
-        if membership is None or membership.phase != "member" or self._supervisor.address_changed:
-            return
-        cards = await self._list_cards()
-        try:
-            await self._report(membership, cards)
-        except (StoreError, RequestError, RecordError) as error:
-            if self._etcd_state.changed(type(error).__name__):
-                log.warning("card update failed", reason=str(error))
-            return
-        if self._etcd_state.reset():
-            log.info("card update recovered")
-
-    async def _list_cards(self) -> tuple[ListedCard, ...] | None:
+    async def list_cards(self) -> tuple[ListedCard, ...] | None:
+        """Run the card CLI. Return None if it fails, which is logged and raises an alarm."""
         try:
             cards = await self._cli.list_cards()
         except CardCliError as error:
@@ -247,10 +225,9 @@ class CardDiscovery:
             log.info("card CLI recovered")
         return cards
 
-    async def _report(self, membership: Membership, cards: tuple[ListedCard, ...] | None) -> None:
-        snapshot = await self._connection.snapshot(membership)
+    async def publish(self, snapshot: ClusterSnapshot, cards: tuple[ListedCard, ...] | None) -> None:
+        """Update the host's record and, unless `cards` is None, its cards. Raises StoreError."""
         own = next((record for record in snapshot.hosts if record.host == self._settings.host), None)
-        self._supervisor.update_peers(peer_hosts(snapshot, self._settings.host))
         if own is None or not own.enabled:
             return
         if own != self._own_record(own):
@@ -363,15 +340,6 @@ class CardDiscovery:
             text = f"{check.device} of {check.host} is {outcome}{detail}"
             self._events.record("alarm" if alarming else "card", check.xdp_serial, text)
         self._checks = checks
-
-
-def peer_hosts(snapshot: ClusterSnapshot, own_host: str) -> tuple[PeerHost, ...]:
-    """Return the other enabled hosts, for saving in member.json."""
-    return tuple(
-        PeerHost(record.host, record.addresses["api"], record.addresses.get("etcd_client", ""))
-        for record in snapshot.hosts
-        if record.enabled and record.host != own_host and "api" in record.addresses
-    )
 
 
 def remote_duplicates(listed: Iterable[CardRecord], snapshot: ClusterSnapshot) -> dict[str, CardRecord]:

@@ -11,7 +11,7 @@ from controlplane.base.identify import CardIdentifier, IdentifyError
 from controlplane.base.nvme import CardPath
 from controlplane.base.request_errors import Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
 from controlplane.model.cards import CardRecord
 from controlplane.store.errors import StoreError
 
@@ -22,10 +22,8 @@ READ_SECONDS = 3.0
 class CardUsageReader:
     """Identifies every card at most once per MAX_AGE_SECONDS, however many callers there are."""
 
-    def __init__(
-        self, supervisor: MemberSupervisor, connection: EtcdConnection, identifier: CardIdentifier
-    ) -> None:
-        self._supervisor = supervisor
+    def __init__(self, local: LocalMember, connection: EtcdConnection, identifier: CardIdentifier) -> None:
+        self._local = local
         self._connection = connection
         self._identifier = identifier
         self._lock = asyncio.Lock()
@@ -34,7 +32,7 @@ class CardUsageReader:
 
     async def read(self) -> pb.GetCardUsageResponse:
         """Return the fill of the cards on enabled hosts. Raises RequestError if they cannot be listed."""
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         async with self._lock:
             if self._fresh.expired:
                 try:

@@ -25,7 +25,7 @@ from controlplane.cluster.doctor.local_checks import (
 )
 from controlplane.cluster.doctor.peer_checks import check_before_joining, check_cluster
 from controlplane.cluster.membership import peer_client
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ClusterSettings
@@ -37,14 +37,14 @@ class HostDoctor:
     def __init__(
         self,
         settings: ClusterSettings,
-        supervisor: MemberSupervisor,
+        local: LocalMember,
         cli: CardCli,
         host_credentials: HostCredentials,
         list_alarms: Callable[[], Awaitable[pb.ListAlarmsResponse]],
     ) -> None:
         self._list_alarms = list_alarms
         self._settings = settings
-        self._supervisor = supervisor
+        self._local = local
         self._cli = cli
         self._credentials = host_credentials
 
@@ -62,7 +62,7 @@ class HostDoctor:
         if via_host:
             via = str(peer_client.parse_via(via_host, default_port=5000, secure=self._credentials.secure))
         join_token = self._read_token(token, via)
-        settings, membership = self._settings, self._supervisor.membership
+        settings, membership = self._settings, self._local.membership
         findings = self._ports(membership is not None)
         findings += await self._monitoring()
         findings.append(await asyncio.to_thread(check_runner, settings))
@@ -119,7 +119,7 @@ class HostDoctor:
         """Check that the exporter can be scraped and that Prometheus, if configured, is listening."""
         settings = self._settings
         findings = [await self._exporter()]
-        if settings.metrics == "prometheus" and self._supervisor.membership is None:
+        if settings.metrics == "prometheus" and self._local.membership is None:
             findings.append(
                 skipped("prometheus", "its configuration is written once the host is in a cluster")
             )

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.cluster.etcd.member_file import Membership
-from controlplane.cluster.etcd.wal import MemberIds
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.store.client import EtcdClient
 from controlplane.store.endpoints import CredentialsSource, canonical_endpoint
@@ -15,7 +14,7 @@ from controlplane.store.membership import Member, MemberStatus, member_status
 from controlplane.store.snapshot import read_snapshot
 
 CALL_SECONDS = 1.0
-PROBE_SECONDS = 0.5
+PROBE_SECONDS = 2.0
 # Longer than a Raft election, and within clustercli's default deadline.
 REQUEST_SECONDS = 5.0
 NO_CLUSTER = (
@@ -96,18 +95,7 @@ class EtcdConnection:
         return snapshot
 
     async def local_status(self) -> MemberStatus | None:
-        """Return the local member's status, or None if it is unresponsive or has no leader.
-
-        A host outside a cluster skips the probe, because under mTLS it has no certificate.
-        """
-        return await self._local_status() if self._client is not None else None
-
-    async def probe_local_member(self) -> MemberIds | None:
-        """Return the local member's IDs, or None if it is unresponsive or has no leader."""
-        status = await self._local_status()
-        return None if status is None else MemberIds(status.member_id, status.cluster_id)
-
-    async def _local_status(self) -> MemberStatus | None:
+        """Return the local member's status, or None if it is unresponsive or has no leader."""
         if self._local_client is None:
             self._local_client = EtcdClient([self._local_url], credentials=self._credentials)
         try:
@@ -127,18 +115,6 @@ class EtcdConnection:
         client, self._client, self._uuid = self._client, None, ""
         if client is not None:
             await client.close()
-
-
-async def probe_member(client: EtcdClient, member: Member) -> MemberStatus | None:
-    """Return a member's status, or None if it is unresponsive or has no leader."""
-    for url in member.client_urls[:1]:
-        try:
-            status = await member_status(client, url, seconds=PROBE_SECONDS)
-        except (StoreError, KeyError):
-            return None
-        # A different server at this address, or a partitioned member, counts as unresponsive.
-        return status if status.member_id == member.id and status.leader_id else None
-    return None
 
 
 def require_cluster(membership: Membership | None) -> Membership:

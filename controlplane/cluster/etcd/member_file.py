@@ -16,7 +16,7 @@ from typing import Any, Literal
 FILE_NAME = "member.json"
 VERSION = 2
 
-Phase = Literal["creating", "restoring", "joining", "member"]
+Phase = Literal["creating", "restoring", "joining", "member", "fenced"]
 
 
 class MembershipFileError(Exception):
@@ -33,12 +33,22 @@ class PeerHost:
 
 
 @dataclass(frozen=True, slots=True)
+class HostEpoch:
+    """A host's announcement of the latest recovery or restore that it knows of."""
+
+    cluster_uuid: str
+    epoch: int
+    sender: PeerHost
+
+
+@dataclass(frozen=True, slots=True)
 class Membership:
     """This host's membership in a cluster.
 
     Attributes:
         phase: `creating` until a new cluster's initial records are written, `restoring` until restored
-            data is in service, `joining` until an added member first responds, then `member`.
+            data is in service, `joining` until an added member first responds, then `member`. `fenced`
+            from the news of a recovery that this host missed until it has a new member.
         host: Name of the etcd member.
         peer_url: Peer URL under which etcd knows the member.
         initial_cluster: Value of etcd's --initial-cluster.
@@ -46,7 +56,7 @@ class Membership:
         etcd_cluster_id: etcd's cluster ID, or 0 if not yet known.
         peers: Hosts to contact if the member must be replaced.
         fresh: The data directory predates this membership and must be archived before etcd starts.
-        epoch: The etcd revision at which the latest recovery or restore began, or 0. See `recovery.fencing`.
+        epoch: The etcd revision at which the latest recovery or restore began, or 0. See `decision.fencing`.
     """
 
     phase: Phase

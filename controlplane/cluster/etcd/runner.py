@@ -239,7 +239,7 @@ class ProcessRunner:
 
 
 class ExitCause(Enum):
-    """Category of an etcd exit, which determines how the supervisor recovers."""
+    """Category of an etcd exit, which determines how the member is recovered."""
 
     DISK_FULL = "disk full"
     BAD_DATA = "corrupt data"

@@ -184,20 +184,17 @@ class HealthUpdater:
         self._state: Mapping[CardKey, DampedHealth] = {}
         self._alerts = AlertTracker()
         self._alarms: dict[AlertKey, Alarm] = {}
+        self._term = 0
 
     def alarms(self) -> list[Alarm]:
         return list(self._alarms.values())
-
-    def begin_term(self) -> None:
-        """Discard state from an earlier leadership term."""
-        self._state = {}
-        self._alarms = {}
-        self._alerts = AlertTracker()
 
     async def run(
         self, client: EtcdClient, leadership: Leadership, snapshot: ClusterSnapshot, warming_up: bool
     ) -> str:
         """Update the health of all cards and return a summary for the log. Raises StoreError."""
+        if leadership.term != self._term:
+            self._term, self._state, self._alarms, self._alerts = leadership.term, {}, {}, AlertTracker()
         hosts = exporter_endpoints(snapshot)
         metrics = await self._metrics.read(hosts)
         inputs = HealthInput(

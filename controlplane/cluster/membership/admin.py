@@ -1,6 +1,6 @@
 """Handle JoinCluster and RemoveNode.
 
-Any host can record these requests in etcd. The leader's `reconciler` then changes the etcd membership.
+Any host can record these requests in etcd. The leader then changes the membership (`decision.reconcile`).
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from controlplane.base.request_errors import (
 from controlplane.cluster.etcd.connection import (
     NO_QUORUM_REMEDY,
     EtcdConnection,
-    probe_member,
     require_cluster,
 )
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.connectivity import Reports, link_problem
-from controlplane.cluster.membership.observer import observe
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.cluster.membership.monitor import QuorumMonitor
 from controlplane.cluster.membership.planner import removal_keeps_quorum
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.view import member_views
 from controlplane.cluster.settings import HOST_NAME
 from controlplane.model.alarms import Alarm, RejectedIdentities
 from controlplane.model.cards import ClusterSnapshot, HostRecord
@@ -48,8 +48,6 @@ from controlplane.store.writes import delete_card
 
 POLL_SECONDS = 0.2
 RETRY_SECONDS = 10.0
-# A healthy member can miss one probe, which must not refuse a removal.
-QUORUM_PROBES = 3
 MAX_ADDRESSES = 16
 MAX_ADDRESS_LENGTH = 256
 # A host may take its name to a new address once its old member has been silent for this long.
@@ -63,14 +61,16 @@ class HostsAdmin:
 
     def __init__(
         self,
-        supervisor: MemberSupervisor,
+        local: LocalMember,
         connection: EtcdConnection,
+        monitor: QuorumMonitor,
         events: EventSink,
         *,
         secure: bool = False,
     ) -> None:
-        self._supervisor = supervisor
+        self._local = local
         self._connection = connection
+        self._monitor = monitor
         self._events = events
         self._secure = secure
         self._rejected = RejectedIdentities()
@@ -87,7 +87,7 @@ class HostsAdmin:
             RequestError: The request is invalid or conflicts with another host, or etcd is unavailable.
         """
         _check_join(request, secure=self._secure)
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         try:
             return await self._join(membership, request)
         except (StoreError, RecordError) as error:
@@ -108,7 +108,7 @@ class HostsAdmin:
         """
         if not HOST_NAME.fullmatch(host):
             raise InvalidRequest(f"{host[:80]!r} is not a host name")
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         forgotten: list[str] = []
         deadline = Deadline(seconds)
         client = self._connection.client  # fetched early: a host that removes itself loses its client
@@ -178,7 +178,7 @@ class HostsAdmin:
         Raises:
             Unavailable: It is at another address and may only be starting or slow. The host retries.
         """
-        if await probe_member(self._connection.client, member):
+        if (await self._monitor.probe(member)).responsive:
             self._silent_since.pop(request.host, None)
             return True
         now = time.monotonic()
@@ -255,9 +255,9 @@ class HostsAdmin:
         member = next((m for m in members if record.addresses.get("etcd_peer") in m.peer_urls), None)
         if member is None:
             return
-        for _ in range(QUORUM_PROBES):
-            if removal_keeps_quorum(await observe(client, members), member.id):
-                return
+        probes = await self._monitor.probe_all(tuple(members))
+        if removal_keeps_quorum(member_views(members, probes, {}), member.id):
+            return
         raise RequestError(
             f"cannot remove {record.host}: the quorum would be lost because too few other etcd members "
             "respond; restore them or add a host first"
@@ -284,7 +284,7 @@ class HostsAdmin:
         etcd errors are retried, because removing the Raft leader can cause an election.
         """
         peer_url = record.addresses.get("etcd_peer")
-        while self._supervisor.membership is not None:
+        while self._local.membership is not None:
             try:
                 if not any(peer_url in member.peer_urls for member in await list_members(client)):
                     return

@@ -7,7 +7,6 @@ import itertools
 import re
 import time
 import uuid
-from collections.abc import Awaitable, Callable
 
 from akv.v1 import cluster_pb2
 
@@ -18,8 +17,7 @@ from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, R
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership import peer_client
-from controlplane.cluster.membership.replacement import membership_from_join
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.enrollment import enroll
 from controlplane.cluster.security.host_credentials import HostCredentials
@@ -28,7 +26,6 @@ from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, 
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterConfig, HostRecord
 from controlplane.store import kv, schema
-from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import update_host
 from controlplane.store.codec import RecordError
 from controlplane.store.errors import StoreError
@@ -52,14 +49,14 @@ class ClusterJoiner:
     def __init__(
         self,
         settings: ClusterSettings,
-        supervisor: MemberSupervisor,
+        local: LocalMember,
         host_credentials: HostCredentials,
         issuer: Issuer,
         connection: EtcdConnection,
     ) -> None:
         self._connection = connection
         self._settings = settings
-        self._supervisor = supervisor
+        self._local = local
         self._credentials = host_credentials
         self._issuer = issuer
         self._joining: asyncio.Task[cluster_pb2.AddNodeResponse] | None = None
@@ -85,7 +82,7 @@ class ClusterJoiner:
             )
         if self._joining is not None:
             raise RequestError(f"{self._settings.host} is joining a cluster: wait for add_node to finish")
-        current = self._supervisor.membership
+        current = self._local.membership
         if current is not None and current.cluster_name != name:
             raise RequestError(
                 f"{self._settings.host} is in cluster {current.cluster_name} ({current.cluster_uuid}): run "
@@ -169,7 +166,7 @@ class ClusterJoiner:
 
     async def _enroll_and_join(self, via: HostPort, token: JoinToken | None) -> cluster_pb2.AddNodeResponse:
         """Exchange the token for a certificate, unless already a member, and then join."""
-        if token is not None and self._supervisor.membership is None:
+        if token is not None and self._local.membership is None:
             enrolled = await enroll(via.host, token, self._settings.host, self._settings.address)
             self._credentials.install(
                 enrolled.ca_pem, enrolled.certificate_pem, enrolled.key_pem, enrolled.ca_key_pem
@@ -189,7 +186,7 @@ class ClusterJoiner:
             if host.enabled and host.host != self._settings.host and "api" in host.addresses
         )
         response = await self._request_until_accepted([via, *(peer.api for peer in peers)], deadline)
-        self._start_member(membership_from_join(self._settings, response, peers))
+        self._start_member(peer_client.membership_from_join(self._settings, response, peers))
         self._progress = "its etcd member is starting"
         await self._wait_for_member(deadline.remaining())
         return cluster_pb2.AddNodeResponse(
@@ -202,7 +199,7 @@ class ClusterJoiner:
 
     def _start_member(self, initial: Membership) -> None:
         try:
-            self._supervisor.start_fresh(initial)
+            self._local.start_fresh(initial)
         except OSError as error:
             raise RequestError(
                 f"{self._settings.host} cannot write member.json: {error}; check {self._settings.state_dir} "
@@ -211,7 +208,7 @@ class ClusterJoiner:
 
     def _is_member_of(self, cluster: cluster_pb2.GetClusterResponse) -> bool:
         """Return True if this host is enabled in `cluster`. Raises RequestError if it is in another one."""
-        current = self._supervisor.membership
+        current = self._local.membership
         if current is None:
             return False
         host = self._settings.host
@@ -223,8 +220,8 @@ class ClusterJoiner:
         return any(record.host == host and record.enabled for record in cluster.hosts)
 
     async def _wait_until_left(self, cluster_name: str, deadline: Deadline) -> None:
-        """Wait for the supervisor to notice an earlier remove_node of this host."""
-        while self._supervisor.membership is not None:
+        """Wait for the controller to notice an earlier remove_node of this host."""
+        while self._local.membership is not None:
             self._progress = f"it is being removed from {cluster_name}"
             if deadline.expired:
                 raise DeadlineExceeded(
@@ -258,71 +255,30 @@ class ClusterJoiner:
 
     async def _wait_for_member(self, seconds: float) -> Membership:
         try:
-            return await self._supervisor.wait_member(seconds)
+            return await self._local.wait_member(seconds)
         except TimeoutError:
-            problem = self._supervisor.problem or "no response so far"
+            problem = self._local.problem or "no response so far"
             raise DeadlineExceeded(
                 f"etcd on {self._settings.host} is not running yet: {problem}; see "
                 f"{self._settings.log_dir / 'etcd.log'}"
             ) from None
 
 
-class ClusterBootstrapper:
-    """Connects to the host's cluster and writes the initial records of a new or restored cluster.
-
-    Args:
-        secure_cluster: Enables etcd access control. Must be idempotent.
-        wall_clock: Returns Unix seconds.
-    """
-
-    def __init__(
-        self,
-        settings: ClusterSettings,
-        supervisor: MemberSupervisor,
-        connection: EtcdConnection,
-        secure_cluster: Callable[[EtcdClient], Awaitable[None]],
-        wall_clock: Callable[[], float] = time.time,
-    ) -> None:
-        self._settings = settings
-        self._supervisor = supervisor
-        self._connection = connection
-        self._secure_cluster = secure_cluster
-        self._wall_clock = wall_clock
-        self._log_dedup = ChangeDetector()
-
-    async def cycle(self) -> None:
-        """Update the connection and finish a pending bootstrap, which also resumes after a restart."""
-        membership = self._supervisor.membership
-        await self._connection.sync_membership(membership)
-        if membership is None or not membership.bootstrapping or not membership.has_run:
-            return
-        try:
-            await (self._create if membership.phase == "creating" else self._finish_restore)(membership)
-        except (StoreError, RequestError, OSError) as error:
-            if self._log_dedup.changed(str(error)):
-                log.warning("cluster not created yet", reason=str(error))
-
-    async def _create(self, membership: Membership) -> None:
-        config = ClusterConfig(membership.cluster_name, self._wall_clock(), membership.cluster_uuid)
-        current = await create_cluster(self._connection.client, config)
+async def write_initial_records(
+    settings: ClusterSettings, connection: EtcdConnection, issuer: Issuer, membership: Membership
+) -> None:
+    """Prepare the records of a new or restored cluster. Idempotent. Raises StoreError or RequestError."""
+    client, own = connection.client, HostRecord(settings.host, True, settings.witness, settings.addresses)
+    if membership.phase == "creating":
+        config = ClusterConfig(membership.cluster_name, time.time(), membership.cluster_uuid)
+        current = await create_cluster(client, config)
         if current.uuid != config.uuid:
             raise RecordError(f"etcd already holds cluster {current.uuid} ({current.name})")
-        await update_host(self._connection.client, self._settings.host, self._first_host)
-        await self._secure_cluster(self._connection.client)
-        log.info("cluster created", name=config.name, uuid=config.uuid)
-        self._supervisor.bootstrap_complete()
-
-    async def _finish_restore(self, membership: Membership) -> None:
-        """Delete what was true only of the old etcd cluster. An old verdict must not take a card away."""
-        client, settings = self._connection.client, self._settings
-        snapshot = await self._connection.snapshot(membership)
-        prefixes = [JOINS_PREFIX, REPORTS_PREFIX, *(schema.health_prefix(r.host) for r in snapshot.hosts)]
-        await client.txn([], [kv.delete(schema.LEADER_KEY), *map(kv.delete_prefix, prefixes)])
-        own = HostRecord(settings.host, True, settings.witness, settings.addresses)
-        await update_host(client, settings.host, lambda _: own)
-        log.info("cluster restored", name=membership.cluster_name, epoch=membership.epoch)
-        self._supervisor.bootstrap_complete()
-
-    def _first_host(self, current: HostRecord | None) -> HostRecord | None:
-        settings = self._settings
-        return current or HostRecord(settings.host, True, settings.witness, settings.addresses)
+        await update_host(client, settings.host, lambda stored: stored or own)
+        await issuer.secure_cluster(client)
+        return
+    # These were true only of the old etcd cluster. An old verdict must not take a card away.
+    snapshot = await connection.snapshot(membership)
+    prefixes = [JOINS_PREFIX, REPORTS_PREFIX, *(schema.health_prefix(r.host) for r in snapshot.hosts)]
+    await client.txn([], [kv.delete(schema.LEADER_KEY), *map(kv.delete_prefix, prefixes)])
+    await update_host(client, settings.host, lambda _: own)

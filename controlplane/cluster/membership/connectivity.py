@@ -7,8 +7,8 @@ and publishes the result in its `HostReport`.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from enum import Enum, auto
 from itertools import combinations
 
 import aiohttp
@@ -22,22 +22,30 @@ PROBE_SECONDS = 2.0
 Reports = Mapping[int, HostReport]
 
 
-async def probe_peers(members: Sequence[Member], tls: HttpTls | None) -> dict[int, bool]:
-    """Return by member ID whether its peer URL responds on a new connection. Raises CredentialsError."""
+class Link(Enum):
+    """Result of a new connection to a peer URL. REJECTED means that the port is open but TLS failed."""
+
+    OPEN = auto()
+    BLOCKED = auto()
+    REJECTED = auto()
+
+
+async def probe_peer(member: Member, tls: HttpTls | None) -> Link:
+    """Connect to a member's peer URL. Raises CredentialsError."""
     context = tls.context() if tls is not None else True
-
-    async def responds(session: aiohttp.ClientSession, member: Member) -> bool:
-        try:
-            async with session.get(
-                f"{member.peer_urls[0]}/version", ssl=context, allow_redirects=False
-            ) as response:
-                return response.ok
-        except (aiohttp.ClientError, OSError):
-            return False
-
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PROBE_SECONDS)) as session:
-        results = await asyncio.gather(*(responds(session, member) for member in members))
-    return {member.id: result for member, result in zip(members, results, strict=True)}
+    url, timeout = f"{member.peer_urls[0]}/version", aiohttp.ClientTimeout(total=PROBE_SECONDS)
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=timeout) as session,
+            session.get(url, ssl=context, allow_redirects=False) as response,
+        ):
+            return Link.OPEN if response.ok else Link.BLOCKED
+    except aiohttp.ClientSSLError:
+        return Link.REJECTED
+    except (aiohttp.ClientConnectorError, TimeoutError):
+        return Link.BLOCKED
+    except (aiohttp.ClientError, OSError):  # in TLS 1.3, a server rejects the client after the handshake
+        return Link.REJECTED if tls is not None else Link.BLOCKED
 
 
 def is_blocked(reports: Reports, source: int, target: int) -> bool:
@@ -45,8 +53,14 @@ def is_blocked(reports: Reports, source: int, target: int) -> bool:
     return source in reports and target in reports[source].unreachable
 
 
-def blocked_message(source: Member, target: Member) -> str:
-    return f"{source.name} cannot reach the etcd peer URL of {target.name} ({target.peer_urls[0]})"
+def is_rejected(reports: Reports, source: int, target: int) -> bool:
+    """Return True if `source` cannot reach `target` because of TLS, rather than the network."""
+    return source in reports and target in reports[source].rejected
+
+
+def blocked_message(reports: Reports, source: Member, target: Member) -> str:
+    failure = "fails the TLS handshake with" if is_rejected(reports, source.id, target.id) else "cannot reach"
+    return f"{source.name} {failure} the etcd peer URL of {target.name} ({target.peer_urls[0]})"
 
 
 def link_problem(learner: Member, voters: Iterable[Member], reports: Reports) -> str | None:
@@ -54,7 +68,7 @@ def link_problem(learner: Member, voters: Iterable[Member], reports: Reports) ->
     links = [link for voter in voters for link in ((voter, learner), (learner, voter))]
     for source, target in links:
         if is_blocked(reports, source.id, target.id):
-            return blocked_message(source, target)
+            return blocked_message(reports, source, target)
     for source, target in links:
         if source.id not in reports or target.id not in reports[source.id].reachable:
             return f"{source.name} has not probed the etcd peer URL of {target.name} yet"

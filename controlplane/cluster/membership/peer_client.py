@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import grpc
-from akv.v1 import cluster_pb2, cluster_pb2_grpc
+from akv.v1 import cluster_pb2, cluster_pb2_grpc, recovery_pb2, recovery_pb2_grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
@@ -17,7 +17,8 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
-from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.etcd.member_file import HostEpoch, Membership, PeerHost
+from controlplane.cluster.membership.view import Admission
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
 
@@ -25,6 +26,7 @@ T = TypeVar("T")
 JoinResponse = cluster_pb2.JoinClusterResponse
 CALL_SECONDS = 5.0
 HEALTH_CHECK_SECONDS = 1.0
+EPOCH_SECONDS = 2.0
 _PERMANENT_ERRORS = frozenset(
     {
         grpc.StatusCode.FAILED_PRECONDITION,
@@ -78,6 +80,66 @@ async def join(
         RequestError: The request was rejected.
     """
     return await _call(host_credentials, target, lambda stub: stub.JoinCluster(request, timeout=CALL_SECONDS))
+
+
+async def request_member(
+    settings: ClusterSettings, host_credentials: HostCredentials, membership: Membership, peer: PeerHost
+) -> Admission:
+    """Ask `peer` once to replace the member of `membership`. Raises RequestError."""
+    try:
+        response = await join(host_credentials, peer.api, join_request(settings, replaces=membership))
+    except NotFound as error:
+        return Admission(removed=str(error))
+    if response.accepted:
+        return Admission(membership=membership_from_join(settings, response, membership.peers))
+    return Admission(waiting=response.reason)
+
+
+def membership_from_join(
+    settings: ClusterSettings, response: JoinResponse, peers: tuple[PeerHost, ...]
+) -> Membership:
+    """Build the membership from an accepted JoinCluster response."""
+    return Membership(
+        phase="joining",
+        host=settings.host,
+        peer_url=settings.peer_url,
+        cluster_uuid=response.cluster_uuid,
+        cluster_name=response.cluster_name,
+        initial_cluster=response.initial_cluster,
+        member_id=int(response.member_id, 16),
+        peers=peers,
+        epoch=response.epoch,
+    )
+
+
+async def exchange_epoch(
+    settings: ClusterSettings, host_credentials: HostCredentials, membership: Membership, peer: PeerHost
+) -> HostEpoch | None:
+    """Announce this host's epoch and return the peer's, or None unless it responds as part of the cluster."""
+    request = recovery_pb2.ExchangeEpochRequest(sender=epoch_message(settings, membership))
+    try:
+        async with host_credentials.channel(peer.api) as channel:
+            stub: recovery_pb2_grpc.RecoveryServiceAsyncStub = recovery_pb2_grpc.RecoveryServiceStub(channel)
+            return parse_epoch((await stub.ExchangeEpoch(request, timeout=EPOCH_SECONDS)).sender)
+    except (grpc.aio.AioRpcError, RequestError):
+        return None
+
+
+def epoch_message(settings: ClusterSettings, membership: Membership) -> recovery_pb2.HostEpoch:
+    """Build this host's side of ExchangeEpoch."""
+    return recovery_pb2.HostEpoch(
+        cluster_uuid=membership.cluster_uuid,
+        epoch=membership.announced_epoch,
+        host=settings.host,
+        api=settings.api_endpoint,
+        client_url=settings.client_url,
+    )
+
+
+def parse_epoch(message: recovery_pb2.HostEpoch) -> HostEpoch:
+    return HostEpoch(
+        message.cluster_uuid, message.epoch, PeerHost(message.host, message.api, message.client_url)
+    )
 
 
 async def members_of(host_credentials: HostCredentials, target: str) -> cluster_pb2.GetMembersResponse:

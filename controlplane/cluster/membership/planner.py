@@ -79,6 +79,7 @@ class QuorumView:
         joins: Pending requests, oldest first.
         leader_host: The host that runs the planner.
         even_voters_expired: The voter count has been even for AWC_EVEN_VOTERS_SECONDS.
+        out_of_space: etcd's NOSPACE alarm is on. Its recovery pauses members, so nothing else may change.
     """
 
     members: tuple[MemberView, ...]
@@ -89,6 +90,7 @@ class QuorumView:
     strikes_limit: int = 3
     leader_host: str = ""
     even_voters_expired: bool = False
+    out_of_space: bool = False
 
     @property
     def voters(self) -> tuple[MemberView, ...]:
@@ -109,6 +111,7 @@ class AddLearner:
 
     host: str
     peer_url: str
+    reason: str = "it has requested to join"
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +120,7 @@ class Promote:
 
     member_id: int
     host: str
+    reason: str = "it has caught up, and makes the voter count odd or lets the next host join"
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,14 +128,13 @@ class Remove:
     """Remove a member.
 
     Attributes:
-        only_if_unresponsive: Probe it again first, and keep it if it responds.
         withdraws_join: Also reject the host's pending join request with `reason`.
     """
 
     member_id: int
     host: str
+    peer_url: str
     reason: str
-    only_if_unresponsive: bool
     withdraws_join: bool = False
 
 
@@ -142,11 +145,14 @@ class Hold:
     reason: str | None
 
 
-Step = AddLearner | Promote | Remove | Hold
+Change = AddLearner | Promote | Remove
+Step = Change | Hold
 
 
 def plan_step(view: QuorumView) -> Step:
     """Return the next step towards the desired membership."""
+    if view.out_of_space:
+        return Hold(None)
     blocked: list[Hold] = []
     for rule in (
         _replace_lost_member,
@@ -193,11 +199,11 @@ def _majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def _remove(view: QuorumView, member: MemberView, reason: str, only_if_unresponsive: bool) -> Remove | Hold:
+def _remove(view: QuorumView, member: MemberView, reason: str) -> Remove | Hold:
     host = view.host_of(member)
     if not removal_keeps_quorum(view.members, member.member_id):
         return Hold(f"cannot remove the member of {host} ({reason}): the quorum would be lost")
-    return Remove(member.member_id, host, reason, only_if_unresponsive)
+    return Remove(member.member_id, host, member.peer_url, reason)
 
 
 def _replace_lost_member(view: QuorumView) -> Step | None:
@@ -207,7 +213,7 @@ def _replace_lost_member(view: QuorumView) -> Step | None:
             continue
         if lost.responsive:
             return Hold(f"{join.host} requested a replacement, but its current member is responsive")
-        return _remove(view, lost, "its host lost the etcd data and is rejoining", only_if_unresponsive=True)
+        return _remove(view, lost, "its host lost the etcd data and is rejoining")
     return None
 
 
@@ -249,7 +255,7 @@ def _remove_disabled(view: QuorumView) -> Step | None:
         host = view.host_of(member)
         if host not in known or host in view.enabled_hosts:
             continue
-        step = _remove(view, member, "its host is disabled", only_if_unresponsive=False)
+        step = _remove(view, member, "its host is disabled")
         if not isinstance(step, Hold):
             return step
         held = step
@@ -263,12 +269,7 @@ def _remove_unresponsive(view: QuorumView) -> Step | None:
     replaced = bool(_addable_joins(view)) or any(_promotable(view, learner) for learner in view.learners)
     if not replaced and not _tolerates_more_without(view, len(unresponsive)):
         return None
-    return _remove(
-        view,
-        unresponsive[0],
-        f"unresponsive for {unresponsive[0].strikes} cycles",
-        only_if_unresponsive=True,
-    )
+    return _remove(view, unresponsive[0], f"unresponsive for {unresponsive[0].strikes} cycles")
 
 
 def _tolerates_more_without(view: QuorumView, unresponsive: int) -> bool:
@@ -288,7 +289,7 @@ def _remove_overdue(view: QuorumView) -> Step | None:
             return Hold(
                 f"keeping the learner of {view.host_of(learner)}: {reason}, but no other host is waiting"
             )
-        return Remove(learner.member_id, view.host_of(learner), reason, False, withdraws_join=True)
+        return Remove(learner.member_id, view.host_of(learner), learner.peer_url, reason, withdraws_join=True)
     return None
 
 
@@ -337,4 +338,4 @@ def _restore_odd_voters(view: QuorumView) -> Step | None:
     if not others or view.host_of(others[-1]) not in view.enabled_hosts:
         return None
     reason = f"even voter count ({len(view.voters)}); the host will rejoin as a learner"
-    return _remove(view, others[-1], reason, only_if_unresponsive=False)
+    return _remove(view, others[-1], reason)

@@ -15,15 +15,11 @@ from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
-from controlplane.base.request_errors import RequestError
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import HOST_DNS_NAME
-from controlplane.cluster.etcd.connection import EtcdConnection
-from controlplane.cluster.membership.supervisor import MemberSupervisor
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterSnapshot, HostRecord
-from controlplane.store.errors import StoreError
 
 CARD_JOB, PING_JOB = "akv-cards", "akv-ping"
 CONFIG_FILE = "prometheus.yml"
@@ -159,24 +155,13 @@ def ping_destinations(own_host: str, targets: Iterable[HostTargets]) -> tuple[Pi
 class ScrapeConfigWriter:
     """Keeps the files in AWC_MONITORING_DIR up to date."""
 
-    def __init__(
-        self, settings: ClusterSettings, supervisor: MemberSupervisor, connection: EtcdConnection
-    ) -> None:
+    def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
-        self._supervisor = supervisor
-        self._connection = connection
         self._targets: tuple[HostTargets, ...] = ()
         self._log_dedup = ChangeDetector()
 
-    async def cycle(self) -> None:
-        """Write the files that changed. Errors are logged once and retried in the next cycle."""
-        membership = self._supervisor.membership
-        if membership is None or membership.phase != "member":
-            return
-        try:
-            snapshot = await self._connection.snapshot(membership)
-        except (StoreError, RequestError):
-            return  # card discovery logs the outage
+    async def write(self, snapshot: ClusterSnapshot) -> None:
+        """Write the files that changed. A lasting error is logged once."""
         self._targets = host_targets(snapshot, self._targets)
         try:
             changed = await asyncio.to_thread(write_changed, self._settings.monitoring_dir, self._files())

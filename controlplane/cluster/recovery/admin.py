@@ -1,8 +1,8 @@
 """Handle BackupCluster, RestoreCluster and RecoverCluster.
 
 Restore and recovery differ only in where the snapshot comes from. Both turn it into a one-member etcd cluster
-on this host, which the other hosts join through `fencing`. Nothing changes until member.json is written, and
-from then on the supervisor and the bootstrapper finish the work, even across a restart.
+on this host, which the other hosts join through `decision.fencing`. Nothing changes until member.json is
+written, and from then on the controller finishes the work, even across a restart.
 """
 
 from __future__ import annotations
@@ -33,12 +33,11 @@ from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.etcd.runner import RESTORED_DIR
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership import peer_client
-from controlplane.cluster.membership.supervisor import MemberSupervisor
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.cluster.membership.monitor import QuorumMonitor
 from controlplane.cluster.recovery.etcd_tools import restore_snapshot, save_snapshot
-from controlplane.cluster.recovery.fencing import EpochFence
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.cluster.status.quorum import QuorumMonitor
 
 WORK_DIR = "recovery.tmp"
 START_SECONDS = 90.0
@@ -50,23 +49,21 @@ class RecoveryAdmin:
     def __init__(
         self,
         settings: ClusterSettings,
-        supervisor: MemberSupervisor,
+        local: LocalMember,
         host_credentials: HostCredentials,
         monitor: QuorumMonitor,
-        fence: EpochFence,
         events: EventSink,
     ) -> None:
         self._settings = settings
-        self._supervisor = supervisor
+        self._local = local
         self._credentials = host_credentials
         self._monitor = monitor
-        self._fence = fence
         self._events = events
         self._busy = False
 
     async def backup(self) -> AsyncGenerator[bytes, None]:
         """Yield the chunks of a backup archive."""
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
         state = await self._monitor.observe(membership)
         voters = [member for member in state.live_members if not member.learner]
         if state.snapshot is None or not voters:
@@ -109,7 +106,7 @@ class RecoveryAdmin:
         """Rebuild the quorum from this host's data, unless the cluster still has one."""
         with self._work_dir() as work:
             plan = await self._exchange_epochs()
-            membership = require_cluster(self._supervisor.membership)
+            membership = require_cluster(self._local.membership)
             await self._require_no_quorum(membership)
             database = self._settings.data_dir / "member" / "snap" / "db"
             if not membership.has_run or not database.exists():
@@ -118,12 +115,21 @@ class RecoveryAdmin:
                 )
             if dry_run:
                 return pb.RecoverClusterResponse(result=plan)
-            async with self._supervisor.paused():
+            async with self._local.paused():
                 epoch = await self._stage(database, work, has_hash=False)
                 self._commit(membership.cluster_uuid, membership.cluster_name, {}, epoch)
             return pb.RecoverClusterResponse(
                 result=await self._finish("rebuilt the quorum from its own data")
             )
+
+    async def exchange_epoch(self, request: pb.ExchangeEpochRequest) -> pb.ExchangeEpochResponse:
+        """Serve a peer's announcement. A newer epoch is saved before the response."""
+        own = require_cluster(self._local.membership)
+        if request.sender.cluster_uuid != own.cluster_uuid:
+            raise RequestError(f"{own.host} belongs to another cluster ({own.cluster_uuid})")
+        await self._local.adopt_epoch(peer_client.parse_epoch(request.sender))
+        own = require_cluster(self._local.membership)
+        return pb.ExchangeEpochResponse(sender=peer_client.epoch_message(self._settings, own))
 
     @contextlib.contextmanager
     def _work_dir(self) -> Iterator[Path]:
@@ -150,7 +156,7 @@ class RecoveryAdmin:
         return {CA_FILE: authority.certificate_pem, CA_KEY_FILE: pki.key_pem(authority.key)}
 
     def _check_manifest(self, manifest: Manifest) -> None:
-        host, current = self._settings.host, self._supervisor.membership
+        host, current = self._settings.host, self._local.membership
         if current is not None and current.cluster_uuid != manifest.cluster_uuid:
             raise RequestError(
                 f"{host} is in cluster {current.cluster_uuid}, but the backup is of {manifest.cluster_uuid}: "
@@ -192,7 +198,7 @@ class RecoveryAdmin:
         The epoch must exceed every revision that a gateway has seen, which an old backup does not reveal.
         Unix milliseconds do, as long as the cluster averages fewer than 1,000 writes per second.
         """
-        current = self._supervisor.membership
+        current = self._local.membership
         minimum = max(int(time.time() * 1000), current.epoch + 1 if current is not None else 0)
         epoch = await restore_snapshot(self._settings, snapshot, work / "data", minimum, has_hash=has_hash)
         staged = self._settings.data_dir / RESTORED_DIR
@@ -202,20 +208,20 @@ class RecoveryAdmin:
 
     def _commit(self, cluster_uuid: str, cluster_name: str, apis: dict[str, str], epoch: int) -> None:
         """Switch to the staged data. `apis` lists hosts to fence besides the known peers."""
-        host, peer_url, current = self._settings.host, self._settings.peer_url, self._supervisor.membership
+        host, peer_url, current = self._settings.host, self._settings.peer_url, self._local.membership
         if current is not None:
             apis = apis | {peer.host: peer.api for peer in current.peers}
         # Without their client URLs, this host cannot fail over to a member of the old etcd cluster.
         peers = tuple(PeerHost(name, api, "") for name, api in apis.items() if name != host)
         membership = Membership("restoring", host, peer_url, cluster_uuid, cluster_name, f"{host}={peer_url}")
-        self._supervisor.start_fresh(replace(membership, peers=peers, epoch=epoch))
+        self._local.start_fresh(replace(membership, peers=peers, epoch=epoch))
 
     async def _finish(self, event: str) -> pb.RecoveryResult:
         try:
-            await self._supervisor.wait_member(START_SECONDS)
+            await self._local.wait_member(START_SECONDS)
         except TimeoutError:
             raise DeadlineExceeded(
-                f"the restored etcd is not serving yet ({self._supervisor.problem or 'no error so far'}): "
+                f"the restored etcd is not serving yet ({self._local.problem or 'no error so far'}): "
                 "the service keeps trying; see its log"
             ) from None
         self._events.record("membership", self._settings.host, event)
@@ -224,12 +230,21 @@ class RecoveryAdmin:
         return await self._exchange_epochs() if result.missing_hosts else result
 
     async def _exchange_epochs(self) -> pb.RecoveryResult:
-        membership = require_cluster(self._supervisor.membership)
+        membership = require_cluster(self._local.membership)
+        replies = await asyncio.gather(
+            *(
+                peer_client.exchange_epoch(self._settings, self._credentials, membership, peer)
+                for peer in membership.peers
+            )
+        )
+        for reply in filter(None, replies):
+            await self._local.adopt_epoch(reply)
+        missing = (peer.host for peer, reply in zip(membership.peers, replies, strict=True) if reply is None)
         return pb.RecoveryResult(
             cluster_uuid=membership.cluster_uuid,
             cluster_name=membership.cluster_name,
             host=membership.host,
-            missing_hosts=await self._fence.exchange(),
+            missing_hosts=sorted(missing),
         )
 
 

@@ -19,6 +19,7 @@ from controlplane.base.security.credentials import (
     CredentialFiles,
     Credentials,
     CredentialsError,
+    CredentialsValidityError,
     read_private,
     write_credentials,
     write_file,
@@ -26,6 +27,7 @@ from controlplane.base.security.credentials import (
 from controlplane.base.security.tls import TLS_OPTIONS, ReloadingCredentials, channel_credentials
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import MTLS, ClusterSettings
+from controlplane.model.alarms import CLOCK_WRONG, Alarm
 from controlplane.store.endpoints import CredentialsSource
 
 CA_KEY_FILE = "ca.key"
@@ -77,6 +79,19 @@ class HostCredentials:
             return self.files.load(self._now)
         except CredentialsError as error:
             raise RequestError(str(error)) from error
+
+    def alarms(self) -> list[Alarm]:
+        """Return an alarm while this host's clock is outside the validity of its CA or certificate."""
+        if not self.secure or not self.files.exist():
+            return []
+        try:
+            self.files.load(self._now)
+        except CredentialsValidityError as error:
+            text = f"it cannot open connections, because at {self._now():%Y-%m-%d}, its date, {error}"
+            return [Alarm("critical", CLOCK_WRONG, self._host, text, "correct that host's clock")]
+        except CredentialsError:  # `renew_when_due` logs it
+            pass
+        return []
 
     def load_authority(self) -> pki.Authority:
         """Load the CA certificate and key. Raises RequestError."""

@@ -8,8 +8,9 @@ from itertools import permutations
 
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
-from controlplane.cluster.membership.connectivity import blocked_message, is_blocked
-from controlplane.cluster.status.quorum import MemberState, QuorumState
+from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
+from controlplane.cluster.membership.monitor import QuorumState
+from controlplane.cluster.membership.view import MemberState
 from controlplane.model.alarms import IDENTITY_CONFLICT, Alarm
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
@@ -50,7 +51,7 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
     hosts = state.hosts_by_peer_url
     with_member = set()
     for member in state.members:
-        url, result = member.peer_urls[0], state.states[member.id]
+        url, result = member.peer_urls[0], state.probes[member.id].state
         host = hosts.get(url, member.name or url)
         with_member.add(host)
         if result is MemberState.FOREIGN:
@@ -71,11 +72,16 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
 def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
     """Yield the reported alarms, except from hosts that are down and so cannot withdraw theirs."""
     for source, target in permutations(state.live_members, 2):
-        if is_blocked(state.reports, source.id, target.id):
-            remedy = f"open that port to {source.name}"
-            yield Alarm("warning", "peer-unreachable", target.name, blocked_message(source, target), remedy)
+        if not is_blocked(state.reports, source.id, target.id):
+            continue
+        text = blocked_message(state.reports, source, target)
+        if is_rejected(state.reports, source.id, target.id):
+            remedy = "compare the clocks of both hosts, and their certificates with clustercli pki show"
+            yield Alarm("warning", "peer-tls-failed", target.name, text, remedy)
+        else:
+            yield Alarm("warning", "peer-unreachable", target.name, text, f"open that port to {source.name}")
     for report in state.reports.values():
-        if state.states.get(report.member_id) is MemberState.STARTED:
+        if any(member.id == report.member_id for member in state.live_members):
             yield from report.alarms
         if report.host == state.leader:
             yield from report.leader_alarms
@@ -84,7 +90,13 @@ def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
 def service_alarm(host: str, api: str) -> Alarm:
     """Return the alarm for a host whose etcd member responds while its service does not."""
     text = f"its etcd member is running, but awide-cluster does not respond at {api}"
-    return Alarm("warning", "service-unreachable", host, text, "restart it there, or open that port")
+    return Alarm(
+        "warning",
+        "service-unreachable",
+        host,
+        text,
+        "restart it there, compare the clocks, or open that port",
+    )
 
 
 def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Iterator[Alarm]:

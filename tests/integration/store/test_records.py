@@ -33,13 +33,11 @@ from controlplane.store.election import (
     resign,
 )
 from controlplane.store.lease import Lease
-from controlplane.store.membership_records import MembershipStep, begin_step, clear_step, read_step
 from controlplane.store.snapshot import read_snapshot
 from tests.support.etcd import EtcdCluster
 
 CARD = CardRecord("h1", "xdp0", "L0P0", "nqn.a", "", (CardPath("tcp", "127.0.0.11", "4420"),))
 HEALTH = HealthRecord("h1", "xdp0", "L0P0", Health.SICK, Health.HEALTHY, 5.0, "service stopped")
-STEP = MembershipStep("s1", "add", "h2", 0, "http://127.0.0.12:2380", (1, 2))
 
 
 @pytest.fixture
@@ -130,7 +128,7 @@ async def test_snapshot_isolates_invalid_records(client: EtcdClient) -> None:
     await writes.create_cluster(client, ClusterConfig("lab", 1.0, "u1"))
     await update_host(client, "h1", lambda _: HostRecord("h1", True, False, {"data": "127.0.0.11"}))
     await client.txn([], [kv.put(schema.health_key("h1", "xdp9"), b"junk")])
-    at = (await client.txn([], [kv.put(schema.STEP_KEY, b"x")])).header.revision
+    at = (await client.txn([], [kv.put(b"/cluster/unknown", b"x")])).header.revision
     snapshot = await read_snapshot(client)
     assert snapshot.revision == at
     assert [host.host for host in snapshot.hosts] == ["h1"]
@@ -175,22 +173,6 @@ async def test_only_the_leader_writes_health(client: EtcdClient, leadership: Lea
     finally:
         await successor.close()
     assert (await read_snapshot(client)).health == (HEALTH,)
-
-
-async def test_a_membership_step_blocks_others_until_it_is_cleared(
-    client: EtcdClient, leadership: Leadership
-) -> None:
-    assert await begin_step(client, leadership, STEP)
-    other = replace(STEP, id="s2", host="h3")
-    assert not await begin_step(client, leadership, other)
-    await clear_step(client, leadership, other)
-    assert await read_step(client) == STEP
-    await clear_step(client, leadership, STEP)
-    await clear_step(client, leadership, STEP)
-    assert await read_step(client) is None
-    await resign(client, leadership)
-    with pytest.raises(LeadershipLost):
-        await begin_step(client, leadership, STEP)
 
 
 async def test_invalid_card_is_not_registered(client: EtcdClient) -> None:

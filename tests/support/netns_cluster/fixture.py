@@ -207,7 +207,7 @@ class ClusterFixture:
         return self.wait(probe, f"health {dict(expected)}")
 
     def wait_quorum(self, members: int, tolerated_failures: int, via: StorageHost | None = None) -> None:
-        """Wait for this `etcd_quorum`. A single sample may be too low, since it comes from short probes."""
+        """Wait until a fault or its repair has led to this `etcd_quorum`."""
         expected = {"members": members, "tolerated_failures": tolerated_failures}
 
         def probe() -> bool:

@@ -21,7 +21,6 @@ from controlplane.model.cards import (
 )
 from controlplane.store import codec, schema
 from controlplane.store.kv import prefix_end
-from controlplane.store.membership_records import STEP_CODEC, MembershipStep
 from controlplane.store.snapshot import build_snapshot
 
 names = st.text(min_size=1, max_size=20)
@@ -200,13 +199,6 @@ def test_invalid_unicode_is_not_written() -> None:
 
 def test_unknown_fields_are_ignored() -> None:
     assert codec.HOST.decode(changed(NODE, later={"x": 1}), host="h").enabled
-
-
-def test_step_round_trip_with_64_bit_ids() -> None:
-    step = MembershipStep("id-1", "promote", "h", 2**64 - 1, "http://127.0.0.1:2380", (1, 2**63))
-    assert STEP_CODEC.decode(STEP_CODEC.encode(step)) == step
-    with pytest.raises(codec.RecordError, match="action:"):
-        STEP_CODEC.decode(STEP_CODEC.encode(step).replace(b"promote", b"explode"))
 
 
 def test_stored_format_omits_key_fields_and_uses_numeric_flags() -> None:

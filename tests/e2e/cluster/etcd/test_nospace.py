@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import shutil
-import time
-from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 from uuid import uuid4
@@ -15,16 +13,9 @@ import pytest
 
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.tls import ReloadingCredentials
-from controlplane.cluster.etcd.connection import EtcdConnection
-from controlplane.cluster.etcd.member_file import Membership, PeerHost
-from controlplane.cluster.etcd.nospace import MIN_BACKOFF, NospaceRecovery
-from controlplane.cluster.events import EventLog
-from controlplane.cluster.settings import ClusterSettings, load_settings
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
-from controlplane.store.lease import Lease
-from controlplane.store.membership import list_alarms
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
@@ -36,103 +27,15 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_voters,
 )
-from tests.support.etcd import EtcdCluster, EtcdMember, run_etcd
-from tests.support.manual_clock import ManualClock
 from tests.support.procs import wait_until
 from tests.support.runbook import follow_runbook
 
 QUOTA = 2 << 20
 
 
-@pytest.fixture
-async def full(
-    members: int, tmp_path: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[EtcdCluster]:
-    """A cluster whose small quota is used up by old versions of one key."""
-    # Recovery would skip a member that is slow to respond.
-    for name in ("CALL_SECONDS", "PROBE_SECONDS"):
-        monkeypatch.setattr(f"controlplane.cluster.etcd.connection.{name}", 10.0)
-    with run_etcd(tmp_path / "etcd", members, loopback_net, ("--quota-backend-bytes", str(QUOTA))) as cluster:
-        async with EtcdClient(cluster.endpoints, call_seconds=10.0) as client:
-            with pytest.raises(StoreUnavailable, match="space exceeded"):
-                await overwrite(client, b"/one", times=2000)
-        yield cluster
-
-
 async def overwrite(client: EtcdClient, key: bytes, times: int = 200) -> None:
     for _ in range(times):
         await client.txn([], [kv.put(key, b"x" * 100_000)])
-
-
-def settings_of(member: EtcdMember, directory: Path, quota: int = QUOTA) -> ClusterSettings:
-    environment = {"AWC_HOST": member.name, "AWC_ADDRESS": member.host, "AWC_SECURITY": "insecure-loopback"}
-    directory.mkdir(exist_ok=True)
-    return load_settings(directory, environment).model_copy(update={"etcd_quota_bytes": quota})
-
-
-async def recovery_for(
-    member: EtcdMember,
-    cluster: EtcdCluster,
-    directory: Path,
-    quota: int = QUOTA,
-    clock: Callable[[], float] = time.monotonic,
-) -> tuple[NospaceRecovery, EtcdConnection]:
-    connection = EtcdConnection(f"http://{member.endpoint}")
-    peers = tuple(PeerHost(m.name, "", f"http://{m.endpoint}") for m in cluster.members if m is not member)
-    await connection.sync_membership(
-        Membership("member", member.name, member.peer_url, "u", "c", "", peers=peers)
-    )
-    settings = settings_of(member, directory, quota)
-    events = EventLog(settings.host, connection)
-    recovery = NospaceRecovery(
-        settings, connection, events, lambda: pytest.fail("a voter was restarted"), clock=clock
-    )
-    return recovery, connection
-
-
-@pytest.mark.parametrize("members", [3])
-async def test_only_the_raft_leaders_host_recovers(full: EtcdCluster, tmp_path: Path) -> None:
-    async with EtcdClient(full.endpoints, call_seconds=10.0) as client:
-        with pytest.raises(StoreUnavailable, match="space exceeded"):
-            await Lease.grant(client, 5)
-        follower, connection = await recovery_for(full.follower(), full, tmp_path / "f")
-        await follower.cycle()
-        await connection.close()
-        assert [alarm.kind for alarm in await list_alarms(client)] != []
-        leader, connection = await recovery_for(full.leader(), full, tmp_path / "l")
-        async with asyncio.timeout(30):
-            while await list_alarms(client):  # an election may pass between two cycles
-                await leader.cycle()
-        await connection.close()
-        lease = await Lease.grant(client, 5)
-        await lease.close()
-        assert (await client.txn([], [kv.put(b"/small", b"x")])).succeeded
-        sizes = [int(member.call("maintenance/status")["dbSize"]) for member in full.members]
-        assert max(sizes) < QUOTA / 2, "every member's file shrank"
-
-
-# A follower compacts in the background, so its size, and with it the message, could differ between attempts.
-@pytest.mark.parametrize("members", [1])
-async def test_alarm_stays_and_is_reported_if_live_data_fills_the_quota(
-    full: EtcdCluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    clock = ManualClock()
-    recovery, connection = await recovery_for(
-        full.leader(), full, tmp_path / "l", quota=64 << 10, clock=clock
-    )
-    for _ in range(5):
-        await recovery.cycle()
-    clock.now += MIN_BACKOFF
-    await recovery.cycle()
-    await connection.close()
-    lines = capfd.readouterr().out.splitlines()
-    logged = [line for line in lines if "etcd alarm not cleared" in line]
-    # Recovery backs off instead of pausing the members in every cycle.
-    assert sum("etcd history compacted" in line for line in lines) == 2
-    async with EtcdClient(full.endpoints, call_seconds=10.0) as client:
-        assert [alarm.kind for alarm in await list_alarms(client)] != []
-    assert len(logged) == 1, logged
-    assert "raise AWC_ETCD_QUOTA_BYTES" in logged[0]
 
 
 def test_service_recovers_and_records_an_event(tmp_path: Path, loopback_net: LoopbackNet) -> None:

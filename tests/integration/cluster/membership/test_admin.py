@@ -12,6 +12,7 @@ from controlplane.base.request_errors import RequestError
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.admin import HostsAdmin
+from controlplane.cluster.membership.monitor import QuorumMonitor
 from controlplane.model.cards import ClusterConfig, HostRecord
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_host, update_host
@@ -51,13 +52,15 @@ async def test_concurrent_removals_keep_the_last_host(etcd: EtcdCluster, order: 
         await fill(client)
         if len(order) == 2:
             await write(client, HostRecord("h3", False, False, {}))
-        supervisor: Any = SimpleNamespace(membership=MEMBER)
+        local: Any = SimpleNamespace(membership=MEMBER)
         for connection in links:
             await connection.sync_membership(MEMBER)
             connection.client.call_seconds = 5.0
         outcomes = await asyncio.gather(
             *(
-                HostsAdmin(supervisor, connection, Events()).remove_node(host, False, 30.0)
+                HostsAdmin(local, connection, QuorumMonitor(connection), Events()).remove_node(
+                    host, False, 30.0
+                )
                 for host, connection in zip(order, links, strict=True)
             ),
             return_exceptions=True,

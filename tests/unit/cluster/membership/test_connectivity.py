@@ -66,4 +66,4 @@ def test_overdue_unreachable_learner_is_removed_only_for_another_host() -> None:
     view = QuorumView((voter, learner), {"url1": "h1", "url2": "h2"}, frozenset({"h1", "h2", "h3"}))
     assert isinstance(plan_step(view), Hold)
     step = plan_step(replace(view, joins=(JoinRequest("h3", "url3"),)))
-    assert step == Remove(2, "h2", "blocked", only_if_unresponsive=False, withdraws_join=True)
+    assert step == Remove(2, "h2", "url2", "blocked", withdraws_join=True)

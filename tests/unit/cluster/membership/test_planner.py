@@ -158,7 +158,7 @@ def test_lost_member_is_removed_before_its_host_is_added_again() -> None:
     etcd.joins.append(JoinRequest(HOSTS[1], url(HOSTS[1]), replaces=lost.member_id))
     step = plan_step(etcd.view())
     assert isinstance(step, Remove)
-    assert (step.member_id, step.only_if_unresponsive) == (lost.member_id, True)
+    assert step.member_id == lost.member_id
     etcd.apply(step)
     step = plan_step(etcd.view())
     assert step == AddLearner(HOSTS[1], url(HOSTS[1]))

@@ -1,0 +1,136 @@
+"""One cycle of the cluster service, as a pure function.
+
+`controller` calls it with real observations, and tests/simulation with those of a model.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from controlplane.cluster.decision import fencing, leadership, local_member, nospace, reconcile
+from controlplane.cluster.decision.actions import (
+    Action,
+    Bootstrap,
+    ListCards,
+    Note,
+    ProbeMember,
+    PublishCards,
+    PublishReport,
+    ReadCluster,
+    SaveMembership,
+    WriteMonitoringFiles,
+)
+from controlplane.cluster.decision.cycle import MAX_AGE_SECONDS, READ_TASK, Cycle
+from controlplane.cluster.decision.observation import Failed, Observation
+from controlplane.cluster.decision.state import State
+from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.membership.view import ClusterView, peer_hosts
+
+REPORT_SECONDS = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The next state, the actions to start, the lines to log, and the latest time for the next cycle."""
+
+    state: State
+    actions: tuple[Action, ...]
+    notes: tuple[Note, ...]
+    wake_at: float
+
+
+def decide(state: State, observation: Observation, now: float) -> Decision:
+    """Decide what this host does next.
+
+    Call it whenever an action finishes or the observation changes, and at `Decision.wake_at`.
+
+    Args:
+        state: `Decision.state` of the previous cycle. It is not modified.
+        observation: This host's present condition, and the actions that have finished.
+        now: Monotonic seconds.
+    """
+    cycle = Cycle(state, observation, now)
+    membership = observation.membership
+    if membership is not None:
+        fencing.follow_newest_epoch(cycle, membership)
+    local_member.supervise(cycle)
+    reconcile.log_change(cycle)
+    standby = _standby_reason(cycle)
+    leads = leadership.elect(cycle, standby)
+    if membership is not None and not membership.fresh:
+        _bootstrap(cycle, membership)
+        nospace.recover(cycle)
+        if cycle.view is not None and standby is None:
+            _publish(cycle, membership, cycle.view)
+            if leads:
+                reconcile.plan_membership(cycle, cycle.view)
+                leadership.update_health(cycle, cycle.view)
+        _poll(cycle, membership)
+    leadership.log_cycle(cycle, standby)
+    return Decision(cycle.state, tuple(cycle.actions), tuple(cycle.notes), cycle.wake_at)
+
+
+def _standby_reason(cycle: Cycle) -> str | None:
+    """Return the reason that this host may neither write under its name nor lead, or None if it may."""
+    membership = cycle.observation.membership
+    if membership is not None and membership.bootstrapping:
+        return "the cluster is being created or restored"
+    if membership is None or membership.phase != "member" or cycle.state.newer_epoch is not None:
+        return "this host has no etcd member"
+    if membership.peer_url != cycle.config.peer_url:
+        return "this host has moved or is a clone, and has no etcd member yet"
+    return None
+
+
+def _poll(cycle: Cycle, membership: Membership) -> None:
+    """Keep the view and the probes current, and refresh them at once if a change awaits confirmation."""
+    if membership.bootstrapping and not membership.has_run:
+        return
+    every, term = cycle.config.poll_seconds, cycle.state.term
+    since = term.planned_at if term is not None and term.planned is not None else float("-inf")
+    cycle.start(ReadCluster(membership), every=every, newer_than=since)
+    for member in cycle.state.view.members if cycle.state.view is not None else ():
+        cycle.start(ProbeMember(member), every=every, newer_than=since)
+
+
+def _bootstrap(cycle: Cycle, membership: Membership) -> None:
+    """Write the records of a new or restored cluster once its etcd responds, also after a restart."""
+    if not membership.bootstrapping or not membership.has_run:
+        return
+    created = membership.phase == "creating"
+    last = cycle.state.finished.get(Bootstrap.__name__)
+    if last is None or isinstance(last.result, Failed):
+        cycle.start(Bootstrap(membership, reason=f"the cluster is {'new' if created else 'restored'}"))
+        return
+    fields = {"name": membership.cluster_name, "uuid": membership.cluster_uuid, "epoch": membership.epoch}
+    note = Note("cluster created" if created else "cluster restored", fields)
+    cycle.start(SaveMembership(membership, replace(membership, phase="member"), note))
+
+
+def _publish(cycle: Cycle, membership: Membership, view: ClusterView) -> None:
+    """Keep this host's records and files up to date."""
+    config, state = cycle.config, cycle.state
+    if READ_TASK in cycle.outcomes:
+        peers = peer_hosts(view.snapshot, config.host)
+        if peers and peers != membership.peers:
+            cycle.start(SaveMembership(membership, replace(membership, peers=peers)))
+    # A disabled host still reports, because its successor is promoted only if every voter can reach it.
+    if cycle.due(PublishReport.__name__, min(2 * config.cycle_seconds, REPORT_SECONDS)):
+        others = (member for member in view.members if member.id != membership.member_id)
+        live = tuple(member for member in others if (probe := cycle.probe(member)) and probe.responsive)
+        cycle.start(PublishReport(membership, live))
+    if config.host not in view.enabled_hosts:
+        return
+    cycle.start(WriteMonitoringFiles(view.snapshot), every=config.cycle_seconds)
+    listing = state.finished.get(ListCards.__name__)
+    if (
+        listing
+        and cycle.now - listing.finished_at < MAX_AGE_SECONDS
+        and cycle.view_includes(PublishCards.__name__)
+    ):
+        # A failed card CLI means that the cards are unknown, not that there are none.
+        cards = listing.result if isinstance(listing.result, tuple) else None
+        published = state.finished.get(PublishCards.__name__)
+        if published is None or published.started_at < listing.finished_at:
+            cycle.start(PublishCards(view.snapshot, cards))
+    cycle.start(ListCards(), every=config.cycle_seconds)

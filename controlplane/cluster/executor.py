@@ -1,0 +1,244 @@
+"""Carry out the actions of `decision.actions`, whose docstrings give the results. Nothing is decided here."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.backoff import Backoff
+from controlplane.base.request_errors import RequestError
+from controlplane.base.security.credentials import CredentialsError
+from controlplane.base.security.http_tls import HttpTls
+from controlplane.cluster.cards.discovery import CardDiscovery
+from controlplane.cluster.decision import actions
+from controlplane.cluster.decision.reconcile import CHANGE_LEASE_SECONDS
+from controlplane.cluster.etcd import maintenance
+from controlplane.cluster.etcd.binary import EtcdBinaryError
+from controlplane.cluster.etcd.connection import EtcdConnection
+from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.etcd.runner import (
+    RESTORED_DIR,
+    EtcdConfig,
+    EtcdExit,
+    EtcdRunner,
+    EtcdRunnerError,
+    archive_data,
+)
+from controlplane.cluster.health.updater import HealthUpdater
+from controlplane.cluster.membership import peer_client
+from controlplane.cluster.membership.bootstrap import write_initial_records
+from controlplane.cluster.membership.changes import apply_change
+from controlplane.cluster.membership.connectivity import Link, probe_peer
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.cluster.membership.monitor import QuorumMonitor
+from controlplane.cluster.monitoring.scrape_config import ScrapeConfigWriter
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.security.issuer import Issuer
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.alarms import Alarm
+from controlplane.store.codec import RecordError
+from controlplane.store.election import Leadership, LeadershipLost, campaign
+from controlplane.store.errors import StoreError
+from controlplane.store.host_reports import HostReport, write_report
+from controlplane.store.lease import Lease
+from controlplane.store.membership import Member
+from controlplane.store.membership_records import clear_join
+
+# The lease is renewed every third of this. The remainder must cover CHANGE_LEASE_SECONDS.
+LEASE_SECONDS = 5
+_DEFRAGMENT_AT_START = {"experimental-bootstrap-defrag-threshold-megabytes": "1"}
+
+# The failures that `decide` handles. Any other exception is a bug.
+ACTION_ERRORS = (
+    StoreError,
+    RecordError,
+    RequestError,
+    CredentialsError,
+    EtcdBinaryError,
+    EtcdRunnerError,
+    OSError,
+)
+
+
+@dataclass
+class Executor:
+    """Runs actions with the parts of the service.
+
+    Attributes:
+        tls: Credentials for probing peer URLs, or None in insecure-loopback mode.
+        host_alarms: Returns the alarms about this host, for its report.
+        leader_alarms: Returns the alarms that count only while this host leads.
+        leadership: Set from a won `Campaign` until `Resign`.
+    """
+
+    settings: ClusterSettings
+    local: LocalMember
+    runner: EtcdRunner
+    connection: EtcdConnection
+    credentials: HostCredentials
+    tls: HttpTls | None
+    issuer: Issuer
+    monitor: QuorumMonitor
+    discovery: CardDiscovery
+    monitoring: ScrapeConfigWriter
+    health: HealthUpdater
+    host_alarms: Callable[[], Iterable[Alarm]]
+    leader_alarms: Callable[[], Iterable[Alarm]]
+    leadership: Leadership | None = None
+
+    def __post_init__(self) -> None:
+        self._stop_requested = asyncio.Event()
+        connection, credentials, data_dir = self.connection, self.credentials, self.settings.data_dir
+        self._handlers: dict[type[actions.Action], Callable[[Any], Awaitable[object]]] = {
+            actions.ReadCluster: lambda a: self.monitor.read(a.membership),
+            actions.ProbeLocalMember: lambda _: connection.local_status(),
+            actions.ProbeMember: lambda a: self.monitor.probe(a.member),
+            actions.ProbeService: lambda a: peer_client.is_up(credentials, a.api),
+            actions.ExchangeEpoch: lambda a: peer_client.exchange_epoch(
+                self.settings, credentials, a.membership, a.peer
+            ),
+            actions.ListCards: lambda _: self.discovery.list_cards(),
+            actions.SaveMembership: self._save_membership,
+            actions.RunEtcd: self._run_etcd,
+            actions.StopEtcd: self._stop_etcd,
+            actions.ArchiveData: lambda a: asyncio.to_thread(_make_room, data_dir, a.membership),
+            actions.DeleteData: lambda _: asyncio.to_thread(shutil.rmtree, data_dir / "member"),
+            actions.RequestMember: lambda a: peer_client.request_member(
+                self.settings, credentials, a.membership, a.peer
+            ),
+            actions.Bootstrap: lambda a: write_initial_records(
+                self.settings, connection, self.issuer, a.membership
+            ),
+            actions.PublishCards: lambda a: self.discovery.publish(a.snapshot, a.cards),
+            actions.PublishReport: self._publish_report,
+            actions.WriteMonitoringFiles: lambda a: self.monitoring.write(a.snapshot),
+            actions.Campaign: self._campaign,
+            actions.Resign: lambda _: self._resign(),
+            actions.UpdateHealth: lambda a: self.health.run(
+                connection.client, self._leadership_of(a), a.snapshot, a.warming_up
+            ),
+            actions.ClearJoins: self._clear_joins,
+            actions.ChangeMembership: lambda a: apply_change(
+                connection.client, self._leadership_of(a), a.change, a.handover, CHANGE_LEASE_SECONDS
+            ),
+            actions.Compact: lambda _: maintenance.compact_history(connection.client),
+            actions.Defragment: lambda a: maintenance.defragment_member(connection.client, a.member),
+            actions.Disarm: lambda _: maintenance.disarm_nospace(connection.client),
+        }
+
+    async def run(self, action: actions.Action) -> object:
+        """Run an action and return its result. Raises one of ACTION_ERRORS."""
+        return await self._handlers[type(action)](action)
+
+    async def stop_leftover_etcd(self) -> None:
+        """Remove an etcd container that outlived a previous run of the service."""
+        await self.runner.stop()
+
+    async def close(self) -> None:
+        """Resign while etcd is still running, then stop it."""
+        await self._resign()
+        if self.runner.running:
+            await self.runner.stop()
+
+    async def _save_membership(self, action: actions.SaveMembership) -> None:
+        if self.local.membership != action.old:
+            raise RequestError("a request has replaced member.json meanwhile")
+        self.local.save(action.new)
+
+    async def _run_etcd(self, action: actions.RunEtcd) -> EtcdExit | None:
+        self._stop_requested.clear()
+        await self.runner.start(self._etcd_config(action))
+        exited = asyncio.create_task(self.runner.wait())
+        stopped = asyncio.create_task(self._stop_requested.wait())
+        try:
+            await asyncio.wait({exited, stopped}, return_when=asyncio.FIRST_COMPLETED)
+            if exited.done():
+                return exited.result()
+        finally:
+            exited.cancel()
+            stopped.cancel()
+        backoff = Backoff(0.3, 5.0)
+        await self.runner.stop()
+        while self.runner.running:  # the Docker daemon is down, and the data is still in use
+            await asyncio.sleep(backoff.next())
+            await self.runner.stop()
+        return None
+
+    async def _stop_etcd(self, _: actions.StopEtcd) -> None:
+        self._stop_requested.set()
+
+    def _etcd_config(self, action: actions.RunEtcd) -> EtcdConfig:
+        settings, membership = self.settings, action.membership
+        return EtcdConfig(
+            name=settings.host,
+            client_url=settings.client_url,
+            peer_url=settings.peer_url,
+            data_dir=settings.data_dir,
+            log_dir=settings.log_dir,
+            initial_cluster=membership.initial_cluster,
+            state="new" if membership.phase == "creating" else "existing",
+            token=membership.cluster_uuid,
+            quota_bytes=settings.etcd_quota_bytes,
+            flags=self.credentials.etcd_flags() | (_DEFRAGMENT_AT_START if action.defragment else {}),
+            readonly_dirs=(settings.pki_dir,) if self.credentials.secure else (),
+        )
+
+    async def _publish_report(self, action: actions.PublishReport) -> None:
+        # With a wrong clock every handshake would fail, which says nothing about the peers.
+        peers = () if self.credentials.alarms() else action.peers
+        links = sorted(
+            zip((peer.id for peer in peers), await asyncio.gather(*map(self._link_to, peers)), strict=True)
+        )
+        report = HostReport(
+            action.membership.host,
+            action.membership.member_id,
+            reachable=tuple(peer for peer, link in links if link is Link.OPEN),
+            unreachable=tuple(peer for peer, link in links if link in {Link.BLOCKED, Link.REJECTED}),
+            rejected=tuple(peer for peer, link in links if link is Link.REJECTED),
+            alarms=tuple(sorted(self.host_alarms())),
+            leader_alarms=tuple(sorted(self.leader_alarms())) if self.leadership is not None else (),
+        )
+        await write_report(self.connection.client, report)
+        await self.issuer.record_host_certificate()
+
+    async def _link_to(self, peer: Member) -> Link | None:
+        """Probe a peer URL. A failure counts only if it repeats while the member itself is responding."""
+        if await probe_peer(peer, self.tls) is Link.OPEN:
+            return Link.OPEN
+        return await probe_peer(peer, self.tls) if (await self.monitor.probe(peer)).responsive else None
+
+    async def _campaign(self, _: actions.Campaign) -> None:
+        client = self.connection.client
+        lease = await Lease.grant(client, LEASE_SECONDS)
+        try:
+            self.leadership = await campaign(client, lease, self.settings.host)
+        finally:
+            if self.leadership is None:
+                await lease.close()
+
+    async def _resign(self) -> None:
+        leadership, self.leadership = self.leadership, None
+        if leadership is not None:
+            await leadership.lease.close()
+
+    def _leadership_of(self, action: actions.LeaderAction) -> Leadership:
+        if self.leadership is None or self.leadership.term != action.term:
+            raise LeadershipLost(f"term {action.term} has ended")
+        return self.leadership
+
+    async def _clear_joins(self, action: actions.ClearJoins) -> None:
+        for host in action.hosts:
+            await clear_join(self.connection.client, host, self._leadership_of(action))
+
+
+def _make_room(data_dir: Path, membership: Membership) -> None:
+    """Archive the old data and, in a restore, put the new data in its place. Safe to repeat."""
+    if membership.phase != "restoring":
+        archive_data(data_dir)
+    elif (data_dir / RESTORED_DIR).exists():
+        archive_data(data_dir)
+        (data_dir / RESTORED_DIR).rename(data_dir / "member")
