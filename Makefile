@@ -52,8 +52,8 @@ fmt: setup ## Format Python and C++
 native-tests: setup ## C++ tests
 	@tools/native-tests release
 
-test: lint native-tests ## Lint, native, unit and integration tests
-	@$(PYTEST) tests/unit tests/integration
+test: lint native-tests ## Lint, native, unit, simulation and integration tests
+	@$(PYTEST) tests/simulation tests/unit tests/integration
 
 # One worker fewer, because each of these tests runs a whole cluster.
 test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and UBSan
@@ -112,7 +112,8 @@ lab: ## A real engine under the agent; Linux nvmet and soft RoCE in virtual mach
 	@tools/setup lab
 	@tools/lab
 
-soak: setup ## Random faults on network namespaces, as root (FAULTS=200 SEED=N)
+soak: setup ## 100,000 simulated faults, then real ones on network namespaces, as root (FAULTS=200 SEED=N)
+	@$(BIN)/python -m tests.simulation --seed $(or $(SEED),$$(date +%s))
 	@AKV_FAULT_FULL=1 AKV_FAULTS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_random.py
 	@AKV_TENANT_KILLS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
