@@ -65,8 +65,6 @@ class Controller:
 
     async def run(self) -> None:
         """Run until cancelled, then resign and stop etcd. An unexpected error of an action ends it too."""
-        if self._local.membership is not None:
-            await self._executor.stop_leftover_etcd()
         try:
             while True:
                 await self._connection.sync_membership(self._local.membership)
@@ -131,8 +129,6 @@ def _inspect(data_dir: Path) -> Disk:
     try:
         existing = next(path for path in (data_dir, *data_dir.parents) if path.exists())
         return Disk(has_data(data_dir), read_member_ids(data_dir), free_bytes(existing))
-    except FileNotFoundError:  # it was deleted just now
-        return Disk(error=f"{data_dir} has disappeared")
     except OSError as error:
         return Disk(error=str(error))
 

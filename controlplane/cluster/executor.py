@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from controlplane.base.backoff import Backoff
+from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security.credentials import CredentialsError
 from controlplane.base.security.http_tls import HttpTls
@@ -62,6 +64,8 @@ ACTION_ERRORS = (
     EtcdRunnerError,
     OSError,
 )
+
+log = get_logger("executor")
 
 
 @dataclass
@@ -132,17 +136,14 @@ class Executor:
 
     async def run(self, action: actions.Action) -> object:
         """Run an action and return its result. Raises one of ACTION_ERRORS."""
+        if isinstance(action, actions.MemberAction) and not isinstance(action, actions.RunEtcd):
+            await self.runner.stop()  # a container may have outlived a previous run of the service
         return await self._handlers[type(action)](action)
-
-    async def stop_leftover_etcd(self) -> None:
-        """Remove an etcd container that outlived a previous run of the service."""
-        await self.runner.stop()
 
     async def close(self) -> None:
         """Resign while etcd is still running, then stop it."""
         await self._resign()
-        if self.runner.running:
-            await self.runner.stop()
+        await self._try_stop()
 
     async def _save_membership(self, action: actions.SaveMembership) -> None:
         if self.local.membership != action.old:
@@ -151,7 +152,12 @@ class Executor:
 
     async def _run_etcd(self, action: actions.RunEtcd) -> EtcdExit | None:
         self._stop_requested.clear()
-        await self.runner.start(self._etcd_config(action))
+        try:
+            await self.runner.start(self._etcd_config(action))
+        except EtcdRunnerError:  # a start that timed out may have taken effect
+            with suppress(EtcdRunnerError):
+                await self.runner.stop()
+            raise
         exited = asyncio.create_task(self.runner.wait())
         stopped = asyncio.create_task(self._stop_requested.wait())
         try:
@@ -162,11 +168,18 @@ class Executor:
             exited.cancel()
             stopped.cancel()
         backoff = Backoff(0.3, 5.0)
-        await self.runner.stop()
-        while self.runner.running:  # the Docker daemon is down, and the data is still in use
-            await asyncio.sleep(backoff.next())
+        while True:
+            if await self._try_stop():
+                return None
+            await asyncio.sleep(backoff.next())  # the Docker daemon is down, and the data is still in use
+
+    async def _try_stop(self) -> bool:
+        try:
             await self.runner.stop()
-        return None
+        except EtcdRunnerError as error:
+            log.warning("cannot stop etcd", reason=str(error))
+            return False
+        return True
 
     async def _stop_etcd(self, _: actions.StopEtcd) -> None:
         self._stop_requested.set()

@@ -15,7 +15,7 @@ from typing import TypeVar
 from akv.etcd import etcd_pb2 as pb
 
 from controlplane.store.client import EtcdClient
-from controlplane.store.errors import StoreError
+from controlplane.store.errors import StoreError, StoreUnavailable
 
 MEMBER_CALL_SECONDS = 2.0
 DEFRAGMENT_SECONDS = 30.0
@@ -133,9 +133,12 @@ async def promote_member(client: EtcdClient, member_id: int, *, guard: Guard = l
     """
     request = pb.MemberPromoteRequest(id=member_id)
     at = await _raft_leader(client)
-    response = await client.write(
-        lambda e: _guarded(guard, e.cluster.MemberPromote), request, MEMBER_CALL_SECONDS, at=at
-    )
+    try:
+        response = await client.write(
+            lambda e: _guarded(guard, e.cluster.MemberPromote), request, MEMBER_CALL_SECONDS, at=at
+        )
+    except KeyError:
+        raise StoreUnavailable(f"the Raft leader at {at} is no longer a member") from None
     return _members(response.members)
 
 

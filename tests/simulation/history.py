@@ -195,6 +195,10 @@ def fill_disk(host: Host, until: float) -> None:
     host.end_etcd(EtcdExit(2, "panic: failed to save state: no space left on device"))
 
 
+def fail_disk_inspection(host: Host, until: float) -> None:
+    host.faults["disk unreadable"] = until
+
+
 def fail_actions(host: Host, until: float) -> None:
     host.faults["failing actions"] = until
 
@@ -240,6 +244,7 @@ FAULTS: dict[Callable[[Host, float], None], int] = {
     lose_disk: 1,
     corrupt_data: 1,
     fill_disk: 1,
+    fail_disk_inspection: 1,
     fail_actions: 3,
     break_card_cli: 1,
     exhaust_quota: 1,

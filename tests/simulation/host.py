@@ -210,9 +210,10 @@ class Host:
     def _observe(self, service: Service, finished: list[Task]) -> Observation:
         data, lease = self.data, service.lease
         ids = MemberIds(data.member_id, data.cluster.id) if data is not None else None
+        disk = Disk(data is not None, ids, 0 if "disk full" in self.faults else 1 << 30)
         return Observation(
             self.membership,
-            Disk(data is not None, ids, 0 if "disk full" in self.faults else 1 << 30),
+            Disk(error="Input/output error") if "disk unreadable" in self.faults else disk,
             service.pausing,
             lease.term if lease is not None else 0,
             max(0.0, lease.valid_until - self.world.now) if lease is not None else 0.0,
@@ -239,7 +240,7 @@ class Host:
         try:
             if not isinstance(action, actions.StopEtcd):
                 self._maybe_fail("injected failure")
-            task.result = _HANDLERS[type(action)](self, task, action)
+            task.result = HANDLERS[type(action)](self, task, action)
             if not isinstance(action, _LOCAL):
                 self._maybe_fail("the response was lost")
         except CallError as error:
@@ -336,7 +337,8 @@ class Host:
             self.data = None
         elif self.staged is not None:
             self.data, self.staged = self.staged, None
-        self.admitted = False
+        if isinstance(action, actions.ArchiveData):
+            self.admitted = False
 
     def _bootstrap(self, _: Task, action: actions.Bootstrap) -> None:
         if self.status() is None or self.etcd is None:
@@ -471,7 +473,7 @@ _QUIET_FAILURES: dict[type, object] = {
     actions.ExchangeEpoch: None,
     actions.ListCards: None,
 }
-_HANDLERS: dict[type, Callable[[Host, Task, Any], object]] = {
+HANDLERS: dict[type, Callable[[Host, Task, Any], object]] = {
     actions.ReadCluster: lambda host, *_: host.read().view(),
     actions.ProbeLocalMember: lambda host, *_: host.status(),
     actions.ProbeMember: Host._probe_member,

@@ -10,14 +10,24 @@ from math import inf
 import pytest
 
 from controlplane.cluster.decision import decide
-from controlplane.cluster.decision.actions import Action, ListCards, ProbeMember, UpdateHealth
-from controlplane.cluster.decision.observation import Disk, Observation
+from controlplane.cluster.decision.actions import (
+    Action,
+    ArchiveData,
+    ListCards,
+    ProbeMember,
+    RunEtcd,
+    SaveMembership,
+    UpdateHealth,
+)
+from controlplane.cluster.decision.local_member import MAX_BACKOFF
+from controlplane.cluster.decision.observation import Disk, Failed, Observation
 from controlplane.cluster.decision.reconcile import blocked_alarms
 from controlplane.cluster.decision.state import State
+from controlplane.cluster.etcd.runner import EtcdExit
 from tests.simulation import history
 from tests.simulation.etcd_model import QUOTA_BYTES
 from tests.simulation.history import converge, formed_cluster, run_for
-from tests.simulation.host import Host, Service, Task
+from tests.simulation.host import HANDLERS, Data, Host, Service, Task
 from tests.simulation.world import World
 
 
@@ -184,6 +194,43 @@ def test_fenced_host_keeps_its_data_until_it_is_admitted() -> None:
     history.crash_host(survivor, inf)
     run_for(world, 60)
     assert (fenced.etcd, fenced.data is not None) == (None, True)
+
+
+def test_failing_new_member_backs_off_and_keeps_the_archive(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = formed_cluster(3)
+    leader, (host, _) = leader_and_followers(world)
+    leader_state = state_of(leader)
+    leader_state.config = replace(leader_state.config, learner_seconds=inf)
+    archived: list[Data | None] = []
+
+    def archive(host: Host, *_: object) -> None:
+        archived.append(host.data)
+        host.data = None
+
+    def fail_after_writing_a_log(host: Host, _: Task, action: RunEtcd) -> EtcdExit:
+        assert world.newest is not None
+        host.data = Data(world.newest, action.membership.member_id)
+        return EtcdExit(1, "boom")
+
+    assert host.data is not None
+    host.data = replace(host.data, member_id=99)
+    history.crash_etcd(host, inf)
+    monkeypatch.setitem(HANDLERS, ArchiveData, archive)
+    monkeypatch.setitem(HANDLERS, RunEtcd, fail_after_writing_a_log)
+    run_for(world, 120)
+    assert [data.member_id for data in archived if data is not None] == [99]
+    starts = [at for at, _, event, _ in world.trace if event == "RunEtcd"]
+    assert starts[-1] - starts[-2] >= MAX_BACKOFF
+    assert sum("boom" in line for line in logged(world, "etcd member down")) == 1
+
+
+def test_unwritable_member_file_is_the_hosts_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = formed_cluster(3)
+    host = world.hosts["h2"]
+    monkeypatch.setitem(HANDLERS, SaveMembership, lambda *_: Failed("Read-only file system"))
+    history.lose_data(host, inf)
+    run_for(world, 40)
+    assert state_of(host).problem == "cannot write member.json: Read-only file system"
 
 
 def test_moved_host_neither_starts_its_member_nor_leads() -> None:

@@ -17,8 +17,8 @@ from controlplane.cluster.decision.state import Finished, Running, State
 from controlplane.cluster.membership.view import ClusterView, Probe
 from controlplane.store.membership import Member, MemberStatus
 
-# Nothing is decided from an older read or card list, such as one from before the process was suspended.
-MAX_AGE_SECONDS = 5.0
+# Nothing is decided from an older read, such as one from before the process was suspended.
+MAX_VIEW_AGE_SECONDS = 5.0
 # Results are kept this long, which drops those about members and peers that are gone.
 RESULT_SECONDS = 600.0
 
@@ -130,6 +130,8 @@ class Cycle:
         self.state = State(
             self.config, running, identity=identity, problem=old.problem, standing=old.standing
         )
+        if membership is not None and membership.phase == "joining":
+            self.state.retry = old.retry  # a member that keeps failing is admitted again and again
         self.outcomes = {}
 
     def _update_view(self) -> None:
@@ -143,5 +145,5 @@ class Cycle:
                 task: last for task, last in state.finished.items() if last.finished_at > oldest
             }
         state.view = read.result
-        if self.now - read.started_at < MAX_AGE_SECONDS:
+        if self.now - read.started_at < MAX_VIEW_AGE_SECONDS:
             self.view, self.view_at = read.result, read.started_at

@@ -20,13 +20,15 @@ from controlplane.cluster.decision.actions import (
     SaveMembership,
     WriteMonitoringFiles,
 )
-from controlplane.cluster.decision.cycle import MAX_AGE_SECONDS, READ_TASK, Cycle
+from controlplane.cluster.decision.cycle import READ_TASK, Cycle
 from controlplane.cluster.decision.observation import Failed, Observation
 from controlplane.cluster.decision.state import State
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.view import ClusterView, peer_hosts
 
 REPORT_SECONDS = 2.0
+# Twice the card CLI's longest timeout. An older list dates from before an outage or a suspension.
+MAX_LISTING_AGE_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +127,7 @@ def _publish(cycle: Cycle, membership: Membership, view: ClusterView) -> None:
     listing = state.finished.get(ListCards.__name__)
     if (
         listing
-        and cycle.now - listing.finished_at < MAX_AGE_SECONDS
+        and cycle.now - listing.started_at < MAX_LISTING_AGE_SECONDS
         and cycle.view_includes(PublishCards.__name__)
     ):
         # A failed card CLI means that the cards are unknown, not that there are none.

@@ -50,6 +50,8 @@ def supervise(cycle: Cycle) -> None:
     membership, state = cycle.observation.membership, cycle.state
     if membership is not None and (outcome := cycle.outcomes.get(MEMBER_TASK)) is not None:
         _learn(cycle, membership, outcome)
+    if isinstance(saved := cycle.result(SAVE_TASK), Failed) and SAVE_TASK in cycle.outcomes:
+        _report(cycle, f"cannot write member.json: {saved.error}")
     running = state.running.get(MEMBER_TASK)
     if running is not None:
         if isinstance(running.action, RunEtcd):
@@ -78,7 +80,7 @@ def _watch(cycle: Cycle, *, obsolete: bool) -> None:
 
 def _reason_to_stop(cycle: Cycle, membership: Membership) -> str | None:
     disk = cycle.observation.disk
-    if membership.has_run and not disk.has_data:
+    if membership.has_run and not disk.has_data and disk.error is None:
         return "its data directory was lost"
     if cycle.observation.paused:
         return "its data is being copied for a recovery"
@@ -98,7 +100,8 @@ def _probe(cycle: Cycle, membership: Membership) -> None:
     status = cycle.local_status()
     if status is None:
         return
-    cycle.state.problem = None
+    if not isinstance(cycle.result(SAVE_TASK), Failed):
+        cycle.state.problem = None
     if not membership.has_run:
         fields = {"member": f"{status.member_id:x}", "etcd_cluster": f"{status.cluster_id:x}"}
         running = membership.with_ids(status.member_id, status.cluster_id)
@@ -119,6 +122,9 @@ def _take_next_step(cycle: Cycle, membership: Membership) -> None:
             cycle.start(SaveMembership(membership, replace(membership, fresh=False)))
         else:
             cycle.start(ArchiveData(membership, reason="the host has a new etcd member"))
+    elif admission.membership is not None and membership.phase == "joining" and disk.has_data:
+        # Archiving this attempt would overwrite the archive of the host's last real member.
+        cycle.start(DeleteData(membership, reason="its first start failed"))
     elif admission.membership is not None:
         new = replace(admission.membership, fresh=True)
         cycle.start(
@@ -155,7 +161,7 @@ def _reason_to_replace(cycle: Cycle, membership: Membership) -> str | None:
         return f"the etcd peer URL of this host changed from {membership.peer_url} to {peer_url}{advice}"
     if membership.phase == "joining":
         # An interrupted first start can leave a log on which etcd waits forever, or a used member ID.
-        return "its first start failed" if member.started or disk.has_data else None
+        return (member.last_exit or "its first start failed") if member.started or disk.has_data else None
     if membership.phase != "creating" and not disk.has_data:
         return "etcd data is missing"
     return (disk.ids and _mismatch(membership, disk.ids)) or _removal(cycle, membership) or member.unusable
@@ -180,6 +186,7 @@ def _learn(cycle: Cycle, membership: Membership, outcome: Finished) -> None:
         cycle.state.retry = Retry()
         cycle.state.member = replace(cycle.state.member, bad_exits=0)
     if isinstance(result, Failed):
+        cycle.state.member = replace(cycle.state.member, last_exit=f"cannot run etcd: {result.error}")
         _report(cycle, f"cannot run etcd: {result.error}")
         _back_off(cycle)
     elif isinstance(result, EtcdExit):
@@ -198,7 +205,7 @@ def _learn_from_exit(cycle: Cycle, membership: Membership, etcd_exit: EtcdExit) 
         message += f"; the disk of {cycle.config.data_dir} is full: free some space, the data is kept"
     elif bad_exits >= BAD_DATA_LIMIT:
         unusable = f"{message}; its data is corrupt ({BAD_DATA_LIMIT} consecutive failures)"
-    cycle.state.member = replace(member, bad_exits=bad_exits, unusable=unusable)
+    cycle.state.member = replace(member, bad_exits=bad_exits, unusable=unusable, last_exit=message)
     if unusable is None:  # otherwise the request for a replacement reports it
         _report(cycle, _removal(cycle, membership) or message)
 

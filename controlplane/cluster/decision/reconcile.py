@@ -131,7 +131,7 @@ def _confirm(
         summary = f"{term.summary}, {_describe(change)} postponed: a fresh check no longer calls for it"
         cycle.state.term = replace(term, planned=None, summary=summary)
         return
-    if cycle.observation.lease_seconds < CHANGE_LEASE_SECONDS:
+    if cycle.observation.lease_seconds < CHANGE_LEASE_SECONDS or not cycle.due(_CHANGE_TASK):
         return
     if isinstance(change, Remove) and change.withdraws_join:
         record = EventRecord("alarm", change.host, f"learner timed out: {change.reason}")

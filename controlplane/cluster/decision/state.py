@@ -71,6 +71,7 @@ class MemberMemory:
         stopping: `StopEtcd` was issued for the running etcd.
         defragment: The next start must defragment the database.
         bad_exits: Consecutive exits that blamed the data.
+        last_exit: Description of the last exit or failed start.
         unusable: Set if a run showed that etcd cannot start on the data.
         peer: Position of the peer to ask for a replacement.
         errors: Errors of the peers that failed in a row.
@@ -80,6 +81,7 @@ class MemberMemory:
     stopping: bool = False
     defragment: bool = False
     bad_exits: int = 0
+    last_exit: str | None = None
     unusable: str | None = None
     peer: int = 0
     errors: tuple[str, ...] = ()

@@ -94,11 +94,7 @@ class DockerRunner:
 
     async def stop(self) -> None:
         """Stop and remove the container, including one left by a previous run."""
-        try:
-            await self._call("stop etcd", self._remove)
-        except EtcdRunnerError as error:
-            log.warning("cannot stop etcd container", reason=str(error))
-            return
+        await self._call("stop etcd", self._remove)
         self._container = ""
 
     async def _call(self, action: str, operation: Callable[[docker.APIClient], T]) -> T:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 from controlplane.base.logging import get_logger
+from controlplane.cluster.etcd.wal import has_data
 
 LOG_FILE, OUTPUT_FILE = "etcd.log", "etcd.out"
 # By default etcd keeps every rotated log file.
@@ -97,7 +98,7 @@ class EtcdRunner(Protocol):
         """Wait for etcd to exit."""
 
     async def stop(self) -> None:
-        """Stop etcd if it is running, and kill it after STOP_SECONDS."""
+        """Stop etcd if it is running, and kill it after STOP_SECONDS. Raises EtcdRunnerError."""
 
 
 class EtcdRunnerError(RuntimeError):
@@ -159,6 +160,9 @@ def archive_data(data_dir: Path) -> None:
     """
     current, previous = data_dir / "member", data_dir / "member.previous"
     if not current.exists():
+        return
+    if previous.exists() and not has_data(data_dir):  # the remains of a start must not replace real data
+        shutil.rmtree(current)
         return
     shutil.rmtree(previous, ignore_errors=True)
     current.rename(previous)

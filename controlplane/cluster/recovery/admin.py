@@ -31,6 +31,7 @@ from controlplane.base.security.credentials import CA_FILE
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, require_cluster
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.etcd.runner import RESTORED_DIR
+from controlplane.cluster.etcd.wal import MemberIds, read_member_ids
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.local import LocalMember
@@ -108,15 +109,11 @@ class RecoveryAdmin:
             plan = await self._exchange_epochs()
             membership = require_cluster(self._local.membership)
             await self._require_no_quorum(membership)
-            database = self._settings.data_dir / "member" / "snap" / "db"
-            if not membership.has_run or not database.exists():
-                raise RequestError(
-                    f"{membership.host} has no etcd data: run recover on another host, or clustercli restore"
-                )
+            self._current_database()
             if dry_run:
                 return pb.RecoverClusterResponse(result=plan)
             async with self._local.paused():
-                epoch = await self._stage(database, work, has_hash=False)
+                epoch = await self._stage(self._current_database(), work, has_hash=False)
                 self._commit(membership.cluster_uuid, membership.cluster_name, {}, epoch)
             return pb.RecoverClusterResponse(
                 result=await self._finish("rebuilt the quorum from its own data")
@@ -148,6 +145,20 @@ class RecoveryAdmin:
         finally:
             shutil.rmtree(work, ignore_errors=True)
             self._busy = False
+
+    def _current_database(self) -> Path:
+        """Return this host's etcd database, provided that it is its present member's."""
+        membership, data_dir = require_cluster(self._local.membership), self._settings.data_dir
+        database, advice = (
+            data_dir / "member" / "snap" / "db",
+            "run recover on another host, or clustercli restore",
+        )
+        if membership.phase == "fenced":
+            raise RequestError(f"the etcd data of {membership.host} predates a later recovery: {advice}")
+        own = MemberIds(membership.member_id, membership.etcd_cluster_id)
+        if not membership.has_run or not database.exists() or read_member_ids(data_dir) not in {None, own}:
+            raise RequestError(f"{membership.host} has no etcd data of its own: {advice}")
+        return database
 
     def _ca_files(self) -> dict[str, bytes]:
         if not self._credentials.secure:

@@ -9,8 +9,6 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
-import pytest
-
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.store import kv
