@@ -66,8 +66,6 @@ def make_engine(config: GatewayConfig) -> Engine:
         max_value_size=config.max_value_size,
         lookup_timeout_ms=config.lookup_timeout_ms,
         shared_memory_size=config.shared_memory_size,
-        read_cache_size=config.cache_bytes(),
-        read_cache_ttl_ms=config.read_cache_ttl_ms,
         hugepages_size=config.hugepages_size,
         client_regions=config.client_regions,
         client_regions_size=config.client_regions_size,

@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 # tested against, and its store and transport are independent of each other.
 STACKS = (
     "base nvme verbs transport card card/spdk kv arena"
-    " gateway/protocol gateway/cache gateway/io gateway/placement gateway/session gateway python",
+    " gateway/protocol gateway/io gateway/placement gateway/session gateway python",
     "base nvme softcard/common softcard/store softcard/target softcard/cli",
     "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )

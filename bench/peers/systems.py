@@ -6,7 +6,7 @@ import socket
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from multiprocessing import connection
 from pathlib import Path
 from typing import Any
@@ -20,11 +20,8 @@ from controlplane.local.process import Process, find_program, free_port, wait_un
 
 HOST = "127.0.0.1"
 BASELINE = "raw-socket"
-# "-py" disables the client's native extension, and "-nocache" the gateway's read cache.
-AKV_PATHS = (
-    "region-nocache",
-    *(path + suffix for path in ("region", "buffers", "lists", "tcp") for suffix in ("", "-py")),
-)
+# "-py" disables the client's native extension.
+AKV_PATHS = tuple(path + suffix for path in ("region", "buffers", "lists", "tcp") for suffix in ("", "-py"))
 PEERS = ("mooncake", "lmcache-resp", "redis-py")
 _CASE_TIMEOUT = 300.0
 
@@ -54,7 +51,7 @@ class Launcher:
     peers_dir: Path
     memory: int
     capacity: int
-    _clusters: dict[bool, LocalCluster] = field(default_factory=dict)
+    _cluster: LocalCluster | None = None
 
     def start(self, name: str) -> System:
         starters = dict.fromkeys(("akv", *AKV_PATHS), self._akv) | {
@@ -68,11 +65,9 @@ class Launcher:
 
     def _akv(self, name: str) -> System:
         path, _, variant = ("region" if name == "akv" else name).partition("-")
-        cached = variant != "nocache"
-        if cached not in self._clusters:
-            cluster = LocalCluster(capacity=self.capacity, settings={} if cached else {"read_cache_size": 0})
-            self._clusters[cached] = self.stack.enter_context(cluster)
-        gateway, cards = self._clusters[cached].gateway, self._clusters[cached].cards
+        if self._cluster is None:
+            self._cluster = self.stack.enter_context(LocalCluster(capacity=self.capacity))
+        gateway, cards = self._cluster.gateway, self._cluster.cards
         target = f"{gateway.address}:{gateway.port}" if path == "tcp" else gateway.socket
         require(variant == "py" or akv_client.NATIVE, "the client's C extension is missing; run `make setup`")
         adapter = "akv_pure" if variant == "py" else "akv"

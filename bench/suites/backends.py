@@ -65,7 +65,7 @@ def run(options: Options, result: Result) -> None:
     """Throughput of kv-nvme and kv-spdk at 2 MiB x 32, with 4 and 8 cards and a 0 or 1 ms round trip."""
     size = (16 << 10) if options.quick else (2 << 20)
     backends = options.systems or [name for name in BACKENDS if name != "kv-memory"]
-    result.conditions = {"block_bytes": size, "batch": _BATCH, "calls": _CALLS, "read_cache_size": 0}
+    result.conditions = {"block_bytes": size, "batch": _BATCH, "calls": _CALLS}
     for cards, delay_ms in [(2, 1)] if options.quick else product((4, 8), (0, 1)):
         label = f"{cards} cards, +{delay_ms} ms"
         print(f"Measuring {label}", flush=True)
@@ -85,7 +85,7 @@ def _start(
         card.control(f"fault any delay ms={delay_ms}")
     workloads = {}
     for name in backends:
-        gateway = cluster.add_gateway(storage_backend=name, read_cache_size=0)
+        gateway = cluster.add_gateway(storage_backend=name)
         cluster.wait_active()
         workloads[name] = _Workload(
             stack.enter_context(gateway.connect(timeout=60)), gateway.dataplane.pid, size

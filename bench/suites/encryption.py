@@ -22,12 +22,12 @@ _BATCH = 32
 def run(options: Options, result: Result) -> None:
     """PUT and GET throughput of one worker with and without encryption."""
     sizes, sample_bytes = options.sizes or (256 << 10, 2 << 20), (64 if options.quick else 512) << 20
-    result.conditions = {"bytes_per_sample": sample_bytes, "cards": 1, "read_cache_size": 0}
+    result.conditions = {"bytes_per_sample": sample_bytes, "cards": 1}
     secret = os.urandom(32)
     with ExitStack() as stack:
         secrets = stack.enter_context(tempfile.NamedTemporaryFile("w", buffering=1))
         secrets.writelines(f'{name}: "{secret.hex()}"\n' for name in _NAMESPACES)
-        settings = {"namespace_secrets": secrets.name, "namespaces": _NAMESPACES, "read_cache_size": 0}
+        settings = {"namespace_secrets": secrets.name, "namespaces": _NAMESPACES}
         gateway = stack.enter_context(LocalCluster(capacity=4 * sample_bytes, settings=settings)).gateway
         clients = {
             name: stack.enter_context(gateway.connect(name, secret=secret, timeout=60.0))

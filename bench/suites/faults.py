@@ -20,7 +20,7 @@ from controlplane.local import LocalCard, LocalCluster, LocalGateway
 PROBES_PER_SECOND = 1000
 _BLOCK_BYTES = 64 << 10
 _BACKGROUND_PAUSE = 0.02
-_SETTINGS = {"read_cache_size": 0, "io_timeout_ms": 500}
+_SETTINGS = {"io_timeout_ms": 500}
 # The gateway backs off from a card that fails within 10 s of connecting, so each repeat waits that out.
 _SETTLE_SECONDS = 11.0
 

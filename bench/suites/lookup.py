@@ -22,8 +22,8 @@ _STORED_KEYS = {"all stored": _KEYS, "half stored": _KEYS // 2, "none stored": 0
 def run(options: Options, result: Result) -> None:
     """Latency of match_prefix for 2,048 keys on 1 card and on 8 cards.
 
-    One gateway writes and another looks up, and each prompt is looked up only once, so neither location
-    hints nor the read cache can help.
+    One gateway writes and another looks up, and each prompt is looked up only once, so location hints
+    cannot help.
     """
     calls = 2 if options.quick else 20
     # A quick run is a smoke test, and on a busy machine the default timeout would cut its lookups short.

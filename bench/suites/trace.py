@@ -18,12 +18,10 @@ def run(options: Options, result: Result) -> None:
     """Hit ratio and balance on four cards that never fill, next to one unlimited cache."""
     name, prompts = options.load_trace()
     distinct = len({key for keys in prompts for key in keys})
-    # The read cache is off because every hit must come from a card.
-    settings = {"read_cache_size": 0}
-    result.conditions = {"trace": name, "requests": len(prompts), "block_bytes": _BLOCK_BYTES, **settings}
+    result.conditions = {"trace": name, "requests": len(prompts), "block_bytes": _BLOCK_BYTES}
     case, lru_hits = "no eviction", sum(unlimited_cache_hits(prompts))
     for _ in range(options.repeats):
-        cluster = LocalCluster(cards=_CARDS, capacity=distinct * _BYTES_ON_CARD, settings=settings)
+        cluster = LocalCluster(cards=_CARDS, capacity=distinct * _BYTES_ON_CARD)
         with cluster, cluster.gateway.connect(strict=True, timeout=60.0) as client:
             replayer = Replayer(client, _BLOCK_BYTES)
             for keys in prompts:

@@ -24,15 +24,14 @@ def run(options: Options, result: Result) -> None:
     """vLLM on CPU: warm TTFT against its filesystem tier, cold TTFT and decode rate against no connector.
 
     The three engines run side by side and take turns. Before each warm request, the engine's prefix cache
-    and host pool are emptied. The gateway's read cache is off, and the cards and the filesystem tier keep
-    their files in the same directory.
+    and host pool are emptied. The cards and the filesystem tier keep their files in the same directory.
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
     warm_tokens, cold_tokens = (256, 256) if options.quick else (2048, 1024)
-    result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 4, "read_cache": False}
+    result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 4}
     with ExitStack() as stack:
         cluster = stack.enter_context(
-            LocalCluster(cards=4, capacity=512 << 20, persistent=True, settings={"read_cache_size": 0})
+            LocalCluster(cards=4, capacity=512 << 20, persistent=True)
         )
         engine_id, fs_tier = uuid4().hex, {"type": "fs", "root_dir": cluster.directory / "fs"}
         tiering = offloading_config(_POOL_BYTES, spec_name="TieringOffloadingSpec", secondary_tiers=[fs_tier])

@@ -57,16 +57,13 @@ _DESCRIPTIONS = {
     "bytes_written": "Bytes stored for clients.",
     "exists_keys": "Blocks looked up.",
     "exists_present": "Blocks that a lookup found.",
-    "cache_hits": "Blocks returned from the read cache.",
     "busy": "Requests refused for lack of credits or memory.",
     "busy_ns": "Time that workers spent neither sleeping nor polling.",
     "no_memory": "Sessions that got less shared memory than they requested.",
     "auth_failures": "Connections refused for a missing or wrong namespace secret.",
     "sessions": "Open client sessions.",
     "arena_bytes": "Shared memory granted to sessions.",
-    "arena_limit_bytes": "The setting shared_memory_size.",
-    "cache_bytes": "Memory used by the read cache.",
-    "cache_limit_bytes": "The setting read_cache_size.",
+    "arena_limit_bytes": "The setting shared_memory_size, or less under a memory limit.",
 }
 
 

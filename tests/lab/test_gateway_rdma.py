@@ -43,7 +43,6 @@ def process(
         storage_backend=request.param,
         dhchap_secret_file=str(secret),
         thread_pool_size=1,
-        read_cache_size=0,
         io_timeout_ms=10_000,
         io_timeout_strikes=1,
     ) as started:
@@ -121,7 +120,7 @@ def test_values_are_copied_only_if_the_card_forces_it(
 
 def test_adapter_without_memory_windows(tmp_path: Path) -> None:
     preload = REPO_ROOT / "build/release/tests/native/libhide_memory_windows.so"
-    gateway = Dataplane(tmp_path, storage_backend="kv-nvme", thread_pool_size=1, read_cache_size=0)
+    gateway = Dataplane(tmp_path, storage_backend="kv-nvme", thread_pool_size=1)
     with ExitStack() as stack:
         stack.callback(gateway.stop)
         gateway.start(python_environment({"LD_PRELOAD": str(preload)}))
@@ -161,7 +160,6 @@ def test_encrypted_namespace(backend: str, tmp_path: Path) -> None:
             tmp_path,
             storage_backend=backend,
             thread_pool_size=1,
-            read_cache_size=0,
             namespace_secrets=str(secrets),
             namespaces={"vault": {"encrypt": True}},
         ) as gateway,

@@ -13,8 +13,7 @@ import pytest
 from bench.vllm.server import Completion
 from controlplane.local import LocalCard, LocalCluster
 
-# Without the read cache, every load reaches a card.
-GATEWAY_SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
+GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
 TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "transfer_timeout": 60}
 _MAX_TRACEBACK_LINES = 80

@@ -219,22 +219,8 @@ class GatewayConfig(ClusterClientSettings):
         default=8 * 2**30,
         ge=2**20,
         le=2**48,
-        description="Memory budget in bytes for client sessions and the read cache. The default fits 32 "
-        "sessions of 256 MiB.",
-    )
-    read_cache_size: int | None = Field(
-        default=None,
-        ge=0,
-        le=2**48,
-        description="Bytes of `shared_memory_size` that the read cache may use while sessions do not need "
-        "them. Defaults to half; 0 disables the cache.",
-    )
-    read_cache_ttl_ms: int = Field(
-        default=5000,
-        ge=1,
-        le=86_400_000,
-        description="Age at which a block in the read cache is read from its card again. This bounds how "
-        "long another gateway's delete or rewrite goes unnoticed.",
+        description="Ceiling in bytes for the arenas of client sessions. The default fits 32 sessions of "
+        "256 MiB. The dataplane lowers it to what its cgroup's memory limit allows.",
     )
     hugepages_size: int = Field(
         default=0,
@@ -321,10 +307,6 @@ class GatewayConfig(ClusterClientSettings):
     def encrypted_namespaces(self) -> set[str]:
         return {name for name, settings in self.namespaces.items() if settings.encrypt}
 
-    def cache_bytes(self) -> int:
-        """Return the read cache limit, which defaults to half of `shared_memory_size`."""
-        return self.shared_memory_size // 2 if self.read_cache_size is None else self.read_cache_size
-
     def client_socket_gid(self) -> int | None:
         """Resolve `client_socket_group` to a gid, or None if it is unset.
 
@@ -384,11 +366,6 @@ def _size_problems(config: GatewayConfig) -> list[str]:
         problems.append(
             f"core_list: {config.core_list!r} has {len(cores)} cores, but thread_pool_size "
             f"{config.thread_pool_size} needs {needed} (one per worker, plus one); change one of them"
-        )
-    if config.cache_bytes() > config.shared_memory_size:
-        problems.append(
-            f"read_cache_size: {config.read_cache_size} is more than shared_memory_size "
-            f"{config.shared_memory_size}, of which it is a part; make it smaller, or 0 for no cache"
         )
     if config.start_clean and config.shared_storage:
         problems.append(

@@ -1,10 +1,9 @@
 add_library(akv_gateway STATIC
             protocol/frame_reader.cpp protocol/handshake.cpp protocol/requests.cpp protocol/send_queue.cpp
             protocol/wire.cpp
-            cache/block_id.cpp cache/read_cache.cpp
-            io/cached_reads.cpp io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/get_and_verify.cpp io/put.cpp
+            io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/generations.cpp io/get_and_verify.cpp io/put.cpp
             placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
-            placement/request.cpp placement/router.cpp placement/use_reporter.cpp
+            placement/prefix_refresher.cpp placement/request.cpp placement/router.cpp
             session/listener.cpp session/region_table.cpp session/replies.cpp session/session.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
             card_eraser.cpp engine.cpp plan.cpp worker.cpp)

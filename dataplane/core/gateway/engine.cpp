@@ -30,9 +30,6 @@ EngineConfig validated(EngineConfig config) {
   if (!config.cores.empty() && config.cores.size() != config.workers) {
     throw std::invalid_argument("there must be one core for each worker");
   }
-  if (config.read_cache_size > config.shared_memory_size) {
-    throw std::invalid_argument("read_cache_size must be at most shared_memory_size");
-  }
   if (std::ranges::count(backends(), config.backend) == 0) {
     throw std::invalid_argument("storage_backend " + config.backend + " is not in this build");
   }
@@ -71,8 +68,7 @@ std::vector<std::string> backends() {
 
 Engine::Engine(EngineConfig config)
     : config_(validated(std::move(config))),
-      shared_(config_.limits, config_.secrets, config_.shared_memory_size, config_.workers,
-              config_.read_cache_size),
+      shared_(config_.limits, config_.secrets, config_.shared_memory_size, config_.workers),
       tcp_socket_(listen_tcp(config_.bind_address, config_.port)),
       unix_socket_(
           listen_unix(config_.client_socket, config_.client_socket_mode, config_.client_socket_group)) {

@@ -36,7 +36,6 @@ struct EngineConfig {
   mode_t client_socket_mode{0660};
   std::optional<gid_t> client_socket_group;
   std::uint64_t shared_memory_size{1U << 30U};  // bytes
-  std::uint64_t read_cache_size{0};             // bytes, out of shared_memory_size
   std::size_t workers{1};
   std::vector<int> cores;  // one per worker; empty disables pinning
   std::uint32_t io_timeout_strikes{3};

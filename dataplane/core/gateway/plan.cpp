@@ -20,7 +20,7 @@ void check_fingerprint(const Plan& plan) {
 Routing routing_of(const Plan& plan) {
   Routing routing{.num_dbs = plan.num_dbs, .routable = {}};
   for (const auto& [slot, routable, card, draining] : plan.slots) {
-    if (routable) routing.routable.at(slot) = RoutableCard{card.serial, card.nqn, card.uuid};
+    if (routable) routing.routable.at(slot) = card.serial;
     routing.planned |= mask_of(slot);
     if (draining) routing.draining |= mask_of(slot);
   }

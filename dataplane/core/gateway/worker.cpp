@@ -17,14 +17,13 @@ Worker::Worker(std::size_t index, SharedState& shared)
     : index_(index),
       shared_(shared),
       counters_(shared.counters[index]),
-      cache_(shared.cache, counters_),
       operation_context_{.reactor = reactor_,
                          .dispatcher = *this,
                          .limits = shared.limits,
                          .counters = counters_,
                          .hints = shared.hints,
                          .generations = shared.generations,
-                         .uses = uses_},
+                         .refresher = refresher_},
       copier_(operation_context_, *shared.inline_memory, shared.prefix_copies),
       router_(operation_context_, copier_),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
@@ -90,38 +89,20 @@ void Worker::close_sessions() {
     sessions_.back()->close();
 }
 
-void Worker::trim_caches() {
-  for (Worker* const worker : workers_)
-    run_on(worker->index_, [worker] { worker->cache_.trim(); });
-}
-
-// A card that left or changed identity gets a new channel, which invalidates its cached blocks.
 void Worker::set_routing(std::shared_ptr<const Routing> routing) {
-  const auto previous = std::exchange(routing_, std::move(routing));
-  for (auto channel = channels_.begin(); channel != channels_.end();) {
-    const RoutableCard* const before = previous->find(channel->first);
-    const RoutableCard* const after = routing_->find(channel->first);
-    if (before != nullptr && after != nullptr && *before == *after) {
-      ++channel;
-    } else {
-      retired_.push_back(std::move(channel->second));
-      channel = channels_.erase(channel);
-    }
-  }
+  routing_ = std::move(routing);
   remove_unused_channels();
 }
 
 // An operation that started under an older plan can open a channel to a card that is no longer routable.
 void Worker::remove_unused_channels() {
-  std::erase_if(retired_, [](const auto& channel) { return channel->idle(); });
   std::erase_if(channels_, [this](const auto& item) {
-    return item.second->idle() && routing_->find(item.first) == nullptr;
+    return item.second->idle() && !routing_->is_routable(item.first);
   });
 }
 
 bool Worker::idle() const noexcept {
-  return std::ranges::all_of(channels_, [](const auto& item) { return item.second->idle(); }) &&
-         std::ranges::all_of(retired_, [](const auto& channel) { return channel->idle(); });
+  return std::ranges::all_of(channels_, [](const auto& item) { return item.second->idle(); });
 }
 
 bool Worker::is_connected(std::string_view serial) noexcept {
@@ -135,10 +116,10 @@ bool Worker::is_connected(std::string_view serial) noexcept {
 UsableCards Worker::usable_cards() {
   UsableCards usable{.routing = routing_};
   for (Slot slot = 0; slot < kSlots; ++slot) {
-    const auto& card = routing_->routable[slot];
-    if (!card || !is_connected(card->serial)) continue;
+    const auto& serial = routing_->routable[slot];
+    if (!serial || !is_connected(*serial)) continue;
     usable.mask |= mask_of(slot);
-    usable.capacities[slot] = cards_->capacity_bytes(index_, card->serial);
+    usable.capacities[slot] = cards_->capacity_bytes(index_, *serial);
   }
   return usable;
 }
@@ -160,9 +141,7 @@ void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& ba
                                  .worker = index_,
                                  .limits = shared_.limits,
                                  .sink = *this,
-                                 .cache = cache_,
-                                 .generations = shared_.generations,
-                                 .id = ++last_channel_id_};
+                                 .generations = shared_.generations};
     channel = std::make_unique<CardChannel>(context, serial);
   }
   channel->submit(batch);
@@ -193,9 +172,6 @@ void Worker::tick() {
   for (std::size_t i = sessions_.size(); i-- > 0;)
     sessions_[i]->check_timeouts();
   for (const auto& [serial, channel] : channels_) {
-    if (!channel->idle()) channel->poll();
-  }
-  for (const auto& channel : retired_) {
     if (!channel->idle()) channel->poll();
   }
   remove_unused_channels();

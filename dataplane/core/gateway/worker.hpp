@@ -1,4 +1,4 @@
-// A worker: one reactor thread with its own sessions, read cache and channels to the cards.
+// A worker: one reactor thread with its own sessions and channels to the cards.
 #pragma once
 
 #include <cstddef>
@@ -16,7 +16,7 @@
 #include "card/card_set.hpp"
 #include "gateway/io/card_channel.hpp"
 #include "gateway/placement/router.hpp"
-#include "gateway/placement/use_reporter.hpp"
+#include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/session/session.hpp"
 #include "gateway/session/shared_state.hpp"
 
@@ -52,7 +52,6 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   };
 
   void session_closed(Session& session) noexcept override;
-  void trim_caches() override;
   [[nodiscard]] std::uint32_t num_dbs() const noexcept override { return routing_->num_dbs; }
   [[nodiscard]] UsableCards usable_cards() override;
   void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) override;
@@ -78,14 +77,11 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   std::vector<Worker*> workers_;
   std::vector<Outbox> outboxes_;
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
-  ReadCache cache_;
   OperationContext operation_context_;
-  UseReporter uses_{operation_context_};
+  PrefixRefresher refresher_{operation_context_};
   PrefixCopier copier_;
   Router router_;
-  std::uint64_t last_channel_id_{0};
   std::map<std::string, std::unique_ptr<CardChannel>, std::less<>> channels_;  // by serial
-  std::vector<std::unique_ptr<CardChannel>> retired_;                          // their cards left the plan
   std::vector<std::unique_ptr<Session>> sessions_;
   std::vector<std::unique_ptr<Session>> closed_;
   DeferredTask destroy_closed_;

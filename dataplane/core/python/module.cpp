@@ -54,7 +54,7 @@ card::DigestPolicy to_digest_policy(const std::string& name) {
 void make_engine(Engine* self, const std::string& backend, const std::string& bind_address,
                  std::uint16_t port, const std::string& client_socket, mode_t client_socket_mode,
                  std::optional<gid_t> client_socket_group, std::uint64_t shared_memory_size,
-                 std::uint64_t read_cache_size, std::uint64_t hugepages_size, std::uint32_t read_cache_ttl_ms,
+                 std::uint64_t hugepages_size,
                  std::uint32_t max_value_size, std::uint32_t client_regions,
                  std::uint64_t client_regions_size, const std::vector<int>& cores, std::size_t workers,
                  std::uint32_t io_timeout_ms, std::uint32_t io_timeout_strikes, const std::string& digests,
@@ -70,8 +70,6 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
   config.client_socket_mode = client_socket_mode;
   config.client_socket_group = client_socket_group;
   config.shared_memory_size = shared_memory_size;
-  config.read_cache_size = read_cache_size;
-  config.limits.cache_ttl = std::chrono::milliseconds(read_cache_ttl_ms);
   config.limits.hugepage_bytes = hugepages_size;
   config.limits.max_value = max_value_size;
   config.limits.inline_bytes = std::max(config.limits.inline_bytes, std::uint64_t{4} * max_value_size);
@@ -241,7 +239,7 @@ void bind_engine(nb::module_& module) {
   nb::class_<Engine>(module, "Engine")
       .def("__init__", &make_engine, nb::kw_only(), "backend"_a, "bind_address"_a, "port"_a,
            "client_socket"_a, "client_socket_mode"_a, "client_socket_group"_a.none(), "shared_memory_size"_a,
-           "read_cache_size"_a, "hugepages_size"_a, "read_cache_ttl_ms"_a, "max_value_size"_a,
+           "hugepages_size"_a, "max_value_size"_a,
            "client_regions"_a, "client_regions_size"_a, "cores"_a, "workers"_a, "io_timeout_ms"_a,
            "io_timeout_strikes"_a, "digests"_a, "dhchap_secret"_a.none(), "dhchap_ctrl_secret"_a.none(),
            "secrets"_a, "host_nqn"_a, "host_uuid"_a, "busy_poll"_a, "start_clean"_a, "lookup_timeout_ms"_a)

@@ -44,7 +44,7 @@ gateway:
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
     core_list: auto
-    shared_memory_size: 2147483648  # the read cache may use half; see docs/deploy/plan.md
+    shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
   control:
     port: 9557  # metrics and probes

@@ -16,7 +16,7 @@ REPLY_MARGIN = 30
 @pytest.fixture
 def cluster(backend: str) -> Iterator[LocalCluster]:
     # The gateway must not give up on the hung card, or on a slow healthy one, during a test.
-    settings = {"io_timeout_ms": 120_000, "lookup_timeout_ms": 120_000, "read_cache_size": 0}
+    settings = {"io_timeout_ms": 120_000, "lookup_timeout_ms": 120_000}
     with LocalCluster(cards=2, settings={"storage_backend": backend, **settings}) as running:
         yield running
 

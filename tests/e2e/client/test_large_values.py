@@ -16,7 +16,7 @@ TIMEOUT = 120
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    settings = {"read_cache_size": 0, "io_timeout_ms": 60_000}
+    settings = {"io_timeout_ms": 60_000}
     with LocalCluster(cards=1, capacity=512 * MIB, gateways=2, settings=settings) as running:
         yield running
 

@@ -67,7 +67,6 @@ def cards(tmp_path: Path, loopback_net: LoopbackNet, backend: str, io_timeout_ms
             storage_backend=backend,
             io_timeout_ms=io_timeout_ms,
             io_timeout_strikes=3,
-            read_cache_size=0,
             nvme_tcp_digests="prefer",
         ) as dataplane,
         dataplane.client() as client,

@@ -21,8 +21,7 @@ both_stores = pytest.mark.parametrize("store", ["memory", "file"])
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    # Entries of the read cache must not expire, because reading them again would also count as a use.
-    settings = {"read_cache_ttl_ms": 3_600_000, "lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
+    settings = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
     with LocalCluster(cards=0, gateways=2, settings=settings) as running:
         yield running
 
@@ -35,7 +34,7 @@ def client(cluster: LocalCluster) -> Iterator[Client]:
 
 @pytest.fixture
 def observer(cluster: LocalCluster) -> Iterator[Client]:
-    """A client of the other gateway, whose read cache is empty."""
+    """A client of the other gateway."""
     with cluster.gateways[1].connect(timeout=120) as connected:
         yield connected
 
@@ -123,7 +122,7 @@ def test_resident_blocks_of_growing_chains_are_usable(
     ("use", "capacity", "options"),
     [("read", 64 * MIB, ()), ("read", 12 * MIB, SEGMENTED), ("lookup", 12 * MIB, ())],
 )
-def test_prefix_served_by_a_read_cache_stays_on_the_card(
+def test_prefix_in_use_stays_on_the_card(
     *,
     cluster: LocalCluster,
     client: Client,
@@ -136,11 +135,9 @@ def test_prefix_served_by_a_read_cache_stays_on_the_card(
     with new_cards(cluster, store, capacity, options):
         prefix = put(client, chain(32))
         assert usable(client, [prefix]) == 32
-        cached_before = client.stats()["exists_cached"]
         for _ in range(80):
             assert (usable(client, [prefix]) if use == "read" else client.match_prefix(prefix)) == 32
             put(observer, chain(capacity // 16 // BLOCK))
-        assert client.stats()["exists_cached"] - cached_before == 80 * 32
         assert usable(observer, [prefix]) == 32
 
 

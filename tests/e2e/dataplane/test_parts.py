@@ -24,7 +24,7 @@ Prompt = list[bytes]
 KIB, MIB = 1 << 10, 1 << 20
 NO_DEADLINE = math.inf
 # Every read must reach a card, and a busy test machine must not make a card look slow.
-SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
+SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
 
 
 @dataclass(frozen=True)

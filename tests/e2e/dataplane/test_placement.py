@@ -18,7 +18,7 @@ Prompt = list[bytes]
 
 MIB = 1 << 20
 # Every read must reach a card, and a busy test machine must not make a card look slow.
-SETTINGS = {"read_cache_size": 0, "lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
+SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
 
 
 class Deployment:

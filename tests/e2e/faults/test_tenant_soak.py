@@ -83,7 +83,6 @@ def test_no_wrong_block_and_flat_memory(tmp_path: Path) -> None:
     settings = {
         "namespace_secrets": str(secrets),
         "namespaces": NAMESPACES,
-        "read_cache_size": 4 << 20,
         "thread_pool_size": 2,
     }
     rng, heaps = random.Random(SEED), defaultdict(list)

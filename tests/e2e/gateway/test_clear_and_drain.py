@@ -165,7 +165,7 @@ def test_stopping_a_drained_card_loses_only_idle_dialogs(cluster: LocalCluster) 
             [extend(first, system_prompt if i % 4 == 0 else {}, 3) for i in range(count)]
             for count in (80, 400, 40, 40)
         )
-        assert all(count_hits(second, dialog) == len(dialog) for dialog in read)  # Fills the read cache.
+        assert all(count_hits(second, dialog) == len(dialog) for dialog in read)
         wait_for_copies()
         wait_drained(cluster, card.serial, 0)
         keys_on_card = card.stats()["keys"]

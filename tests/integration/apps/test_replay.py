@@ -25,7 +25,7 @@ def shared_cluster() -> Iterator[LocalCluster]:
         cards=2,
         persistent=True,
         capacity=64 << 20,
-        settings={"read_cache_size": 0, "lookup_timeout_ms": 4000},
+        settings={"lookup_timeout_ms": 4000},
     ) as cluster:
         yield cluster
 

@@ -41,7 +41,6 @@ def dataplane(card: Card, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         storage_backend="kv-nvme",
         namespace_secrets=str(secrets),
         namespaces={"vault": {"encrypt": True}, "rl": {"encrypt": True}},
-        read_cache_ttl_ms=600_000,
     ) as started:
         started.apply([TestCard.of(card)])
         yield started
@@ -89,13 +88,11 @@ def test_values_round_trip_on_every_path(dataplane: Dataplane, client: Client, c
         (short,) = client.get(keys[:1], [bytearray(size - 1)])
         assert (short.status, short.length) == (Status.TOO_SMALL, size)
 
-    buffers = region_buffers(client, 6, size + 10)  # Each key twice, so that one GET serves another.
+    buffers = region_buffers(client, 6, size + 10)  # Each key twice.
     assert {(result.status, result.length) for result in client.get(keys * 2, buffers)} == {(Status.OK, size)}
     assert [bytes(buffer) for buffer in buffers] == [value + bytes(10) for value in values * 2]
-    cache_hits = dataplane.counter("cache_hits")
     with dataplane.client("vault", secret=SECRET, tcp=True) as inline:
         assert count_hits(inline, blocks) == 3
-    assert dataplane.counter("cache_hits") == cache_hits + 3
 
     stored = card.stats()["keys"]
     assert client.put(keys, values) == [Status.OK] * 3

@@ -139,20 +139,11 @@ def test_card_that_requires_digests(tmp_path: Path, loopback_net: LoopbackNet, d
             assert count_hits(client, store_blocks(client, 1, 192 * KIB)) == 1
 
 
-def test_read_cache_serves_a_block_until_it_is_overwritten(dataplane: Dataplane, client: Client) -> None:
+def test_block_is_overwritten_and_deleted(client: Client) -> None:
     block = store_blocks(client, 1, 64 * KIB)
     [key] = block
     assert count_hits(client, block) == 1
-    card_reads = sum(card.gets for card in dataplane.status().cards)
-    assert count_hits(client, block) == 1
     assert client.exists([key]) == [True]
-    status = dataplane.status()
-    assert sum(card.gets for card in status.cards) == card_reads
-    assert [status.counters[name] for name in ("cache_hits", "exists_cached", "cache_bytes")] == [
-        1,
-        1,
-        64 * KIB,
-    ]
 
     block[key] = os.urandom(64 * KIB)
     client.put([key], [block[key]])
@@ -172,10 +163,9 @@ def test_prefix_ends_at_the_first_evicted_block(tmp_path: Path, loopback_net: Lo
         dataplane.apply([TestCard.of(card)])
         keys, buffers = random_keys(count), region_buffers(client, count, 512)
         assert set(client.put(random.sample(keys, count), buffers)) == {Status.OK}
-        client.get(keys[::2], buffers[::2])  # Lookups must agree for cached and uncached blocks.
         present = client.exists(keys)
         assert present == [result.status is Status.OK for result in client.get(keys, buffers)]
-        assert 0 < dataplane.counter("exists_cached") < sum(present) < count
+        assert 0 < sum(present) < count
         for start in [0, *random.sample(range(count), 50)]:
             assert client.match_prefix(keys[start:]) == [*present[start:], False].index(False)
 

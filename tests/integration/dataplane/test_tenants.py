@@ -15,14 +15,12 @@ from tests.support.blocks import assert_round_trip, count_hits, random_keys, sto
 from tests.support.dataplane import Dataplane
 from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
 
-TTL_SECONDS = 0.5
 WRITE_RATE = 100_000
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
     settings = {
-        "read_cache_ttl_ms": int(TTL_SECONDS * 1000),
         "lookup_timeout_ms": 5000,
         "thread_pool_size": 2,
         "namespaces": {"limited": {"max_write_rate": WRITE_RATE}},
@@ -32,7 +30,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize("rewrite", [True, False])
-def test_hot_blocks_follow_another_gateways_change_after_the_ttl(
+def test_another_gateways_change_is_visible_at_once(
     cluster: LocalCluster, rewrite: bool
 ) -> None:
     with cluster.gateways[0].connect() as writer, cluster.gateways[1].connect() as reader:
@@ -42,9 +40,6 @@ def test_hot_blocks_follow_another_gateways_change_after_the_ttl(
         assert all(writer.delete(list(old)))
         if rewrite:
             assert set(writer.put(list(new), list(new.values()))) == {Status.OK}
-        expired = time.monotonic() + TTL_SECONDS
-        while time.monotonic() < expired:  # Hits must not extend a block's life.
-            reader.get(list(old), [bytearray(5000) for _ in old])
         assert reader.exists(list(old)) == [rewrite] * 64
         assert count_hits(reader, new) == 64 * rewrite
 

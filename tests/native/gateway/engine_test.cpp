@@ -333,7 +333,7 @@ void run_dialogs_with_cancels(Worker& worker, unsigned first_key) {
 // Each worker has queues to only two of the four cards, so batches and cancels cross threads both ways.
 TEST(GatewayWorkers, ForwardBatchesAndCancels) {
   kv::init_crypto();
-  SharedState shared(test_limits(), {}, 1U << 20U, 2, 512U << 10U);
+  SharedState shared(test_limits(), {}, 1U << 20U, 2);
   Worker first(0, shared);
   Worker second(1, shared);
   ScriptedCards cards({&first.reactor(), &second.reactor()});

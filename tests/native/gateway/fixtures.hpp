@@ -15,8 +15,8 @@ inline constexpr unsigned kExistsPerQuantum = DrrScheduler::kQuantum / 256;
 // A session whose arena is mapped at `memory`. Every test ends with a leak check.
 class GatewayTransfer : public testing::Test {
  protected:
-  explicit GatewayTransfer(Limits limits = test_limits(), std::uint64_t cache_limit = 0)
-      : harness(limits, {}, 2 * kArenaBytes, cache_limit) {}
+  explicit GatewayTransfer(Limits limits = test_limits())
+      : harness(limits, {}, 2 * kArenaBytes) {}
 
   void SetUp() override {
     ASSERT_TRUE(client.hello(kArenaBytes));
@@ -41,7 +41,6 @@ class GatewayTransfer : public testing::Test {
       total += card.submitted[op];
     return total;
   }
-  std::uint64_t cache_bytes() const { return harness.shared.cache.used.load(); }
   // Returns the offset of an unused range of `memory`.
   std::uint64_t allocate(std::uint32_t length) { return std::exchange(allocated, allocated + length); }
   Bytes request(Opcode opcode, unsigned key, std::uint64_t offset, std::uint32_t length,
@@ -94,11 +93,11 @@ class GatewayTransfer : public testing::Test {
   std::uint64_t allocated{0};
 };
 
-// Adds a read cache and one buffer of kLength bytes.
-class GatewayCache : public GatewayTransfer {
+// Adds one buffer of kLength bytes.
+class GatewayBlock : public GatewayTransfer {
  protected:
-  explicit GatewayCache(std::uint64_t cache = 512U << 10U, Limits limits = test_limits())
-      : GatewayTransfer(limits, cache) {}
+  explicit GatewayBlock(Limits limits = test_limits())
+      : GatewayTransfer(limits) {}
   void SetUp() override {
     GatewayTransfer::SetUp();
     buffer = allocate(kLength);

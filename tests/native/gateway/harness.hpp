@@ -202,10 +202,10 @@ inline Bytes pipeline(const std::vector<Bytes>& frames) {
   return bytes;
 }
 
-// No request or cached block expires on a slow machine, and no periodic poll hides a lost wake-up.
+// No request expires on a slow machine, and no periodic poll hides a lost wake-up.
 inline Limits test_limits() {
   Limits limits;
-  limits.io_timeout = limits.lookup_timeout = limits.tick = limits.use_report_delay = limits.cache_ttl = 1h;
+  limits.io_timeout = limits.lookup_timeout = limits.tick = limits.refresh_interval = 1h;
   return limits;
 }
 
@@ -213,11 +213,11 @@ inline constexpr std::uint32_t kNumDbs = 128;
 inline const std::vector<std::string> kAllCards{"C0", "C1", "C2", "C3"};
 
 inline std::shared_ptr<Routing> make_routing(const std::vector<std::string>& serials,
-                                             std::uint32_t num_dbs = kNumDbs, const std::string& nqn = {}) {
+                                             std::uint32_t num_dbs = kNumDbs) {
   auto routing = std::make_shared<Routing>();
   routing->num_dbs = num_dbs;
   for (Slot slot = 0; slot < serials.size(); ++slot) {
-    routing->routable[slot] = RoutableCard{.serial = serials[slot], .nqn = nqn, .uuid = {}};
+    routing->routable[slot] = serials[slot];
     routing->planned |= mask_of(slot);
   }
   return routing;
@@ -241,17 +241,16 @@ struct CryptoInit {
 class Harness : private CryptoInit {
  public:
   explicit Harness(Limits limits = test_limits(), Secrets secrets = {},
-                   std::uint64_t memory_bytes = 1U << 20U, std::uint64_t cache_bytes = 0)
-      : shared(limits, std::move(secrets), memory_bytes, 1, cache_bytes),
+                   std::uint64_t memory_bytes = 1U << 20U)
+      : shared(limits, std::move(secrets), memory_bytes, 1),
         worker(0, shared),
         cards({&worker.reactor()}) {
     worker.connect(cards, {&worker});
     route({"C0"});
   }
 
-  void route(const std::vector<std::string>& serials, std::uint32_t num_dbs = kNumDbs,
-             const std::string& nqn = {}) {
-    worker.set_routing(make_routing(serials, num_dbs, nqn));
+  void route(const std::vector<std::string>& serials, std::uint32_t num_dbs = kNumDbs) {
+    worker.set_routing(make_routing(serials, num_dbs));
   }
   [[nodiscard]] std::uint64_t counter(Counter name) const { return shared.counters[0].get(name); }
   ScriptedQueue& queue(std::size_t card = 0) { return cards.queues.at(card); }

@@ -6,10 +6,10 @@
 namespace akv::gateway::test {
 namespace {
 
-class GatewayPartialRead : public GatewayCache {
+class GatewayPartialRead : public GatewayBlock {
  protected:
   void SetUp() override {
-    GatewayCache::SetUp();
+    GatewayBlock::SetUp();
     ASSERT_EQ(store(1, 1), EntryStatus::ok);
     queue().hold = true;
   }
@@ -17,27 +17,21 @@ class GatewayPartialRead : public GatewayCache {
     client.send(request(Opcode::get, 1, buffer, kLength, id));
     wait_held(1);
     queue().deliver_part(0, kLength / 2);
-    EXPECT_EQ(cache_bytes(), 3 * 4096U);
   }
   EntryStatus next_status() { return client.reply()->entry(0); }
-  void expect_card_read_then_cache_hit(unsigned seed) {
+  void expect_next_read(unsigned seed) {
     queue().hold = false;
-    const int before = commands(card::IoOp::retrieve);
-    for (int i = 0; i < 2; ++i) {
-      EXPECT_TRUE(reads_back(1, seed));
-      EXPECT_EQ(commands(card::IoOp::retrieve), before + 1);
-    }
+    EXPECT_TRUE(reads_back(1, seed));
   }
 };
 
-TEST_F(GatewayPartialRead, ChecksumsAndCachesIncrementally) {
+TEST_F(GatewayPartialRead, ChecksumsIncrementally) {
   fill(buffer, Bytes(kLength));
   start_get_and_deliver_half();
-  fill(buffer, Bytes(kLength / 4));  // the cache has already copied these bytes
+  fill(buffer, Bytes(kLength / 4));  // these bytes are already checksummed
   queue().complete(0);
   EXPECT_EQ(next_status(), EntryStatus::ok);
-  EXPECT_TRUE(reads_back(1, 1));
-  EXPECT_EQ(harness.counter(Counter::cache_hits), 1U);
+  expect_next_read(1);
 }
 
 TEST_F(GatewayPartialRead, DetectsCorruptionInEitherHalf) {
@@ -48,12 +42,11 @@ TEST_F(GatewayPartialRead, DetectsCorruptionInEitherHalf) {
     start_get_and_deliver_half();
     queue().resume();
     EXPECT_EQ(next_status(), EntryStatus::miss);
-    EXPECT_EQ(cache_bytes(), 0U);
     queue().values = intact;
   }
   EXPECT_EQ(harness.counter(Counter::miss_payload_crc), 2U);
   EXPECT_EQ(queue().corrupt_reports, 2U);
-  expect_card_read_then_cache_hit(1);
+  expect_next_read(1);
 }
 
 TEST_F(GatewayPartialRead, TruncatedValueIsAMiss) {
@@ -62,10 +55,9 @@ TEST_F(GatewayPartialRead, TruncatedValueIsAMiss) {
   queue().resume();
   EXPECT_EQ(next_status(), EntryStatus::miss);
   EXPECT_EQ(harness.counter(Counter::miss_envelope_length), 1U);
-  EXPECT_EQ(cache_bytes(), 0U);
 }
 
-TEST_F(GatewayPartialRead, ValueOfAnotherKeyIsNotCached) {
+TEST_F(GatewayPartialRead, ValueOfAnotherKeyIsAMiss) {
   queue().hold = false;
   ASSERT_EQ(store(2, 2), EntryStatus::ok);
   auto& values = queue().values;
@@ -74,13 +66,12 @@ TEST_F(GatewayPartialRead, ValueOfAnotherKeyIsNotCached) {
   client.send(request(Opcode::get, 1, buffer, kLength, 10));
   wait_held(1);
   queue().deliver_part(0, kLength / 2);
-  EXPECT_EQ(cache_bytes(), 0U);
   queue().resume();
   EXPECT_EQ(next_status(), EntryStatus::miss);
   EXPECT_EQ(harness.counter(Counter::miss_envelope_key), 1U);
 }
 
-TEST_F(GatewayPartialRead, CardFailureDiscardsThePartialCopy) {
+TEST_F(GatewayPartialRead, CardFailureDiscardsThePartialChecksum) {
   start_get_and_deliver_half();
   queue().fail(0, card::IoStatus::disconnected);
   EXPECT_EQ(next_status(), EntryStatus::miss);
@@ -88,24 +79,22 @@ TEST_F(GatewayPartialRead, CardFailureDiscardsThePartialCopy) {
   start_get_and_deliver_half(11);
   queue().fail(0, card::IoStatus::error);
   EXPECT_EQ(next_status(), EntryStatus::miss);
-  EXPECT_EQ(cache_bytes(), 0U);
-  expect_card_read_then_cache_hit(1);
+  expect_next_read(1);
 }
 
-TEST_F(GatewayPartialRead, TimeoutIsLateAndDiscardsThePartialCopy) {
+TEST_F(GatewayPartialRead, TimeoutIsLateAndDiscardsThePartialChecksum) {
   start_get_and_deliver_half();
   queue().time_out(0);
   EXPECT_EQ(next_status(), EntryStatus::late);
-  EXPECT_EQ(cache_bytes(), 0U);
   const auto late = buffer;
   buffer = allocate(kLength);
   queue().release_late();
   expect_released(10);
   EXPECT_EQ(content(late, kLength), payload_of(kLength, 1));
-  expect_card_read_then_cache_hit(1);
+  expect_next_read(1);
 }
 
-TEST_F(GatewayPartialRead, ConcurrentPutPreventsCaching) {
+TEST_F(GatewayPartialRead, ConcurrentPutLeavesTheReadIntact) {
   start_get_and_deliver_half();
   const auto other = allocate(kLength);
   fill(other, payload_of(kLength, 2));
@@ -114,33 +103,20 @@ TEST_F(GatewayPartialRead, ConcurrentPutPreventsCaching) {
   queue().complete(0);
   EXPECT_EQ(next_status(), EntryStatus::ok);
   EXPECT_EQ(content(buffer, kLength), payload_of(kLength, 1));
-  EXPECT_EQ(cache_bytes(), 0U);
   queue().complete(0);
   EXPECT_EQ(next_status(), EntryStatus::ok);
-  expect_card_read_then_cache_hit(2);
+  expect_next_read(2);
 }
 
-TEST_F(GatewayPartialRead, NewArenaTakesPriorityOverThePartialCopy) {
-  start_get_and_deliver_half();
+TEST_F(GatewayPartialRead, SurvivesTheDisconnectOfAnotherReader) {
   TestClient other(harness);
-  EXPECT_EQ(other.hello(512U << 10U)->number<std::uint64_t>(8), 512U << 10U);
-  queue().complete(0);
-  EXPECT_EQ(next_status(), EntryStatus::ok);
-  EXPECT_EQ(cache_bytes(), 0U);
-  other.disconnect();
-  harness.run_loop(5);
-  expect_card_read_then_cache_hit(1);
-}
-
-TEST_F(GatewayPartialRead, FollowerSurvivesLeaderDisconnect) {
-  TestClient leader(harness);
-  ASSERT_TRUE(leader.hello(64U << 10U));
-  leader.send(inline_get({1}, kLength, 10));
+  ASSERT_TRUE(other.hello(64U << 10U));
+  other.send(inline_get({1}, kLength, 10));
   wait_held(1);
   queue().deliver_part(0, kLength / 2);
   client.send(request(Opcode::get, 1, buffer, kLength, 11));
   harness.run_loop(5);
-  leader.disconnect();
+  other.disconnect();
   harness.run_loop(5);
   queue().resume();
   EXPECT_EQ(next_status(), EntryStatus::ok);

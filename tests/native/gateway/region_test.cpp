@@ -339,7 +339,7 @@ TEST_F(GatewayRegion, TruncationDuringGetIsNotBlamedOnTheCard) {
   EXPECT_EQ(queue().corrupt_reports, 0U);
 }
 
-TEST_F(GatewayRegion, FollowerSurvivesTruncationOfLeaderRegion) {
+TEST_F(GatewayRegion, TruncationDoesNotAffectAnotherReaderOfTheBlock) {
   ASSERT_EQ(put(1, 0, 10'000), EntryStatus::ok);
   TestClient other(harness);
   ASSERT_TRUE(other.hello(0));
@@ -349,34 +349,12 @@ TEST_F(GatewayRegion, FollowerSurvivesTruncationOfLeaderRegion) {
   queue().deliver_part(0, 5000);
   const Bytes entry = Entries().add(key_of(1), 0, 10'000, wire::kRegionInline).body;
   other.send(frame(Opcode::get, entry, 1, 5));
-  harness.run_loop(5);
-  ASSERT_EQ(queue().held.size(), 1U);
+  wait_held(2);
   truncate_file(20'480);
   queue().resume();
   expect_truncation_error();
   EXPECT_EQ(other.reply()->entry(0), EntryStatus::ok);
   EXPECT_EQ(queue().corrupt_reports, 0U);
-}
-
-TEST_F(GatewayRegion, FollowerIgnoresModifiedLeaderBuffer) {
-  fill(0, payload_of(10'000, 1));
-  ASSERT_EQ(put(1, 0, 10'000), EntryStatus::ok);
-  queue().hold = true;
-  client.send(request(Opcode::get, 1, 20'480, 10'000));
-  wait_held(1);
-  TestClient other(harness);
-  ASSERT_TRUE(other.hello(0));
-  const Bytes entry = Entries().add(key_of(1), 0, 10'000, wire::kRegionInline).body;
-  other.send(frame(Opcode::get, entry, 1, 5));
-  harness.run_loop(5);
-  queue().deliver_part(0, 5000);
-  memory[20'480] ^= std::byte{1};
-  queue().resume();
-  const auto shared = other.reply();
-  ASSERT_EQ(shared->entry(0), EntryStatus::ok);
-  EXPECT_EQ(shared->values(), payload_of(10'000, 1));
-  EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
-  EXPECT_EQ(harness.counter(Counter::gets_shared), 0U);
 }
 
 // An engine restarts and reuses its /dev/shm pool while a PUT of the old process is still queued.

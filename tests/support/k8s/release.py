@@ -29,8 +29,7 @@ _METRICS_PORT = 9557
 _LOW_CPU = {"resources": {"requests": {"cpu": "10m"}}}
 _TEST_VALUES = {
     "image": {"tag": "test"},
-    # Without a read cache, every hit comes from a card.
-    "gateway": {"dataplane": _LOW_CPU, "config": {"read_cache_size": 0}},
+    "gateway": {"dataplane": _LOW_CPU},
     "softcards": _LOW_CPU,
 }
 

@@ -71,11 +71,6 @@ INVALID_SETTINGS = [
         "shared_memory_size: '10GiB' is not a whole number; write the size in bytes without a unit or "
         "quotes, 10737418240",
     ),
-    (
-        {"read_cache_size": 2**40},
-        "read_cache_size: 1099511627776 is more than shared_memory_size 10737418240, of which it is a part; "
-        "make it smaller, or 0 for no cache",
-    ),
     ({"max_value_size": 2**30 + 1}, "write at most 1073741824"),
     ({"client_socket_mode": 660}, "write it in octal"),
     ({"client_socket_mode": "0680"}, "write it in octal"),

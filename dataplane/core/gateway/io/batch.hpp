@@ -11,7 +11,6 @@
 #include <vector>
 
 #include "arena/region.hpp"
-#include "gateway/cache/block_id.hpp"
 #include "kv/cipher.hpp"
 #include "kv/envelope.hpp"
 #include "kv/keys.hpp"
@@ -45,7 +44,8 @@ enum class Outcome : std::uint8_t {
   rate_limited,   // the namespace exceeded its write rate
 };
 
-enum class ServedBy : std::uint8_t { card, cache, concurrent_get };
+// Identifies a namespace together with its secret and num_dbs.
+using KeyspaceId = kv::CardKey;
 
 // Maps the keys of one namespace to card keys.
 struct Keyspace {
@@ -68,7 +68,6 @@ struct Entry {
   std::uint32_t value_length{0};   // GET: set with ok and too_small
   Outcome outcome{Outcome::pending};
   kv::Mismatch mismatch{kv::Mismatch::none};  // set with invalid
-  ServedBy served_by{ServedBy::card};
   bool headroom{false};   // the envelope may be placed just before `buffer`
   bool duplicate{false};  // PUT: the card already had the value
   bool late{false};       // finished while a card may still access `buffer`
@@ -103,11 +102,9 @@ enum class PutStep : std::uint8_t {
 
 struct BatchEntry : Entry {
   std::uint32_t tag{0};         // chosen by the submitter
-  std::uint32_t value_crc{0};   // GET: set with ok
   std::uint16_t unreleased{0};  // commands that may still access `buffer`
-  bool leader{false};           // GET: concurrent GETs of the block wait for this entry
   PutStep put_step{PutStep::store_if_new};
-  kv::Link link;  // PUT: set by the submitter; GET: set if read from the card
+  kv::Link link;  // PUT: set by the submitter; GET: from the envelope
   std::unique_ptr<Segments> segments;
   // Transferred in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
   std::shared_ptr<std::byte[]> ciphertext;
@@ -126,7 +123,6 @@ struct Batch : std::enable_shared_from_this<Batch> {
   Op op{Op::get};
   std::shared_ptr<const Keyspace> keyspace;
   std::uint64_t session_id{0};  // for fair scheduling
-  bool use_cache{true};
   std::vector<BatchEntry> entries;
   bool late{false};  // finished while a card may still access an entry's buffer
   std::size_t home_worker{0};
@@ -144,7 +140,6 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::uint32_t unresolved{0};           // entries without an outcome
   std::uint32_t unanswered{0};           // commands with buffers that have not completed
   std::uint32_t unreleased{0};           // commands that may still access buffers
-  std::uint32_t sharing{0};              // resolved leaders whose followers have not been served
   bool scheduled{false};
   bool cancelled{false};
   bool done{false};
@@ -157,16 +152,12 @@ struct EntryRef {
   [[nodiscard]] BatchEntry& entry() const noexcept { return batch->entries[index]; }
 };
 
-// Records outcomes and queues the follow-up work, which the channel handles after the current event.
+// Records outcomes and queues the finished batches, which the channel reports after the current event.
 struct Completions {
   void resolve(const EntryRef& target, Outcome outcome) {
     Batch& batch = *target.batch;
     target.entry().outcome = outcome;
     target.entry().ciphertext.reset();
-    if (target.entry().leader) {
-      leaders.push_back(target);
-      ++batch.sharing;
-    }
     --batch.unresolved;
     check_done(batch);
   }
@@ -174,12 +165,11 @@ struct Completions {
   // A failed entry may still have other segments in flight. Waiting for them avoids reporting it late.
   void check_done(Batch& batch) {
     const bool waiting_for_card = batch.unanswered != 0 && !batch.cancelled;
-    if (batch.done || batch.unresolved != 0 || batch.sharing != 0 || waiting_for_card) return;
+    if (batch.done || batch.unresolved != 0 || waiting_for_card) return;
     batch.done = true;
     batches.push_back(batch.shared_from_this());
   }
 
-  std::vector<EntryRef> leaders;
   std::vector<std::shared_ptr<Batch>> batches;
 };
 

@@ -10,9 +10,6 @@ namespace {
 // Scheduling costs, in addition to the bytes transferred.
 constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
-constexpr std::size_t kCachedCost = 64;
-// Bytes copied from the cache or to followers before the worker returns to its other sockets.
-constexpr std::size_t kCopyBytesPerEvent = std::size_t{1} << 20U;
 
 struct Work {
   std::uint32_t index{0};
@@ -79,13 +76,13 @@ Outcome prepare(Command& command, std::uint32_t max_value_bytes) {
   return Outcome::pending;
 }
 
-Outcome complete(Command& command, const card::IoResult& result, CachedReads& reads) {
+Outcome complete(Command& command, const card::IoResult& result) {
   const Outcome outcome = to_outcome(result.status);
   switch (command.target.batch->op) {
     case Op::put:
       return complete_put(command, outcome, result);
     case Op::get:
-      return complete_get(command, outcome, result.value_size, reads);
+      return complete_get(command, outcome, result.value_size);
     case Op::remove:
       return complete_delete(command, outcome, result.value_size);
     case Op::exists:
@@ -94,7 +91,7 @@ Outcome complete(Command& command, const card::IoResult& result, CachedReads& re
   return outcome;
 }
 
-// Every command of a PUT or DELETE counts, because the cache may hold a value that the card no longer has.
+// The reads that a PUT or DELETE starts with count too, because its write follows.
 bool is_write(const Command& command) noexcept {
   return command.target.batch->op == Op::put || command.target.batch->op == Op::remove;
 }
@@ -118,7 +115,7 @@ class CardChannel::PooledCommand final : public Command {
   void sending() noexcept override { seal_put(*this); }
   void arrived(std::uint32_t received) noexcept override {
     if (target.batch->op == Op::get && !entry().resolved())
-      checksum_received(*this, received, channel_.reads_);
+      checksum_received(*this, received);
   }
   void completed(const card::IoResult& result) noexcept override { channel_.on_completed(*this, result); }
   void released() noexcept override { channel_.on_released(*this); }
@@ -130,17 +127,12 @@ class CardChannel::PooledCommand final : public Command {
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
     : context_(context),
       serial_(std::move(serial)),
-      reads_(context.cache, context.generations, completions_, context.id, context.reactor,
-             context.limits.cache_ttl),
       poll_(context.reactor, [this] { poll(); }) {}
 
-CardChannel::~CardChannel() {
-  context_.reactor.cancel(yield_timer_);
-}
+CardChannel::~CardChannel() = default;
 
 bool CardChannel::idle() const noexcept {
-  return scheduler_.empty() && blocked_ == nullptr && inflight_ == 0 && completions_.leaders.empty() &&
-         completions_.batches.empty() && !reads_.has_unserved_followers();
+  return scheduler_.empty() && blocked_ == nullptr && inflight_ == 0 && completions_.batches.empty();
 }
 
 void CardChannel::submit(std::shared_ptr<Batch> batch) {
@@ -165,22 +157,8 @@ void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
 
 void CardChannel::poll() {
   submit_commands();
-  for (auto& batch : reads_.serve_followers(kCopyBytesPerEvent)) {
-    scheduler_.add(std::move(batch));
-    poll_.request();
-  }
   for (const auto& batch : std::exchange(completions_.batches, {}))
     finish(batch);
-  if (reads_.has_unserved_followers()) yield();
-}
-
-// Polls again after the reactor has handled its other events.
-void CardChannel::yield() {
-  if (yield_timer_ != 0) return;
-  yield_timer_ = context_.reactor.call_after(std::chrono::nanoseconds(0), [this] {
-    yield_timer_ = 0;
-    poll();
-  });
 }
 
 void CardChannel::submit_commands() {
@@ -188,51 +166,28 @@ void CardChannel::submit_commands() {
   if (queue == nullptr || !queue->ready()) return fail_queued();
   if (Command* const command = std::exchange(blocked_, nullptr)) send(*queue, *command);
   const std::uint64_t window = card_window(context_.limits, queue->round_trip());
-  std::size_t copied = 0;
   while (blocked_ == nullptr && !scheduler_.empty() && inflight_ < context_.limits.card_commands &&
          inflight_bytes_ < window) {
-    if (copied > kCopyBytesPerEvent) return yield();
-    copied += serve_next(*queue);
+    serve_next(*queue);
   }
 }
 
-// Advances the current batch by one command or one cached entry. Returns the cost of the local copying.
-std::size_t CardChannel::serve_next(card::IoQueue& queue) {
+// Advances the current batch by one command.
+void CardChannel::serve_next(card::IoQueue& queue) {
   EntryRef target{.batch = scheduler_.current()};
   const auto work = next_work(*target.batch);
-  if (!work) {
-    scheduler_.remove(*target.batch);
-    return 0;
-  }
+  if (!work) return scheduler_.remove(*target.batch);
   target.index = work->index;
-  if (work->segment == 0 && try_without_card(target)) {
-    const Entry& entry = target.entry();
-    const std::size_t copied = entry.outcome == Outcome::ok ? entry.value_length : 0;
-    // Charge a singleflight follower now, because its later copy bypasses the scheduler.
-    const std::size_t bytes =
-        entry.resolved() ? copied : std::min<std::size_t>(entry.buffer.size(), queue.max_value_bytes());
-    scheduler_.charge(static_cast<std::int64_t>(kCachedCost + bytes));
-    return kCachedCost + copied;
-  }
   Command& command = acquire();
   command.target = std::move(target);
   command.segment = work->segment;
   if (const Outcome outcome = prepare(command, queue.max_value_bytes()); outcome != Outcome::pending) {
     completions_.resolve(command.target, outcome);
-    recycle(command);
-    return 0;
+    return recycle(command);
   }
   scheduler_.charge(static_cast<std::int64_t>(
       command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.bytes()));
   send(queue, command);
-  return 0;
-}
-
-bool CardChannel::try_without_card(const EntryRef& target) {
-  const Batch& batch = *target.batch;
-  if (!batch.use_cache) return false;
-  return (batch.op == Op::get && reads_.try_get(target)) ||
-         (batch.op == Op::exists && reads_.try_exists(target));
 }
 
 void CardChannel::send(card::IoQueue& queue, Command& command) {
@@ -255,13 +210,12 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
   Batch& batch = *command.target.batch;
   if (uses_buffer(command)) --batch.unanswered;
   if (!command.entry().resolved()) {
-    const Outcome outcome = complete(command, result, reads_);
+    const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
     if (is_corruption(command.entry().mismatch) && card_queue() != nullptr) card_queue()->report_corrupt();
     if (!batch.segmented.empty() || !batch.retries.empty()) scheduler_.add(command.target.batch);
   }
-  if (command.fill) reads_.discard(*command.fill);
-  command.fill.reset();
+  command.checksum.reset();
   completions_.check_done(batch);
   poll_.request();
 }

@@ -10,9 +10,9 @@
 #include "base/reactor.hpp"
 #include "card/card_set.hpp"
 #include "gateway/io/batch.hpp"
-#include "gateway/io/cached_reads.hpp"
 #include "gateway/io/command.hpp"
 #include "gateway/io/drr_scheduler.hpp"
+#include "gateway/io/generations.hpp"
 #include "gateway/protocol/limits.hpp"
 
 namespace akv::gateway {
@@ -35,9 +35,7 @@ struct ChannelContext {
   std::size_t worker;
   const Limits& limits;
   BatchSink& sink;
-  ReadCache& cache;
   Generations& generations;
-  std::uint64_t id;  // never reused within a worker
 };
 
 class CardChannel {
@@ -64,13 +62,11 @@ class CardChannel {
   void on_released(Command& command) noexcept;
 
   void submit_commands();
-  [[nodiscard]] std::size_t serve_next(card::IoQueue& queue);
-  [[nodiscard]] bool try_without_card(const EntryRef& target);
+  void serve_next(card::IoQueue& queue);
   void send(card::IoQueue& queue, Command& command);
   void fail_unresolved(const std::shared_ptr<Batch>& batch, Outcome reason);
   void fail_queued();
   void finish(const std::shared_ptr<Batch>& batch);
-  void yield();
   [[nodiscard]] card::IoQueue* card_queue() const noexcept {
     return context_.cards.queue(context_.worker, serial_);
   }
@@ -80,7 +76,6 @@ class CardChannel {
   ChannelContext context_;
   std::string serial_;
   Completions completions_;
-  CachedReads reads_;
   DrrScheduler scheduler_;
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
@@ -88,7 +83,6 @@ class CardChannel {
   std::uint32_t inflight_{0};  // commands not yet released
   std::uint64_t inflight_bytes_{0};
   DeferredTask poll_;
-  TimerId yield_timer_{0};
 };
 
 }  // namespace akv::gateway

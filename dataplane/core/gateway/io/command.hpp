@@ -3,19 +3,35 @@
 
 #include <sys/uio.h>
 
+#include <algorithm>
 #include <array>
+#include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <new>
 #include <optional>
 #include <span>
 
+#include "base/crc32c.hpp"
 #include "card/io.hpp"
 #include "gateway/io/batch.hpp"
-#include "gateway/io/cached_reads.hpp"
 #include "kv/envelope.hpp"
 
 namespace akv::gateway {
+
+struct RunningChecksum {
+  // Extends `crc` over the first `end` bytes of `value`, or over all if there are fewer.
+  void advance(std::size_t end) noexcept {
+    end = std::min(end, value.size());
+    if (end <= processed) return;
+    crc.update(value.subspan(processed, end - processed));
+    processed = end;
+  }
+
+  std::span<const std::byte> value;
+  std::size_t processed{0};
+  Crc32c crc{};
+};
 
 class Command : public card::IoRequest {
  public:
@@ -73,7 +89,7 @@ class Command : public card::IoRequest {
   std::uint16_t segment{0};
   kv::EnvelopeBytes envelope{};
   std::shared_ptr<std::byte[]> ciphertext;  // kept until the card releases the command
-  std::optional<CachedReads::Fill> fill;    // GET: checksum and cache copy in progress
+  std::optional<RunningChecksum> checksum;  // GET: of the part of the value that has arrived
 
  protected:
   ~Command() = default;
@@ -92,9 +108,8 @@ void seal_put(Command& command);
 
 [[nodiscard]] Outcome prepare_get(Command& command, std::uint32_t max_value_bytes);
 // Checksums the first `received` bytes while they are still in the CPU cache.
-void checksum_received(Command& command, std::uint32_t received, CachedReads& reads);
-[[nodiscard]] Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size,
-                                   CachedReads& reads);
+void checksum_received(Command& command, std::uint32_t received);
+[[nodiscard]] Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size);
 // Decodes the envelope that a Retrieve returned and checks it against the command. `value_size` is the size
 // that the card reported, including the envelope.
 [[nodiscard]] kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size,

@@ -12,33 +12,23 @@ Outcome reject(Command& command, kv::Mismatch mismatch) {
   return Outcome::invalid;
 }
 
-// Decrypts in the gateway's own memory, so that the client sees only authentic bytes and cannot alter the
-// cached copy.
-Outcome decrypt_payload(Command& command, const kv::Envelope& first, CachedReads& reads) {
+// Decrypts in the gateway's own memory, so that the client sees only authentic bytes.
+Outcome decrypt_payload(Command& command, const kv::Envelope& first) {
   BatchEntry& entry = command.entry();
   if (!command.keyspace().cipher->decrypt_in_place(entry.key, command.value().first(first.total_length)))
     return Outcome::not_authentic;
-  const auto plaintext = command.value().first(entry.value_length);
-  command.fill = reads.begin_fill(command.target, plaintext);
-  reads.advance(*command.fill, plaintext.size());
-  entry.value_crc = command.fill->crc.value();
-  reads.commit(*command.fill, command.target);
-  std::ranges::copy(plaintext, entry.buffer.begin());
+  std::ranges::copy(command.value().first(entry.value_length), entry.buffer.begin());
   return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
 }
 
 // Runs once the whole value has arrived.
-Outcome verify_payload(Command& command, const kv::Envelope& first, CachedReads& reads) {
-  if (command.keyspace().cipher) return decrypt_payload(command, first, reads);
+Outcome verify_payload(Command& command, const kv::Envelope& first) {
+  if (command.keyspace().cipher) return decrypt_payload(command, first);
   BatchEntry& entry = command.entry();
-  if (!command.fill) command.fill = reads.begin_fill(command.target, entry.buffer.first(first.total_length));
-  reads.advance(*command.fill, first.total_length);
-  if (command.fill->crc.value() != first.value_crc) {
-    return entry.memory_lost() ? Outcome::memory_lost : reject(command, kv::Mismatch::payload_crc);
-  }
-  entry.value_crc = first.value_crc;
-  reads.commit(*command.fill, command.target);
-  return Outcome::ok;
+  RunningChecksum checksum = command.checksum.value_or(RunningChecksum{entry.buffer.first(first.total_length)});
+  checksum.advance(first.total_length);
+  if (checksum.crc.value() == first.value_crc) return Outcome::ok;
+  return entry.memory_lost() ? Outcome::memory_lost : reject(command, kv::Mismatch::payload_crc);
 }
 
 bool fits_command(const Command& command, const kv::Envelope& envelope) {
@@ -70,20 +60,20 @@ Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
 }
 
 // Segments arrive in any order, so segmented values are checksummed at the end, like encrypted ones.
-void checksum_received(Command& command, std::uint32_t received, CachedReads& reads) {
+void checksum_received(Command& command, std::uint32_t received) {
   if (command.segment != 0 || received < kv::kEnvelopeBytes || command.keyspace().cipher) return;
-  if (!command.fill) {
+  if (!command.checksum) {
     kv::Envelope envelope;
     if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return;
     if (envelope.segment_count != 1 || !fits_command(command, envelope)) return;
     const auto value_size = static_cast<std::uint32_t>(kv::kEnvelopeBytes + envelope.payload_length());
     if (verify_envelope(command, value_size, envelope) != kv::Mismatch::none) return;
-    command.fill = reads.begin_fill(command.target, command.value().first(envelope.payload_length()));
+    command.checksum = RunningChecksum{command.value().first(envelope.payload_length())};
   }
-  reads.advance(*command.fill, std::min(received - kv::kEnvelopeBytes, command.fill->source.size()));
+  command.checksum->advance(received - kv::kEnvelopeBytes);
 }
 
-Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size, CachedReads& reads) {
+Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size) {
   if (result == Outcome::not_found && command.segment != 0) return Outcome::incomplete;
   if (result != Outcome::ok) return result;
   kv::Envelope envelope;
@@ -94,7 +84,7 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size,
   if (command.segment <= 1)
     entry.link = envelope.link;  // segment 1, if there is one, names the previous block
   if (command.segment != 0) {
-    return entry.segments->finish_one() ? verify_payload(command, entry.segments->first, reads)
+    return entry.segments->finish_one() ? verify_payload(command, entry.segments->first)
                                         : Outcome::pending;
   }
   if (envelope.total_length < command.keyspace().overhead()) return Outcome::not_authentic;
@@ -102,7 +92,7 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size,
   if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
   // The writer's connection allowed larger transfers than this one does.
   if (!fits_command(command, envelope)) return Outcome::too_large;
-  if (envelope.segment_count == 1) return verify_payload(command, envelope, reads);
+  if (envelope.segment_count == 1) return verify_payload(command, envelope);
   entry.segments = std::make_unique<Segments>(envelope);
   command.queue_segments();
   return Outcome::pending;

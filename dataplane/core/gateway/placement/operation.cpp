@@ -4,7 +4,7 @@
 #include <bit>
 #include <utility>
 
-#include "gateway/placement/use_reporter.hpp"
+#include "gateway/placement/prefix_refresher.hpp"
 
 namespace akv::gateway {
 namespace {
@@ -15,12 +15,11 @@ constexpr int kLookupIntervals = 4;
 }  // namespace
 
 Operation::Operation(const OperationContext& context, UsableCards cards,
-                     std::shared_ptr<const Keyspace> keyspace, std::uint64_t session_id, bool use_cache)
+                     std::shared_ptr<const Keyspace> keyspace, std::uint64_t session_id)
     : context_(context),
       cards_(std::move(cards)),
       keyspace_(std::move(keyspace)),
-      session_id_(session_id),
-      use_cache_(use_cache) {}
+      session_id_(session_id) {}
 
 void Operation::set_timeout(std::chrono::nanoseconds timeout) {
   deadline_ = context_.reactor.now() + timeout;
@@ -50,7 +49,6 @@ Batch& Operation::batch_for(Slot slot, Op op) {
     batch->op = op;
     batch->keyspace = keyspace_;
     batch->session_id = session_id_;
-    batch->use_cache = use_cache_;
   }
   return *batch;
 }
@@ -65,7 +63,7 @@ void Operation::run_round(BatchHandler on_batch, Step next) {
     batch->on_released = [self = shared_from_this()] { self->batch_released(); };
     cancellable_[slot] = batch;
     ++running_batches_;
-    context_.dispatcher.submit(cards_.routing->routable[slot]->serial, batch);
+    context_.dispatcher.submit(*cards_.routing->routable[slot], batch);
   }
   if (running_batches_ == 0) return next();
   on_batch_ = std::move(on_batch);
@@ -81,7 +79,7 @@ void Operation::cancel_round(Outcome reason) {
 void Operation::batch_finished(Slot slot, const Batch& batch) {
   cancellable_[slot].reset();
   if (batch.late) ++late_batches_;
-  context_.uses.observe(cards_.routing->routable[slot]->serial, batch);
+  context_.refresher.observe(batch);
   on_batch_(slot, batch);
   if (--running_batches_ != 0) return;
   context_.reactor.cancel(std::exchange(lookup_timer_, 0));

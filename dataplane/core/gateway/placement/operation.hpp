@@ -13,6 +13,7 @@
 
 #include "base/reactor.hpp"
 #include "gateway/io/batch.hpp"
+#include "gateway/io/generations.hpp"
 #include "gateway/placement/lookup.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
@@ -20,7 +21,7 @@
 
 namespace akv::gateway {
 
-class UseReporter;
+class PrefixRefresher;
 
 // The cards that were routable and connected when an operation started.
 struct UsableCards {
@@ -52,7 +53,7 @@ struct OperationContext {
   Counters& counters;
   LocationHints& hints;
   Generations& generations;
-  UseReporter& uses;
+  PrefixRefresher& refresher;
 };
 
 // Its outstanding batches keep an operation alive, so its steps may capture `this`. Not thread-safe.
@@ -69,9 +70,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   using Step = std::function<void()>;
   using BatchHandler = std::function<void(Slot, const Batch&)>;
 
-  // `use_cache`: whether the read cache may answer in place of a card.
   Operation(const OperationContext& context, UsableCards cards, std::shared_ptr<const Keyspace> keyspace,
-            std::uint64_t session_id, bool use_cache);
+            std::uint64_t session_id);
 
   // Called once. `abort_reason` is set if the operation did not run to its end.
   virtual void on_finished(std::optional<Outcome> abort_reason) = 0;
@@ -114,7 +114,6 @@ class Operation : public std::enable_shared_from_this<Operation> {
   UsableCards cards_;
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint64_t session_id_;
-  bool use_cache_;
 
   std::array<std::shared_ptr<Batch>, kSlots> next_round_;
   std::array<std::weak_ptr<Batch>, kSlots> cancellable_;

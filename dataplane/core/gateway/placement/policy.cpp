@@ -25,11 +25,8 @@ double uniform_draw(std::uint64_t hash, std::string_view serial) noexcept {
 
 }  // namespace
 
-const RoutableCard* Routing::find(std::string_view serial) const noexcept {
-  for (const auto& card : routable) {
-    if (card && card->serial == serial) return &*card;
-  }
-  return nullptr;
+bool Routing::is_routable(std::string_view serial) const noexcept {
+  return std::ranges::any_of(routable, [serial](const auto& card) { return card == serial; });
 }
 
 std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& key) noexcept {
@@ -48,7 +45,7 @@ Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing
   for (Slot slot = 0; slot < kSlots; ++slot) {
     if (!contains(candidates, slot)) continue;
     const auto weight = static_cast<double>(capacities[slot] != 0 ? capacities[slot] : fallback);
-    const double score = weight / -std::log(uniform_draw(hash, routing.routable[slot]->serial));
+    const double score = weight / -std::log(uniform_draw(hash, *routing.routable[slot]));
     if (score > best_score) {
       best = slot;
       best_score = score;

@@ -10,7 +10,7 @@
 #include <string_view>
 #include <vector>
 
-#include "gateway/cache/block_id.hpp"
+#include "gateway/io/batch.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway {
@@ -27,24 +27,14 @@ using SlotMask = unsigned;  // bit i stands for the card in slot i
   return (mask & mask_of(slot)) != 0;
 }
 
-// If any field changes, the card may hold different data than before.
-struct RoutableCard {
-  std::string serial;
-  std::string nqn;
-  std::string uuid;
-
-  bool operator==(const RoutableCard&) const = default;
-};
-
 // The part of a slot plan that workers use. Immutable, and replaced as a whole.
 struct Routing {
   std::uint32_t num_dbs{1};
-  std::array<std::optional<RoutableCard>, kSlots> routable;
+  std::array<std::optional<std::string>, kSlots> routable;  // serials
   SlotMask planned{0};   // includes cards that are sick or absent
   SlotMask draining{0};  // cards that serve reads but take no new blocks
 
-  // Returns null if the card is not routable.
-  [[nodiscard]] const RoutableCard* find(std::string_view serial) const noexcept;
+  [[nodiscard]] bool is_routable(std::string_view serial) const noexcept;
 };
 
 // Bytes per slot; 0 if unknown.

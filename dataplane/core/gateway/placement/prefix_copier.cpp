@@ -40,7 +40,7 @@ std::uint64_t job_hash(const CopyJob& job) noexcept {
 class PrefixCopier::CopyOperation final : public Operation {
  public:
   CopyOperation(PrefixCopier& copier, const CopyJob& job, UsableCards usable)
-      : Operation(copier.context_, std::move(usable), job.keyspace, kCopySession, /*use_cache=*/false),
+      : Operation(copier.context_, std::move(usable), job.keyspace, kCopySession),
         copier_(copier),
         job_(job),
         block_bytes_(job.block_bytes) {}

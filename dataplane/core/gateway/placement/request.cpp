@@ -68,8 +68,6 @@ FailureCounters failure_counters(const Entry& entry) noexcept {
 
 void count_get(const Entry& entry, bool delivered, Counters& counters) noexcept {
   counters.add(Counter::gets);
-  if (entry.served_by == ServedBy::cache) counters.add(Counter::cache_hits);
-  if (entry.served_by == ServedBy::concurrent_get) counters.add(Counter::gets_shared);
   if (entry.outcome == Outcome::bad_buffer) return counters.add(Counter::bad_buffers);
   if (entry.outcome == Outcome::too_small) return counters.add(Counter::gets_too_small);
   if (entry.outcome == Outcome::ok && delivered) {
@@ -99,7 +97,6 @@ void count_exists(const Entry& entry, Counters& counters) noexcept {
   counters.add(Counter::exists_keys);
   if (entry.outcome == Outcome::ok) {
     counters.add(Counter::exists_present);
-    if (entry.served_by == ServedBy::cache) counters.add(Counter::exists_cached);
   } else if (entry.outcome != Outcome::not_found) {
     counters.add(Counter::exists_unanswered);
   }

@@ -9,18 +9,16 @@
 #include <utility>
 #include <vector>
 
-#include "gateway/placement/use_reporter.hpp"
+#include "gateway/placement/prefix_refresher.hpp"
 
 namespace akv::gateway {
 
 // An operation on behalf of a client request.
 class RequestOperation : public Operation {
  public:
-  // Placing a PUT depends on what the cards hold, so its lookups bypass the read cache.
   RequestOperation(const OperationContext& context, PrefixCopier& copier,
                    const std::shared_ptr<Request>& request)
-      : Operation(context, context.dispatcher.usable_cards(), request->keyspace, request->session_id,
-                  /*use_cache=*/request->op != Op::put && !request->anchor),
+      : Operation(context, context.dispatcher.usable_cards(), request->keyspace, request->session_id),
         copier_(copier),
         request_(request) {}
 
@@ -283,7 +281,7 @@ class GetOperation final : public RequestOperation {
       if (result.outcome == Outcome::ok || result.outcome == Outcome::too_small) continue;
       const bool invalid = result.outcome == Outcome::invalid || result.outcome == Outcome::not_authentic ||
                            result.outcome == Outcome::incomplete;
-      if (invalid && result.served_by == ServedBy::card) invalid_.push_back({slot, result.tag});
+      if (invalid) invalid_.push_back({slot, result.tag});
       tried_[result.tag] |= mask_of(slot);
       const bool buffer_usable = !result.late && result.outcome != Outcome::memory_lost;
       if (buffer_usable && (responsive_ & ~tried_[result.tag]) != 0) unlocated_.push_back(result.tag);
@@ -461,7 +459,7 @@ class Router::PutOperation final : public RequestOperation {
       finish();
     });
     copy_to(target, std::span(holders_).first(std::min(holders_.size(), first_stored_)), block_bytes);
-    context().uses.refresh_prefix(cards().routing->routable[target]->serial, request().keyspace,
+    context().refresher.refresh_prefix(*cards().routing->routable[target], request().keyspace,
                                   std::span(prefix).first(first_stored_));
     resume_successors();
   }

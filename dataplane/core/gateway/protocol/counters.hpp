@@ -17,14 +17,13 @@ namespace akv::gateway {
   X(miss_envelope_short) X(miss_envelope_magic) X(miss_envelope_version) X(miss_envelope_crc)               \
   X(miss_envelope_namespace) X(miss_envelope_key) X(miss_envelope_segment) X(miss_envelope_length)          \
   X(miss_payload_crc) X(miss_incomplete) X(invalid_values_removed)                                          \
-  X(gets_shared) X(cache_hits) X(cache_fills) X(cache_evictions) X(cache_stale)                             \
   X(puts) X(stored) X(lost_puts) X(puts_too_large) X(bytes_written)                                         \
   X(lost_no_card) X(lost_no_space) X(lost_timeout) X(lost_disconnected) X(lost_card_error)                  \
   X(lost_deadline) X(lost_cancelled) X(lost_quarantined) X(lost_memory_lost)                                \
-  X(exists_keys) X(exists_present) X(exists_unanswered) X(exists_cached) X(lookup_timeouts)                 \
+  X(exists_keys) X(exists_present) X(exists_unanswered) X(lookup_timeouts)                                  \
   X(prefix_blocks_copied) X(prefix_copies_failed) X(deletes) X(deletes_failed)                              \
   X(lost_rate_limited) X(miss_authentication) X(drained_blocks) X(drain_failures) X(namespace_clears)       \
-  X(puts_duplicate) X(uses_reported)                                                                        \
+  X(puts_duplicate) X(prefix_blocks_refreshed)                                                              \
   X(inline_entries) X(bad_buffers) X(late_releases)                                                         \
   X(regions_registered) X(regions_refused) X(regions_broken)                                                \
   X(sessions_opened) X(sessions_closed) X(sessions_refused) X(sessions_stalled) X(auth_failures)            \

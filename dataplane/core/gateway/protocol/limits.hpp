@@ -12,7 +12,6 @@ struct Limits {
   std::uint32_t max_sessions{1024};
   std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
   std::uint64_t region_bytes{std::uint64_t{64} << 30U};  // total size of all registered regions
-  std::chrono::milliseconds cache_ttl{5000};  // bounds how long other gateways' writes go unnoticed
   std::uint64_t hugepage_bytes{0};            // total size of the arenas in hugepages
 
   // Per session.
@@ -35,7 +34,7 @@ struct Limits {
   std::chrono::milliseconds io_timeout{5000};
   std::chrono::milliseconds lookup_timeout{100};  // after this long a lookup continues without the card
   std::uint64_t min_transfer_rate{64U << 20U};    // bytes/s assumed for default deadlines
-  std::chrono::milliseconds use_report_delay{1};  // UseReporter merges the uses within this time
+  std::chrono::milliseconds refresh_interval{1};  // between the batches of PrefixRefresher
 
   // Largest frame body: one value, a full entry table and the longest prefix.
   [[nodiscard]] constexpr std::uint32_t max_frame() const noexcept { return max_value + (4U << 20U); }

@@ -180,7 +180,6 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
               {{"requested", requested}, {"granted", granted}, {"fix", "raise shared_memory_size"}});
   }
   if (granted == 0) return {};
-  context_.host.trim_caches();
   try {
     auto [file, hugepages] = make_arena_file(granted, *context_.shared.hugepages);
     regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation),

@@ -33,8 +33,6 @@ class SessionHost {
  public:
   // The session may be destroyed after the current event.
   virtual void session_closed(Session& session) noexcept = 0;
-  // Shrinks the read caches after a session was granted an arena.
-  virtual void trim_caches() = 0;
   // From the current plan.
   [[nodiscard]] virtual std::uint32_t num_dbs() const noexcept = 0;
 

@@ -18,16 +18,13 @@ std::shared_ptr<const Secrets> SecretStore::current() const {
 }
 
 SharedState::SharedState(Limits engine_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
-                         std::size_t workers, std::uint64_t cache_bytes)
+                         std::size_t workers)
     : limits(engine_limits),
       secrets(std::move(namespace_secrets)),
       pidfd(static_cast<int>(::syscall(SYS_pidfd_open, ::getpid(), 0))),
       arena(arena::Budget::make(memory_bytes)),
       inline_memory(arena::Budget::make(limits.inline_bytes)),
       regions(arena::Budget::make(limits.region_bytes)),
-      cache{.limit = cache_bytes / workers / arena::kPageBytes * arena::kPageBytes,
-            .workers = workers,
-            .arena = arena},
       counters(workers) {
   if (!pidfd)
     log_event(Level::warning, "pidfd_unavailable", {{"fix", "use Linux 5.3 or newer and allow pidfd_open"}});
@@ -45,8 +42,6 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
   stats.emplace_back("prefix_copies_pending", state.prefix_copies.load(std::memory_order_relaxed));
   stats.emplace_back("arena_bytes", state.arena->used());
   stats.emplace_back("arena_limit_bytes", state.arena->limit());
-  stats.emplace_back("cache_bytes", state.cache.used.load(std::memory_order_relaxed));
-  stats.emplace_back("cache_limit_bytes", state.cache.limit * state.cache.workers);
   stats.emplace_back("inline_bytes", state.inline_memory->used());
   stats.emplace_back("region_bytes", state.regions->used());
   stats.emplace_back("region_limit_bytes", state.regions->limit());

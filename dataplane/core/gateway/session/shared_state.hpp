@@ -11,7 +11,7 @@
 
 #include "arena/budget.hpp"
 #include "base/unique_fd.hpp"
-#include "gateway/cache/read_cache.hpp"
+#include "gateway/io/generations.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/handshake.hpp"
@@ -34,9 +34,8 @@ class SecretStore {
 };
 
 struct SharedState {
-  // Read caches may use up to `cache_bytes` of `memory_bytes` while session arenas do not need them.
   SharedState(Limits engine_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
-              std::size_t workers, std::uint64_t cache_bytes = 0);
+              std::size_t workers);
 
   const Limits limits;
   SecretStore secrets;
@@ -45,7 +44,6 @@ struct SharedState {
   const std::shared_ptr<arena::Budget> inline_memory;
   const std::shared_ptr<arena::Budget> regions;
   const std::shared_ptr<arena::Budget> hugepages{arena::Budget::make(limits.hugepage_bytes)};
-  CacheQuota cache;
   Generations generations;
   LocationHints hints;
   NamespaceTable namespaces;

@@ -1,4 +1,4 @@
-// Shows cards the uses of blocks that they would not otherwise see (docs/design/eviction.md).
+// Shows a card that the prefix of a growing dialog is still in use (docs/design/eviction.md).
 #pragma once
 
 #include <cstdint>
@@ -7,8 +7,8 @@
 #include <memory>
 #include <span>
 #include <string>
-#include <tuple>
 #include <unordered_set>
+#include <utility>
 #include <vector>
 
 #include "gateway/placement/operation.hpp"
@@ -16,12 +16,12 @@
 namespace akv::gateway {
 
 // Sends its commands in the background and ignores their results. One per worker. Not thread-safe.
-class UseReporter {
+class PrefixRefresher {
  public:
-  explicit UseReporter(const OperationContext& context);
+  explicit PrefixRefresher(const OperationContext& context);
 
-  // Takes note of a finished batch, and queues an Exist for each entry that the read cache answered.
-  void observe(const std::string& serial, const Batch& batch);
+  // Records the transfers of a finished batch.
+  void observe(const Batch& batch);
   // Queues a Retrieve of the envelope for each block of a prefix that was not transferred lately. Otherwise a
   // card that knows nothing of chains would evict the head of one that its engine extends but never reads.
   void refresh_prefix(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
@@ -34,14 +34,13 @@ class UseReporter {
     std::unordered_set<std::uint64_t> hashes;  // of `keys`
   };
   // A queue exists while it has either a timer or one batch in flight.
-  using Queues = std::map<std::tuple<std::string, KeyspaceId, Op>, Queue>;
+  using Queues = std::map<std::pair<std::string, KeyspaceId>, Queue>;
   struct Transfer {
     std::uint16_t tag{0};
     std::uint16_t second{0};  // wraps around
   };
 
-  [[nodiscard]] Queue& queue_for(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
-                                 Op op);
+  [[nodiscard]] Queue& queue_for(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace);
   // Returns false if the queue is full.
   static bool push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash);
   void send(Queues::iterator position);

@@ -1,4 +1,4 @@
-// Identity and version of a cached block.
+// The guard that keeps a prefix copy from bringing back a value that was deleted or replaced meanwhile.
 #pragma once
 
 #include <array>
@@ -8,25 +8,11 @@
 #include <optional>
 #include <vector>
 
-#include "kv/hashing.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway {
 
-// Identifies a namespace together with its secret and num_dbs.
-using KeyspaceId = kv::CardKey;
-
-struct BlockId {
-  kv::EngineKey key{};
-  KeyspaceId keyspace{};
-  std::uint64_t channel{0};  // a card that rejoins gets a new channel, and so starts with nothing cached
-  std::uint64_t key_hash{0};
-
-  bool operator==(const BlockId&) const = default;
-  [[nodiscard]] std::uint64_t hash() const noexcept { return kv::mix64(key_hash, channel); }
-};
-
-// Lock-free write generations that let every worker detect stale copies of a value.
+// Lock-free write generations that all workers share.
 //
 // Keys share a fixed number of counters. Data read from a card is current as long as the key's generation
 // equals the one observed before the read. A write lasts until the card releases the command, which after a

@@ -1,4 +1,4 @@
-#include "gateway/cache/block_id.hpp"
+#include "gateway/io/generations.hpp"
 
 #include <sodium.h>
 
