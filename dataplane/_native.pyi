@@ -1,11 +1,11 @@
-"""The native engine (dataplane/core/python/module.cpp)."""
+"""The native dataplane (dataplane/core/python/module.cpp)."""
 
 from pathlib import Path
 from typing import Literal
 
 # Upper bounds of the latency buckets, in seconds.
 LATENCY_BOUNDS: list[float]
-# The monotonic entries of `Engine.counters`. The others are gauges.
+# The monotonic entries of `Dataplane.counters`. The others are gauges.
 COUNTER_NAMES: list[str]
 # The storage backends in this build.
 BACKENDS: list[str]
@@ -59,7 +59,7 @@ class CardView:
     def bounce_copies(self) -> int: ...
     @property
     def needs_erase(self) -> bool:
-        """`start_clean` keeps the card out of service until `Engine.erase_some` returns 0."""
+        """`start_clean` keeps the card out of service until `Dataplane.erase_some` returns 0."""
     @property
     def inflight(self) -> int: ...
 
@@ -96,13 +96,13 @@ class NamespaceTable:
     """See dataplane/core/gateway/session/namespaces.hpp."""
 
     def configure(self, policies: dict[str, NamespacePolicy], file: Path) -> None:
-        """Call before `Engine.start`. Raises ValueError if the file of generations is unreadable."""
+        """Call before `Dataplane.start`. Raises ValueError if the file of generations is unreadable."""
     def merge(self, generations: dict[str, int]) -> None: ...
     def status(self) -> list[NamespaceStatus]: ...
     @property
     def clear_fd(self) -> int: ...
 
-class Engine:
+class Dataplane:
     """Listeners, workers and cards. Call `start` and `stop` once each."""
 
     def __init__(

@@ -14,7 +14,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.probes import ProbeAddressError
 from dataplane._native import BACKENDS, ListenError
 from dataplane.host import HostSetupError
-from dataplane.process import make_engine, serve
+from dataplane.process import make_dataplane, serve
 from dataplane.resources import check_resources
 
 PROGRAM = "akv-dataplane"
@@ -47,11 +47,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _run(source: ConfigSource) -> None:
     try:
-        engine = make_engine(source.config)
+        dataplane = make_dataplane(source.config)
     except RuntimeError as error:
         exit_with(f"{PROGRAM}: {error}", 1)
     try:
-        uvloop.run(serve(source, engine))
+        uvloop.run(serve(source, dataplane))
     finally:
         Path(source.config.dataplane_socket).unlink(missing_ok=True)
 

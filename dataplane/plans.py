@@ -113,7 +113,7 @@ def change_between(served: plan_pb2.Plan | None, plan: plan_pb2.Plan) -> Change:
 
 
 def native_slots(plan: plan_pb2.Plan) -> list[_native.SlotAssignment]:
-    """Convert the plan's slots for `Engine.apply_plan`."""
+    """Convert the plan's slots for `Dataplane.apply_plan`."""
     slots = []
     for assignment in plan.slots:
         card = assignment.card

@@ -1,4 +1,4 @@
-"""Startup and shutdown of the native engine and its gRPC server."""
+"""Startup and shutdown of the native dataplane and its gRPC server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import run_until
-from dataplane._native import Engine, NamespacePolicy, capture_events, read_dhchap_secret, take_events
+from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
 from dataplane.host import (
     REQUIRED_DESCRIPTORS,
     HostSetupError,
@@ -43,8 +43,8 @@ _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
 log = get_logger("dataplane")
 
 
-def make_engine(config: GatewayConfig) -> Engine:
-    """Create the engine and bind the client sockets.
+def make_dataplane(config: GatewayConfig) -> Dataplane:
+    """Create the dataplane and bind the client sockets.
 
     Raises:
         HostSetupError: A socket path or `state_dir` is unusable.
@@ -56,7 +56,7 @@ def make_engine(config: GatewayConfig) -> Engine:
     claim_socket("client_socket", Path(config.client_socket))
     host = host_uuid(Path(config.state_dir))
     secrets = load_namespace_secrets(Path(config.namespace_secrets)) if config.namespace_secrets else {}
-    engine = Engine(
+    dataplane = Dataplane(
         backend=config.storage_backend,
         bind_address=config.bind_address,
         port=config.port,
@@ -87,10 +87,10 @@ def make_engine(config: GatewayConfig) -> Engine:
         for name, settings in config.namespaces.items()
     }
     try:
-        engine.namespaces.configure(policies, Path(config.state_dir) / GENERATIONS_FILE)
+        dataplane.namespaces.configure(policies, Path(config.state_dir) / GENERATIONS_FILE)
     except ValueError as error:
         raise HostSetupError(str(error)) from error
-    return engine
+    return dataplane
 
 
 def _dhchap_secret(config: GatewayConfig, key: str) -> str | None:
@@ -101,7 +101,7 @@ def _dhchap_secret(config: GatewayConfig, key: str) -> str | None:
         raise HostSetupError(f"{key}: {error}") from error
 
 
-async def serve(source: ConfigSource, engine: Engine) -> None:
+async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
     """Run until SIGTERM or SIGINT, then drain.
 
     Raises:
@@ -117,11 +117,11 @@ async def serve(source: ConfigSource, engine: Engine) -> None:
         # Python's threads stay off the workers' cores; each worker pins itself.
         if cores := config.cores():
             os.sched_setaffinity(0, {cores[-1]})
-        engine.start()
+        dataplane.start()
         async with (
-            serve_probes(config.dataplane_probes, partial(_stalled_worker, engine), stop),
-            _draining(engine, config.drain_timeout_ms),
-            _control_socket(source, engine, PathChecker(config, cores[:-1])),
+            serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
+            _draining(dataplane, config.drain_timeout_ms),
+            _control_socket(source, dataplane, PathChecker(config, cores[:-1])),
         ):
             log.info(
                 "Dataplane ready",
@@ -132,37 +132,37 @@ async def serve(source: ConfigSource, engine: Engine) -> None:
                 workers=config.thread_pool_size,
                 pinned_cores=cores,
             )
-            work = [source.watch(partial(_reload_secrets, engine))]
+            work = [source.watch(partial(_reload_secrets, dataplane))]
             if config.start_clean:
-                work.append(erase_cards(engine, {card.serial for card in config.storage_devices or ()}))
+                work.append(erase_cards(dataplane, {card.serial for card in config.storage_devices or ()}))
             await run_until(stop, work)
             log.info("Dataplane stopping")
 
 
-def _stalled_worker(engine: Engine) -> str | None:
-    seconds = engine.heartbeat()
+def _stalled_worker(dataplane: Dataplane) -> str | None:
+    seconds = dataplane.heartbeat()
     return f"a worker thread has been stalled for {seconds:.0f} s" if seconds > STALL_SECONDS else None
 
 
-async def _reload_secrets(engine: Engine, config: GatewayConfig) -> None:
+async def _reload_secrets(dataplane: Dataplane, config: GatewayConfig) -> None:
     if config.namespace_secrets is None:
         return
     secrets = load_namespace_secrets(Path(config.namespace_secrets))
     try:
-        await asyncio.to_thread(engine.set_secrets, secrets)
+        await asyncio.to_thread(dataplane.set_secrets, secrets)
     except RuntimeError as error:
         raise ConfigError("namespace_secrets", [str(error)]) from error
 
 
 @asynccontextmanager
-async def _draining(engine: Engine, timeout_ms: int) -> AsyncIterator[None]:
-    """Stop the engine on exit, giving requests in flight `timeout_ms` to finish."""
+async def _draining(dataplane: Dataplane, timeout_ms: int) -> AsyncIterator[None]:
+    """Stop the dataplane on exit, giving requests in flight `timeout_ms` to finish."""
     try:
         yield
     finally:
         try:
             async with asyncio.timeout(timeout_ms / 1000 + DISCONNECT_SECONDS):
-                clean = await asyncio.to_thread(engine.stop, timeout_ms)
+                clean = await asyncio.to_thread(dataplane.stop, timeout_ms)
         except TimeoutError:
             log.error("Shutdown timed out")  # noqa: TRY400 - the traceback says nothing
             os._exit(1)  # A normal exit would wait for the hung thread.
@@ -171,11 +171,11 @@ async def _draining(engine: Engine, timeout_ms: int) -> AsyncIterator[None]:
 
 @contextmanager
 def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    engine_log = get_logger("engine")
+    native_log = get_logger("native")
 
     def flush() -> None:
         for level, event, fields in take_events():
-            getattr(engine_log, level)(event, **fields)
+            getattr(native_log, level)(event, **fields)
 
     descriptor = capture_events()
     loop.add_reader(descriptor, flush)
@@ -187,12 +187,12 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _control_socket(source: ConfigSource, engine: Engine, paths: PathChecker) -> AsyncIterator[None]:
+async def _control_socket(source: ConfigSource, dataplane: Dataplane, paths: PathChecker) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     config = source.config
     servicer = DataplaneServicer(
-        engine,
+        dataplane,
         config.storage_backend,
         host_uuid(Path(config.state_dir)),
         lambda: source.reload_failed,

@@ -12,7 +12,7 @@ from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.base.version import package_version
-from dataplane._native import COUNTER_NAMES, LATENCY_BOUNDS, CardView, Engine, LatencySnapshot
+from dataplane._native import COUNTER_NAMES, LATENCY_BOUNDS, CardView, Dataplane, LatencySnapshot
 from dataplane.plans import (
     StalePlanError,
     change_between,
@@ -32,21 +32,21 @@ _Context = grpc.aio.ServicerContext[object, object]
 
 
 class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
-    """Applies plans to one engine, one at a time and off the event loop.
+    """Applies plans to one dataplane, one at a time and off the event loop.
 
-    Cancelling an RPC does not cancel its plan. `_plan` is the last plan passed to the engine, and `_settled`
+    Cancelling an RPC does not cancel its plan. `_plan` is the last plan passed to the dataplane, and `_settled`
     is true once every worker has confirmed it.
     """
 
     def __init__(
         self,
-        engine: Engine,
+        dataplane: Dataplane,
         backend: str,
         host_uuid: str,
         reload_failed: Callable[[], bool],
         check_paths: Callable[[plan_pb2.Plan], None],
     ) -> None:
-        self._engine = engine
+        self._dataplane = dataplane
         self._backend = backend
         self._reload_failed = reload_failed
         self._check_paths = check_paths
@@ -56,11 +56,11 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._applying: asyncio.Task[bool] | None = None
         self._host_uuid = host_uuid
         self._cleared = asyncio.Event()
-        asyncio.get_running_loop().add_reader(engine.namespaces.clear_fd, self._on_clear)
+        asyncio.get_running_loop().add_reader(dataplane.namespaces.clear_fd, self._on_clear)
 
     async def close(self) -> None:
         """Wait for a plan that is being applied. Call this after the server has stopped."""
-        asyncio.get_running_loop().remove_reader(self._engine.namespaces.clear_fd)
+        asyncio.get_running_loop().remove_reader(self._dataplane.namespaces.clear_fd)
         if self._applying is not None:
             await asyncio.wait({self._applying})
 
@@ -94,25 +94,25 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     async def GetStatus(
         self, request: dataplane_pb2.GetStatusRequest, context: _Context
     ) -> dataplane_pb2.GetStatusResponse:
-        cards = await asyncio.to_thread(self._engine.status)
-        counters = self._engine.counters()
+        cards = await asyncio.to_thread(self._dataplane.status)
+        counters = self._dataplane.counters()
         return dataplane_pb2.GetStatusResponse(
             cards=map(_card_status, cards),
             counters=counters,
             gauge_names=sorted(counters.keys() - COUNTER_NAMES),
-            latency=map(_histogram, self._engine.latency()),
+            latency=map(_histogram, self._dataplane.latency()),
             namespaces={
                 name.decode(errors="backslashreplace"): dataplane_pb2.NamespaceStatus(counters=values)
-                for name, values in self._engine.namespace_metrics().items()
+                for name, values in self._dataplane.namespace_metrics().items()
             },
-            worker_stall_seconds=self._engine.heartbeat(),
+            worker_stall_seconds=self._dataplane.heartbeat(),
             reload_failed=self._reload_failed(),
             backend=self._backend,
             namespace_states=[
                 dataplane_pb2.NamespaceState(
                     name=state.name, generation=state.generation, sessions=state.sessions
                 )
-                for state in self._engine.namespaces.status()
+                for state in self._dataplane.namespaces.status()
             ],
             draining_serials=self._draining_serials(),
             host_uuid=self._host_uuid,
@@ -127,7 +127,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         return dataplane_pb2.WaitForClearResponse(cleared=cleared)
 
     def _on_clear(self) -> None:
-        os.eventfd_read(self._engine.namespaces.clear_fd)
+        os.eventfd_read(self._dataplane.namespaces.clear_fd)
         self._cleared.set()
 
     def _draining_serials(self) -> list[str]:
@@ -154,9 +154,9 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 log.info(f"Initializing {name} with {len(plan.slots)} storage devices")
             self._plan, self._settled = plan, False
             # First, so that a starting gateway never reads a card with an old generation.
-            await asyncio.to_thread(self._engine.namespaces.merge, dict(plan.namespace_generations))
+            await asyncio.to_thread(self._dataplane.namespaces.merge, dict(plan.namespace_generations))
             await asyncio.to_thread(
-                self._engine.apply_plan,
+                self._dataplane.apply_plan,
                 cluster_uuid=plan.cluster_uuid,
                 sequence=plan.sequence,
                 num_dbs=plan.num_dbs,

@@ -8,7 +8,7 @@ from collections import Counter
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
-from dataplane._native import Engine
+from dataplane._native import Dataplane
 
 POLL_SECONDS = 1.0
 PROGRESS_SECONDS = 10.0
@@ -16,8 +16,8 @@ PROGRESS_SECONDS = 10.0
 log = get_logger("dataplane")
 
 
-async def erase_cards(engine: Engine, serials: set[str]) -> None:
-    """Erase cards as they connect, until cancelled. The engine routes nothing to a card before that.
+async def erase_cards(dataplane: Dataplane, serials: set[str]) -> None:
+    """Erase cards as they connect, until cancelled. The dataplane routes nothing to a card before that.
 
     Only `serials`, the cards configured at startup, are erased. One that a later plan adds may be shared, so
     it stays unused.
@@ -26,21 +26,21 @@ async def erase_cards(engine: Engine, serials: set[str]) -> None:
     deleted: Counter[str] = Counter()
     skipped: set[str] = set()
     while True:
-        cards = await asyncio.to_thread(engine.status)
+        cards = await asyncio.to_thread(dataplane.status)
         pending = {card.serial for card in cards if card.needs_erase and card.state == "live"}
         for serial in pending - serials - skipped:
             skipped.add(serial)
             log.warning("Card unused until the dataplane restarts", serial=serial, reason="start_clean")
-        if all([await _erase(engine, serial, deleted) for serial in pending & serials]):
+        if all([await _erase(dataplane, serial, deleted) for serial in pending & serials]):
             backoff.reset()
         await asyncio.sleep(backoff.next())
 
 
-async def _erase(engine: Engine, serial: str, deleted: Counter[str]) -> bool:
+async def _erase(dataplane: Dataplane, serial: str, deleted: Counter[str]) -> bool:
     """Return True once the card is empty, or False after a failure."""
     next_report = time.monotonic()
     try:
-        while count := await asyncio.to_thread(engine.erase_some, serial):
+        while count := await asyncio.to_thread(dataplane.erase_some, serial):
             deleted[serial] += count
             if time.monotonic() >= next_report:
                 next_report = time.monotonic() + PROGRESS_SECONDS

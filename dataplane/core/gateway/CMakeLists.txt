@@ -6,10 +6,10 @@ add_library(akv_gateway STATIC
             placement/prefix_refresher.cpp placement/request.cpp placement/router.cpp
             session/listener.cpp session/region_table.cpp session/replies.cpp session/session.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
-            card_eraser.cpp engine.cpp plan.cpp worker.cpp)
+            card_eraser.cpp dataplane.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena
                       PRIVATE PkgConfig::SODIUM)
 if(TARGET akv_spdk)
   target_link_libraries(akv_gateway PRIVATE akv_spdk)
-  set_source_files_properties(engine.cpp PROPERTIES COMPILE_DEFINITIONS AKV_WITH_SPDK)
+  set_source_files_properties(dataplane.cpp PROPERTIES COMPILE_DEFINITIONS AKV_WITH_SPDK)
 endif()

@@ -16,7 +16,7 @@
 #include <vector>
 
 #include "base/events.hpp"
-#include "gateway/engine.hpp"
+#include "gateway/dataplane.hpp"
 #include "nvme/dhchap_crypto.hpp"
 
 namespace nb = nanobind;
@@ -26,8 +26,8 @@ namespace akv::python {
 namespace {
 
 using gateway::CardView;
-using gateway::Engine;
-using gateway::EngineConfig;
+using gateway::Dataplane;
+using gateway::DataplaneConfig;
 using gateway::Plan;
 
 constexpr std::size_t kEventCapacity = 4096;
@@ -51,7 +51,7 @@ card::DigestPolicy to_digest_policy(const std::string& name) {
   throw std::invalid_argument("digests " + name + " is not none, prefer or require");
 }
 
-void make_engine(Engine* self, const std::string& backend, const std::string& bind_address,
+void make_dataplane(Dataplane* self, const std::string& backend, const std::string& bind_address,
                  std::uint16_t port, const std::string& client_socket, mode_t client_socket_mode,
                  std::optional<gid_t> client_socket_group, std::uint64_t shared_memory_size,
                  std::uint64_t hugepages_size,
@@ -62,7 +62,7 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
                  const std::optional<std::string>& dhchap_ctrl_secret, const nb::dict& secrets,
                  const std::string& host_nqn, const std::string& host_uuid, bool busy_poll, bool start_clean,
                  std::uint32_t lookup_timeout_ms) {
-  EngineConfig config;
+  DataplaneConfig config;
   config.backend = backend;
   config.bind_address = bind_address;
   config.port = port;
@@ -88,10 +88,10 @@ void make_engine(Engine* self, const std::string& backend, const std::string& bi
   config.busy_poll = busy_poll;
   config.start_clean = start_clean;
   config.limits.lookup_timeout = std::chrono::milliseconds(lookup_timeout_ms);
-  new (self) Engine(std::move(config));
+  new (self) Dataplane(std::move(config));
 }
 
-bool apply_plan(Engine& engine, std::string cluster_uuid, std::uint64_t sequence, std::uint32_t num_dbs,
+bool apply_plan(Dataplane& dataplane, std::string cluster_uuid, std::uint64_t sequence, std::uint32_t num_dbs,
                 std::string fingerprint, std::vector<gateway::SlotAssignment> slots) {
   Plan plan{.cluster_uuid = std::move(cluster_uuid),
             .sequence = sequence,
@@ -99,42 +99,42 @@ bool apply_plan(Engine& engine, std::string cluster_uuid, std::uint64_t sequence
             .fingerprint = std::move(fingerprint),
             .slots = std::move(slots)};
   const nb::gil_scoped_release unlocked;
-  return engine.apply_plan(std::move(plan));
+  return dataplane.apply_plan(std::move(plan));
 }
 
-std::vector<CardView> status(const Engine& engine) {
+std::vector<CardView> status(const Dataplane& dataplane) {
   const nb::gil_scoped_release unlocked;
-  return engine.status();
+  return dataplane.status();
 }
 
-nb::dict counters(const Engine& engine) {
+nb::dict counters(const Dataplane& dataplane) {
   nb::dict all;
-  for (const auto& [name, value] : engine.counters())
+  for (const auto& [name, value] : dataplane.counters())
     all[name.c_str()] = value;
   return all;
 }
 
 // Names are bytes because clients may send any.
-nb::dict namespace_metrics(const Engine& engine) {
+nb::dict namespace_metrics(const Dataplane& dataplane) {
   nb::dict all;
-  for (const auto& [name, values] : engine.namespace_metrics())
+  for (const auto& [name, values] : dataplane.namespace_metrics())
     all[nb::bytes(name.data(), name.size())] = values;
   return all;
 }
 
-void set_secrets(Engine& engine, const nb::dict& names) {
+void set_secrets(Dataplane& dataplane, const nb::dict& names) {
   gateway::Secrets secrets = to_secrets(names);
   const nb::gil_scoped_release unlocked;
-  engine.set_secrets(std::move(secrets));
+  dataplane.set_secrets(std::move(secrets));
 }
 
-double heartbeat(Engine& engine) {
-  return std::chrono::duration<double>(engine.heartbeat()).count();
+double heartbeat(Dataplane& dataplane) {
+  return std::chrono::duration<double>(dataplane.heartbeat()).count();
 }
 
-bool stop(Engine& engine, std::uint32_t timeout_ms) {
+bool stop(Dataplane& dataplane, std::uint32_t timeout_ms) {
   const nb::gil_scoped_release unlocked;
-  return engine.stop(std::chrono::milliseconds(timeout_ms));
+  return dataplane.stop(std::chrono::milliseconds(timeout_ms));
 }
 
 nb::object to_object(const FieldValue& value) {
@@ -235,24 +235,24 @@ void bind_metrics(nb::module_& module) {
       std::vector<std::string>(gateway::kCounterNames.begin(), gateway::kCounterNames.end());
 }
 
-void bind_engine(nb::module_& module) {
-  nb::class_<Engine>(module, "Engine")
-      .def("__init__", &make_engine, nb::kw_only(), "backend"_a, "bind_address"_a, "port"_a,
+void bind_dataplane(nb::module_& module) {
+  nb::class_<Dataplane>(module, "Dataplane")
+      .def("__init__", &make_dataplane, nb::kw_only(), "backend"_a, "bind_address"_a, "port"_a,
            "client_socket"_a, "client_socket_mode"_a, "client_socket_group"_a.none(), "shared_memory_size"_a,
            "hugepages_size"_a, "max_value_size"_a,
            "client_regions"_a, "client_regions_size"_a, "cores"_a, "workers"_a, "io_timeout_ms"_a,
            "io_timeout_strikes"_a, "digests"_a, "dhchap_secret"_a.none(), "dhchap_ctrl_secret"_a.none(),
            "secrets"_a, "host_nqn"_a, "host_uuid"_a, "busy_poll"_a, "start_clean"_a, "lookup_timeout_ms"_a)
-      .def("start", &Engine::start, nb::call_guard<nb::gil_scoped_release>())
+      .def("start", &Dataplane::start, nb::call_guard<nb::gil_scoped_release>())
       .def("apply_plan", &apply_plan, nb::kw_only(), "cluster_uuid"_a, "sequence"_a, "num_dbs"_a,
            "fingerprint"_a, "slots"_a)
       .def("status", &status)
-      .def_prop_ro("namespaces", &Engine::namespaces)
+      .def_prop_ro("namespaces", &Dataplane::namespaces)
       .def("counters", &counters)
-      .def("latency", &Engine::latency)
+      .def("latency", &Dataplane::latency)
       .def("namespace_metrics", &namespace_metrics)
       .def("set_secrets", &set_secrets, "secrets"_a)
-      .def("erase_some", &Engine::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)
       .def("stop", &stop, "timeout_ms"_a);
 }
@@ -267,7 +267,7 @@ NB_MODULE(_native, module) {
   bind_namespaces(module);
   bind_card(module);
   bind_metrics(module);
-  bind_engine(module);
+  bind_dataplane(module);
   module.def("read_dhchap_secret",
              [](const std::string& path) { return nvme::dhchap::Secret::load(path).text(); });
   module.def("capture_events", &capture_events);

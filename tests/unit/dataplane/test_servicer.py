@@ -1,4 +1,4 @@
-"""DataplaneService with an engine that is slow or fails."""
+"""DataplaneService with a native dataplane that is slow or fails."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
-from dataplane._native import Engine, NamespaceTable
+from dataplane._native import Dataplane, NamespaceTable
 from dataplane.servicer import DataplaneServicer
 from tests.support.gateway_plans import make_plan, running
 from tests.support.procs import DEFAULT_TIMEOUT
 
 
-class ScriptedEngine:
+class ScriptedDataplane:
     """Blocks in apply_plan until `unblocked` is set, then raises `failure` if there is one."""
 
     def __init__(self) -> None:
@@ -60,9 +60,9 @@ class Service:
 
     def __init__(self, socket: Path) -> None:
         self.socket = str(socket)
-        self.engine = ScriptedEngine()
+        self.dataplane = ScriptedDataplane()
         self.servicer = DataplaneServicer(
-            cast(Engine, self.engine), "kv-memory", "", lambda: False, lambda _: None
+            cast(Dataplane, self.dataplane), "kv-memory", "", lambda: False, lambda _: None
         )
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)
@@ -80,7 +80,7 @@ class Service:
         try:
             yield
         finally:
-            self.engine.unblocked.set()
+            self.dataplane.unblocked.set()
             await self._channel.close()
             await server.stop(None)
             await self.servicer.close()
@@ -90,8 +90,8 @@ class Service:
         return (await self._stub.ApplyPlan(request, timeout=seconds)).changed
 
     async def time_out(self, plan: plan_pb2.Plan) -> None:
-        """Block the engine and let ApplyPlan expire. A call that expired before it arrived is repeated."""
-        self.engine.unblocked.clear()
+        """Block the dataplane and let ApplyPlan expire. A call that expired before it arrived is repeated."""
+        self.dataplane.unblocked.clear()
         async with asyncio.timeout(DEFAULT_TIMEOUT):
             while await self.plan() != (plan.sequence, False):
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -123,11 +123,11 @@ async def test_plan_is_applied_after_its_rpc_times_out(service: Service) -> None
     await service.time_out(B)
     assert await service.plan() == (2, False)
     assert await service.served_sequence() == 0
-    service.engine.unblocked.set()
+    service.dataplane.unblocked.set()
     assert not await service.apply(B)  # queues behind the first attempt
     assert await service.plan() == (2, True)
     assert await service.served_sequence() == 2
-    assert service.engine.sequences == [1, 2]
+    assert service.dataplane.sequences == [1, 2]
 
 
 async def test_pusher_restores_the_previous_plan_after_a_timeout(service: Service) -> None:
@@ -139,17 +139,17 @@ async def test_pusher_restores_the_previous_plan_after_a_timeout(service: Servic
     pusher.set_plan(make_plan("a"))
     try:
         async with running(pusher), asyncio.timeout(DEFAULT_TIMEOUT):
-            service.engine.unblocked.set()
+            service.dataplane.unblocked.set()
             while await service.plan() != (3, True):
                 pass
     finally:
         await client.close()
-    assert service.engine.sequences == [1, 2, 3]
+    assert service.dataplane.sequences == [1, 2, 3]
 
 
 async def test_failed_plan_can_be_retried(service: Service) -> None:
     assert await service.apply(A)
-    service.engine.failure = RuntimeError("a worker did not response in time")
+    service.dataplane.failure = RuntimeError("a worker did not response in time")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await service.apply(B)
     assert (caught.value.code(), caught.value.details()) == (
@@ -157,16 +157,16 @@ async def test_failed_plan_can_be_retried(service: Service) -> None:
         "a worker did not response in time",
     )
     assert await service.plan() == (2, False)
-    service.engine.failure = None
+    service.dataplane.failure = None
     assert await service.apply(B)
     assert await service.plan() == (2, True)
     assert not await service.apply(B)
-    assert service.engine.sequences == [1, 2]
+    assert service.dataplane.sequences == [1, 2]
 
 
 async def test_rejected_plan_changes_nothing(service: Service) -> None:
     assert await service.apply(A)
-    service.engine.failure = ValueError("fingerprint does not match")
+    service.dataplane.failure = ValueError("fingerprint does not match")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await service.apply(B)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT

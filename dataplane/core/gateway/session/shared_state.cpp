@@ -17,9 +17,9 @@ std::shared_ptr<const Secrets> SecretStore::current() const {
   return current_;
 }
 
-SharedState::SharedState(Limits engine_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
+SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
                          std::size_t workers)
-    : limits(engine_limits),
+    : limits(initial_limits),
       secrets(std::move(namespace_secrets)),
       pidfd(static_cast<int>(::syscall(SYS_pidfd_open, ::getpid(), 0))),
       arena(arena::Budget::make(memory_bytes)),

@@ -1,4 +1,4 @@
-// State shared by the workers of one engine. Every member is constant or thread-safe.
+// State shared by the workers of one dataplane. Every member is constant or thread-safe.
 #pragma once
 
 #include <atomic>
@@ -34,7 +34,7 @@ class SecretStore {
 };
 
 struct SharedState {
-  SharedState(Limits engine_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
+  SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
               std::size_t workers);
 
   const Limits limits;

@@ -1,5 +1,5 @@
-// The multi-threaded engine: listeners, plans and forwarding between workers.
-#include "gateway/engine.hpp"
+// The multi-threaded dataplane: listeners, plans and forwarding between workers.
+#include "gateway/dataplane.hpp"
 
 #include <arpa/inet.h>
 #include <gtest/gtest.h>
@@ -102,10 +102,10 @@ class BlockingClient {
   UniqueFd socket_;
 };
 
-class GatewayEngine : public testing::Test {
+class GatewayDataplane : public testing::Test {
  protected:
-  EngineConfig config() {
-    EngineConfig settings;
+  DataplaneConfig config() {
+    DataplaneConfig settings;
     settings.backend = "kv-memory";
     settings.bind_address = address;
     settings.port = 5557;
@@ -118,17 +118,17 @@ class GatewayEngine : public testing::Test {
   const std::string address = loopback_address();
 };
 
-std::uint64_t counter(const Engine& engine, std::string_view name) {
-  for (const auto& [key, value] : engine.counters()) {
+std::uint64_t counter(const Dataplane& dataplane, std::string_view name) {
+  for (const auto& [key, value] : dataplane.counters()) {
     if (key == name) return value;
   }
   throw std::out_of_range(std::string(name));
 }
 
-TEST_F(GatewayEngine, ServesConcurrentClientsOnTwoWorkers) {
-  Engine engine(config());
-  engine.start();
-  EXPECT_TRUE(engine.apply_plan(plan_of({"A", "B"}, 1)));
+TEST_F(GatewayDataplane, ServesConcurrentClientsOnTwoWorkers) {
+  Dataplane dataplane(config());
+  dataplane.start();
+  EXPECT_TRUE(dataplane.apply_plan(plan_of({"A", "B"}, 1)));
   std::vector<std::thread> threads;
   std::atomic<int> verified{0};
   for (unsigned id = 0; id < 6; ++id) {
@@ -152,15 +152,15 @@ TEST_F(GatewayEngine, ServesConcurrentClientsOnTwoWorkers) {
   for (auto& thread : threads)
     thread.join();
   EXPECT_EQ(verified, 300);
-  EXPECT_EQ(counter(engine, "hits"), 300U);
-  EXPECT_TRUE(engine.stop(500ms));
-  EXPECT_EQ(counter(engine, "sessions"), 0U);
+  EXPECT_EQ(counter(dataplane, "hits"), 300U);
+  EXPECT_TRUE(dataplane.stop(500ms));
+  EXPECT_EQ(counter(dataplane, "sessions"), 0U);
   EXPECT_FALSE(std::filesystem::exists(directory.file("gateway.sock")));
 }
 
-TEST_F(GatewayEngine, PlansChangeUnderTraffic) {
-  Engine engine(config());
-  engine.start();
+TEST_F(GatewayDataplane, PlansChangeUnderTraffic) {
+  Dataplane dataplane(config());
+  dataplane.start();
   std::atomic<bool> done{false};
   std::thread traffic([&] {
     BlockingClient client(address, 5557);
@@ -172,31 +172,31 @@ TEST_F(GatewayEngine, PlansChangeUnderTraffic) {
     const std::vector<std::string> serials =
         sequence % 3 == 0 ? std::vector<std::string>{}
                           : std::vector<std::string>{"A", sequence % 2 == 0 ? "B" : "C"};
-    EXPECT_TRUE(engine.apply_plan(plan_of(serials, sequence)));
-    EXPECT_EQ(engine.status().size(), serials.size());
+    EXPECT_TRUE(dataplane.apply_plan(plan_of(serials, sequence)));
+    EXPECT_EQ(dataplane.status().size(), serials.size());
   }
-  EXPECT_FALSE(engine.apply_plan(plan_of({}, 60)));
+  EXPECT_FALSE(dataplane.apply_plan(plan_of({}, 60)));
   done = true;
   traffic.join();
-  EXPECT_TRUE(engine.stop(500ms));
+  EXPECT_TRUE(dataplane.stop(500ms));
 }
 
-TEST_F(GatewayEngine, UnconfirmedPlanIsAppliedAgain) {
-  Engine engine(config());
-  EXPECT_THROW(engine.apply_plan(plan_of({"A"}, 1)), std::runtime_error);
-  engine.start();
-  EXPECT_TRUE(engine.apply_plan(plan_of({"A"}, 1)));
-  EXPECT_FALSE(engine.apply_plan(plan_of({"A"}, 1)));
-  EXPECT_TRUE(engine.stop(500ms));
+TEST_F(GatewayDataplane, UnconfirmedPlanIsAppliedAgain) {
+  Dataplane dataplane(config());
+  EXPECT_THROW(dataplane.apply_plan(plan_of({"A"}, 1)), std::runtime_error);
+  dataplane.start();
+  EXPECT_TRUE(dataplane.apply_plan(plan_of({"A"}, 1)));
+  EXPECT_FALSE(dataplane.apply_plan(plan_of({"A"}, 1)));
+  EXPECT_TRUE(dataplane.stop(500ms));
 }
 
-TEST_F(GatewayEngine, RejectsPlanWithWrongFingerprint) {
-  Engine engine(config());
-  engine.start();
+TEST_F(GatewayDataplane, RejectsPlanWithWrongFingerprint) {
+  Dataplane dataplane(config());
+  dataplane.start();
   const auto expect_rejected = [&](auto change) {
     Plan plan = plan_of({"A", "B"}, 1);
     change(plan);
-    EXPECT_THROW(engine.apply_plan(plan), std::invalid_argument);
+    EXPECT_THROW(dataplane.apply_plan(plan), std::invalid_argument);
   };
   expect_rejected([](Plan& plan) { plan.fingerprint = "0000000000000000"; });
   expect_rejected([](Plan& plan) { plan.num_dbs = 0; });
@@ -204,35 +204,35 @@ TEST_F(GatewayEngine, RejectsPlanWithWrongFingerprint) {
   expect_rejected([](Plan& plan) { plan.slots[1].slot = 8; });
   expect_rejected([](Plan& plan) { plan.slots[1].card.serial = "A"; });
   expect_rejected([](Plan& plan) { plan.slots[0].card.serial.clear(); });
-  EXPECT_FALSE(engine.plan().has_value());
-  EXPECT_TRUE(engine.stop(0ms));
+  EXPECT_FALSE(dataplane.plan().has_value());
+  EXPECT_TRUE(dataplane.stop(0ms));
 }
 
-TEST_F(GatewayEngine, RefusesSessionsAboveTheLimit) {
-  EngineConfig settings = config();
+TEST_F(GatewayDataplane, RefusesSessionsAboveTheLimit) {
+  DataplaneConfig settings = config();
   settings.limits.max_sessions = 1;
-  Engine engine(std::move(settings));
-  engine.start();
+  Dataplane dataplane(std::move(settings));
+  dataplane.start();
   BlockingClient first(address, 5557);
   EXPECT_EQ(first.call(frame(Opcode::hello, hello_body(0), 0, 1)).status(), FrameStatus::ok);
   BlockingClient second(address, 5557);
   EXPECT_THROW(second.call(frame(Opcode::hello, hello_body(0), 0, 1)), std::runtime_error);
   EXPECT_EQ(first.call(frame(Opcode::stats, {}, 0, 1)).status(), FrameStatus::ok);
-  EXPECT_EQ(counter(engine, "sessions_refused"), 1U);
+  EXPECT_EQ(counter(dataplane, "sessions_refused"), 1U);
 }
 
-TEST_F(GatewayEngine, ListenErrorsNameTheCause) {
-  const Engine engine(config());
-  const auto listen_error = [](EngineConfig settings) {
+TEST_F(GatewayDataplane, ListenErrorsNameTheCause) {
+  const Dataplane dataplane(config());
+  const auto listen_error = [](DataplaneConfig settings) {
     try {
-      const Engine second(std::move(settings));
+      const Dataplane second(std::move(settings));
     } catch (const ListenError& error) {
       return std::string(error.what());
     }
     return std::string();
   };
   EXPECT_NE(listen_error(config()).find("port 5557 on " + address + " is in use"), std::string::npos);
-  EngineConfig other = config();
+  DataplaneConfig other = config();
   other.bind_address = loopback_address();
   EXPECT_NE(listen_error(other).find("in use by another gateway"), std::string::npos);
   other.client_socket = directory.file("a file");
@@ -244,7 +244,7 @@ TEST_F(GatewayEngine, ListenErrorsNameTheCause) {
   EXPECT_EQ(listen_error(other), "client_socket is empty; set it to the path of a Unix socket");
 }
 
-TEST_F(GatewayEngine, FailedSocketProbeReportsItsError) {
+TEST_F(GatewayDataplane, FailedSocketProbeReportsItsError) {
   const std::string path = directory.file("gateway.sock");
   sockaddr_un name{};
   name.sun_family = AF_UNIX;
@@ -269,7 +269,7 @@ TEST_F(GatewayEngine, FailedSocketProbeReportsItsError) {
   EXPECT_NE(message.find("Too many open files"), std::string::npos) << message;
 }
 
-TEST_F(GatewayEngine, ReplacesStaleSocket) {
+TEST_F(GatewayDataplane, ReplacesStaleSocket) {
   const std::string path = directory.file("gateway.sock");
   {
     const UniqueFd old(::socket(AF_UNIX, SOCK_STREAM, 0));
@@ -278,30 +278,30 @@ TEST_F(GatewayEngine, ReplacesStaleSocket) {
     std::strncpy(name.sun_path, path.c_str(), sizeof name.sun_path - 1);
     ASSERT_EQ(::bind(old.get(), reinterpret_cast<const sockaddr*>(&name), sizeof name), 0);
   }
-  Engine engine(config());
+  Dataplane dataplane(config());
   struct stat info{};
   ASSERT_EQ(::stat(path.c_str(), &info), 0);
   EXPECT_EQ(info.st_mode & 0777U, 0660U);
 }
 
 TEST(GatewayConfig, RejectsInvalidSettings) {
-  EngineConfig none;
+  DataplaneConfig none;
   none.workers = 0;
-  EXPECT_THROW(Engine{none}, std::invalid_argument);
-  EngineConfig cores;
+  EXPECT_THROW(Dataplane{none}, std::invalid_argument);
+  DataplaneConfig cores;
   cores.cores = {0, 1};
-  EXPECT_THROW(Engine{cores}, std::invalid_argument);
-  EngineConfig unknown;
+  EXPECT_THROW(Dataplane{cores}, std::invalid_argument);
+  DataplaneConfig unknown;
   unknown.backend = "kv-unknown";
-  EXPECT_THROW(Engine{unknown}, std::invalid_argument);
+  EXPECT_THROW(Dataplane{unknown}, std::invalid_argument);
 }
 
-TEST_F(GatewayEngine, AppliesSocketModeAndGroup) {
-  EngineConfig settings = config();
+TEST_F(GatewayDataplane, AppliesSocketModeAndGroup) {
+  DataplaneConfig settings = config();
   settings.client_socket_mode = 0620;
   // Only root may choose a group that it is not a member of.
   settings.client_socket_group = ::geteuid() == 0 ? gid_t{4242} : ::getegid();
-  const Engine engine(settings);
+  const Dataplane dataplane(settings);
   struct stat info{};
   ASSERT_EQ(::stat(settings.client_socket.c_str(), &info), 0);
   EXPECT_EQ(info.st_mode & 0777U, 0620U);

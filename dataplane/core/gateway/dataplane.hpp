@@ -28,7 +28,7 @@ namespace akv::gateway {
 // Returns the names of the storage backends in this build.
 [[nodiscard]] std::vector<std::string> backends();
 
-struct EngineConfig {
+struct DataplaneConfig {
   std::string backend{"kv-nvme"};  // one of backends()
   std::string bind_address{"127.0.0.1"};
   std::uint16_t port{5557};
@@ -60,13 +60,13 @@ struct CardView {
 };
 
 // Call start() and stop() once each, and heartbeat() from one thread. The other methods are thread-safe.
-class Engine {
+class Dataplane {
  public:
   // Binds the sockets. Throws ListenError, or std::invalid_argument for a bad configuration.
-  explicit Engine(EngineConfig config);
-  ~Engine();
-  Engine(const Engine&) = delete;
-  Engine& operator=(const Engine&) = delete;
+  explicit Dataplane(DataplaneConfig config);
+  ~Dataplane();
+  Dataplane(const Dataplane&) = delete;
+  Dataplane& operator=(const Dataplane&) = delete;
 
   // Starts the workers. Throws std::system_error if a thread cannot be created or pinned.
   void start();
@@ -107,7 +107,7 @@ class Engine {
   [[nodiscard]] bool needs_erase(const std::string& serial) const;
   void publish_routing(Plan plan);
 
-  EngineConfig config_;
+  DataplaneConfig config_;
   SharedState shared_;
   UniqueFd tcp_socket_;
   UniqueFd unix_socket_;

@@ -1,4 +1,4 @@
-#include "gateway/engine.hpp"
+#include "gateway/dataplane.hpp"
 
 #include <pthread.h>
 #include <sched.h>
@@ -24,7 +24,7 @@ constexpr auto kPlanTimeout = std::chrono::milliseconds(1500);
 constexpr auto kWaitStep = std::chrono::milliseconds(5);
 
 // Also initializes libsodium, which the other members need during construction.
-EngineConfig validated(EngineConfig config) {
+DataplaneConfig validated(DataplaneConfig config) {
   kv::init_crypto();
   if (config.workers == 0) throw std::invalid_argument("thread_pool_size must be at least 1");
   if (!config.cores.empty() && config.cores.size() != config.workers) {
@@ -66,7 +66,7 @@ std::vector<std::string> backends() {
 #endif
 }
 
-Engine::Engine(EngineConfig config)
+Dataplane::Dataplane(DataplaneConfig config)
     : config_(validated(std::move(config))),
       shared_(config_.limits, config_.secrets, config_.shared_memory_size, config_.workers),
       tcp_socket_(listen_tcp(config_.bind_address, config_.port)),
@@ -84,18 +84,18 @@ Engine::Engine(EngineConfig config)
     worker->connect(*cards_, peers);
 }
 
-Engine::~Engine() {
+Dataplane::~Dataplane() {
   if (!threads_.empty()) stop(std::chrono::milliseconds(0));
 }
 
-std::vector<Reactor*> Engine::reactors() const {
+std::vector<Reactor*> Dataplane::reactors() const {
   std::vector<Reactor*> all;
   for (const auto& worker : workers_)
     all.push_back(&worker->reactor());
   return all;
 }
 
-std::unique_ptr<card::CardSet> Engine::make_cards() {
+std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   if (config_.backend == "kv-memory") return card::make_memory_card_set(reactors());
   card::NvmeCardConfig cards;
   cards.host_nqn = config_.host_nqn;
@@ -115,7 +115,7 @@ std::unique_ptr<card::CardSet> Engine::make_cards() {
   return card::make_nvme_card_set(reactors(), std::move(cards));
 }
 
-void Engine::start() {
+void Dataplane::start() {
   Worker& acceptor = *workers_.front();
   listeners_.push_back(
       std::make_unique<Listener>(acceptor.reactor(), std::move(tcp_socket_),
@@ -131,7 +131,7 @@ void Engine::start() {
 }
 
 // Runs on worker 0 and assigns sessions round robin.
-void Engine::accept(UniqueFd socket, bool local) {
+void Dataplane::accept(UniqueFd socket, bool local) {
   if (shared_.sessions.load(std::memory_order_relaxed) >= shared_.limits.max_sessions) {
     shared_.counters.front().add(Counter::sessions_refused);
     return;
@@ -145,7 +145,7 @@ void Engine::accept(UniqueFd socket, bool local) {
 }
 
 // Runs `task` on each worker's thread and waits for all.
-void Engine::run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout) {
+void Dataplane::run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout) {
   const auto outstanding = std::make_shared<WaitGroup>();
   for (const auto& worker : workers_) {
     outstanding->add();
@@ -158,7 +158,7 @@ void Engine::run_on_all_workers(const std::function<void(Worker&)>& task, std::c
   if (!outstanding->wait_for(timeout)) throw std::runtime_error("a worker did not answer in time");
 }
 
-bool Engine::apply_plan(Plan plan) {
+bool Dataplane::apply_plan(Plan plan) {
   check_fingerprint(plan);
   const std::lock_guard lock(plan_mutex_);
   if (plan_applied_ && plan_ == plan) return false;
@@ -170,11 +170,11 @@ bool Engine::apply_plan(Plan plan) {
   return true;
 }
 
-bool Engine::needs_erase(const std::string& serial) const {
+bool Dataplane::needs_erase(const std::string& serial) const {
   return config_.start_clean && !erased_.contains(serial);
 }
 
-void Engine::publish_routing(Plan plan) {
+void Dataplane::publish_routing(Plan plan) {
   for (SlotAssignment& entry : plan.slots) {
     if (needs_erase(entry.card.serial)) entry.routable = false;
   }
@@ -182,7 +182,7 @@ void Engine::publish_routing(Plan plan) {
   run_on_all_workers([routing](Worker& worker) { worker.set_routing(routing); }, kPlanTimeout);
 }
 
-std::size_t Engine::erase_some(const std::string& serial) {
+std::size_t Dataplane::erase_some(const std::string& serial) {
   const std::size_t deleted = erase_some_keys(
       {.cards = *cards_, .workers = reactors(), .serial = serial, .io_timeout = config_.limits.io_timeout});
   if (deleted != 0) return deleted;
@@ -192,12 +192,12 @@ std::size_t Engine::erase_some(const std::string& serial) {
   return 0;
 }
 
-std::optional<Plan> Engine::plan() const {
+std::optional<Plan> Dataplane::plan() const {
   const std::lock_guard lock(plan_mutex_);
   return plan_;
 }
 
-std::vector<CardView> Engine::status() const {
+std::vector<CardView> Dataplane::status() const {
   const std::lock_guard lock(plan_mutex_);
   std::vector<CardView> views;
   if (!plan_) return views;
@@ -216,16 +216,16 @@ std::vector<CardView> Engine::status() const {
   return views;
 }
 
-std::vector<std::pair<std::string, std::uint64_t>> Engine::counters() const {
+std::vector<std::pair<std::string, std::uint64_t>> Dataplane::counters() const {
   return collect_stats(shared_);
 }
 
-void Engine::set_secrets(Secrets secrets) {
+void Dataplane::set_secrets(Secrets secrets) {
   shared_.secrets.replace(std::move(secrets));
   run_on_all_workers([](Worker& worker) { worker.check_session_secrets(); }, kPlanTimeout);
 }
 
-std::chrono::nanoseconds Engine::heartbeat() {
+std::chrono::nanoseconds Dataplane::heartbeat() {
   if (heartbeats_pending_ != 0) return Clock::now() - heartbeat_sent_;
   const TimePoint now = Clock::now();
   for (const auto& worker : workers_) {
@@ -239,13 +239,13 @@ std::chrono::nanoseconds Engine::heartbeat() {
   return {};
 }
 
-void Engine::wait_no_sessions(std::chrono::milliseconds timeout) const {
+void Dataplane::wait_no_sessions(std::chrono::milliseconds timeout) const {
   const auto end = Clock::now() + timeout;
   while (shared_.sessions.load(std::memory_order_relaxed) != 0 && Clock::now() < end)
     std::this_thread::sleep_for(kWaitStep);
 }
 
-bool Engine::stop(std::chrono::milliseconds timeout) {
+bool Dataplane::stop(std::chrono::milliseconds timeout) {
   if (threads_.empty()) return true;
   bool clean = true;
   try {
@@ -267,7 +267,7 @@ bool Engine::stop(std::chrono::milliseconds timeout) {
   return clean;
 }
 
-void Engine::join() {
+void Dataplane::join() {
   for (const auto& worker : workers_)
     worker->reactor().stop();
   for (std::thread& thread : threads_)
