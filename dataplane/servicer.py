@@ -24,7 +24,7 @@ from dataplane.plans import (
 log = get_logger("dataplane")
 
 # Backend names in the startup log line.
-BACKEND_NAMES = {"kv-nvme": "NVMeTcpBackend", "kv-spdk": "NVMeSpdkBackend", "kv-memory": "MemoryBackend"}
+BACKEND_NAMES = {"kv-nvme": "NVMeTcpBackend", "kv-spdk": "NVMeSpdkBackend"}
 
 LONG_POLL_SECONDS = 30.0
 

@@ -64,7 +64,7 @@ class _Workload:
 def run(options: Options, result: Result) -> None:
     """Throughput of kv-nvme and kv-spdk at 2 MiB x 32, with 4 and 8 cards and a 0 or 1 ms round trip."""
     size = (16 << 10) if options.quick else (2 << 20)
-    backends = options.systems or [name for name in BACKENDS if name != "kv-memory"]
+    backends = options.systems or BACKENDS
     result.conditions = {"block_bytes": size, "batch": _BATCH, "calls": _CALLS}
     for cards, delay_ms in [(2, 1)] if options.quick else product((4, 8), (0, 1)):
         label = f"{cards} cards, +{delay_ms} ms"

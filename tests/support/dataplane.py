@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,13 +29,13 @@ RPC_SECONDS = 30.0
 
 @dataclass(frozen=True)
 class TestCard:
-    """A plan entry. The kv-memory backend ignores the address."""
+    """A plan entry. If it has no port, `Dataplane.apply` provides a software card."""
 
     __test__ = False
 
     serial: str
     host: str = "127.0.0.1"
-    port: int = 4420
+    port: int | None = None
     routable: bool = True
     paths: tuple[CardPath, ...] = ()  # replace `host` and `port`
 
@@ -59,7 +59,7 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
             by_serial[serial].nqn,
             "",
             by_serial[serial].paths
-            or (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port)),),
+            or (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port or 4420)),),
             None if by_serial[serial].routable else UnroutableReason.SICK,
         )
         for slot, serial in plan_slots(registry).slots.items()
@@ -77,7 +77,6 @@ class Dataplane:
         self.port = free_port(self.host)
         self.client_socket = directory / "gateway.sock"
         self.settings: dict[str, Any] = {
-            "storage_backend": "kv-memory",
             "cluster_hostname": self.host,
             "cluster_security": "insecure-loopback",
             "bind_address": self.host,
@@ -94,6 +93,8 @@ class Dataplane:
         }
         self.program: Program | None = None
         self._channel: grpc.Channel | None = None
+        self._cards: dict[str, Card] = {}
+        self._cleanup = ExitStack()
         self.sequence = 0
 
     def __enter__(self) -> Dataplane:
@@ -128,10 +129,12 @@ class Dataplane:
         return self.program
 
     def stop(self) -> None:
-        """Send SIGTERM and require a clean exit."""
+        """Send SIGTERM and require a clean exit, then stop the cards that `apply` started."""
         self._close_channel()
-        if self.program is not None and self.program.returncode is None:
-            assert self.program.stop() == 0, self.program.tail()
+        self._cards.clear()
+        with self._cleanup:
+            if self.program is not None and self.program.returncode is None:
+                assert self.program.stop() == 0, self.program.tail()
 
     def kill(self) -> None:
         self._close_channel()
@@ -149,13 +152,21 @@ class Dataplane:
 
     def apply(self, cards: Sequence[TestCard], wait_active: bool = True, **options: Any) -> GatewayPlan:
         """Apply a plan with these cards and wait until the routable ones are active."""
-        plan = make_plan(cards, **options)
+        plan = make_plan([self._with_address(card) for card in cards], **options)
         self.sequence += 1
         request = dataplane_pb2.ApplyPlanRequest(plan=plan_to_message(plan, self.sequence))
         wait_until(lambda: self._try_apply(request), "the dataplane to serve the plan")
         if wait_active:
             self.wait_active({card.serial for card in cards if card.routable})
         return plan
+
+    def _with_address(self, card: TestCard) -> TestCard:
+        if card.port is not None or card.paths:
+            return card
+        if card.serial not in self._cards:
+            started = Card(self.directory / card.serial, self.host, serial=card.serial, capacity="256M")
+            self._cards[card.serial] = self._cleanup.enter_context(started)
+        return TestCard.of(self._cards[card.serial], routable=card.routable)
 
     def _try_apply(self, request: dataplane_pb2.ApplyPlanRequest) -> bool:
         """Return False if a worker was too slow to confirm the plan, which must then be sent again."""

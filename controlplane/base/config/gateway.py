@@ -140,10 +140,10 @@ class GatewayConfig(ClusterClientSettings):
     # Kubernetes itself sets AKV_PORT or AKV_GATEWAY_PORT next to a Service named akv or akv-gateway.
     model_config = SettingsConfigDict(env_prefix="AKV_CONFIG_")
 
-    storage_backend: Literal["kv-nvme", "kv-memory", "kv-spdk"] = Field(
+    storage_backend: Literal["kv-nvme", "kv-spdk"] = Field(
         default="kv-nvme",
-        description="`kv-nvme` is the built-in NVMe-oF initiator. `kv-memory` uses no cards and is for "
-        "tests. `kv-spdk` uses SPDK's initiator and needs a build with SPDK.",
+        description="`kv-nvme` is the built-in NVMe-oF initiator. `kv-spdk` uses SPDK's initiator and "
+        "needs a build with SPDK.",
     )
     storage_devices: list[StorageDevice] | None = Field(
         default=None,

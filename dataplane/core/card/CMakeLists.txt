@@ -1,5 +1,5 @@
 add_library(akv_card STATIC blocking_queue.cpp bring_up.cpp card_status.cpp controller.cpp io_queue.cpp
-            memory_card_set.cpp nvme_card.cpp nvme_card_set.cpp path_probe.cpp path_selector.cpp registry.cpp staging.cpp)
+            nvme_card.cpp nvme_card_set.cpp path_probe.cpp path_selector.cpp staging.cpp)
 target_link_libraries(akv_card PUBLIC akv_transport)
 
 add_executable(akv-nvme nvme_main.cpp)

@@ -180,15 +180,4 @@ struct NvmeCardConfig {
 [[nodiscard]] std::unique_ptr<CardSet> make_nvme_card_set(std::vector<Reactor*> workers,
                                                           NvmeCardConfig config);
 
-struct MemoryCardConfig {
-  std::uint64_t capacity_bytes{256U << 20U};  // per card; FIFO eviction
-  std::uint32_t max_value_bytes{4U << 20U};
-  std::uint32_t queue_depth{128};
-};
-
-// Creates the kv-memory backend for tests. Each card is an in-process map that is live immediately and loses
-// its values when removed.
-[[nodiscard]] std::unique_ptr<CardSet> make_memory_card_set(std::vector<Reactor*> workers,
-                                                            MemoryCardConfig config = {});
-
 }  // namespace akv::card

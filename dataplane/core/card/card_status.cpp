@@ -4,6 +4,26 @@
 
 namespace akv::card {
 
+std::string_view to_string(CardState state) noexcept {
+  switch (state) {
+    case CardState::connecting:
+      return "connecting";
+    case CardState::live:
+      return "live";
+    case CardState::backoff:
+      return "backoff";
+    case CardState::wrong_serial:
+      return "wrong-serial";
+    case CardState::no_kv_namespace:
+      return "no-kv-namespace";
+    case CardState::too_few_queues:
+      return "too-few-queues";
+    case CardState::stopped:
+      return "stopped";
+  }
+  return "stopped";
+}
+
 std::string_view to_string(CardFault fault) noexcept {
   switch (fault) {
     case CardFault::none:

@@ -1,16 +1,19 @@
 // The kv-nvme and kv-spdk backends: one controller per card and one I/O queue per worker and card.
 #include <bit>
+#include <chrono>
+#include <functional>
 #include <map>
 #include <mutex>
 #include <stdexcept>
+#include <thread>
 #include <utility>
 
+#include "base/events.hpp"
 #include "base/wait_group.hpp"
 #include "card/card_set.hpp"
 #include "card/controller.hpp"
 #include "card/io_queue.hpp"
 #include "card/nvme_card.hpp"
-#include "card/registry.hpp"
 #include "nvme/uuid.hpp"
 
 namespace akv::card {
@@ -38,14 +41,61 @@ void check_config(const std::vector<Reactor*>& workers, const NvmeCardConfig& co
           "backoff_first must be positive and at most backoff_cap");
 }
 
+void post_blocking(Reactor& reactor, const std::function<void()>& task) {
+  const Deadline deadline(monotonic_now(), std::chrono::seconds(5));
+  while (!reactor.post(task)) {
+    if (deadline.passed(monotonic_now())) {
+      throw std::runtime_error("worker thread is stalled: its mailbox has been full for 5 s");
+    }
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  }
+}
+
+// One serial-to-card table per worker, accessed only on that worker's thread. Posted tasks share ownership,
+// so the registry can outlive its card set.
+class Registry {
+ public:
+  explicit Registry(std::size_t workers) : tables_(workers) {}
+
+  [[nodiscard]] NvmeCard* find(std::size_t worker, std::string_view serial) const noexcept {
+    const auto& table = tables_[worker].cards;
+    const auto found = table.find(serial);
+    return found == table.end() ? nullptr : found->second.get();
+  }
+  void insert(std::size_t worker, const std::string& serial, std::shared_ptr<NvmeCard> card) {
+    tables_[worker].cards.insert_or_assign(serial, std::move(card));
+  }
+  // Does nothing if a newer card has replaced `card` under the same serial.
+  void erase(std::size_t worker, const std::string& serial, const NvmeCard* card) noexcept {
+    auto& table = tables_[worker].cards;
+    const auto found = table.find(serial);
+    if (found != table.end() && found->second.get() == card) table.erase(found);
+  }
+
+ private:
+  struct alignas(64) Table {
+    std::map<std::string, std::shared_ptr<NvmeCard>, std::less<>> cards;
+  };
+  std::vector<Table> tables_;
+};
+
 class NvmeCardSet final : public CardSet {
  public:
   NvmeCardSet(std::vector<Reactor*> workers, NvmeCardConfig config)
       : workers_(std::move(workers)),
         config_(std::make_shared<const NvmeCardConfig>(std::move(config))),
-        registry_(std::make_shared<Registry<NvmeCard>>(workers_.size())),
+        registry_(std::make_shared<Registry>(workers_.size())),
         closing_(std::make_shared<WaitGroup>()) {}
-  ~NvmeCardSet() override { stop_at_destruction(*this); }
+  ~NvmeCardSet() override {
+    bool clean = false;
+    try {
+      clean = stop(std::chrono::seconds(5));
+    } catch (const std::runtime_error&) {
+      // A worker is stalled. Logged below.
+    }
+    if (!clean)
+      log_event(Level::error, "card_set_stop_incomplete", {{"remedy", "stop the set before its workers"}});
+  }
 
   void apply(const std::vector<CardSpec>& cards) override {
     std::map<std::string, CardSpec> desired;
@@ -151,7 +201,7 @@ class NvmeCardSet final : public CardSet {
 
   const std::vector<Reactor*> workers_;
   const std::shared_ptr<const NvmeCardConfig> config_;
-  const std::shared_ptr<Registry<NvmeCard>> registry_;
+  const std::shared_ptr<Registry> registry_;
   const std::shared_ptr<WaitGroup> closing_;
   std::size_t next_owner_{0};
   mutable std::mutex mutex_;  // guards cards_

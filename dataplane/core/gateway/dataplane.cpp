@@ -60,9 +60,9 @@ std::vector<card::CardSpec> specs_of(const Plan& plan) {
 
 std::vector<std::string> backends() {
 #ifdef AKV_WITH_SPDK
-  return {"kv-nvme", "kv-spdk", "kv-memory"};
+  return {"kv-nvme", "kv-spdk"};
 #else
-  return {"kv-nvme", "kv-memory"};
+  return {"kv-nvme"};
 #endif
 }
 
@@ -96,7 +96,6 @@ std::vector<Reactor*> Dataplane::reactors() const {
 }
 
 std::unique_ptr<card::CardSet> Dataplane::make_cards() {
-  if (config_.backend == "kv-memory") return card::make_memory_card_set(reactors());
   card::NvmeCardConfig cards;
   cards.host_nqn = config_.host_nqn;
   cards.host_uuid = config_.host_uuid;

@@ -43,7 +43,7 @@ def card(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Card]:
 @pytest.fixture(scope="module")
 def dataplane(tmp_path_factory: pytest.TempPathFactory, card: Card) -> Iterator[Dataplane]:
     with Dataplane(
-        tmp_path_factory.mktemp("dataplane"), storage_backend="kv-nvme", io_timeout_ms=30_000
+        tmp_path_factory.mktemp("dataplane"), io_timeout_ms=30_000
     ) as process:
         process.apply([TestCard.of(card)])
         yield process

@@ -152,7 +152,6 @@ def test_sigterm_waits_for_a_read_until_the_drain_timeout(
     address = f"{loopback_net.host(3)}:9558"
     dataplane = Dataplane(
         tmp_path,
-        storage_backend="kv-nvme",
         io_timeout_ms=600_000,
         drain_timeout_ms=drain_timeout_ms,
         dataplane_probes=address,

@@ -114,7 +114,7 @@ def test_an_unauthenticated_host_can_do_nothing_and_is_disconnected(tmp_path: Pa
 def test_a_stranger_cannot_use_an_authenticated_hosts_controller(tmp_path: Path, secrets: Secrets) -> None:
     with (
         Card(tmp_path, "127.0.0.1", extra=["--dhchap-secret-file", secrets["host"]]) as card,
-        Dataplane(tmp_path, storage_backend="kv-nvme", dhchap_secret_file=secrets["host"]) as dataplane,
+        Dataplane(tmp_path, dhchap_secret_file=secrets["host"]) as dataplane,
     ):
         # Holding back the gateway's second Connect leaves its I/O queue free for the stranger.
         card.fault("connect", "hang", "after=1", "count=1")

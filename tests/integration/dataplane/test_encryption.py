@@ -38,7 +38,6 @@ def dataplane(card: Card, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     secrets.write_text(f'vault: "{SECRET.hex()}"\nrl: "{SECRET.hex()}"\n')
     with Dataplane(
         directory,
-        storage_backend="kv-nvme",
         namespace_secrets=str(secrets),
         namespaces={"vault": {"encrypt": True}, "rl": {"encrypt": True}},
     ) as started:

@@ -14,7 +14,7 @@ def test_requests_are_counted_by_namespace_operation_and_card(
 ) -> None:
     with (
         Card(tmp_path / "card", loopback_net.host(2), capacity="64M") as card,
-        Dataplane(tmp_path, storage_backend="kv-nvme", thread_pool_size=2) as dataplane,
+        Dataplane(tmp_path, thread_pool_size=2) as dataplane,
     ):
         dataplane.apply([TestCard.of(card)])
         card.fault("retrieve", "delay", "ms=30")
@@ -56,7 +56,7 @@ def test_hung_command_shows_as_queue_depth_and_a_strike(tmp_path: Path, loopback
     with (
         Card(tmp_path / "card", loopback_net.host(2)) as card,
         Dataplane(
-            tmp_path, storage_backend="kv-nvme", io_timeout_ms=1000, io_timeout_strikes=1000
+            tmp_path, io_timeout_ms=1000, io_timeout_strikes=1000
         ) as dataplane,
         dataplane.client(strict=False) as client,
     ):

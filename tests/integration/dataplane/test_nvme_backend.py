@@ -128,7 +128,7 @@ def test_status_and_connections_follow_the_plan(
 def test_card_that_requires_digests(tmp_path: Path, loopback_net: LoopbackNet, digests: str) -> None:
     with (
         Card(tmp_path, loopback_net.host(11), extra=("--digests", "require")) as card,
-        Dataplane(tmp_path, storage_backend="kv-nvme", nvme_tcp_digests=digests) as dataplane,
+        Dataplane(tmp_path, nvme_tcp_digests=digests) as dataplane,
         dataplane.client() as client,
     ):
         dataplane.apply([TestCard.of(card)], wait_active=digests != "none")
@@ -157,7 +157,7 @@ def test_prefix_ends_at_the_first_evicted_block(tmp_path: Path, loopback_net: Lo
     count = 4096
     with (
         Card(tmp_path, loopback_net.host(11), capacity="2M") as card,
-        Dataplane(tmp_path, storage_backend="kv-nvme") as dataplane,
+        Dataplane(tmp_path) as dataplane,
         dataplane.client() as client,
     ):
         dataplane.apply([TestCard.of(card)])
@@ -173,7 +173,7 @@ def test_prefix_ends_at_the_first_evicted_block(tmp_path: Path, loopback_net: Lo
 @needs_spdk
 def test_backends_read_each_others_values(tmp_path: Path, cards: list[Card]) -> None:
     with (
-        Dataplane(tmp_path / "nvme", storage_backend="kv-nvme") as nvme,
+        Dataplane(tmp_path / "nvme") as nvme,
         Dataplane(tmp_path / "spdk", storage_backend="kv-spdk", thread_pool_size=2) as spdk,
     ):
         for dataplane in (nvme, spdk):

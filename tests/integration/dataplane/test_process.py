@@ -60,7 +60,7 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
         served = dataplane.stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=RPC_SECONDS)
         assert served.plan == plan_message(5)
         assert apply(dataplane, plan_message(1, OTHER_CLUSTER), allow=True)
-        dataplane.running.wait_event("Initializing MemoryBackend with 2 storage devices")
+        dataplane.running.wait_event("Initializing NVMeTcpBackend with 2 storage devices")
         added = dataplane.running.wait_event("Plan served")["added"]
         assert added == ["M0", "M1"]
 
@@ -131,7 +131,7 @@ def test_port_in_use_is_reported(dataplane: Dataplane, tmp_path: Path) -> None:
 def test_socket_in_use_is_reported_and_left_intact(dataplane: Dataplane, tmp_path: Path, key: str) -> None:
     second = Dataplane(tmp_path, **{key: dataplane.settings[key]})
     assert f"gateway.yaml: {key}: '{dataplane.settings[key]}' is in use" in startup_error(second.command())
-    assert dataplane.status().backend == "kv-memory"
+    assert dataplane.status().backend == "kv-nvme"
 
 
 def test_unavailable_cores_are_rejected(tmp_path: Path) -> None:

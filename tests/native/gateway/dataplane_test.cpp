@@ -8,48 +8,34 @@
 #include <sys/stat.h>
 #include <sys/un.h>
 
+#include <algorithm>
+#include <array>
 #include <atomic>
+#include <deque>
 #include <filesystem>
 #include <fstream>
 #include <random>
 #include <thread>
 
+#include "card/softcard_process.hpp"
 #include "gateway/harness.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway::test {
 namespace {
 
-class TempDir {
- public:
-  TempDir() {
-    std::string name = (std::filesystem::temp_directory_path() / "akv-test-XXXXXX").string();
-    if (::mkdtemp(name.data()) == nullptr) throw std::runtime_error("mkdtemp failed");
-    path_ = name;
-  }
-  ~TempDir() { std::filesystem::remove_all(path_); }
-  [[nodiscard]] std::string file(const std::string& name) const { return (path_ / name).string(); }
-
- private:
-  std::filesystem::path path_;
-};
+using card::test::ScratchDirectory;
+using card::test::SoftcardProcess;
 
 std::string loopback_address() {
   std::random_device random;
   return "127." + std::to_string(1 + random() % 250) + "." + std::to_string(random() % 250) + ".1";
 }
 
-Plan plan_of(std::vector<std::string> serials, std::uint64_t sequence) {
+Plan plan_of(const std::vector<card::CardSpec>& cards, std::uint64_t sequence) {
   Plan plan{.cluster_uuid = "test", .sequence = sequence, .num_dbs = 128, .fingerprint = {}, .slots = {}};
-  for (std::uint8_t i = 0; i < serials.size(); ++i) {
-    plan.slots.push_back(
-        {.slot = i,
-         .routable = true,
-         .card = {.serial = serials[i],
-                  .nqn = "nqn.2026-01.test:" + serials[i],
-                  .uuid = {},
-                  .paths = {{.transport = "tcp", .traddr = "127.0.0.1", .trsvcid = "4420"}}}});
-  }
+  for (std::uint8_t i = 0; i < cards.size(); ++i)
+    plan.slots.push_back({.slot = i, .routable = true, .card = cards[i]});
   std::vector<kv::PlannedCard> planned;
   for (const auto& slot : plan.slots)
     planned.push_back({slot.slot, slot.card.serial});
@@ -106,15 +92,23 @@ class GatewayDataplane : public testing::Test {
  protected:
   DataplaneConfig config() {
     DataplaneConfig settings;
-    settings.backend = "kv-memory";
+    settings.host_uuid = "6f3c1fb0-6a8f-4b5e-9d62-0c1b0a5d7e11";
+    settings.host_nqn = "nqn.2014-08.org.nvmexpress:uuid:" + settings.host_uuid;
     settings.bind_address = address;
     settings.port = 5557;
-    settings.client_socket = directory.file("gateway.sock");
+    settings.client_socket = directory.path("gateway.sock");
     settings.shared_memory_size = 8U << 20U;
     settings.workers = 2;
+    settings.limits.lookup_timeout = settings.limits.io_timeout = 20s;
     return settings;
   }
-  TempDir directory;
+  // Starts a software card that runs until the test ends.
+  card::CardSpec add_card(const std::string& serial) {
+    return cards.emplace_back(directory, serial, "xdp" + std::to_string(cards.size())).spec();
+  }
+
+  ScratchDirectory directory;
+  std::deque<SoftcardProcess> cards;
   const std::string address = loopback_address();
 };
 
@@ -128,13 +122,18 @@ std::uint64_t counter(const Dataplane& dataplane, std::string_view name) {
 TEST_F(GatewayDataplane, ServesConcurrentClientsOnTwoWorkers) {
   Dataplane dataplane(config());
   dataplane.start();
-  EXPECT_TRUE(dataplane.apply_plan(plan_of({"A", "B"}, 1)));
+  EXPECT_TRUE(dataplane.apply_plan(plan_of({add_card("A"), add_card("B")}, 1)));
+  const Deadline deadline(monotonic_now(), 20s);
+  while (!std::ranges::all_of(dataplane.status(), &CardView::active)) {
+    ASSERT_FALSE(deadline.passed(monotonic_now())) << "the cards did not connect";
+    std::this_thread::sleep_for(1ms);
+  }
   std::vector<std::thread> threads;
   std::atomic<int> verified{0};
   for (unsigned id = 0; id < 6; ++id) {
     threads.emplace_back([&, id] {
       auto client =
-          id % 2 == 0 ? BlockingClient(directory.file("gateway.sock")) : BlockingClient(address, 5557);
+          id % 2 == 0 ? BlockingClient(directory.path("gateway.sock")) : BlockingClient(address, 5557);
       EXPECT_EQ(client.call(frame(Opcode::hello, hello_body(0), 0, 1)).status(), FrameStatus::ok);
       for (unsigned round = 0; round < 50; ++round) {
         const Bytes payload = payload_of(100 + round, id * 1000 + round);
@@ -155,12 +154,13 @@ TEST_F(GatewayDataplane, ServesConcurrentClientsOnTwoWorkers) {
   EXPECT_EQ(counter(dataplane, "hits"), 300U);
   EXPECT_TRUE(dataplane.stop(500ms));
   EXPECT_EQ(counter(dataplane, "sessions"), 0U);
-  EXPECT_FALSE(std::filesystem::exists(directory.file("gateway.sock")));
+  EXPECT_FALSE(std::filesystem::exists(directory.path("gateway.sock")));
 }
 
 TEST_F(GatewayDataplane, PlansChangeUnderTraffic) {
   Dataplane dataplane(config());
   dataplane.start();
+  const std::array specs{add_card("A"), add_card("B"), add_card("C")};
   std::atomic<bool> done{false};
   std::thread traffic([&] {
     BlockingClient client(address, 5557);
@@ -169,11 +169,10 @@ TEST_F(GatewayDataplane, PlansChangeUnderTraffic) {
       EXPECT_EQ(client.call(frame(Opcode::exists, key_of(i), 1, 2)).status(), FrameStatus::ok);
   });
   for (std::uint64_t sequence = 1; sequence <= 60; ++sequence) {
-    const std::vector<std::string> serials =
-        sequence % 3 == 0 ? std::vector<std::string>{}
-                          : std::vector<std::string>{"A", sequence % 2 == 0 ? "B" : "C"};
-    EXPECT_TRUE(dataplane.apply_plan(plan_of(serials, sequence)));
-    EXPECT_EQ(dataplane.status().size(), serials.size());
+    std::vector<card::CardSpec> planned;
+    if (sequence % 3 != 0) planned = {specs[0], specs[1 + sequence % 2]};
+    EXPECT_TRUE(dataplane.apply_plan(plan_of(planned, sequence)));
+    EXPECT_EQ(dataplane.status().size(), planned.size());
   }
   EXPECT_FALSE(dataplane.apply_plan(plan_of({}, 60)));
   done = true;
@@ -183,18 +182,20 @@ TEST_F(GatewayDataplane, PlansChangeUnderTraffic) {
 
 TEST_F(GatewayDataplane, UnconfirmedPlanIsAppliedAgain) {
   Dataplane dataplane(config());
-  EXPECT_THROW(dataplane.apply_plan(plan_of({"A"}, 1)), std::runtime_error);
+  const Plan plan = plan_of({add_card("A")}, 1);
+  EXPECT_THROW(dataplane.apply_plan(plan), std::runtime_error);
   dataplane.start();
-  EXPECT_TRUE(dataplane.apply_plan(plan_of({"A"}, 1)));
-  EXPECT_FALSE(dataplane.apply_plan(plan_of({"A"}, 1)));
+  EXPECT_TRUE(dataplane.apply_plan(plan));
+  EXPECT_FALSE(dataplane.apply_plan(plan));
   EXPECT_TRUE(dataplane.stop(500ms));
 }
 
 TEST_F(GatewayDataplane, RejectsPlanWithWrongFingerprint) {
   Dataplane dataplane(config());
   dataplane.start();
+  const Plan valid = plan_of({add_card("A"), add_card("B")}, 1);
   const auto expect_rejected = [&](auto change) {
-    Plan plan = plan_of({"A", "B"}, 1);
+    Plan plan = valid;
     change(plan);
     EXPECT_THROW(dataplane.apply_plan(plan), std::invalid_argument);
   };
@@ -235,7 +236,7 @@ TEST_F(GatewayDataplane, ListenErrorsNameTheCause) {
   DataplaneConfig other = config();
   other.bind_address = loopback_address();
   EXPECT_NE(listen_error(other).find("in use by another gateway"), std::string::npos);
-  other.client_socket = directory.file("a file");
+  other.client_socket = directory.path("a file");
   std::ofstream(other.client_socket);
   EXPECT_NE(listen_error(other).find("is not a socket"), std::string::npos);
   other.client_socket = "/" + std::string(120, 'x');
@@ -245,7 +246,7 @@ TEST_F(GatewayDataplane, ListenErrorsNameTheCause) {
 }
 
 TEST_F(GatewayDataplane, FailedSocketProbeReportsItsError) {
-  const std::string path = directory.file("gateway.sock");
+  const std::string path = directory.path("gateway.sock");
   sockaddr_un name{};
   name.sun_family = AF_UNIX;
   path.copy(name.sun_path, sizeof name.sun_path - 1);
@@ -270,7 +271,7 @@ TEST_F(GatewayDataplane, FailedSocketProbeReportsItsError) {
 }
 
 TEST_F(GatewayDataplane, ReplacesStaleSocket) {
-  const std::string path = directory.file("gateway.sock");
+  const std::string path = directory.path("gateway.sock");
   {
     const UniqueFd old(::socket(AF_UNIX, SOCK_STREAM, 0));
     sockaddr_un name{};

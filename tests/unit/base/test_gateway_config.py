@@ -91,7 +91,7 @@ INVALID_SETTINGS = [
     ({"bind_address": 5}, "bind_address: 5 is not text; write it in quotes"),
     (
         {"storage_backend": "kv-spdq"},
-        "storage_backend: 'kv-spdq' is not allowed; write 'kv-nvme', 'kv-memory' or 'kv-spdk'",
+        "storage_backend: 'kv-spdq' is not allowed; write 'kv-nvme' or 'kv-spdk'",
     ),
     (
         {"cluster_sick_poll": 3, "cluster_sick_polls": None},

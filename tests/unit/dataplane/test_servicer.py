@@ -62,7 +62,7 @@ class Service:
         self.socket = str(socket)
         self.dataplane = ScriptedDataplane()
         self.servicer = DataplaneServicer(
-            cast(Dataplane, self.dataplane), "kv-memory", "", lambda: False, lambda _: None
+            cast(Dataplane, self.dataplane), "kv-nvme", "", lambda: False, lambda _: None
         )
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)
