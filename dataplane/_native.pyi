@@ -7,6 +7,8 @@ from typing import Literal
 LATENCY_BOUNDS: list[float]
 # The monotonic entries of `Dataplane.counters`. The others are gauges.
 COUNTER_NAMES: list[str]
+# Descriptions of the per-card metrics by name (dataplane/core/card/card_metrics.hpp).
+CARD_METRIC_HELP: dict[str, str]
 # The storage backends in this build.
 BACKENDS: list[str]
 
@@ -34,34 +36,11 @@ class CardView:
     @property
     def path(self) -> str: ...
     @property
-    def reconnects(self) -> int: ...
-    @property
-    def timeouts(self) -> int: ...
-    @property
-    def gets(self) -> int: ...
-    @property
-    def hits(self) -> int: ...
-    @property
-    def puts(self) -> int: ...
-    @property
-    def bytes_read(self) -> int: ...
-    @property
-    def bytes_written(self) -> int: ...
-    @property
-    def errors(self) -> int: ...
-    @property
-    def strikes(self) -> int: ...
-    @property
-    def capacity_bytes(self) -> int: ...
-    @property
-    def used_bytes(self) -> int: ...
-    @property
-    def bounce_copies(self) -> int: ...
-    @property
     def needs_erase(self) -> bool:
         """`start_clean` keeps the card out of service until `Dataplane.erase_some` returns 0."""
     @property
-    def inflight(self) -> int: ...
+    def metrics(self) -> dict[str, int]:
+        """The known values of the metrics in CARD_METRIC_HELP."""
 
 class LatencySnapshot:
     @property
@@ -105,39 +84,16 @@ class NamespaceTable:
 class Dataplane:
     """Listeners, workers and cards. Call `start` and `stop` once each."""
 
-    def __init__(
-        self,
-        *,
-        backend: str,
-        bind_address: str,
-        port: int,
-        client_socket: str,
-        client_socket_mode: int,
-        client_socket_group: int | None,
-        shared_memory_size: int,
-        hugepages_size: int,
-        max_value_size: int,
-        client_regions: int,
-        client_regions_size: int,
-        cores: list[int],
-        workers: int,
-        io_timeout_ms: int,
-        io_timeout_strikes: int,
-        digests: Literal["none", "prefer", "require"],
-        dhchap_secret: str | None,
-        dhchap_ctrl_secret: str | None,
-        secrets: dict[str, bytes],
-        host_nqn: str,
-        host_uuid: str,
-        busy_poll: bool,
-        start_clean: bool,
-        lookup_timeout_ms: int,
-    ) -> None:
+    def __init__(self, settings: dict[str, object]) -> None:
         """Bind the sockets.
+
+        Args:
+            settings: The values that `to_config` in module.cpp reads. Other keys are ignored.
 
         Raises:
             ListenError: The port or the socket path is unusable.
-            ValueError: The configuration is invalid.
+            KeyError: A setting is missing.
+            ValueError: A setting is invalid.
         """
 
     def start(self) -> None:

@@ -29,7 +29,7 @@ from dataplane.host import (
     private_files,
     raise_descriptor_limit,
 )
-from dataplane.resources import PathChecker
+from dataplane.resources import PathChecker, memory_budgets
 from dataplane.servicer import DataplaneServicer
 from dataplane.start_clean import erase_cards
 
@@ -56,32 +56,20 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
     claim_socket("client_socket", Path(config.client_socket))
     host = host_uuid(Path(config.state_dir))
     secrets = load_namespace_secrets(Path(config.namespace_secrets)) if config.namespace_secrets else {}
-    dataplane = Dataplane(
-        backend=config.storage_backend,
-        bind_address=config.bind_address,
-        port=config.port,
-        client_socket=config.client_socket,
-        client_socket_mode=int(config.client_socket_mode, 8),
-        client_socket_group=config.client_socket_gid(),
-        max_value_size=config.max_value_size,
-        lookup_timeout_ms=config.lookup_timeout_ms,
-        shared_memory_size=config.shared_memory_size,
-        hugepages_size=config.hugepages_size,
-        client_regions=config.client_regions,
-        client_regions_size=config.client_regions_size,
-        cores=list(config.cores()[:-1]),
-        workers=config.thread_pool_size,
-        io_timeout_ms=config.io_timeout_ms,
-        io_timeout_strikes=config.io_timeout_strikes,
-        digests=config.nvme_tcp_digests,
-        dhchap_secret=_dhchap_secret(config, "dhchap_secret_file"),
-        dhchap_ctrl_secret=_dhchap_secret(config, "dhchap_ctrl_secret_file"),
-        secrets=secrets,
-        host_nqn=_HOST_NQN + host,
-        host_uuid=host,
-        busy_poll=config.busy_poll,
-        start_clean=bool(config.start_clean),
-    )
+    memory = memory_budgets(config)
+    derived = {
+        "shared_memory_size": memory.shared,
+        "inline_memory_size": memory.inline,
+        "client_socket_mode": int(config.client_socket_mode, 8),
+        "client_socket_gid": config.client_socket_gid(),
+        "worker_cores": config.cores()[:-1],
+        "dhchap_secret": _dhchap_secret(config, "dhchap_secret_file"),
+        "dhchap_ctrl_secret": _dhchap_secret(config, "dhchap_ctrl_secret_file"),
+        "host_nqn": _HOST_NQN + host,
+        "host_uuid": host,
+        "secrets": secrets,
+    }
+    dataplane = Dataplane(config.model_dump() | derived)
     policies = {
         name: NamespacePolicy(settings.encrypt, settings.max_write_rate or 0)
         for name, settings in config.namespaces.items()
@@ -93,10 +81,10 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
     return dataplane
 
 
-def _dhchap_secret(config: GatewayConfig, key: str) -> str | None:
+def _dhchap_secret(config: GatewayConfig, key: str) -> str:
     path = getattr(config, key)
     try:
-        return None if path is None else read_dhchap_secret(path)
+        return "" if path is None else read_dhchap_secret(path)
     except ValueError as error:
         raise HostSetupError(f"{key}: {error}") from error
 
@@ -187,7 +175,9 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _control_socket(source: ConfigSource, dataplane: Dataplane, paths: PathChecker) -> AsyncIterator[None]:
+async def _control_socket(
+    source: ConfigSource, dataplane: Dataplane, paths: PathChecker
+) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     config = source.config

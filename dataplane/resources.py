@@ -1,4 +1,4 @@
-"""Checks of the backend, hugepages, locked memory, RDMA devices and NUMA placement.
+"""Checks of the backend, memory limit, hugepages, locked memory, RDMA devices and NUMA placement.
 
 `root` is where /sys, /proc and /dev are found.
 """
@@ -9,7 +9,8 @@ import math
 import os
 import resource
 import socket
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
@@ -28,6 +29,23 @@ _HUGEPAGE_BYTES = 2 * _MIB
 _CAP_IPC_LOCK = 14
 # Queues and bounce buffers, and SPDK's heap (card/spdk/environment.cpp).
 _LOCKED_BASE_BYTES, _LOCKED_BYTES_PER_WORKER = 64 * _MIB, 16 * _MIB
+# A memory limit must leave this much besides the arenas: for the process itself, and for inline values.
+_PROCESS_BYTES, _MIN_INLINE_BYTES = 128 * _MIB, 128 * _MIB
+_INLINE_BYTES = 1024 * _MIB
+_SMALLEST_BUDGET = 16 * _MIB
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryBudgets:
+    """Bytes that clients can make the dataplane allocate.
+
+    Attributes:
+        shared: For the arenas of sessions.
+        inline: For values sent over a socket, and for prefix copies.
+    """
+
+    shared: int
+    inline: int
 
 
 def check_resources(config: GatewayConfig) -> list[str]:
@@ -49,6 +67,28 @@ def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[s
     return []
 
 
+def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
+    """Fit the budgets into the cgroup's memory limit, and warn if that lowers `shared_memory_size`."""
+    shared, inline = config.shared_memory_size, max(_INLINE_BYTES, 4 * config.max_value_size)
+    limit = _cgroup_limit(root, "memory", "memory.max", "memory.limit_in_bytes")
+    if limit is None:
+        return MemoryBudgets(shared, inline)
+    available = limit - _PROCESS_BYTES
+    # Hugepages do not count against the memory limit.
+    ordinary = max(shared - config.hugepages_size, 0)
+    granted = min(ordinary, max(available - _MIN_INLINE_BYTES, _SMALLEST_BUDGET))
+    if granted < ordinary:
+        shared -= ordinary - granted
+        log.warning(
+            "Capping shared_memory_size to fit the memory limit",
+            configured=config.shared_memory_size,
+            capped=shared,
+            memory_limit=limit,
+            fix=f"lower shared_memory_size, or raise the limit to {ordinary + _PROCESS_BYTES + _MIN_INLINE_BYTES}",
+        )
+    return MemoryBudgets(shared, min(inline, max(available - granted, _SMALLEST_BUDGET)))
+
+
 def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
     """Check that the host and this container's cgroup can supply `size` bytes of hugepages."""
     needed = math.ceil(size / _HUGEPAGE_BYTES)
@@ -58,27 +98,28 @@ def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
     problem = f"hugepages_size: {size} needs {needed} hugepages of 2 MiB, but"
     if found < needed:
         return [f"{problem} {found} are free; run `sysctl vm.nr_hugepages={total + needed - found}`"]
-    for file in _hugetlb_limit_files(root):
-        limit = _read_int(file)
-        if limit is not None and limit // _HUGEPAGE_BYTES < needed:
-            return [
-                f"{problem} this container may use {limit // _HUGEPAGE_BYTES}; "
-                f"set its request and limit to hugepages-2Mi: {2 * needed}Mi"
-            ]
+    limit = _cgroup_limit(root, "hugetlb", "hugetlb.2MB.max", "hugetlb.2MB.limit_in_bytes")
+    if limit is not None and limit // _HUGEPAGE_BYTES < needed:
+        return [
+            f"{problem} this container may use {limit // _HUGEPAGE_BYTES}; "
+            f"set its request and limit to hugepages-2Mi: {2 * needed}Mi"
+        ]
     return []
 
 
-def _hugetlb_limit_files(root: Path) -> Iterator[Path]:
-    """Yield the limit files of this process's cgroup and its ancestors, for cgroup v2 and v1.
+def _cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int | None:
+    """Return the lowest limit of this process's cgroup and its ancestors, or None if there is none.
 
     A privileged container shares the host's cgroup namespace, so its limit is not at the mount's root.
     """
     entries = [line.split(":", 2) for line in _read_text(root / "proc/self/cgroup").splitlines()]
-    groups = {controller: Path(path.lstrip("/")) for _, controller, path in entries}
-    for controller, name in (("", "hugetlb.2MB.max"), ("hugetlb", "hugetlb.2MB.limit_in_bytes")):
-        group = groups.get(controller, Path())
+    groups = {hierarchy: Path(path.lstrip("/")) for _, hierarchy, path in entries}
+    limits = []
+    for hierarchy, name in (("", v2_file), (controller, v1_file)):
+        group = groups.get(hierarchy, Path())
         for directory in (group, *group.parents):
-            yield root / "sys/fs/cgroup" / controller / directory / name
+            limits.append(_read_int(root / "sys/fs/cgroup" / hierarchy / directory / name))
+    return min((limit for limit in limits if limit is not None), default=None)
 
 
 def rdma_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:

@@ -12,7 +12,14 @@ from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.base.version import package_version
-from dataplane._native import COUNTER_NAMES, LATENCY_BOUNDS, CardView, Dataplane, LatencySnapshot
+from dataplane._native import (
+    CARD_METRIC_HELP,
+    COUNTER_NAMES,
+    LATENCY_BOUNDS,
+    CardView,
+    Dataplane,
+    LatencySnapshot,
+)
 from dataplane.plans import (
     StalePlanError,
     change_between,
@@ -98,6 +105,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         counters = self._dataplane.counters()
         return dataplane_pb2.GetStatusResponse(
             cards=map(_card_status, cards),
+            card_metric_help=CARD_METRIC_HELP,
             counters=counters,
             gauge_names=sorted(counters.keys() - COUNTER_NAMES),
             latency=map(_histogram, self._dataplane.latency()),
@@ -198,21 +206,9 @@ def _card_status(card: CardView) -> dataplane_pb2.CardStatus:
         state=card.state,
         active=card.active,
         last_error=card.last_error,
-        reconnects=card.reconnects,
-        timeouts=card.timeouts,
-        gets=card.gets,
-        hits=card.hits,
-        puts=card.puts,
-        inflight=card.inflight,
         path=card.path,
         fault=card.fault,
-        bytes_read=card.bytes_read,
-        bytes_written=card.bytes_written,
-        errors=card.errors,
-        strikes=card.strikes,
-        capacity_bytes=card.capacity_bytes,
-        used_bytes=card.used_bytes,
-        bounce_copies=card.bounce_copies,
+        metrics=card.metrics,
     )
 
 

@@ -30,9 +30,7 @@ def run(options: Options, result: Result) -> None:
     warm_tokens, cold_tokens = (256, 256) if options.quick else (2048, 1024)
     result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 4}
     with ExitStack() as stack:
-        cluster = stack.enter_context(
-            LocalCluster(cards=4, capacity=512 << 20, persistent=True)
-        )
+        cluster = stack.enter_context(LocalCluster(cards=4, capacity=512 << 20, persistent=True))
         engine_id, fs_tier = uuid4().hex, {"type": "fs", "root_dir": cluster.directory / "fs"}
         tiering = offloading_config(_POOL_BYTES, spec_name="TieringOffloadingSpec", secondary_tiers=[fs_tier])
         # vLLM leaves this pool behind when it exits.

@@ -70,9 +70,7 @@ def main() -> None:
     print(f"Starting four software cards, a gateway and vLLM on CPU with {SMOLLM2}.")
     print(f"Each of the two vLLM starts takes up to a minute. Its log is in {_LOG_DIR}.", flush=True)
     try:
-        with LocalCluster(
-            cards=4, capacity=512 << 20, persistent=True
-        ) as cluster:
+        with LocalCluster(cards=4, capacity=512 << 20, persistent=True) as cluster:
             failed_steps = _run(cluster)
     except LocalClusterError as error:
         sys.exit(f"demo-vllm: {error}")

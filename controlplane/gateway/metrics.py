@@ -17,25 +17,6 @@ PREFIX = "xkv_gateway_"
 
 Sample = tuple[dict[str, str], float]
 
-# Field of CardStatus: name after `storage_group_`, description.
-_CARD_METRICS = {
-    "reconnects": ("reconnects_total", "Reconnections to the card."),
-    "timeouts": ("timeouts_total", "Commands that timed out."),
-    "errors": ("errors_total", "Commands that failed with an unexpected NVMe status."),
-    "gets": ("gets_total", "Blocks requested from the card."),
-    "hits": ("hits_total", "Blocks found on the card."),
-    "puts": ("puts_total", "Blocks written to the card."),
-    "bytes_read": ("read_bytes_total", "Bytes received from the card."),
-    "bytes_written": ("written_bytes_total", "Bytes sent to the card."),
-    "bounce_copies": ("bounce_copies_total", "Commands whose data was copied through a bounce buffer."),
-    "inflight": ("queue_depth", "Commands in flight."),
-    "strikes": ("strikes", "Consecutive command timeouts."),
-}
-_CARD_FILL = {
-    "capacity_bytes": ("capacity_bytes", "Size of the card's KV namespace."),
-    "used_bytes": ("used_bytes", "Space in use on the card, by all gateways."),
-}
-
 # A STATS entry is exported under its own name unless one of the next two tables says otherwise.
 _RENAMED = {
     "bytes_read": "read_bytes",
@@ -151,11 +132,11 @@ def _card_metrics(status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | N
     yield _family("storage_group_state", "State of the connection to the card.", states)
     faults = [({"group": card.serial, "fault": card.fault}, 1) for card in status.cards if card.fault]
     yield _family("storage_group_fault", "Current fault of the card, if any.", faults)
-    sized = [card for card in status.cards if card.capacity_bytes]
-    for table, cards in ((_CARD_METRICS, list(status.cards)), (_CARD_FILL, sized)):
-        for field, (name, description) in table.items():
-            samples = [({"group": card.serial}, getattr(card, field)) for card in cards]
-            yield _family(f"storage_group_{name}", description, samples)
+    for name, description in sorted(status.card_metric_help.items()):
+        samples = [
+            ({"group": card.serial}, card.metrics[name]) for card in status.cards if name in card.metrics
+        ]
+        yield _family(f"storage_group_{name}", description, samples)
 
 
 def _stats_metrics(status: dataplane_pb2.GetStatusResponse) -> Iterator[Metric]:

@@ -75,7 +75,7 @@ class GatewayMonitor:
         return {card.serial for card in self.status().cards if card.active}
 
     def puts_by_card(self) -> dict[str, int]:
-        return {card.serial: card.puts for card in self.status().cards}
+        return {card.serial: card.metrics["puts_total"] for card in self.status().cards}
 
     def metrics(self) -> dict[tuple[str, str], float]:
         """Return the status file's samples by name and first label value ("" for an unlabelled sample)."""

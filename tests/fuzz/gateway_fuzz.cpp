@@ -52,9 +52,7 @@ constexpr unsigned kFirstInlineKey = 100;
 class Scenario {
  public:
   explicit Scenario(std::uint8_t options)
-      : options_(options),
-        harness_(limits(), secrets(), 512U << 10U),
-        client_(harness_, !has(Option::tcp)) {
+      : options_(options), harness_(limits(), secrets(), 512U << 10U), client_(harness_, !has(Option::tcp)) {
     for (ScriptedQueue& queue : harness_.cards.queues) {
       queue.max_value = has(Option::segments) ? 4096 + 64 : 64U << 20U;
       queue.hold = has(Option::hold);

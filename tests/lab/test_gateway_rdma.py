@@ -100,12 +100,12 @@ def test_values_are_copied_only_if_the_card_forces_it(
     gateway: Dataplane, client: Client, tmp_path: Path, descriptors: int, region_copies: int
 ) -> None:
     def copies(source: bytearray | memoryview, destination: bytearray | memoryview) -> int:
-        before, keys = gateway.card(SERIAL).bounce_copies, random_keys(1)
+        before, keys = gateway.card(SERIAL).metrics["bounce_copies_total"], random_keys(1)
         source[:] = os.urandom(len(source))
         assert client.put(keys, [source]) == [Status.OK]
         assert client.get(keys, [destination]) == [(Status.OK, len(source))]
         assert bytes(destination) == bytes(source)
-        return gateway.card(SERIAL).bounce_copies - before
+        return gateway.card(SERIAL).metrics["bounce_copies_total"] - before
 
     size = 100_001
     with roce.start_card(tmp_path, "--rdma-descriptors", str(descriptors), "--max-value", "256K"):
@@ -239,4 +239,4 @@ def test_failover_to_tcp_and_back(gateway: Dataplane, client: Client, card: Card
         assert count_hits(client, blocks) == len(blocks)
     wait_for_transport(gateway, "rdma")
     assert count_hits(client, blocks) == len(blocks)
-    assert gateway.card(SERIAL).reconnects == 2
+    assert gateway.card(SERIAL).metrics["reconnects_total"] == 2

@@ -34,12 +34,12 @@ def store_on_each_card(
     dataplane: Dataplane, client: Client, count: int, size: int = 5000
 ) -> dict[str, dict[bytes, bytes]]:
     """Store one-block prompts until every card has `count`, and return that many per serial."""
-    puts = {card.serial: card.puts for card in dataplane.status().cards}
+    puts = {card.serial: card.metrics["puts_total"] for card in dataplane.status().cards}
     blocks: dict[str, dict[bytes, bytes]] = {serial: {} for serial in puts}
     while any(len(on_card) < count for on_card in blocks.values()):
         block = store_blocks(client, 1, size)
-        [card] = [card for card in dataplane.status().cards if card.puts > puts[card.serial]]
-        puts[card.serial] = card.puts
+        [card] = [card for card in dataplane.status().cards if card.metrics["puts_total"] > puts[card.serial]]
+        puts[card.serial] = card.metrics["puts_total"]
         if len(blocks[card.serial]) < count:
             blocks[card.serial] |= block
     return blocks

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "base/reactor.hpp"
+#include "card/card_metrics.hpp"
 #include "card/io.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -87,7 +88,7 @@ enum class CardFault : std::uint8_t {
 [[nodiscard]] std::string_view to_string(CardFault fault) noexcept;
 
 // Point-in-time status of a card. Counters are cumulative since the card was added.
-struct CardSnapshot {
+struct CardSnapshot : CardMetrics {
   std::string serial;
   CardState state{CardState::connecting};
   // For a live card, the latest fault of the past ten seconds. Otherwise, the cause of the outage.
@@ -95,23 +96,8 @@ struct CardSnapshot {
   std::string last_error;     // most recent connection failure; kept after a reconnect
   std::string path;           // current or last attempted path, such as "tcp://127.0.0.11:4420"
   std::uint64_t attempts{0};  // connection attempts
-  std::uint64_t reconnects{0};
-  std::uint64_t timeouts{0};
-  std::uint64_t retrieves{0};  // completed with any status
-  std::uint64_t hits{0};       // retrieves with status ok
-  std::uint64_t stores{0};     // successful stores
-  std::uint64_t exists{0};
-  std::uint64_t removes{0};
-  std::uint64_t errors{0};  // completions with IoStatus::error
-  std::uint64_t bytes_in{0};
-  std::uint64_t bytes_out{0};
-  std::uint64_t bounce_copies{0};  // values copied because the transport could not use their buffers
-  std::uint64_t inflight{0};       // commands that hold buffers, including timed-out ones
-  std::uint32_t queues{0};         // I/O queues connected
+  std::uint32_t queues{0};    // I/O queues connected
   std::uint32_t max_value_bytes{0};
-  std::uint32_t strikes{0};         // consecutive timeouts
-  std::uint64_t capacity_bytes{0};  // NSZE
-  std::uint64_t used_bytes{0};      // NUSE, refreshed with every Keep Alive
 };
 
 // Threading: one control thread calls apply() and stop(), each worker calls queue() and serving_worker() on

@@ -167,11 +167,6 @@ void CardStatus::count_attempt() {
   ++attempts_;
 }
 
-void CardStatus::count_reconnect() {
-  const std::lock_guard lock(mutex_);
-  ++reconnects_;
-}
-
 bool CardStatus::should_log(CardState state, const std::string& reason) const {
   if (!logged_) return true;
   if (state == CardState::connecting) return false;
@@ -208,7 +203,6 @@ void CardStatus::add_to(CardSnapshot& snapshot) const {
   snapshot.last_error = last_error_;
   snapshot.path = path_;
   snapshot.attempts = attempts_;
-  snapshot.reconnects = reconnects_;
 }
 
 }  // namespace akv::card

@@ -1,4 +1,4 @@
-// Per-card state, fault and I/O counters, as reported in CardSnapshot.
+// Per-card state and fault, as reported in CardSnapshot.
 #pragma once
 
 #include <atomic>
@@ -56,8 +56,7 @@ class CardStatus {
   void set_fault(CardFault fault, const std::string& reason);
   void set_stopped();
   void count_attempt();
-  void count_reconnect();
-  // Fills state, fault, last_error, path, attempts and reconnects.
+  // Fills state, fault, last_error, path and attempts.
   void add_to(CardSnapshot& snapshot) const;
 
  private:
@@ -71,78 +70,9 @@ class CardStatus {
   std::string last_error_;
   std::string path_;
   std::uint64_t attempts_{0};
-  std::uint64_t reconnects_{0};
   bool logged_{false};
   CardState logged_state_{CardState::connecting};
   std::string logged_reason_;
-};
-
-// Single-writer counter that any thread may read. A plain load and store avoids a locked read-modify-write.
-class Counter {
- public:
-  void add(std::uint64_t amount = 1) noexcept {
-    value_.store(value_.load(std::memory_order_relaxed) + amount, std::memory_order_relaxed);
-  }
-  void subtract(std::uint64_t amount) noexcept {
-    value_.store(value_.load(std::memory_order_relaxed) - amount, std::memory_order_relaxed);
-  }
-  [[nodiscard]] std::uint64_t get() const noexcept { return value_.load(std::memory_order_relaxed); }
-
- private:
-  std::atomic<std::uint64_t> value_{0};
-};
-
-struct alignas(64) QueueCounters {
-  Counter timeouts;
-  Counter retrieves;
-  Counter hits;
-  Counter stores;
-  Counter exists;
-  Counter removes;
-  Counter errors;
-  Counter bytes_in;
-  Counter bytes_out;
-  Counter bounce_copies;
-  Counter inflight;
-
-  // Counts one completion that transferred `bytes` of payload.
-  void count(IoOp op, IoStatus status, std::uint64_t bytes) noexcept {
-    const bool ok = status == IoStatus::ok;
-    if (status == IoStatus::error) errors.add();
-    switch (op) {
-      case IoOp::retrieve:
-        retrieves.add();
-        if (ok) hits.add();
-        bytes_in.add(bytes);
-        break;
-      case IoOp::store:
-        if (ok) stores.add();
-        if (ok) bytes_out.add(bytes);
-        break;
-      case IoOp::exist:
-        exists.add();
-        break;
-      case IoOp::remove:
-        removes.add();
-        break;
-      case IoOp::list:
-        break;
-    }
-  }
-
-  void add_to(CardSnapshot& snapshot) const noexcept {
-    snapshot.timeouts += timeouts.get();
-    snapshot.retrieves += retrieves.get();
-    snapshot.hits += hits.get();
-    snapshot.stores += stores.get();
-    snapshot.exists += exists.get();
-    snapshot.removes += removes.get();
-    snapshot.errors += errors.get();
-    snapshot.bytes_in += bytes_in.get();
-    snapshot.bytes_out += bytes_out.get();
-    snapshot.bounce_copies += bounce_copies.get();
-    snapshot.inflight += inflight.get();
-  }
 };
 
 }  // namespace akv::card

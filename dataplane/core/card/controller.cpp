@@ -213,7 +213,7 @@ void Controller::go_live() {
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   card_.serving.store(connected_mask_);
   card_.live_generation.store(generation_);
-  if (std::exchange(was_live_, true)) card_.status.count_reconnect();
+  if (std::exchange(was_live_, true)) card_.counters.reconnects.add();
   const auto connected = static_cast<std::size_t>(std::popcount(connected_mask_));
   card_.status.set_live(connected < card_.workers.size()
                             ? std::to_string(connected) + " I/O queues for " +

@@ -67,6 +67,20 @@ transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const 
           .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
 }
 
+// `bytes` is the payload that the command transferred.
+void count_completion(CardCounters& counters, IoOp op, IoStatus status, std::uint64_t bytes) noexcept {
+  const bool ok = status == IoStatus::ok;
+  if (status == IoStatus::error) counters.errors.add();
+  if (op == IoOp::retrieve) {
+    counters.retrieves.add();
+    if (ok) counters.hits.add();
+    counters.bytes_in.add(bytes);
+  } else if (op == IoOp::store && ok) {
+    counters.stores.add();
+    counters.bytes_out.add(bytes);
+  }
+}
+
 }  // namespace
 
 NvmeIoQueue::NvmeIoQueue(NvmeCard& card, std::size_t worker)
@@ -259,8 +273,8 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
     }
     record_fault(tracker, response, result);
-    counters_.count(
-        tracker.request->op, result.status,
+    count_completion(
+        counters_, tracker.request->op, result.status,
         tracker.request->op == IoOp::retrieve ? std::min(result.value_size, tracker.bytes) : tracker.bytes);
     finish(tag, result);
   }

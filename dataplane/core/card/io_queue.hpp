@@ -40,7 +40,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   }
   [[nodiscard]] std::chrono::microseconds round_trip() const noexcept override;
   void report_corrupt() noexcept override;
-  [[nodiscard]] const QueueCounters& counters() const noexcept { return counters_; }
+  [[nodiscard]] const CardCounters& counters() const noexcept { return counters_; }
 
   // Starts connecting. Reports the result to Controller::on_queue_open() or on_queue_lost().
   void open(const QueueParams& params);
@@ -96,7 +96,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   RequestTable trackers_;
   std::uint32_t next_to_send_{kNoIndex};
   std::uint64_t bytes_on_wire_{0};
-  QueueCounters counters_;
+  CardCounters counters_;
   TimerId timer_{0};
   TimePoint timer_due_{};
   TimePoint grace_until_{};  // no request times out before this time

@@ -82,8 +82,9 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.used_bytes = used_bytes.load(std::memory_order_relaxed);
   status.add_to(snapshot);
   if (snapshot.state == CardState::live) snapshot.fault = recent_fault.at(monotonic_now());
+  accumulate(snapshot, counters);
   for (const auto& queue : queues)
-    queue->counters().add_to(snapshot);
+    accumulate(snapshot, queue->counters());
   return snapshot;
 }
 

@@ -58,6 +58,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
   RecentFault recent_fault;
   CardStatus status;
+  CardCounters counters;  // written only by the controller
 
   std::unique_ptr<Controller> controller;
   std::vector<std::unique_ptr<NvmeIoQueue>> queues;

@@ -144,7 +144,8 @@ void Dataplane::accept(UniqueFd socket, bool local) {
 }
 
 // Runs `task` on each worker's thread and waits for all.
-void Dataplane::run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout) {
+void Dataplane::run_on_all_workers(const std::function<void(Worker&)>& task,
+                                   std::chrono::milliseconds timeout) {
   const auto outstanding = std::make_shared<WaitGroup>();
   for (const auto& worker : workers_) {
     outstanding->add();

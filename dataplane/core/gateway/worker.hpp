@@ -15,8 +15,8 @@
 #include "base/unique_fd.hpp"
 #include "card/card_set.hpp"
 #include "gateway/io/card_channel.hpp"
-#include "gateway/placement/router.hpp"
 #include "gateway/placement/prefix_refresher.hpp"
+#include "gateway/placement/router.hpp"
 #include "gateway/session/session.hpp"
 #include "gateway/session/shared_state.hpp"
 

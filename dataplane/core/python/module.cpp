@@ -4,6 +4,7 @@
 #include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/string.h>
+#include <nanobind/stl/string_view.h>
 #include <nanobind/stl/vector.h>
 
 #include <algorithm>
@@ -51,44 +52,66 @@ card::DigestPolicy to_digest_policy(const std::string& name) {
   throw std::invalid_argument("digests " + name + " is not none, prefer or require");
 }
 
-void make_dataplane(Dataplane* self, const std::string& backend, const std::string& bind_address,
-                 std::uint16_t port, const std::string& client_socket, mode_t client_socket_mode,
-                 std::optional<gid_t> client_socket_group, std::uint64_t shared_memory_size,
-                 std::uint64_t hugepages_size,
-                 std::uint32_t max_value_size, std::uint32_t client_regions,
-                 std::uint64_t client_regions_size, const std::vector<int>& cores, std::size_t workers,
-                 std::uint32_t io_timeout_ms, std::uint32_t io_timeout_strikes, const std::string& digests,
-                 const std::optional<std::string>& dhchap_secret,
-                 const std::optional<std::string>& dhchap_ctrl_secret, const nb::dict& secrets,
-                 const std::string& host_nqn, const std::string& host_uuid, bool busy_poll, bool start_clean,
-                 std::uint32_t lookup_timeout_ms) {
+// Reads the values of a Python dict by key. Throws if one is missing or has the wrong type.
+class Settings {
+ public:
+  explicit Settings(nb::dict values) : values_(std::move(values)) {}
+
+  template <typename T>
+  [[nodiscard]] T get(const char* key) const {
+    if (!values_.contains(key)) throw nb::key_error(key);
+    T value{};
+    if (!nb::try_cast(values_[key], value))
+      throw std::invalid_argument(std::string(key) + " has the wrong type or is out of range");
+    return value;
+  }
+  template <typename T>
+  void read(const char* key, T& field) const {
+    field = get<T>(key);
+  }
+  void read(const char* key, std::chrono::milliseconds& field) const {
+    field = std::chrono::milliseconds(get<std::uint32_t>(key));
+  }
+
+ private:
+  nb::dict values_;
+};
+
+// A new setting needs a field in GatewayConfig, one in DataplaneConfig or Limits, and a line here.
+DataplaneConfig to_config(const Settings& settings) {
   DataplaneConfig config;
-  config.backend = backend;
-  config.bind_address = bind_address;
-  config.port = port;
-  config.client_socket = client_socket;
-  config.client_socket_mode = client_socket_mode;
-  config.client_socket_group = client_socket_group;
-  config.shared_memory_size = shared_memory_size;
-  config.limits.hugepage_bytes = hugepages_size;
-  config.limits.max_value = max_value_size;
-  config.limits.inline_bytes = std::max(config.limits.inline_bytes, std::uint64_t{4} * max_value_size);
-  config.limits.max_regions = client_regions;
-  config.limits.region_bytes = client_regions_size;
-  config.workers = workers;
-  config.cores = cores;
-  config.limits.io_timeout = std::chrono::milliseconds(io_timeout_ms);
-  config.io_timeout_strikes = io_timeout_strikes;
-  config.digests = to_digest_policy(digests);
-  config.dhchap_secret = dhchap_secret.value_or("");
-  config.dhchap_ctrl_secret = dhchap_ctrl_secret.value_or("");
-  config.secrets = to_secrets(secrets);
-  config.host_nqn = host_nqn;
-  config.host_uuid = host_uuid;
-  config.busy_poll = busy_poll;
-  config.start_clean = start_clean;
-  config.limits.lookup_timeout = std::chrono::milliseconds(lookup_timeout_ms);
-  new (self) Dataplane(std::move(config));
+  // Keys of gateway.yaml.
+  settings.read("storage_backend", config.backend);
+  settings.read("bind_address", config.bind_address);
+  settings.read("port", config.port);
+  settings.read("client_socket", config.client_socket);
+  settings.read("hugepages_size", config.limits.hugepage_bytes);
+  settings.read("max_value_size", config.limits.max_value);
+  settings.read("client_regions", config.limits.max_regions);
+  settings.read("client_regions_size", config.limits.region_bytes);
+  settings.read("thread_pool_size", config.workers);
+  settings.read("busy_poll", config.busy_poll);
+  settings.read("io_timeout_ms", config.limits.io_timeout);
+  settings.read("io_timeout_strikes", config.io_timeout_strikes);
+  settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
+  config.start_clean = settings.get<int>("start_clean") != 0;
+  config.digests = to_digest_policy(settings.get<std::string>("nvme_tcp_digests"));
+  // Values that dataplane/process.py derives from them and from the host.
+  settings.read("client_socket_mode", config.client_socket_mode);
+  settings.read("client_socket_gid", config.client_socket_group);
+  settings.read("shared_memory_size", config.shared_memory_size);
+  settings.read("inline_memory_size", config.limits.inline_bytes);
+  settings.read("worker_cores", config.cores);
+  settings.read("dhchap_secret", config.dhchap_secret);
+  settings.read("dhchap_ctrl_secret", config.dhchap_ctrl_secret);
+  settings.read("host_nqn", config.host_nqn);
+  settings.read("host_uuid", config.host_uuid);
+  config.secrets = to_secrets(settings.get<nb::dict>("secrets"));
+  return config;
+}
+
+void make_dataplane(Dataplane* self, const nb::dict& settings) {
+  new (self) Dataplane(to_config(Settings(settings)));
 }
 
 bool apply_plan(Dataplane& dataplane, std::string cluster_uuid, std::uint64_t sequence, std::uint32_t num_dbs,
@@ -166,9 +189,12 @@ int capture_events() {
   return queue->fd();
 }
 
-template <typename Member>
-auto card_field(Member card::CardSnapshot::* member) {
-  return [member](const CardView& view) { return view.card.*member; };
+nb::dict card_metrics(const CardView& view) {
+  nb::dict all;
+  for (const card::CardMetricInfo& metric : card::kCardMetrics) {
+    if (is_known(view.card, metric)) all[nb::cast(metric.name)] = view.card.*metric.value;
+  }
+  return all;
 }
 
 void bind_plan(nb::module_& module) {
@@ -201,27 +227,19 @@ void bind_namespaces(nb::module_& module) {
 
 void bind_card(nb::module_& module) {
   nb::class_<CardView>(module, "CardView")
-      .def_prop_ro("serial", card_field(&card::CardSnapshot::serial))
+      .def_prop_ro("serial", [](const CardView& view) { return view.card.serial; })
       .def_prop_ro("slot", [](const CardView& view) { return view.slot; })
       .def_prop_ro("state", [](const CardView& view) { return std::string(to_string(view.card.state)); })
       .def_prop_ro("fault", [](const CardView& view) { return std::string(to_string(view.card.fault)); })
       .def_prop_ro("active", [](const CardView& view) { return view.active; })
-      .def_prop_ro("last_error", card_field(&card::CardSnapshot::last_error))
-      .def_prop_ro("path", card_field(&card::CardSnapshot::path))
-      .def_prop_ro("reconnects", card_field(&card::CardSnapshot::reconnects))
-      .def_prop_ro("timeouts", card_field(&card::CardSnapshot::timeouts))
-      .def_prop_ro("gets", card_field(&card::CardSnapshot::retrieves))
-      .def_prop_ro("hits", card_field(&card::CardSnapshot::hits))
-      .def_prop_ro("puts", card_field(&card::CardSnapshot::stores))
-      .def_prop_ro("bytes_read", card_field(&card::CardSnapshot::bytes_in))
-      .def_prop_ro("bytes_written", card_field(&card::CardSnapshot::bytes_out))
-      .def_prop_ro("errors", card_field(&card::CardSnapshot::errors))
-      .def_prop_ro("strikes", card_field(&card::CardSnapshot::strikes))
-      .def_prop_ro("capacity_bytes", card_field(&card::CardSnapshot::capacity_bytes))
-      .def_prop_ro("used_bytes", card_field(&card::CardSnapshot::used_bytes))
-      .def_prop_ro("bounce_copies", card_field(&card::CardSnapshot::bounce_copies))
+      .def_prop_ro("last_error", [](const CardView& view) { return view.card.last_error; })
+      .def_prop_ro("path", [](const CardView& view) { return view.card.path; })
       .def_ro("needs_erase", &CardView::needs_erase)
-      .def_prop_ro("inflight", card_field(&card::CardSnapshot::inflight));
+      .def_prop_ro("metrics", &card_metrics);
+  nb::dict help;
+  for (const card::CardMetricInfo& metric : card::kCardMetrics)
+    help[nb::cast(metric.name)] = metric.help;
+  module.attr("CARD_METRIC_HELP") = help;
 }
 
 void bind_metrics(nb::module_& module) {
@@ -237,12 +255,7 @@ void bind_metrics(nb::module_& module) {
 
 void bind_dataplane(nb::module_& module) {
   nb::class_<Dataplane>(module, "Dataplane")
-      .def("__init__", &make_dataplane, nb::kw_only(), "backend"_a, "bind_address"_a, "port"_a,
-           "client_socket"_a, "client_socket_mode"_a, "client_socket_group"_a.none(), "shared_memory_size"_a,
-           "hugepages_size"_a, "max_value_size"_a,
-           "client_regions"_a, "client_regions_size"_a, "cores"_a, "workers"_a, "io_timeout_ms"_a,
-           "io_timeout_strikes"_a, "digests"_a, "dhchap_secret"_a.none(), "dhchap_ctrl_secret"_a.none(),
-           "secrets"_a, "host_nqn"_a, "host_uuid"_a, "busy_poll"_a, "start_clean"_a, "lookup_timeout_ms"_a)
+      .def("__init__", &make_dataplane, "settings"_a)
       .def("start", &Dataplane::start, nb::call_guard<nb::gil_scoped_release>())
       .def("apply_plan", &apply_plan, nb::kw_only(), "cluster_uuid"_a, "sequence"_a, "num_dbs"_a,
            "fingerprint"_a, "slots"_a)

@@ -42,9 +42,7 @@ def card(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Card]:
 
 @pytest.fixture(scope="module")
 def dataplane(tmp_path_factory: pytest.TempPathFactory, card: Card) -> Iterator[Dataplane]:
-    with Dataplane(
-        tmp_path_factory.mktemp("dataplane"), io_timeout_ms=30_000
-    ) as process:
+    with Dataplane(tmp_path_factory.mktemp("dataplane"), io_timeout_ms=30_000) as process:
         process.apply([TestCard.of(card)])
         yield process
 
@@ -154,4 +152,4 @@ def test_truncated_region_closes_only_its_own_session(
     after = dataplane.status()
     assert after.counters["regions_broken"] - before.counters["regions_broken"] == 12
     assert after.cards[0].active
-    assert after.cards[0].reconnects == before.cards[0].reconnects
+    assert after.cards[0].metrics["reconnects_total"] == before.cards[0].metrics["reconnects_total"]

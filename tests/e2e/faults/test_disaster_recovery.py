@@ -159,4 +159,6 @@ def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, t
             del first.cards["L2P0"], first.specs["L2P0"]
             cluster.wait_no_alarms()
             traffic.assert_all_hits()
-            assert not any(card.reconnects for card in late.status().cards), "it used the duplicate"
+            assert not any(card.metrics["reconnects_total"] for card in late.status().cards), (
+                "it used the duplicate"
+            )

@@ -162,7 +162,7 @@ def test_sigterm_waits_for_a_read_until_the_drain_timeout(
             block = store_blocks(client, 1)
             card.suspend()
             hits = pool.submit(count_hits, client, block)
-            wait_until(lambda: dataplane.card(card.serial).inflight, "the read is in flight")
+            wait_until(lambda: dataplane.card(card.serial).metrics["queue_depth"], "the read is in flight")
             os.kill(dataplane.running.pid, signal.SIGTERM)
             if card_resumes:
                 wait_until(lambda: probe(address, "/readyz") == 503, "the dataplane is draining")

@@ -140,7 +140,9 @@ def test_one_card_starts_clean(short_path: Path) -> None:
             new = store_blocks(gateway.client, 1)
             card.fault("retrieve", "drop", "count=1")
             count_hits(gateway.client, new)
-            wait_until(lambda: gateway.monitor.status().cards[0].reconnects, "the card reconnects")
+            wait_until(
+                lambda: gateway.monitor.status().cards[0].metrics["reconnects_total"], "the card reconnects"
+            )
             wait_until(lambda: count_hits(gateway.client, new), "the block outlasts the reconnection")
 
 

@@ -109,5 +109,5 @@ def test_log_status_file_and_reuse_after_an_engine_restart(gateway: LocalGateway
     with engine:
         second = engine.wait_ready().complete(prompt)
     assert (first.cached_tokens, second.cached_tokens) == (0, 30 * BLOCK)
-    assert sum(card.hits for card in gateway.status().cards) >= 30
+    assert sum(card.metrics["hits_total"] for card in gateway.status().cards) >= 30
     assert_same_output(second, first)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.addresses import LoopbackNet
+from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.procs import wait_until
@@ -23,7 +23,9 @@ def test_requests_are_counted_by_namespace_operation_and_card(
             assert reader.match_prefix([*blocks, *random_keys(1)]) == count_hits(reader, blocks) == 3
             assert count_hits(other, blocks) == 0
         wait_until(
-            lambda: dataplane.card(card.serial).used_bytes >= 3000, "the card reports its fill", every=0.2
+            lambda: dataplane.card(card.serial).metrics["used_bytes"] >= 3000,
+            "the card reports its fill",
+            every=0.2,
         )
         status = dataplane.status()
 
@@ -46,8 +48,9 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     assert sum(gets.counts[list(gets.bounds).index(0.05) :]) >= 3, "the hits took the card's delay or longer"
     assert gets.sum_seconds >= 3 * 0.025
     [reported] = status.cards
-    assert min(reported.bytes_read, reported.bytes_written) >= 3000
-    assert reported.capacity_bytes == 64 * MIB
+    assert min(reported.metrics["read_bytes_total"], reported.metrics["written_bytes_total"]) >= 3000
+    assert reported.metrics["capacity_bytes"] == 64 * MIB
+    assert set(reported.metrics) == set(status.card_metric_help)
     assert "sessions" in status.gauge_names
     assert "gets" not in status.gauge_names
 
@@ -55,16 +58,21 @@ def test_requests_are_counted_by_namespace_operation_and_card(
 def test_hung_command_shows_as_queue_depth_and_a_strike(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with (
         Card(tmp_path / "card", loopback_net.host(2)) as card,
-        Dataplane(
-            tmp_path, io_timeout_ms=1000, io_timeout_strikes=1000
-        ) as dataplane,
+        Dataplane(tmp_path, io_timeout_ms=1000, io_timeout_strikes=1000) as dataplane,
         dataplane.client(strict=False) as client,
     ):
         dataplane.apply([TestCard.of(card)])
         card.fault("store", "hang")
         client.put(["key"], [b"value"])
-        wait_until(lambda: dataplane.card(card.serial).strikes == 1, "a strike")
-        assert dataplane.card(card.serial).inflight == 1
+        wait_until(lambda: dataplane.card(card.serial).metrics["strikes"] == 1, "a strike")
+        assert dataplane.card(card.serial).metrics["queue_depth"] == 1
+
+
+def test_size_of_an_unreachable_card_is_unknown(tmp_path: Path) -> None:
+    with Dataplane(tmp_path) as dataplane:
+        dataplane.apply([TestCard("A", dataplane.host, free_port(dataplane.host))], wait_active=False)
+        status = dataplane.status()
+    assert set(status.card_metric_help) - set(status.cards[0].metrics) == {"capacity_bytes", "used_bytes"}
 
 
 def test_number_of_namespaces_is_bounded(tmp_path: Path) -> None:

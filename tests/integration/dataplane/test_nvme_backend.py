@@ -113,7 +113,7 @@ def test_status_and_connections_follow_the_plan(
     status = dataplane.status()
     assert status.backend == dataplane.settings["storage_backend"]
     assert all(card.state == "live" and card.path.startswith("tcp") for card in status.cards)
-    assert sum(card.puts for card in status.cards) == 30
+    assert sum(card.metrics["puts_total"] for card in status.cards) == 30
 
     dataplane.apply([TestCard.of(card, routable=card.serial != "L0P1") for card in cards])
     assert [card.serial for card in dataplane.status().cards if not card.active] == ["L0P1"]

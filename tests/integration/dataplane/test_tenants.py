@@ -30,9 +30,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize("rewrite", [True, False])
-def test_another_gateways_change_is_visible_at_once(
-    cluster: LocalCluster, rewrite: bool
-) -> None:
+def test_another_gateways_change_is_visible_at_once(cluster: LocalCluster, rewrite: bool) -> None:
     with cluster.gateways[0].connect() as writer, cluster.gateways[1].connect() as reader:
         old = store_blocks(writer, 64)
         assert count_hits(reader, old) == 64

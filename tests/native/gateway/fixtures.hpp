@@ -15,8 +15,7 @@ inline constexpr unsigned kExistsPerQuantum = DrrScheduler::kQuantum / 256;
 // A session whose arena is mapped at `memory`. Every test ends with a leak check.
 class GatewayTransfer : public testing::Test {
  protected:
-  explicit GatewayTransfer(Limits limits = test_limits())
-      : harness(limits, {}, 2 * kArenaBytes) {}
+  explicit GatewayTransfer(Limits limits = test_limits()) : harness(limits, {}, 2 * kArenaBytes) {}
 
   void SetUp() override {
     ASSERT_TRUE(client.hello(kArenaBytes));
@@ -96,8 +95,7 @@ class GatewayTransfer : public testing::Test {
 // Adds one buffer of kLength bytes.
 class GatewayBlock : public GatewayTransfer {
  protected:
-  explicit GatewayBlock(Limits limits = test_limits())
-      : GatewayTransfer(limits) {}
+  explicit GatewayBlock(Limits limits = test_limits()) : GatewayTransfer(limits) {}
   void SetUp() override {
     GatewayTransfer::SetUp();
     buffer = allocate(kLength);

@@ -242,9 +242,7 @@ class Harness : private CryptoInit {
  public:
   explicit Harness(Limits limits = test_limits(), Secrets secrets = {},
                    std::uint64_t memory_bytes = 1U << 20U)
-      : shared(limits, std::move(secrets), memory_bytes, 1),
-        worker(0, shared),
-        cards({&worker.reactor()}) {
+      : shared(limits, std::move(secrets), memory_bytes, 1), worker(0, shared), cards({&worker.reactor()}) {
     worker.connect(cards, {&worker});
     route({"C0"});
   }

@@ -16,7 +16,8 @@ class GatewayPrefixRefresh : public GatewayTransfer {
     return limits;
   }
   void expect_refreshed(std::uint64_t blocks) {
-    ASSERT_TRUE(harness.run_until([&] { return harness.counter(Counter::prefix_blocks_refreshed) >= blocks; }));
+    ASSERT_TRUE(
+        harness.run_until([&] { return harness.counter(Counter::prefix_blocks_refreshed) >= blocks; }));
     harness.run_loop(20);
     EXPECT_EQ(harness.counter(Counter::prefix_blocks_refreshed), blocks);
   }

@@ -177,7 +177,7 @@ def _reconnects_of(gateway: Gateway) -> Iterator[tuple[str, int]]:
     status = gateway.status()
     assert status.cards, f"the dataplane of {gateway.name} is unreachable"
     for card in status.cards:
-        yield card.serial, int(card.reconnects)
+        yield card.serial, card.metrics["reconnects_total"]
 
 
 def _shuffled(rng: random.Random, count: int, injectors: list[Injector]) -> Iterator[Injector]:

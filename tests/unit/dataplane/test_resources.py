@@ -9,10 +9,12 @@ from structlog.testing import capture_logs
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.gateway.dataplane import plan_to_message
 from dataplane.resources import (
+    MemoryBudgets,
     PathChecker,
     backend_problems,
     hugepage_problems,
     memlock_problems,
+    memory_budgets,
     verbs_problems,
 )
 from tests.support.blocks import MIB
@@ -64,6 +66,50 @@ def test_hugepage_limit_in_the_hosts_cgroup_namespace(tmp_path: Path, membership
     assert not hugepage_problems(6 * MIB, tmp_path)
     [problem] = hugepage_problems(8 * MIB, tmp_path)
     assert "may use 3" in problem
+
+
+@pytest.mark.parametrize(
+    ("membership", "file"),
+    [
+        ("0::/", "memory.max"),
+        ("0::/pod1/gateway", "pod1/memory.max"),
+        ("4:memory:/pod1/gateway\n0::/", "memory/pod1/gateway/memory.limit_in_bytes"),
+        ("4:memory:/pod1/gateway\n0::/", "memory/memory.limit_in_bytes"),
+    ],
+)
+def test_shared_memory_is_capped_at_the_lowest_memory_limit(
+    tmp_path: Path, membership: str, file: str
+) -> None:
+    write(tmp_path / "proc/self/cgroup", membership)
+    write(tmp_path / "sys/fs/cgroup/pod1/gateway/memory.max", "max")
+    write(tmp_path / "sys/fs/cgroup/memory/pod1/memory.limit_in_bytes", 2**63 - 4096)
+    with capture_logs() as events:
+        assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(8192 * MIB, 1024 * MIB)
+        write(tmp_path / "sys/fs/cgroup" / file, 1024 * MIB)
+        assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(768 * MIB, 128 * MIB)
+    [event] = events
+    assert (event["log_level"], event["configured"], event["capped"]) == ("warning", 8192 * MIB, 768 * MIB)
+
+
+@pytest.mark.parametrize(
+    ("limit", "shared", "hugepages", "expected"),
+    [
+        (2304, 2048, 0, (2048, 128)),
+        (1024, 256, 0, (256, 640)),
+        (1024, 10240, 3072, (3840, 128)),
+        (1024, 2048, 3072, (2048, 896)),
+        (128, 8192, 0, (16, 16)),
+    ],
+)
+def test_budgets_share_the_memory_limit(
+    tmp_path: Path, limit: int, shared: int, hugepages: int, expected: tuple[int, int]
+) -> None:
+    write(tmp_path / "sys/fs/cgroup/memory.max", limit * MIB)
+    config = GatewayConfig(shared_memory_size=shared * MIB, hugepages_size=hugepages * MIB)
+    with capture_logs() as events:
+        budgets = memory_budgets(config, tmp_path)
+    assert (budgets.shared // MIB, budgets.inline // MIB) == expected
+    assert bool(events) == (expected[0] < shared)
 
 
 def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:

@@ -25,8 +25,11 @@ def make_status(**changes: Any) -> GatewayStatus:
         "plan_in_sync": True,
         "dataplane": dataplane_pb2.GetStatusResponse(
             cards=[
-                dataplane_pb2.CardStatus(serial="L0P0", state="live", active=True, timeouts=4, fault="slow")
+                dataplane_pb2.CardStatus(
+                    serial="L0P0", state="live", active=True, fault="slow", metrics={"timeouts_total": 4}
+                )
             ],
+            card_metric_help={"timeouts_total": "Timeouts.", "used_bytes": "Fill."},
             counters={"misses": 9, "miss_timeout": 9, "sessions": 2, "busy_ns": 1_500_000_000, "novel": 3},
             gauge_names=["sessions"],
         ),
@@ -47,6 +50,14 @@ def test_status_reports_cards_in_use() -> None:
     assert 'xkv_gateway_storage_group_fault{fault="slow",group="L0P0"} 1.0' in lines
     assert 'xkv_gateway_storage_group_timeouts_total{group="L0P0"} 4.0' in lines
     assert "xkv_gateway_cluster_last_answer_timestamp_seconds 1.70000000025e+09" in lines
+
+
+def test_card_metrics_are_exported_as_the_dataplane_describes_them() -> None:
+    lines = render(make_status()).splitlines()
+    assert "# HELP xkv_gateway_storage_group_timeouts_total Timeouts." in lines
+    assert "# TYPE xkv_gateway_storage_group_timeouts_total counter" in lines
+    assert "# TYPE xkv_gateway_storage_group_used_bytes gauge" in lines
+    assert not any(line.startswith("xkv_gateway_storage_group_used_bytes") for line in lines), "it is unknown"
 
 
 def test_stats_entries_get_their_own_names_types_and_units() -> None:

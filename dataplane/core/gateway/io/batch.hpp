@@ -68,9 +68,9 @@ struct Entry {
   std::uint32_t value_length{0};   // GET: set with ok and too_small
   Outcome outcome{Outcome::pending};
   kv::Mismatch mismatch{kv::Mismatch::none};  // set with invalid
-  bool headroom{false};   // the envelope may be placed just before `buffer`
-  bool duplicate{false};  // PUT: the card already had the value
-  bool late{false};       // finished while a card may still access `buffer`
+  bool headroom{false};                       // the envelope may be placed just before `buffer`
+  bool duplicate{false};                      // PUT: the card already had the value
+  bool late{false};                           // finished while a card may still access `buffer`
 
   [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }

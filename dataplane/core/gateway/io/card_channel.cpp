@@ -114,8 +114,7 @@ class CardChannel::PooledCommand final : public Command {
 
   void sending() noexcept override { seal_put(*this); }
   void arrived(std::uint32_t received) noexcept override {
-    if (target.batch->op == Op::get && !entry().resolved())
-      checksum_received(*this, received);
+    if (target.batch->op == Op::get && !entry().resolved()) checksum_received(*this, received);
   }
   void completed(const card::IoResult& result) noexcept override { channel_.on_completed(*this, result); }
   void released() noexcept override { channel_.on_released(*this); }
@@ -125,9 +124,7 @@ class CardChannel::PooledCommand final : public Command {
 };
 
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
-    : context_(context),
-      serial_(std::move(serial)),
-      poll_(context.reactor, [this] { poll(); }) {}
+    : context_(context), serial_(std::move(serial)), poll_(context.reactor, [this] { poll(); }) {}
 
 CardChannel::~CardChannel() = default;
 

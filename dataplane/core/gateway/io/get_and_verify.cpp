@@ -25,7 +25,8 @@ Outcome decrypt_payload(Command& command, const kv::Envelope& first) {
 Outcome verify_payload(Command& command, const kv::Envelope& first) {
   if (command.keyspace().cipher) return decrypt_payload(command, first);
   BatchEntry& entry = command.entry();
-  RunningChecksum checksum = command.checksum.value_or(RunningChecksum{entry.buffer.first(first.total_length)});
+  RunningChecksum checksum =
+      command.checksum.value_or(RunningChecksum{entry.buffer.first(first.total_length)});
   checksum.advance(first.total_length);
   if (checksum.crc.value() == first.value_crc) return Outcome::ok;
   return entry.memory_lost() ? Outcome::memory_lost : reject(command, kv::Mismatch::payload_crc);
@@ -84,8 +85,7 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size)
   if (command.segment <= 1)
     entry.link = envelope.link;  // segment 1, if there is one, names the previous block
   if (command.segment != 0) {
-    return entry.segments->finish_one() ? verify_payload(command, entry.segments->first)
-                                        : Outcome::pending;
+    return entry.segments->finish_one() ? verify_payload(command, entry.segments->first) : Outcome::pending;
   }
   if (envelope.total_length < command.keyspace().overhead()) return Outcome::not_authentic;
   entry.value_length = envelope.total_length - command.keyspace().overhead();

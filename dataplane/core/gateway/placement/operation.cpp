@@ -16,10 +16,7 @@ constexpr int kLookupIntervals = 4;
 
 Operation::Operation(const OperationContext& context, UsableCards cards,
                      std::shared_ptr<const Keyspace> keyspace, std::uint64_t session_id)
-    : context_(context),
-      cards_(std::move(cards)),
-      keyspace_(std::move(keyspace)),
-      session_id_(session_id) {}
+    : context_(context), cards_(std::move(cards)), keyspace_(std::move(keyspace)), session_id_(session_id) {}
 
 void Operation::set_timeout(std::chrono::nanoseconds timeout) {
   deadline_ = context_.reactor.now() + timeout;

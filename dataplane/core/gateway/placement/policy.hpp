@@ -31,8 +31,8 @@ using SlotMask = unsigned;  // bit i stands for the card in slot i
 struct Routing {
   std::uint32_t num_dbs{1};
   std::array<std::optional<std::string>, kSlots> routable;  // serials
-  SlotMask planned{0};   // includes cards that are sick or absent
-  SlotMask draining{0};  // cards that serve reads but take no new blocks
+  SlotMask planned{0};                                      // includes cards that are sick or absent
+  SlotMask draining{0};                                     // cards that serve reads but take no new blocks
 
   [[nodiscard]] bool is_routable(std::string_view serial) const noexcept;
 };

@@ -15,7 +15,8 @@ constexpr std::size_t kTransferCells = std::size_t{1} << 18U;
 
 }  // namespace
 
-PrefixRefresher::PrefixRefresher(const OperationContext& context) : context_(context), transfers_(kTransferCells) {}
+PrefixRefresher::PrefixRefresher(const OperationContext& context)
+    : context_(context), transfers_(kTransferCells) {}
 
 void PrefixRefresher::observe(const Batch& batch) {
   if (batch.op != Op::get && batch.op != Op::put) return;
@@ -26,8 +27,9 @@ void PrefixRefresher::observe(const Batch& batch) {
   }
 }
 
-void PrefixRefresher::refresh_prefix(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
-                                 std::span<const kv::EngineKey> prefix) {
+void PrefixRefresher::refresh_prefix(const std::string& serial,
+                                     const std::shared_ptr<const Keyspace>& keyspace,
+                                     std::span<const kv::EngineKey> prefix) {
   // Backwards, so that an LRU card keeps the head longest.
   for (std::size_t i = prefix.size(); i-- > 0;) {
     const std::uint64_t hash = placement_hash(keyspace->id, prefix[i]);
@@ -41,7 +43,7 @@ void PrefixRefresher::refresh_prefix(const std::string& serial, const std::share
 }
 
 PrefixRefresher::Queue& PrefixRefresher::queue_for(const std::string& serial,
-                                           const std::shared_ptr<const Keyspace>& keyspace) {
+                                                   const std::shared_ptr<const Keyspace>& keyspace) {
   const auto position = queues_.try_emplace({serial, keyspace->id}).first;
   if (position->second.keyspace == nullptr) {
     position->second.keyspace = keyspace;

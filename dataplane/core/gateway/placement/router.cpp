@@ -460,7 +460,7 @@ class Router::PutOperation final : public RequestOperation {
     });
     copy_to(target, std::span(holders_).first(std::min(holders_.size(), first_stored_)), block_bytes);
     context().refresher.refresh_prefix(*cards().routing->routable[target], request().keyspace,
-                                  std::span(prefix).first(first_stored_));
+                                       std::span(prefix).first(first_stored_));
     resume_successors();
   }
 

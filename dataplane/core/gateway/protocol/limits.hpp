@@ -12,7 +12,7 @@ struct Limits {
   std::uint32_t max_sessions{1024};
   std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
   std::uint64_t region_bytes{std::uint64_t{64} << 30U};  // total size of all registered regions
-  std::uint64_t hugepage_bytes{0};            // total size of the arenas in hugepages
+  std::uint64_t hugepage_bytes{0};                       // total size of the arenas in hugepages
 
   // Per session.
   std::uint32_t credits{32};                       // outstanding requests

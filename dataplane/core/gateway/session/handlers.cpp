@@ -177,7 +177,9 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   if (granted < requested) {
     context_.counters.add(Counter::no_memory);
     log_event(Level::warning, "arena_reduced",
-              {{"requested", requested}, {"granted", granted}, {"fix", "raise shared_memory_size"}});
+              {{"requested", requested},
+               {"granted", granted},
+               {"fix", "raise shared_memory_size and the memory limit"}});
   }
   if (granted == 0) return {};
   try {

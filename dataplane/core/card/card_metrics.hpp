@@ -1,0 +1,80 @@
+// The per-card metrics. A line in AKV_CARD_METRICS is all that it takes to reach the status file.
+#pragma once
+
+#include <array>
+#include <atomic>
+#include <cstdint>
+#include <string_view>
+
+namespace akv::card {
+
+// X(field, name after "xkv_gateway_storage_group_", help). Names that end in "_total" are counters.
+// clang-format off
+#define AKV_CARD_METRICS(X)                                                                          \
+  X(reconnects, "reconnects_total", "Reconnections to the card.")                                    \
+  X(timeouts, "timeouts_total", "Commands that timed out.")                                          \
+  X(errors, "errors_total", "Commands that failed with an unexpected NVMe status.")                  \
+  X(retrieves, "gets_total", "Blocks requested from the card.")                                      \
+  X(hits, "hits_total", "Blocks found on the card.")                                                 \
+  X(stores, "puts_total", "Blocks written to the card.")                                             \
+  X(bytes_in, "read_bytes_total", "Bytes received from the card.")                                   \
+  X(bytes_out, "written_bytes_total", "Bytes sent to the card.")                                     \
+  X(bounce_copies, "bounce_copies_total", "Commands whose data was copied through a bounce buffer.") \
+  X(inflight, "queue_depth", "Commands in flight.")                                                  \
+  X(strikes, "strikes", "Consecutive command timeouts.")                                             \
+  X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \
+  X(used_bytes, "used_bytes", "Space in use on the card, by all gateways.")
+// clang-format on
+
+// Single-writer counter that any thread may read. A plain load and store avoids a locked read-modify-write.
+class Counter {
+ public:
+  void add(std::uint64_t amount = 1) noexcept {
+    value_.store(value_.load(std::memory_order_relaxed) + amount, std::memory_order_relaxed);
+  }
+  void subtract(std::uint64_t amount) noexcept {
+    value_.store(value_.load(std::memory_order_relaxed) - amount, std::memory_order_relaxed);
+  }
+  [[nodiscard]] std::uint64_t get() const noexcept { return value_.load(std::memory_order_relaxed); }
+
+ private:
+  std::atomic<std::uint64_t> value_{0};
+};
+
+#define AKV_CARD_METRIC_FIELD(field, name, help) Value field{};
+template <typename Value>
+struct CardMetricFields {
+  AKV_CARD_METRICS(AKV_CARD_METRIC_FIELD)
+};
+#undef AKV_CARD_METRIC_FIELD
+
+// The controller and each I/O queue count in a set of their own. A snapshot has the sums.
+struct alignas(64) CardCounters : CardMetricFields<Counter> {};
+using CardMetrics = CardMetricFields<std::uint64_t>;
+
+struct CardMetricInfo {
+  std::string_view name;
+  std::string_view help;
+  Counter CardCounters::* counter;
+  std::uint64_t CardMetrics::* value;
+};
+
+#define AKV_CARD_METRIC_INFO(field, name, help) \
+  CardMetricInfo{name, help, &CardCounters::field, &CardMetrics::field},
+inline constexpr std::array kCardMetrics{AKV_CARD_METRICS(AKV_CARD_METRIC_INFO)};
+#undef AKV_CARD_METRIC_INFO
+#undef AKV_CARD_METRICS
+
+inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept {
+  for (const CardMetricInfo& metric : kCardMetrics)
+    sums.*metric.value += (counters.*metric.counter).get();
+}
+
+// False for the size and fill of a card that has not reported them yet.
+[[nodiscard]] inline bool is_known(const CardMetrics& values, const CardMetricInfo& metric) noexcept {
+  const bool reported =
+      metric.value == &CardMetrics::capacity_bytes || metric.value == &CardMetrics::used_bytes;
+  return !reported || values.capacity_bytes != 0;
+}
+
+}  // namespace akv::card
