@@ -79,12 +79,13 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     granted = min(ordinary, max(available - _MIN_INLINE_BYTES, _SMALLEST_BUDGET))
     if granted < ordinary:
         shared -= ordinary - granted
+        needed = ordinary + _PROCESS_BYTES + _MIN_INLINE_BYTES
         log.warning(
             "Capping shared_memory_size to fit the memory limit",
             configured=config.shared_memory_size,
             capped=shared,
             memory_limit=limit,
-            fix=f"lower shared_memory_size, or raise the limit to {ordinary + _PROCESS_BYTES + _MIN_INLINE_BYTES}",
+            fix=f"lower shared_memory_size, or raise the limit to {needed}",
         )
     return MemoryBudgets(shared, min(inline, max(available - granted, _SMALLEST_BUDGET)))
 

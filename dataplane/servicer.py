@@ -39,9 +39,9 @@ _Context = grpc.aio.ServicerContext[object, object]
 
 
 class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
-    """Applies plans to one dataplane, one at a time and off the event loop.
+    """Applies plans to the native dataplane, one at a time and off the event loop.
 
-    Cancelling an RPC does not cancel its plan. `_plan` is the last plan passed to the dataplane, and `_settled`
+    Cancelling an RPC does not cancel its plan. `_plan` is the last plan passed to it, and `_settled`
     is true once every worker has confirmed it.
     """
 

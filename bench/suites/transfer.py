@@ -19,6 +19,8 @@ from bench.results import Result, require
 _SIZES = (256 << 10, 1 << 20, 2 << 20, 4 << 20)
 _BATCHES = (1, 32)
 _CAPACITY_IN_SAMPLES = 8
+# Servers take page faults until their memory has filled once.
+_WARM_UP_BYTES = 4608 << 20
 
 
 def run(options: Options, result: Result) -> None:
@@ -84,5 +86,5 @@ def _warm_up(systems: dict[str, System], case: tuple[int, int, int], result: Res
         warm_servers.add(system.servers[0])
         for operation in ("PUT", "GET"):
             result.add(operation, name, "cold start, GB/s", sample_bytes / 1e9 / first[operation][0])
-        for _ in range(0 if result.quick else _CAPACITY_IN_SAMPLES):  # Fills the server's memory once.
+        for _ in range(0 if result.quick else _WARM_UP_BYTES // sample_bytes):
             system.run_case(*case)
