@@ -3,6 +3,7 @@
 
 #include "gateway/harness.hpp"
 #include "gateway/placement/policy.hpp"
+#include "kv/hashing.hpp"
 
 namespace akv::gateway::test {
 namespace {
