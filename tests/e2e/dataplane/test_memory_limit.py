@@ -54,10 +54,10 @@ def test_default_settings_survive_more_load_than_fits(tmp_path: Path, cgroup: Pa
     def read_and_write(client: Client) -> int:
         # Reading first charges the pages of the client's arena to the dataplane.
         buffer = bytearray(BLOCK)
-        results = client.get(keys, [buffer] * len(keys))
-        client.put(random_keys(16), [value] * 16)
-        hits = sum(result.status is Status.OK for result in results)
+        requests = [client.submit_get(keys, [buffer] * len(keys)) for _ in range(4)]
+        hits = sum(result.status is Status.OK for request in requests for result in request.result())
         assert not hits or buffer == value
+        client.put(random_keys(16), [value] * 16)
         return hits
 
     with Card(tmp_path / "card", dataplane.host, capacity="1G") as card, dataplane, ExitStack() as clients:
@@ -70,7 +70,6 @@ def test_default_settings_survive_more_load_than_fits(tmp_path: Path, cgroup: Pa
         readers = [clients.enter_context(dataplane.client(arena_bytes=ARENA, strict=False)) for _ in range(8)]
         with ThreadPoolExecutor(len(readers)) as threads:
             hits = list(threads.map(read_and_write, readers))
-        assert hits[:3] == [len(keys)] * 3
+        assert hits[:3] == [4 * len(keys)] * 3
         assert dataplane.counter("arena_bytes") == 3 * ARENA
         assert_round_trip(writer)
-        print("PEAK", int((cgroup / "memory.max_usage_in_bytes").read_text()) >> 20, (cgroup / "memory.failcnt").read_text(), hits, dataplane.counter("busy"), (cgroup / "memory.stat").read_text()[:200])
