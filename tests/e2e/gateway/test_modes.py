@@ -108,7 +108,7 @@ def test_start_clean_spares_a_card_that_is_added_later(short_path: Path) -> None
     }
     with (
         Card(short_path / "card", "127.0.0.1", serial="SHARED") as card,
-        Dataplane(short_path, **settings) as dataplane,
+        Dataplane(short_path, None, **settings) as dataplane,
     ):
         with card.host() as host:
             assert host.queue().store(b"key", b"from another gateway").code == 0
