@@ -32,12 +32,13 @@ namespace {
 constexpr rlim_t kSpareDescriptors = 64;
 
 // Makes malloc reuse large buffers. Otherwise every value is mmap()ed, and the page faults cost as much as
-// the copy.
+// the copy. All threads share one arena, because each further arena would keep its own peak for good.
 void tune_malloc() {
   constexpr int mmap_threshold = 1 << 30;
   constexpr int trim_threshold = 1 << 28;
   ::mallopt(M_MMAP_THRESHOLD, mmap_threshold);
   ::mallopt(M_TRIM_THRESHOLD, trim_threshold);
+  ::mallopt(M_ARENA_MAX, 1);
 }
 
 void raise_descriptor_limit(std::uint32_t connections) {
