@@ -113,7 +113,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
     async def _clear_namespace(self, name: str, snapshot: ClusterSnapshot) -> pb.ClearNamespaceResponse:
         _check_clearable([name], snapshot)
         reports = await self._reports.summary()
-        client, now = self._connection.client, time.time_ns() // 1000
+        client, now = self._connection.request_client, time.time_ns() // 1000
         generation = await cache_records.advance_generation(client, name, lambda old: max(old + 1, now))
         self._events.record("namespace", name, f"was cleared by an administrator (generation {generation})")
         return pb.ClearNamespaceResponse(namespace=_namespace(name, generation, reports))
@@ -128,7 +128,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
             raise RequestError(
                 f"no other card can take the data of {serial}: add a card, or undo another card's drain"
             )
-        await cache_records.set_draining(self._connection.client, entry, draining, snapshot.revision)
+        await cache_records.set_draining(self._connection.request_client, entry, draining, snapshot.revision)
         self._events.record("card", serial, "is draining" if draining else "takes new data again")
         return pb.DrainCardResponse(changed=True)
 

@@ -41,6 +41,7 @@ class Host:
         rest: Any = SimpleNamespace(
             membership=object(),
             client=self.client,
+            request_client=self.client,
             snapshot=lambda _: read_snapshot(self.client),
             record=lambda *event: self.events.append(event),
         )
