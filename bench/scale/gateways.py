@@ -280,7 +280,7 @@ def summarize(values: list[float], since: float) -> dict[str, float | int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--gateways", type=int, default=1000)
+    parser.add_argument("--gateways", type=int, default=300)
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=30.0, help="length of the idle period")
     parser.add_argument("--call-seconds", type=float, default=0.5, help="the gateways' timeout for each call")
