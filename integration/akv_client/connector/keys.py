@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -63,6 +64,23 @@ def hash_files(files: Sequence[Path]) -> bytes:
     """Hash the files' whole content, in parallel. Sampling would miss a fine-tune of a few rows."""
     with ThreadPoolExecutor() as pool:
         return fingerprint(list(pool.map(_hash_file, files)))
+
+
+def identify_weights(source: str, hub_commit: Callable[[], str | None], logger: logging.Logger) -> object:
+    """Identify a checkpoint or adapter by the hash of its local files, or else by its Hub commit.
+
+    Raises:
+        ValueError: `source` has no local files and `hub_commit` returned None.
+    """
+    if files := weight_files(Path(source)):
+        logger.info("akv: hashing the weights in %s; set the model_id option to skip this", source)
+        return hash_files(files)
+    if (commit := hub_commit()) is None:
+        raise ValueError(
+            f"akv cannot identify the weights of {source}: found neither local files nor a Hub commit; "
+            'set the connector option "model_id" to a name that changes whenever the weights do'
+        )
+    return [source, commit]
 
 
 class AdapterFingerprints:

@@ -15,23 +15,21 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
 from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
-from akv_client.connector.keys import describe_hf_config, hash_files, weight_files
+from akv_client.connector.keys import describe_hf_config, identify_weights, weight_files
 
 logger = logging.getLogger(__name__)
 
 
-def _identify_weights(source: str, revision: str | None = None) -> object:
-    if files := weight_files(Path(source)):
-        logger.info("akv: hashing the weights in %s; set the model_id option to skip this", source)
-        return hash_files(files)
+def _hub_commit(source: str, revision: str | None) -> str | None:
     if "://" not in source and not Path(source).exists():
         for name in ("config.json", "adapter_config.json"):
             if isinstance(cached := try_to_load_from_cache(source, name, revision=revision), str):
-                return [source, Path(cached).parent.name]  # The Hub cache has one directory per commit.
-    raise ValueError(
-        f"akv cannot identify the weights of {source}: found neither local files nor a Hub commit; "
-        'set the option "model_id" to a name that changes whenever the weights do'
-    )
+                return Path(cached).parent.name  # The Hub cache has one directory per commit.
+    return None
+
+
+def _identify(source: str, revision: str | None = None) -> object:
+    return identify_weights(source, lambda: _hub_commit(source, revision), logger)
 
 
 def _identify_all_weights(model: Any) -> list[object]:
@@ -40,9 +38,9 @@ def _identify_all_weights(model: Any) -> list[object]:
     # Page hashes cover only the name and path of these adapters. Those loaded later get a random id.
     adapters = runtime_context.get_lora().lora_paths or ()
     return [
-        _identify_weights(runtime_context.get_model().model_path, model.revision),
-        draft and _identify_weights(draft, speculative.speculative_draft_model_revision),
-        {adapter.lora_name: _identify_weights(adapter.lora_path) for adapter in adapters},
+        _identify(runtime_context.get_model().model_path, model.revision),
+        draft and _identify(draft, speculative.speculative_draft_model_revision),
+        {adapter.lora_name: _identify(adapter.lora_path) for adapter in adapters},
     ]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,13 +16,7 @@ from vllm.v1.core.kv_cache_utils import is_mamba_group, is_mamba_prefix_caching_
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
-from akv_client.connector.keys import (
-    AdapterFingerprints,
-    describe_hf_config,
-    fingerprint,
-    hash_files,
-    weight_files,
-)
+from akv_client.connector.keys import AdapterFingerprints, describe_hf_config, fingerprint, identify_weights
 
 logger = init_logger("vllm.akv")
 
@@ -80,27 +73,18 @@ def describe_worker(
     return description
 
 
-def _identify_weights(model: ModelConfig) -> object:
-    source = model.model_weights or model.model
-    if files := weight_files(Path(source)):
-        logger.info("akv: hashing the weights in %s; set the model_id option to skip this", source)
-        return hash_files(files)
-    commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
-    if commit is None:
-        raise ValueError(
-            f"akv cannot identify the weights of {source}: found neither local files nor a Hub commit; "
-            'set "model_id" in kv_connector_extra_config to a name that changes whenever the weights do'
-        )
-    return [source, commit]
+def _hub_commit(model: ModelConfig) -> str | None:
+    return getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
 
 
 def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, Any]:
     """Describe the weights and every engine setting that changes the KV computed from a prompt."""
     model, speculative = config.model_config, config.speculative_config
     hf_config = model.hf_config.to_json_string(use_diff=False)
+    source = model.model_weights or model.model
     draft = speculative and speculative.draft_model_config
     return {
-        "weights": model_id or _identify_weights(model),
+        "weights": model_id or identify_weights(source, lambda: _hub_commit(model), logger),
         "random_weights_seed": model.seed if config.load_config.load_format == "dummy" else None,
         "hf_config": describe_hf_config(hf_config),
         "code": [model.model_impl, model.code_revision],
