@@ -21,7 +21,7 @@ VECTORS = ROOT / "tests/vectors"
 SECRETS, TCP, SEGMENTS, HOLD, SHALLOW_QUEUES, HELLO, REGIONS, FOUR_CARDS = (1 << bit for bit in range(8))
 RAW_BYTES, REQUEST, REGISTER_REGION, RESIZE_FILE, CHANGE_PLAN, COMPLETE, FAIL, TIME_OUT, RELEASE = range(9)
 # Wire opcodes.
-CANCEL, PUT, GET, EXISTS, DELETE, UNREGISTER = 2, 4, 5, 6, 7, 10
+CANCEL, PUT, GET, EXISTS, DELETE = 2, 4, 5, 6, 7
 # Request variants, which select the location of the buffers.
 ARENA, REGION, INLINE = 0, 1, 128
 
@@ -64,7 +64,7 @@ def gateway() -> Iterator[bytes]:
         register,
         _request(PUT, 1, ARENA),
         _request(GET, 2, REGION) + _request(GET, 3, ARENA) + _request(CANCEL, 2),
-        _request(GET, 4, REGION) + _request(UNREGISTER, 5, REGION) + _on_every_card(TIME_OUT, RELEASE),
+        _request(GET, 4, REGION) + _on_every_card(TIME_OUT, RELEASE),
     ]
     # Stored in reverse, the blocks scatter over the cards. Extending the chain then copies them.
     prefix_copy = [

@@ -33,29 +33,30 @@ def run(options: Options, result: Result) -> None:
             name: stack.enter_context(gateway.connect(name, secret=secret, timeout=60.0))
             for name in _NAMESPACES
         }
+        memory = {name: client.allocate(max(sizes) * _BATCH).view for name, client in clients.items()}
         # Repeat -1 is a warm-up.
         for repeat, size in product(range(-1, options.repeats), sizes):
             for name in shuffled(clients, repeat, size):
-                rates = _sample(clients[name], size, max(1, sample_bytes // (size * _BATCH)))
+                calls = max(1, sample_bytes // (size * _BATCH))
+                rates = _sample(clients[name], memory[name][: size * _BATCH], size, calls)
                 for operation in rates if repeat >= 0 else ():
                     result.add(f"{operation} {format_size(size)} x{_BATCH}", name, "GB/s", rates[operation])
 
 
-def _sample(client: Client, size: int, calls: int) -> dict[str, float]:
+def _sample(client: Client, memory: memoryview, size: int, calls: int) -> dict[str, float]:
     """Return GB/s by operation, and leave the card empty."""
-    region, data = client.allocate(size * _BATCH), os.urandom(size * _BATCH)
-    region.view[:] = data
-    buffers = [region.view[start : start + size] for start in range(0, len(data), size)]
+    data = os.urandom(size * _BATCH)
+    memory[:] = data
+    buffers = [memory[start : start + size] for start in range(0, len(data), size)]
     batches = [[os.urandom(32) for _ in buffers] for _ in range(calls)]
     started = time.perf_counter()
     statuses = {status for keys in batches for status in client.put(keys, buffers)}
     put_seconds = time.perf_counter() - started
-    region.view[:] = bytes(len(data))
+    memory[:] = bytes(len(data))
     started = time.perf_counter()
     statuses |= {block.status for keys in batches for block in client.get(keys, buffers)}
     get_seconds = time.perf_counter() - started
-    require(statuses == {Status.OK} and bytes(region.view) == data, "a block was missing or wrong")
+    require(statuses == {Status.OK} and bytes(memory) == data, "a block was missing or wrong")
     client.delete([key for keys in batches for key in keys])
-    client.unregister(region)
     gigabytes = calls * len(data) / 1e9
     return {"PUT": gigabytes / put_seconds, "GET": gigabytes / get_seconds}

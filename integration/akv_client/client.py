@@ -85,17 +85,12 @@ class Client:
             fd: A descriptor of that file, which is duplicated. By default it is found through `/proc/self`.
 
         Returns:
-            A handle for `unregister`.
+            The region, which stays registered until the client is closed.
 
         Raises:
             ValueError: The buffer is not a writable shared mapping of one file, or the file cannot be found.
         """
         return self._dispatcher.add_region(*wrap_region(buffer, fd))
-
-    def unregister(self, region: Region) -> None:
-        """Stop using a region for new transfers. Earlier requests keep their buffers until released."""
-        self._dispatcher.remove_region(region)
-        region.view = memoryview(b"")
 
     def is_busy(self, buffer: Value) -> bool:
         """Return True if a card may still access part of `buffer` for a failed or cancelled transfer."""
@@ -125,10 +120,6 @@ class Client:
     ) -> Request[list[Status]]:
         """Start `put` without blocking. Do not modify the buffers until the request is released."""
         return self._submit(Put(keys, buffers, prefix, self._timeout(timeout)))
-
-    def submit_clear_namespace(self, *, timeout: float | None = None) -> Request[bool]:
-        """Start `clear_namespace` without blocking."""
-        return self._submit(ClearNamespace(self._timeout(timeout)))
 
     def fileno(self) -> int:
         """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""

@@ -138,9 +138,6 @@ class Scenario {
       case Opcode::exists:
       case Opcode::remove:
         return keys_frame(opcode, keys, id, static_cast<std::uint16_t>(variant % 2));
-      case Opcode::unregister_region:
-        append(entries.body, std::uint64_t{variant % 4});
-        return frame(opcode, entries.body, 1, id);
       default:
         return frame(opcode, Bytes(opcode == Opcode::report ? wire::kReportBytes : 0), 0, id);
     }

@@ -97,12 +97,6 @@ def _region_steps() -> list[Step]:
         _call("put", wire.PUT, 2, put, u32(wire.OK, wire.OK)),
         _call("get", wire.GET, 2, get, u32(wire.OK, 4096, wire.OK, 1)),
         _call("get outside any region", wire.GET, 2, outside, u32(wire.BAD_BUFFER, 0) * 2),
-        _call("unregister", wire.UNREGISTER, 1, number, b""),
-        _step(
-            "unregister again",
-            frame(wire.UNREGISTER, number, count=1),
-            frame(wire.UNREGISTER | wire.REPLY, b"no such region", status=wire.NO_SUCH_REGION),
-        ),
     ]
 
 

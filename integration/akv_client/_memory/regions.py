@@ -33,7 +33,7 @@ class Region:
     """Shared memory returned by `Client.allocate` or `Client.register`.
 
     Attributes:
-        view: The memory as writable bytes. Empty after `Client.unregister`.
+        view: The memory as writable bytes.
     """
 
     view: memoryview

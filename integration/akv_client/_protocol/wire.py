@@ -11,7 +11,7 @@ from akv_client.errors import ProtocolError, RequestRefusedError
 from akv_client.values import Key
 
 # Opcodes.
-HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER, UNREGISTER = range(1, 11)
+HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER = range(1, 10)
 CLEAR, ANCHOR = 12, 13
 REPLY = 0x8000
 RELEASED = 0x800B
@@ -28,7 +28,6 @@ _REFUSALS = {
     4: "BAD_REQUEST",
     5: "UNSUPPORTED",
     6: "NO_MEMORY",
-    7: "NO_SUCH_REGION",
     8: "SHUTTING_DOWN",
 }
 

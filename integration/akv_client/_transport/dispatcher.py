@@ -117,12 +117,6 @@ class Dispatcher:
             self._post(self._sync_regions)
         return region
 
-    def remove_region(self, region: Region) -> None:
-        with self._commands.lock:
-            if self._regions.pop(region, None) is None and not self.closed:
-                raise ValueError("the region is not registered with this client")
-            self._post(self._sync_regions)
-
     def stop(self) -> None:
         with self._commands.lock:
             self._post(self._begin_drain)

@@ -54,7 +54,6 @@ class Session:
         self._wanted_regions: list[SharedFile] = []
         self._region_ids: dict[SharedFile, int | None] = {}  # None if registration was refused.
         self._registering: tuple[int, SharedFile] | None = None
-        self._unregistering: set[int] = set()
 
     def direct_frames(self) -> list[Frame]:
         """Return the frames through which the gateway may still access the caller's memory."""
@@ -126,12 +125,6 @@ class Session:
             self.release(self._awaiting_release.pop(request_id))
         elif self._registering and request_id == self._registering[0]:
             self._complete_registration(self._registering[1], reply)
-        elif request_id in self._unregistering:
-            reply.refusal(wire.UNREGISTER)
-            self._unregistering.remove(request_id)
-            # There may now be room for the regions that were refused.
-            self._region_ids = {file: region for file, region in self._region_ids.items() if region}
-            self.set_regions(self._wanted_regions)
         elif reply.opcode == wire.ERROR:
             raise ConnectionAbortedError(f"session closed by the gateway: {reply.message}")
         else:
@@ -147,15 +140,8 @@ class Session:
             self.context.arena.free(frame.staging)
 
     def set_regions(self, files: list[SharedFile]) -> None:
-        """Register and unregister regions until the gateway has exactly `files`."""
+        """Register each of `files` that this session has not tried yet."""
         self._wanted_regions = files
-        for file in self._region_ids.keys() - files:
-            if region := self._region_ids.pop(file):
-                request_id = next(self._request_ids)
-                self._unregistering.add(request_id)
-                self._connection.queue(
-                    wire.encode_frame(wire.UNREGISTER, request_id, wire.REGION_ID.pack(region), 1)
-                )
         for file in files:
             # One at a time, because the gateway limits the descriptors that it buffers.
             if file not in self._region_ids and not self._registering:

@@ -25,7 +25,7 @@ from tests.support.blocks import (
 )
 from tests.support.dataplane import Dataplane
 from tests.support.gateway_proxy import GatewayProxy
-from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT
 
 
 def values_by_path(client: Client) -> dict[str, int]:
@@ -151,35 +151,31 @@ def test_split_put_extends_the_prefix(dataplane: Dataplane, proxy: GatewayProxy)
 
 
 @pytest.mark.parametrize("pass_fd", [False, True])
-def test_register_an_unaligned_slice_of_an_unlinked_file(
-    dataplane: Dataplane, client: Client, pass_fd: bool
-) -> None:
-    [(key, payload)] = store_blocks(client, 1).items()
+def test_register_an_unaligned_slice_of_an_unlinked_file(dataplane: Dataplane, pass_fd: bool) -> None:
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
         file.truncate(MIB)
-        # Closing the mapping fails if the client still has a view of it.
-        with mmap.mmap(file.fileno(), 0, offset=64 * KIB) as mapping, memoryview(mapping) as view:
+        # Closing the mapping fails if the closed client still has a view of it.
+        with (
+            mmap.mmap(file.fileno(), 0, offset=64 * KIB) as mapping,
+            memoryview(mapping) as view,
+            dataplane.client() as client,
+        ):
+            [(key, payload)] = store_blocks(client, 1).items()
             region = client.register(view[5001:20_000], file.fileno() if pass_fd else None)
             inside, straddling = slice(5001, 10_001), slice(15_001, 20_001)
             assert client.get([key, key], [view[inside], view[straddling]]) == [(Status.OK, 5000)] * 2
             assert mapping[inside] == mapping[straddling] == bytes(region.view[:5000]) == payload
-            client.unregister(region)
-            assert client.get([key], [view[inside]]) == [(Status.OK, 5000)]
-    assert values_by_path(client) == {"direct": 1, "staged": 3}
+            assert values_by_path(client) == {"direct": 1, "staged": 2}
+            del region
     dataplane.wait_counter("region_bytes", 0)
 
 
-def test_refused_region_is_staged_until_there_is_room(dataplane: Dataplane, client: Client) -> None:
+def test_refused_region_is_staged(dataplane: Dataplane, client: Client) -> None:
     limit = dataplane.settings["client_regions"]
     regions = [client.allocate(100) for _ in range(limit + 1)]
     assert set(client.put(random_keys(limit + 1), [region.view for region in regions])) == {Status.OK}
     assert values_by_path(client) == {"direct": limit, "staged": 1}
     assert client.counters["regions_refused"] == 1
-    client.unregister(regions[0])
-    wait_until(
-        lambda: client.put(["k"], [regions[-1].view]) and client.counters["direct_values"] > limit,
-        "a direct PUT",
-    )
 
 
 def test_region_over_tcp_is_sent_inline(dataplane: Dataplane) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -62,10 +63,11 @@ def test_a_clear_hides_one_namespace_on_one_gateway_without_card_commands(cluste
 
 def test_puts_submitted_before_a_clear_never_appear_after_it(cluster: LocalCluster) -> None:
     keys = random_keys(300)  # Far more requests than a session has credits for.
-    with cluster.gateway.connect("queued", timeout=DEFAULT_TIMEOUT) as client:
+    with cluster.gateway.connect("queued", timeout=DEFAULT_TIMEOUT) as client, ThreadPoolExecutor() as pool:
         cluster.gateway.dataplane.suspend()
         puts = [client.submit_put([key], [b"old weights"]) for key in keys]
-        clear = client.submit_clear_namespace()
+        clear = pool.submit(client.clear_namespace)
+        wait_until(lambda: puts[-1].done, "the clear to cancel the unsent puts")
         cluster.gateway.dataplane.resume()
         assert clear.result()
         wait_until(lambda: all(put.done for put in puts), "the puts to finish")

@@ -26,13 +26,6 @@ Bytes register_frame(std::uint64_t offset, std::uint64_t length, std::uint64_t i
   return frame(Opcode::register_region, body, 1, id);
 }
 
-Bytes unregister_frame(std::uint16_t number, std::uint64_t id = 3) {
-  Bytes body;
-  append(body, number);
-  body.resize(wire::kRegionBytes);
-  return frame(Opcode::unregister_region, body, 1, id);
-}
-
 Limits region_limits() {
   Limits limits = test_limits();
   limits.max_regions = 3;
@@ -107,26 +100,6 @@ TEST_F(GatewayRegion, RejectsOutOfBoundsBuffers) {
   EXPECT_EQ(harness.counter(Counter::bad_buffers), 5U);
 }
 
-TEST_F(GatewayRegion, UnregisterWaitsForCommands) {
-  ASSERT_EQ(put(1, 0, 100), EntryStatus::ok);
-  queue().hold = true;
-  client.send(request(Opcode::get, 1, 0, 4096));
-  wait_held(1);
-  client.send(unregister_frame(1, 77));
-  expect_no_reply();
-  EXPECT_EQ(client.call(request(Opcode::get, 1, 8192, 100, 10))->entry(0), EntryStatus::bad_buffer);
-  queue().complete(0);
-  EXPECT_EQ(client.reply()->header.request_id, 9U);
-  const auto done = client.reply();
-  ASSERT_TRUE(done);
-  EXPECT_EQ(done->header.request_id, 77U);
-  EXPECT_EQ(done->status(), FrameStatus::ok);
-  harness.run_loop();
-  EXPECT_EQ(harness.shared.regions->used(), 0U);
-  EXPECT_EQ(client.call(unregister_frame(1))->status(), FrameStatus::no_such_region);
-  EXPECT_EQ(register_region(file.get(), 4096, 4096)->number<std::uint16_t>(0), 1U);
-}
-
 TEST_F(GatewayRegion, LateGetQuarantinesOnlyItsBuffer) {
   ASSERT_EQ(put(1, 0, 5000), EntryStatus::ok);
   queue().hold = true;
@@ -143,7 +116,7 @@ TEST_F(GatewayRegion, LateGetQuarantinesOnlyItsBuffer) {
   EXPECT_EQ(get(1, 8192, 5000), EntryStatus::ok);
 }
 
-TEST_F(GatewayRegion, LatePutDelaysUnregister) {
+TEST_F(GatewayRegion, LatePutFromAModifiedBufferIsAMiss) {
   queue().hold = true;
   fill(0, payload_of(5000, 1));
   client.send(request(Opcode::put, 1, 0, 5000));
@@ -153,15 +126,8 @@ TEST_F(GatewayRegion, LatePutDelaysUnregister) {
   queue().hold = false;
   fill(0, payload_of(5000, 2));  // violates the protocol, and must not yield a wrong block
   EXPECT_EQ(put(2, 0, 5000), EntryStatus::not_stored);
-  client.send(unregister_frame(1, 77));
-  expect_no_reply();
   queue().release_late();
   expect_released(9);
-  const auto done = client.reply();
-  ASSERT_TRUE(done);
-  EXPECT_EQ(done->header.request_id, 77U);
-  EXPECT_EQ(done->header.opcode, static_cast<std::uint16_t>(Opcode::unregister_region) | wire::kReply);
-  ASSERT_EQ(register_region(file.get(), 0, kRegionBytes)->number<std::uint16_t>(0), 1U);
   EXPECT_EQ(get(1, 8192, 5000), EntryStatus::miss);
   EXPECT_EQ(harness.counter(Counter::miss_payload_crc), 1U);
 }
@@ -188,9 +154,6 @@ TEST_F(GatewayRegion, EnforcesCountAndSizeLimits) {
   EXPECT_EQ(register_region(file.get(), 0, kRegionBytes)->number<std::uint16_t>(0), 3U);
   EXPECT_EQ(register_region(file.get(), 0, 4096)->status(), FrameStatus::no_memory);
   EXPECT_EQ(harness.shared.regions->used(), 3 * kRegionBytes);
-  EXPECT_EQ(client.call(unregister_frame(2))->status(), FrameStatus::ok);
-  EXPECT_EQ(harness.shared.regions->used(), 2 * kRegionBytes);
-  EXPECT_EQ(register_region(file.get(), 0, 4096)->number<std::uint16_t>(0), 2U);
   EXPECT_EQ(harness.counter(Counter::regions_refused), 2U);
 }
 

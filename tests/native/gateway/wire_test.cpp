@@ -214,7 +214,6 @@ TEST(GatewayRequests, RandomBodiesAreDecodedOrRejected) {
     attempt([](const Frame& f) { return wire::decode_hello(f.body); });
     attempt([&](const Frame& f) { return decode_transfers(f, limits, round % 2 == 0); });
     attempt([](const Frame& f) { return decode_register(f); });
-    attempt([](const Frame& f) { return decode_unregister(f); });
     attempt([](const Frame& f) { return decode_report(f); });
     attempt([](const Frame& f) { return decode_keys(f); });
   }

@@ -1,5 +1,6 @@
 """Engine-neutral connector logic: keys and options."""
 
+import logging
 import os
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from akv_client.connector.keys import (
     AdapterFingerprints,
     fingerprint,
     hash_files,
+    identify_weights,
     part_key,
     weight_files,
 )
@@ -42,6 +44,15 @@ def test_one_byte_changes_the_hash_of_the_weights(tmp_path: Path) -> None:
     weights[-12_345] = 1
     (tmp_path / "model.safetensors").write_bytes(weights)
     assert hash_files(weight_files(tmp_path)) != original
+
+
+def test_weights_are_identified_by_local_files_or_else_by_commit(tmp_path: Path) -> None:
+    source, logger = str(tmp_path), logging.getLogger()
+    with pytest.raises(ValueError, match="model_id"):
+        identify_weights(source, lambda: None, logger)
+    assert identify_weights(source, lambda: "abc", logger) == [source, "abc"]
+    (tmp_path / "model.safetensors").write_bytes(b"weights")
+    assert identify_weights(source, lambda: "abc", logger) == hash_files(weight_files(tmp_path))
 
 
 def test_replaced_adapter_has_no_fingerprint(tmp_path: Path) -> None:

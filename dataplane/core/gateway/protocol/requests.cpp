@@ -106,14 +106,6 @@ RegisterBody decode_register(const Frame& frame) {
   return body;
 }
 
-std::uint16_t decode_unregister(const Frame& frame) {
-  if (frame.header.count != 1) throw wire::BadBody{"UNREGISTER count must be 1"};
-  check_header(frame.header);
-  check_body_size(frame, wire::kRegionBytes);
-  if (load_le<std::uint64_t>(frame.body.data()) >> 16U != 0) throw wire::BadBody{"reserved field must be 0"};
-  return load_le<std::uint16_t>(frame.body.data());
-}
-
 ReportBody decode_report(const Frame& frame) {
   check_header(frame.header);
   check_body_size(frame, wire::kReportBytes);

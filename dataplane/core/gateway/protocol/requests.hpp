@@ -36,8 +36,6 @@ struct ReportBody {
 // Body of an EXISTS, DELETE or ANCHOR: the entries' keys, followed by the prefix.
 [[nodiscard]] std::vector<kv::EngineKey> decode_keys(const Frame& frame);
 [[nodiscard]] RegisterBody decode_register(const Frame& frame);
-// Returns the region number.
-[[nodiscard]] std::uint16_t decode_unregister(const Frame& frame);
 [[nodiscard]] ReportBody decode_report(const Frame& frame);
 
 }  // namespace akv::gateway

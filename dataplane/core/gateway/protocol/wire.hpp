@@ -41,7 +41,7 @@ inline constexpr std::size_t kExistsReplyBytes = 8;
 inline constexpr std::size_t kWelcomeBytes = 80;
 inline constexpr std::size_t kReportBytes = 16;
 inline constexpr std::size_t kRegisterBytes = 16;
-inline constexpr std::size_t kRegionBytes = 8;  // reply to REGISTER, and UNREGISTER
+inline constexpr std::size_t kRegionBytes = 8;  // reply to REGISTER
 
 enum class Opcode : std::uint16_t {
   hello = 1,
@@ -53,7 +53,6 @@ enum class Opcode : std::uint16_t {
   remove = 7,
   stats = 8,
   register_region = 9,
-  unregister_region = 10,
   released = 11,  // sent only by the gateway
   clear = 12,
   anchor = 13,
@@ -67,7 +66,6 @@ enum class FrameStatus : std::uint16_t {
   bad_request = 4,
   unsupported = 5,
   no_memory = 6,
-  no_such_region = 7,
   shutting_down = 8,
 };
 

@@ -100,9 +100,6 @@ void Session::dispatch(const Frame& frame) {
     case wire::Opcode::register_region:
       if (regions_granted_) return handle_register(frame);
       break;
-    case wire::Opcode::unregister_region:
-      if (regions_granted_) return handle_unregister(frame);
-      break;
     case wire::Opcode::released:
       break;
   }
@@ -292,7 +289,7 @@ void Session::handle_register(const Frame& frame) {
     refuse(frame.header, FrameStatus::no_memory, message);
   };
   if (!file) return out_of_resources("the gateway is out of file descriptors");
-  const auto number = regions_.free_number(limits().max_regions);
+  const auto number = regions_.next_number(limits().max_regions);
   if (!number) return out_of_resources("too many regions in this session; raise client_regions");
   auto reservation = context_.shared.regions->reserve(body.length);
   if (!reservation) return out_of_resources("too much registered memory; raise client_regions_size");
@@ -305,16 +302,6 @@ void Session::handle_register(const Frame& frame) {
   }
   context_.counters.add(Counter::regions_registered);
   store_le(reply(frame.header, wire::kRegionBytes).data(), *number);
-}
-
-void Session::handle_unregister(const Frame& frame) {
-  if (regions_.unregister(decode_unregister(frame), frame.header)) return acknowledge_unregistered();
-  refuse(frame.header, FrameStatus::no_such_region, "no such region");
-}
-
-void Session::acknowledge_unregistered() {
-  for (const wire::Header& request : regions_.collect_unregistered())
-    reply(request, 0);
 }
 
 Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
@@ -394,7 +381,6 @@ void Session::request_released(Request& request) {
            .request_id = request.header.request_id},
           0);
   }
-  acknowledge_unregistered();
 }
 
 std::span<std::byte> Session::reply(const wire::Header& request, std::size_t body_bytes) {

@@ -14,45 +14,21 @@ std::uintptr_t headroom_of(const Entry& entry) noexcept {
 
 }  // namespace
 
-std::optional<std::uint16_t> RegionTable::free_number(std::uint32_t max_regions) const noexcept {
-  for (std::uint16_t number = 1; number <= max_regions && number != wire::kRegionInline; ++number) {
-    if (number >= regions_.size() || regions_[number].region == nullptr) return number;
-  }
-  return std::nullopt;
+std::optional<std::uint16_t> RegionTable::next_number(std::uint32_t max_regions) const noexcept {
+  const std::size_t number = std::max<std::size_t>(regions_.size(), 1);
+  if (number > max_regions || number == wire::kRegionInline) return std::nullopt;
+  return static_cast<std::uint16_t>(number);
 }
 
 void RegionTable::add(std::shared_ptr<arena::Region> region) {
   const std::size_t number = region->number();
   if (number >= regions_.size()) regions_.resize(number + 1);
-  regions_[number].region = std::move(region);
-}
-
-RegionTable::Registration* RegionTable::find(std::uint16_t number) noexcept {
-  const bool active =
-      number < regions_.size() && regions_[number].region != nullptr && !regions_[number].unregister;
-  return active ? &regions_[number] : nullptr;
-}
-
-bool RegionTable::unregister(std::uint16_t number, const wire::Header& request) noexcept {
-  Registration* const registration = number != wire::kRegionArena ? find(number) : nullptr;
-  if (registration != nullptr) registration->unregister = request;
-  return registration != nullptr;
-}
-
-std::vector<wire::Header> RegionTable::collect_unregistered() {
-  std::vector<wire::Header> requests;
-  for (Registration& registration : regions_) {
-    if (!registration.unregister || registration.pins != 0) continue;
-    requests.push_back(*registration.unregister);
-    registration = {};
-  }
-  return requests;
+  regions_[number] = std::move(region);
 }
 
 void RegionTable::bind(Request& request, Entry& entry, const wire::TransferEntry& location) {
-  Registration* const registration = find(location.region);
-  const auto buffer =
-      registration != nullptr ? registration->region->find(location.offset, location.length) : std::nullopt;
+  arena::Region* const region = location.region < regions_.size() ? regions_[location.region].get() : nullptr;
+  const auto buffer = region != nullptr ? region->find(location.offset, location.length) : std::nullopt;
   if (!buffer) {
     entry.outcome = Outcome::bad_buffer;
     return;
@@ -67,10 +43,9 @@ void RegionTable::bind(Request& request, Entry& entry, const wire::TransferEntry
     return;
   }
   entry.buffer = *buffer;
-  entry.region = registration->region.get();
-  if (std::ranges::find(request.regions, registration->region) != request.regions.end()) return;
-  request.regions.push_back(registration->region);
-  ++registration->pins;
+  entry.region = region;
+  const auto& owner = regions_[location.region];
+  if (std::ranges::find(request.regions, owner) == request.regions.end()) request.regions.push_back(owner);
 }
 
 void RegionTable::quarantine(const Request& request) {
@@ -82,8 +57,6 @@ void RegionTable::quarantine(const Request& request) {
 }
 
 bool RegionTable::release(const Request& request) {
-  for (const auto& region : request.regions)
-    --regions_[region->number()].pins;
   return std::erase_if(late_, [&request](const LateBuffer& late) { return late.request == &request; }) != 0;
 }
 

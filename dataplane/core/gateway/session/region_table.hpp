@@ -1,7 +1,6 @@
 // The memory that a session shares with its client, and which parts of it requests are using.
 #pragma once
 
-#include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <optional>
@@ -16,37 +15,25 @@ namespace akv::gateway {
 // Indexed by region number. Number 0 is the arena. Not thread-safe.
 class RegionTable {
  public:
-  // Returns the lowest unused number from 1 to `max_regions`.
-  [[nodiscard]] std::optional<std::uint16_t> free_number(std::uint32_t max_regions) const noexcept;
+  // Returns the number for a new region, or nothing if `max_regions` are registered.
+  [[nodiscard]] std::optional<std::uint16_t> next_number(std::uint32_t max_regions) const noexcept;
   void add(std::shared_ptr<arena::Region> region);
 
-  // Stops new entries from using a registered region. Returns false if there is no such region.
-  [[nodiscard]] bool unregister(std::uint16_t number, const wire::Header& request) noexcept;
-  // Removes the unregistered regions that no request uses, and returns their UNREGISTER requests.
-  [[nodiscard]] std::vector<wire::Header> collect_unregistered();
-
-  // Points the entry at its buffer and pins the region, or resolves it if the buffer is unusable.
+  // Points the entry at its buffer, which the request then keeps mapped, or resolves it if that is unusable.
   void bind(Request& request, Entry& entry, const wire::TransferEntry& location);
   // Keeps new entries away from the late buffers of a finished request.
   void quarantine(const Request& request);
-  // Undoes bind() and quarantine(). Returns true if the request had late buffers.
+  // Undoes quarantine(). Returns true if the request had late buffers.
   bool release(const Request& request);
 
  private:
-  struct Registration {
-    std::shared_ptr<arena::Region> region;
-    std::optional<wire::Header> unregister;
-    std::size_t pins{0};
-  };
   struct LateBuffer {
     const Request* request;
     std::uintptr_t begin;
     std::uintptr_t end;
   };
 
-  [[nodiscard]] Registration* find(std::uint16_t number) noexcept;
-
-  std::vector<Registration> regions_;
+  std::vector<std::shared_ptr<arena::Region>> regions_;  // the first is null without an arena
   std::vector<LateBuffer> late_;
 };
 

@@ -105,8 +105,6 @@ class Session final : private FdHandler, private RequestSink {
   void handle_clear(const Frame& frame);
   void handle_stats(const Frame& frame);
   void handle_register(const Frame& frame);
-  void handle_unregister(const Frame& frame);
-  void acknowledge_unregistered();
   [[nodiscard]] Request* find_outstanding(std::uint64_t request_id) const noexcept;
   [[nodiscard]] std::shared_ptr<Request> admit(const Frame& frame, Op op);
   [[nodiscard]] const std::shared_ptr<const Keyspace>& keyspace();
