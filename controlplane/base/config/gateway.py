@@ -229,19 +229,6 @@ class GatewayConfig(ClusterClientSettings):
         description="Bytes of 2 MiB hugepages for the arenas of client sessions, which count against "
         "`shared_memory_size` too. Further arenas use ordinary pages.",
     )
-    client_regions: int = Field(
-        default=64,
-        ge=0,
-        le=1024,
-        description="Memory regions that one client may register. 0 disables registration.",
-    )
-    client_regions_size: int = Field(
-        default=32 * 2**40,
-        ge=0,
-        le=2**48,
-        description="Total bytes of registered regions over all clients. This limits mappings of the "
-        "clients' memory and allocates nothing.",
-    )
     thread_pool_size: int = Field(default=1, ge=1, le=256, description="Number of dataplane worker threads.")
     core_list: Annotated[str, AfterValidator(_cores)] | None = Field(
         default=None,

@@ -87,8 +87,6 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("client_socket", config.client_socket);
   settings.read("hugepages_size", config.limits.hugepage_bytes);
   settings.read("max_value_size", config.limits.max_value);
-  settings.read("client_regions", config.limits.max_regions);
-  settings.read("client_regions_size", config.limits.region_bytes);
   settings.read("thread_pool_size", config.workers);
   settings.read("busy_poll", config.busy_poll);
   settings.read("io_timeout_ms", config.limits.io_timeout);

@@ -248,7 +248,7 @@ class Session:
 
     def _register(self, file: SharedFile) -> None:
         if not self.context.limits.features & FEATURE_REGIONS:
-            self._refuse_region(file, "regions need the Unix socket and client_regions above 0")
+            self._refuse_region(file, "regions need the Unix socket")
         elif self.pidfd is None:
             # Without it, buffers that are in flight when the gateway crashes could never be reused.
             self._refuse_region(file, "the gateway has no pidfd, which needs Linux 5.3")

@@ -11,9 +11,7 @@ from tests.support.gateway_proxy import GatewayProxy
 
 @pytest.fixture(scope="module")
 def dataplane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dataplane]:
-    with Dataplane(
-        tmp_path_factory.mktemp("dataplane"), max_value_size=8 * MIB, client_regions=34
-    ) as process:
+    with Dataplane(tmp_path_factory.mktemp("dataplane"), max_value_size=8 * MIB) as process:
         process.apply([TestCard("M0"), TestCard("M1")])
         yield process
 

@@ -170,8 +170,8 @@ def test_register_an_unaligned_slice_of_an_unlinked_file(dataplane: Dataplane, p
     dataplane.wait_counter("region_bytes", 0)
 
 
-def test_refused_region_is_staged(dataplane: Dataplane, client: Client) -> None:
-    limit = dataplane.settings["client_regions"]
+def test_refused_region_is_staged(client: Client) -> None:
+    limit = 64
     regions = [client.allocate(100) for _ in range(limit + 1)]
     assert set(client.put(random_keys(limit + 1), [region.view for region in regions])) == {Status.OK}
     assert values_by_path(client) == {"direct": limit, "staged": 1}

@@ -11,13 +11,13 @@ struct Limits {
   std::uint32_t max_value{256U << 20U};  // bytes
   std::uint32_t max_sessions{1024};
   std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
-  std::uint64_t region_bytes{std::uint64_t{64} << 30U};  // total size of all registered regions
+  std::uint64_t region_bytes{std::uint64_t{32} << 40U};  // address space for all registered regions
   std::uint64_t hugepage_bytes{0};                       // total size of the arenas in hugepages
 
   // Per session.
-  std::uint32_t credits{32};                       // outstanding requests
-  std::uint32_t max_session_entries{16'384};       // entries in those requests
-  std::uint32_t max_regions{16};                   // 0 disables regions
+  std::uint32_t credits{32};                  // outstanding requests
+  std::uint32_t max_session_entries{16'384};  // entries in those requests
+  std::uint32_t max_regions{64};
   std::uint64_t session_inline_bytes{32U << 20U};  // requests pause above this much inline data
   std::uint32_t max_output{1U << 20U};             // requests pause above this many unsent bytes
   std::chrono::milliseconds hello_timeout{5000};

@@ -147,7 +147,7 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
                         .session_id = id_,
                         .server_mac = outcome.server_mac};
   const auto requested = [&](std::uint32_t feature) { return local_ && (hello.features & feature) != 0; };
-  regions_granted_ = requested(wire::kFeatureRegions) && limits().max_regions != 0;
+  regions_granted_ = requested(wire::kFeatureRegions);
   if (regions_granted_) welcome.features |= wire::kFeatureRegions;
 
   std::vector<int> descriptors;
@@ -290,9 +290,9 @@ void Session::handle_register(const Frame& frame) {
   };
   if (!file) return out_of_resources("the gateway is out of file descriptors");
   const auto number = regions_.next_number(limits().max_regions);
-  if (!number) return out_of_resources("too many regions in this session; raise client_regions");
+  if (!number) return out_of_resources("too many regions in this session; register fewer, larger ones");
   auto reservation = context_.shared.regions->reserve(body.length);
-  if (!reservation) return out_of_resources("too much registered memory; raise client_regions_size");
+  if (!reservation) return out_of_resources("too much registered memory over all clients");
   try {
     regions_.add(std::make_shared<arena::Region>(*number, file.get(), body.offset, std::move(reservation)));
   } catch (const arena::RegionError& error) {
