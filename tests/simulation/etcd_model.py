@@ -67,6 +67,7 @@ class EtcdModel:
         self.epoch = self.revision = epoch
         self.members = {first.id: first}
         self.records = records
+        self.promoted_at: dict[int, float] = {}
         self.leader: LeaderInfo | None = None
         self.nospace = self.uncompacted = False
         self.connected: frozenset[int] = frozenset()
@@ -150,10 +151,11 @@ class EtcdModel:
             raise CallError("too many learners, or the peer URL exists")
         self.put_member(Member(member_id, "", (peer_url,), (), learner=True))
 
-    def promote(self, member_id: int, rng: random.Random) -> None:
+    def promote(self, member_id: int, now: float, rng: random.Random) -> None:
         if member_id not in self.connected or rng.random() < 0.2:
             raise CallError("can only promote a learner which is in sync with the leader")
         self.put_member(replace(self.members[member_id], learner=False))
+        self.promoted_at[member_id] = now
 
     def remove(self, member_id: int) -> None:
         if self.members.pop(member_id, None) is None:

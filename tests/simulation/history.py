@@ -93,11 +93,14 @@ def converge(world: World) -> None:
         if world.unconverged() is None:
             return
         cluster = world.newest
-        if cluster is not None and cluster.records.config and not world.has_durable_quorum(cluster):
-            restore(
-                world.rng.choice([world.hosts[name] for name in sorted(cluster.view().enabled_hosts)]),
-                cluster,
-            )
+        if cluster is None or world.has_durable_quorum(cluster):
+            continue
+        if cluster.records.config is not None:
+            restore(world.hosts[world.rng.choice(sorted(cluster.view().enabled_hosts))], cluster)
+        elif (data := world.hosts["h1"].data) is not None and data.corrupt:
+            lose_disk(
+                world.hosts["h1"], world.now
+            )  # there is nothing to restore, so the operator starts again
     raise Violation("no-convergence", f"{world.unconverged()} after {CONVERGENCE_SECONDS} s")
 
 

@@ -428,7 +428,7 @@ class Host:
         if isinstance(change, AddLearner):
             cluster.add_learner(world.new_id(), change.peer_url, world.now)
         elif isinstance(change, Promote):
-            cluster.promote(change.member_id, world.rng)
+            cluster.promote(change.member_id, world.now, world.rng)
         else:
             if change.withdraws_join:
                 refused = JoinRecord(change.host, change.peer_url, 0, change.reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
+from math import inf
 from operator import attrgetter
 
 from controlplane.cluster.decision.actions import ChangeMembership, LeaderAction
@@ -17,6 +18,7 @@ from tests.simulation.host import Data, Host, Service
 
 # A host runs a cycle about twice a second. Results that arrive in between are observed together.
 CYCLE_GAP_SECONDS = 0.2, 0.9
+PROBE_AGE_SECONDS = 2.0
 
 
 class Violation(Exception):
@@ -150,7 +152,13 @@ class World:
         assert host.service is not None
         if data is None or data is not host.data or host.service.pausing or data.cluster is not self.newest:
             return
-        self.check(data.member_id not in data.cluster.voters, "quorum-lost", f"{host.name} stopped a voter")
+        # A learner that restarts to defragment cannot know of a promotion that follows its last probe.
+        just_promoted = self.now - data.cluster.promoted_at.get(data.member_id, -inf) < PROBE_AGE_SECONDS
+        self.check(
+            data.member_id not in data.cluster.voters or just_promoted,
+            "quorum-lost",
+            f"{host.name} stopped a voter",
+        )
 
     def check_deletion(self, host: Host) -> None:
         """Records are given up only if a quorum of other hosts has them, or has admitted this host anew."""

@@ -97,7 +97,7 @@ def _poll(cycle: Cycle, membership: Membership) -> None:
 
 def _bootstrap(cycle: Cycle, membership: Membership) -> None:
     """Write the records of a new or restored cluster once its etcd responds, also after a restart."""
-    if not membership.bootstrapping or not membership.has_run:
+    if not membership.bootstrapping or not membership.has_run or cycle.local_status() is None:
         return
     created = membership.phase == "creating"
     last = cycle.state.finished.get(Bootstrap.__name__)

@@ -32,7 +32,7 @@ def elect(cycle: Cycle, standby: str | None) -> bool:
     """
     state, view, host = cycle.state, cycle.view, cycle.config.host
     number = cycle.observation.term
-    standby = standby or (DISABLED if view is not None and _is_disabled(host, view) else None)
+    standby = standby or (DISABLED if view is not None and _is_disabled(cycle, view) else None)
     if not number:
         state.term = None
         if view is not None and view.leader is None and not standby and cycle.view_includes(ELECTION_TASK):
@@ -52,10 +52,12 @@ def elect(cycle: Cycle, standby: str | None) -> bool:
     return view is not None and view.leader is not None and view.leader.term == number
 
 
-def _is_disabled(host: str, view: ClusterView) -> bool:
-    """A removed host must go on leading while no enabled host has a member, or none would ever get one."""
-    enabled = view.enabled_hosts
-    return host not in enabled and any(member.name in enabled for member in view.members)
+def _is_disabled(cycle: Cycle, view: ClusterView) -> bool:
+    """A removed host must go on leading while no enabled host has a working member, or none would get one."""
+    if cycle.config.host in view.enabled_hosts:
+        return False
+    probes = (cycle.probe(member) for member in view.members if member.name in view.enabled_hosts)
+    return any(probe is None or probe.responsive for probe in probes)
 
 
 def _reason_lost(cycle: Cycle) -> str | None:
@@ -92,7 +94,7 @@ def log_cycle(cycle: Cycle, standby: str | None) -> None:
         standing, summary = "skipped", f"skipped: {read.error}"  # the text varies during an outage
     elif view is None or state.term is not None:
         return
-    elif _is_disabled(cycle.config.host, view):
+    elif _is_disabled(cycle, view):
         standing = summary = f"not leading: {DISABLED}"
     else:
         standing = summary = f"following {view.leader.name}" if view.leader else "following: no leader yet"

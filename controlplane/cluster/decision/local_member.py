@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from controlplane.cluster.decision.actions import (
     MEMBER_TASK,
+    NOSPACE_TASK,
     SAVE_TASK,
     ArchiveData,
     DeleteData,
@@ -85,7 +86,10 @@ def _reason_to_stop(cycle: Cycle, membership: Membership) -> str | None:
     if cycle.observation.paused:
         return "its data is being copied for a recovery"
     if cycle.state.member.defragment:
-        return "its database must be defragmented"
+        # It may have been promoted during the compaction, and a voter is defragmented without a restart.
+        fresh = cycle.local_status(cycle.state.finished[NOSPACE_TASK].finished_at)
+        if fresh is not None and fresh.learner:
+            return "its database must be defragmented"
     status = cycle.local_status()
     if status and (reason := _mismatch(membership, MemberIds(status.member_id, status.cluster_id))):
         cycle.state.member = replace(cycle.state.member, unusable=reason)
