@@ -93,6 +93,8 @@ def test_get_cluster_json_output(hosts: list[ClusterHost]) -> None:
 
 def test_every_host_gives_the_same_members_and_cluster(hosts: list[ClusterHost]) -> None:
     members = [cli_json(host, "get_members") for host in hosts]
+    for listing in members:
+        del listing["status"]["gateways_unknown"]  # it ends a fixed time after the election
     assert members[0] == members[1] == members[2]
     assert [m["client_urls"] for m in members[0]["members"]] == [[f"http://{h.address}:2379"] for h in hosts]
     uuids = {get_cluster(host)["cluster_uuid"] for host in hosts}
