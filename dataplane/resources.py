@@ -73,13 +73,15 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     limit = _cgroup_limit(root, "memory", "memory.max", "memory.limit_in_bytes")
     if limit is None:
         return MemoryBudgets(shared, inline)
-    available = limit - _PROCESS_BYTES
+    # SPDK's heap is in ordinary pages.
+    reserved = _PROCESS_BYTES + (_initiator_bytes(config) if config.storage_backend == "kv-spdk" else 0)
+    available = limit - reserved
     # Hugepages do not count against the memory limit.
     ordinary = max(shared - config.hugepages_size, 0)
     granted = min(ordinary, max(available - _MIN_INLINE_BYTES, _SMALLEST_BUDGET))
     if granted < ordinary:
         shared -= ordinary - granted
-        needed = ordinary + _PROCESS_BYTES + _MIN_INLINE_BYTES
+        needed = ordinary + reserved + _MIN_INLINE_BYTES
         log.warning(
             "Capping shared_memory_size to fit the memory limit",
             configured=config.shared_memory_size,
@@ -87,7 +89,14 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
             memory_limit=limit,
             fix=f"lower shared_memory_size, or raise the limit to {needed}",
         )
-    return MemoryBudgets(shared, min(inline, max(available - granted, _SMALLEST_BUDGET)))
+    inline = min(inline, max(available - granted, _SMALLEST_BUDGET))
+    if inline < config.max_value_size:
+        log.info("The memory limit bounds the values sent over a socket", largest=inline, memory_limit=limit)
+    return MemoryBudgets(shared, inline)
+
+
+def _initiator_bytes(config: GatewayConfig) -> int:
+    return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_WORKER * config.thread_pool_size
 
 
 def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
@@ -171,9 +180,7 @@ def raise_memlock_limit() -> int:
 
 def memlock_problems(config: GatewayConfig, limit: int, root: Path = _ROOT) -> list[str]:
     """Check that `limit` bytes are enough to register every arena with one device."""
-    needed = (
-        config.shared_memory_size + _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_WORKER * config.thread_pool_size
-    )
+    needed = config.shared_memory_size + _initiator_bytes(config)
     status = (root / "proc/self/status").read_text(encoding="utf-8")
     capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
     # The kernel honours IPC_LOCK only in the initial user namespace, which maps every uid.

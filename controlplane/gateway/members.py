@@ -73,7 +73,7 @@ class MemberSource:
         self._seconds = seconds
         self._current: HostPort | None = None
         self._failures: dict[HostPort, str] = {}
-        self._deprioritized: set[HostPort] = set()
+        self._deprioritized: dict[HostPort, int] = {}  # a higher rank is tried later
         self._epoch = 0
         self._survey_order = itertools.cycle(self._hosts)
         self._surveyed = False
@@ -83,7 +83,7 @@ class MemberSource:
 
     def deprioritize(self, members: Members) -> None:
         """Try this host last, because the etcd members it listed returned stale data."""
-        self._deprioritized.add(members.host)
+        self._try_last(members.host)
 
     async def find(self, check_uuid: UuidCheck) -> DiscoveryResult:
         """Return the members from the first responding host whose cluster passes `check_uuid`.
@@ -112,9 +112,14 @@ class MemberSource:
         Raises:
             MembersError: There is no such host yet, or the call failed.
         """
-        if self._current is None:
+        host = self._current
+        if host is None:
             raise MembersError("no cluster host has answered yet")
-        return await _call(self._current, self._seconds, self.credentials, rpc)
+        try:
+            return await _call(host, self._seconds, self.credentials, rpc)
+        except MembersError:
+            self._try_last(host)  # a host that is cut off from its peers still lists the members
+            raise
 
     async def survey(self, cluster_uuid: str | None) -> None:
         """Ask other hosts for their epoch, so that `find` leaves hosts that missed a recovery.
@@ -141,8 +146,11 @@ class MemberSource:
         self._epoch = members.epoch
         return None
 
+    def _try_last(self, host: HostPort) -> None:
+        self._deprioritized[host] = max(self._deprioritized.values(), default=0) + 1
+
     def _order(self) -> list[HostPort]:
-        return sorted(self._hosts, key=lambda host: (host in self._deprioritized, host != self._current))
+        return sorted(self._hosts, key=lambda host: (self._deprioritized.get(host, 0), host != self._current))
 
     def _record_failure(self, host: HostPort, reason: str) -> bool:
         """Record a host's failure. Logs it and returns True if the reason is new."""
@@ -154,7 +162,7 @@ class MemberSource:
 
     def _record_success(self, host: HostPort) -> None:
         self._current = host
-        self._deprioritized.discard(host)
+        self._deprioritized.pop(host, None)
         if self._failures.pop(host, None) is not None:
             log.info("Member discovery recovered", host=str(host))
 

@@ -87,7 +87,8 @@ def test_shared_memory_is_capped_at_the_lowest_memory_limit(
         assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(8192 * MIB, 1024 * MIB)
         write(tmp_path / "sys/fs/cgroup" / file, 1024 * MIB)
         assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(768 * MIB, 128 * MIB)
-    [event] = events
+    event, inline = events
+    assert inline["largest"] == 128 * MIB
     assert (event["log_level"], event["configured"], event["capped"]) == ("warning", 8192 * MIB, 768 * MIB)
 
 
@@ -109,7 +110,14 @@ def test_budgets_share_the_memory_limit(
     with capture_logs() as events:
         budgets = memory_budgets(config, tmp_path)
     assert (budgets.shared // MIB, budgets.inline // MIB) == expected
-    assert bool(events) == (expected[0] < shared)
+    assert any("capped" in event for event in events) == (expected[0] < shared)
+    assert any("largest" in event for event in events) == (budgets.inline < config.max_value_size)
+
+
+def test_spdk_heap_counts_against_the_memory_limit(tmp_path: Path) -> None:
+    write(tmp_path / "sys/fs/cgroup/memory.max", 1024 * MIB)
+    config = GatewayConfig(storage_backend="kv-spdk", thread_pool_size=4)
+    assert memory_budgets(config, tmp_path) == MemoryBudgets(640 * MIB, 128 * MIB)
 
 
 def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:

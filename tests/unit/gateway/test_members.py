@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import grpc
 import pytest
 from akv.v1 import cluster_pb2
 
@@ -40,6 +41,17 @@ async def test_responding_host_stays_preferred(
     for _ in range(3):
         assert (await source.find(check_uuid)).members.host == address_of(member_hosts[0])
     assert (member_hosts[0].calls, member_hosts[1].calls) == (3, 0)
+
+
+async def test_host_that_lists_members_but_fails_other_calls_is_left(member_hosts: list[ClusterHost]) -> None:
+    async def unimplemented(channel: grpc.aio.Channel) -> None:
+        await channel.unary_unary("/akv.v1.CacheService/Missing")(b"", timeout=15.0)
+
+    source = MemberSource(list(map(address_of, member_hosts)), 15.0)
+    for host in member_hosts * 2:
+        assert (await source.find(check_uuid)).members.host == address_of(host)
+        with pytest.raises(MembersError):
+            await source.call_current(unimplemented)
 
 
 async def test_foreign_host_is_reported_once_and_skipped(

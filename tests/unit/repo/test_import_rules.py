@@ -35,14 +35,14 @@ def violations(importer: str, imported: str) -> list[str]:
     [
         ("controlplane.model.slots", "controlplane.base.logging"),
         ("controlplane.base.logging", "controlplane.model.cards"),
-        ("controlplane.store.client", "controlplane.cluster.leader"),
+        ("controlplane.store.client", "controlplane.cluster.controller"),
         ("controlplane.store.client", "akv.v1.plan_pb2"),
-        ("controlplane.cluster.leader", "controlplane.gateway.poll"),
-        ("controlplane.gateway.poll", "controlplane.cluster.leader"),
+        ("controlplane.cluster.controller", "controlplane.gateway.poll"),
+        ("controlplane.gateway.poll", "controlplane.cluster.controller"),
         ("controlplane.gateway.poll", "dataplane.config"),
         ("controlplane.gateway.poll", "akv.etcd.etcd_pb2"),
         ("controlplane.exporters.card", "controlplane.store.client"),
-        ("controlplane.cluster.leader", "controlplane.apps.awide_cluster"),
+        ("controlplane.cluster.controller", "controlplane.apps.awide_cluster"),
         ("dataplane.servicer", "controlplane.model.slots"),
         ("akv_client.client", "dataplane._native"),
         ("akv_client.client", "akv.v1.plan_pb2"),
@@ -59,7 +59,7 @@ def test_forbidden_import_is_reported(importer: str, imported: str) -> None:
 @pytest.mark.parametrize(
     ("importer", "imported"),
     [
-        ("controlplane.cluster.leader", "controlplane.model.health"),
+        ("controlplane.cluster.controller", "controlplane.model.health"),
         ("controlplane.gateway.poll", "akv.v1.dataplane_pb2"),
         ("controlplane.apps.awide_cluster", "controlplane.cluster.service"),
         ("dataplane.config", "controlplane.base.config.gateway"),
