@@ -97,11 +97,6 @@ async def campaign(client: EtcdClient, lease: Lease, name: str) -> Leadership | 
     return Leadership(lease, pair.create_revision)
 
 
-async def resign(client: EtcdClient, leadership: Leadership) -> None:
-    """Delete the leader key if this process still holds it."""
-    await client.txn(leadership.compares(), [kv.delete(schema.LEADER_KEY)])
-
-
 async def read_leader(client: EtcdClient, *, seconds: float | None = None) -> LeaderInfo | None:
     """Return the current leader, or None."""
     pair = await client.get(schema.LEADER_KEY, seconds=seconds)

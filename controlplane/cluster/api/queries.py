@@ -108,7 +108,7 @@ class ClusterQueries:
     async def list_alarms(self) -> cluster_pb2.ListAlarmsResponse:
         """Return the standing alarms. Raises RequestError only if this host is not in a cluster."""
         membership = require_cluster(self._local.membership)
-        state = await self._monitor.observe(membership)
+        state, reports = await asyncio.gather(self._monitor.observe(membership), self._reports.summary())
         alarms: list[Alarm] = []
         if state.snapshot is not None:
             client = self._connection.client
@@ -123,10 +123,8 @@ class ClusterQueries:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         alarms += [*quorum_alarms(state), *self._credentials.alarms()]
         wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == CLOCK_WRONG}
-        services, reports = await asyncio.gather(
-            self._service_alarms(state, membership.host, wrong_clocks), self._reports.summary()
-        )
-        alarms += [*services, *gateway_alarms(reports.unreachable_serials)]
+        alarms += await self._service_alarms(state, membership.host, wrong_clocks)
+        alarms += gateway_alarms(reports.unreachable_serials)
         if problem := self._local.problem:
             alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
         return cluster_pb2.ListAlarmsResponse(

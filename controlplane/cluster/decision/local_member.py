@@ -104,7 +104,8 @@ def _probe(cycle: Cycle, membership: Membership) -> None:
     status = cycle.local_status()
     if status is None:
         return
-    if not isinstance(cycle.result(SAVE_TASK), Failed):
+    # A save that is still needed fails again at every poll.
+    if not isinstance(cycle.result(SAVE_TASK, since=cycle.now - MAX_BACKOFF), Failed):
         cycle.state.problem = None
     if not membership.has_run:
         fields = {"member": f"{status.member_id:x}", "etcd_cluster": f"{status.cluster_id:x}"}

@@ -128,20 +128,26 @@ class QuorumMonitor:
 
     async def observe(self, membership: Membership) -> QuorumState:
         """Read etcd and probe its members. Raises RequestError only if the host has no etcd client."""
-        try:
-            view = await self.read(membership)
-        except (StoreError, Unavailable) as error:
-            members = self._members
-            return QuorumState(None, members, await self.probe_all(members), error=str(error))
+        # In an outage both the read and the probes time out, and a query has time for only one of them.
+        known = self._members if membership.etcd_cluster_id in {0, self._etcd_cluster_id} else ()
+        view, probes = await asyncio.gather(self._read_or_error(membership), self.probe_all(known))
+        if isinstance(view, str):
+            return QuorumState(None, known, probes, error=view)
+        probes |= await self.probe_all(tuple(member for member in view.members if member not in known))
         leader = view.leader.name if view.leader is not None else ""
-        return QuorumState(
-            view.snapshot, view.members, await self.probe_all(view.members), leader, view.reports
-        )
+        current = {member.id: probes[member.id] for member in view.members}
+        return QuorumState(view.snapshot, view.members, current, leader, view.reports)
 
     async def probe_all(self, members: tuple[Member, ...]) -> dict[int, Probe]:
         """Probe the members concurrently, and return the results by member ID."""
         probes = await asyncio.gather(*map(self.probe, members))
         return {member.id: probe for member, probe in zip(members, probes, strict=True)}
+
+    async def _read_or_error(self, membership: Membership) -> ClusterView | str:
+        try:
+            return await self.read(membership)
+        except (StoreError, Unavailable) as error:
+            return str(error)
 
     async def _probe_once(self, member: Member, seconds: float) -> Probe:
         try:

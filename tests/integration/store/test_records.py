@@ -30,7 +30,6 @@ from controlplane.store.election import (
     LeadershipLost,
     campaign,
     read_leader,
-    resign,
 )
 from controlplane.store.lease import Lease
 from controlplane.store.snapshot import read_snapshot
@@ -149,8 +148,7 @@ async def test_election_has_one_winner_and_increasing_terms(
         again = await campaign(client, leadership.lease, "h1")
         assert again is not None
         assert again.term == leadership.term
-        await resign(client, leadership)
-        await resign(client, leadership)
+        await leadership.lease.close()
         won = await campaign(client, other, "h2")
         assert won is not None
         assert won.term > leadership.term
@@ -162,7 +160,7 @@ async def test_election_has_one_winner_and_increasing_terms(
 async def test_only_the_leader_writes_health(client: EtcdClient, leadership: Leadership) -> None:
     assert await writes.write_health(client, HEALTH, leadership)
     assert not await writes.write_health(client, HEALTH, leadership)
-    await resign(client, leadership)
+    await leadership.lease.close()
     successor = await Lease.grant(client, 10)
     try:
         assert await campaign(client, successor, "h2") is not None

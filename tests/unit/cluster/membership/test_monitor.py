@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from akv.etcd import etcd_pb2 as pb
 
+from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import monitor
 from controlplane.cluster.membership.monitor import DOWN_SECONDS, QuorumMonitor, QuorumState
 from controlplane.cluster.membership.view import MemberState, member_views
@@ -84,6 +86,21 @@ async def test_failed_foreign_or_leaderless_member_is_unresponsive(
     probe = await members.monitor.probe(MEMBERS[1])
     assert (probe.state, probe.responsive) == (state, False)
     assert members.clock.now - started_at == DOWN_SECONDS
+
+
+async def test_members_are_probed_while_the_read_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+    members = ScriptedMembers(h1=[status(1)], h2=[TIMEOUT], h3=[TIMEOUT])
+    members.monitor._members, started_at = MEMBERS, members.clock.now
+
+    async def read(_: Membership) -> None:
+        for _turn in range(10):
+            await asyncio.sleep(0)
+        assert members.clock.now > started_at, "a probe has failed meanwhile"
+        raise TIMEOUT
+
+    monkeypatch.setattr(members.monitor, "read", read)
+    state = await members.monitor.observe(Membership("member", "h1", "", "uuid", "kv", ""))
+    assert (state.error, state.live_members) == ("timeout", [MEMBERS[0]])
 
 
 async def test_member_that_never_started_is_not_called() -> None:
