@@ -38,7 +38,9 @@ def drain_text(document: dict[str, Any]) -> str:
             "Keep the card running; follow with --watch."
         )
     confirmed, behind = document["gateways"], document["gateways_behind"]
-    if behind or not confirmed:
+    if not confirmed and not behind:
+        advice = "No gateway is reporting, so none is known to move data; follow with --watch."
+    elif behind:
         advice = "Waiting for the gateways to confirm; follow with --watch."
     elif progress["copies_pending"]:
         advice = "Copies are in progress; keep the card running."

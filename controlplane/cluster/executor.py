@@ -105,6 +105,7 @@ class Executor:
             actions.ExchangeEpoch: lambda a: peer_client.exchange_epoch(
                 self.settings, credentials, a.membership, a.peer
             ),
+            actions.CheckClock: self._check_clock,
             actions.ListCards: lambda _: self.discovery.list_cards(),
             actions.SaveMembership: self._save_membership,
             actions.RunEtcd: self._run_etcd,
@@ -144,6 +145,9 @@ class Executor:
         """Resign while etcd is still running, then stop it."""
         await self._resign()
         await self._try_stop()
+
+    async def _check_clock(self, _: actions.CheckClock) -> bool:
+        return not self.credentials.alarms()
 
     async def _save_membership(self, action: actions.SaveMembership) -> None:
         if self.local.membership != action.old:

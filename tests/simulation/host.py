@@ -479,6 +479,7 @@ HANDLERS: dict[type, Callable[[Host, Task, Any], object]] = {
     actions.ProbeMember: Host._probe_member,
     actions.ProbeService: lambda host, _, a: host.reaches(host.world.hosts[a.api.partition(":")[0]]),
     actions.ExchangeEpoch: Host._exchange_epoch,
+    actions.CheckClock: lambda host, *_: "clock wrong" not in host.faults,
     actions.ListCards: Host._list_cards,
     actions.SaveMembership: Host._save_membership,
     actions.RunEtcd: Host._run_etcd,

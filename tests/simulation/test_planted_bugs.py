@@ -32,9 +32,9 @@ BUGS: dict[str, tuple[str, list[Edit]]] = {
         [
             (
                 local_member._take_next_step,
-                "_request_member(cycle, membership, reason)",
+                "_request_member(cycle, membership, problem)",
                 "cycle.start(ArchiveData(membership)) if disk.has_data else "
-                "_request_member(cycle, membership, reason)",
+                "_request_member(cycle, membership, problem)",
             )
         ],
     ),

@@ -233,6 +233,15 @@ def test_unwritable_member_file_is_the_hosts_problem(monkeypatch: pytest.MonkeyP
     assert state_of(host).problem == "cannot write member.json: Read-only file system"
 
 
+def test_leader_with_a_wrong_clock_resigns() -> None:
+    world = formed_cluster(3)
+    former, _ = leader_and_followers(world)
+    former.faults["clock wrong"] = inf
+    run_for(world, 20)
+    assert logged(world, "Resign") == ["this host's clock is wrong"]
+    assert leader_and_followers(world)[0] is not former
+
+
 def test_moved_host_neither_starts_its_member_nor_leads() -> None:
     world = formed_cluster(3)
     host, followers = leader_and_followers(world)

@@ -45,6 +45,7 @@ READ_SECONDS = 3.0
 SERVICE_PROBE_SECONDS = 2.0
 # Keeps etcd's load from member discovery independent of the number of gateways.
 MEMBERS_CACHE_SECONDS = 1.0
+WRONG_CLOCK_REMEDY = "correct this host's clock first, or ask another host: this one cannot open connections"
 ETCD_UNAVAILABLE = "etcd is unavailable (quorum may be lost)"
 
 WAIT_LIMIT_SECONDS = 30.0
@@ -121,7 +122,11 @@ class ClusterQueries:
                 )
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
-        alarms += [*quorum_alarms(state), *self._credentials.alarms()]
+        own_clock = self._credentials.alarms()
+        alarms += own_clock
+        for alarm in quorum_alarms(state):
+            unreliable = own_clock and alarm.name in {"no-quorum", "member-down"}
+            alarms.append(replace(alarm, remedy=WRONG_CLOCK_REMEDY) if unreliable else alarm)
         wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == CLOCK_WRONG}
         alarms += await self._service_alarms(state, membership.host, wrong_clocks)
         alarms += gateway_alarms(reports.unreachable_serials)

@@ -100,6 +100,11 @@ class ExchangeEpoch(Action):
 
 
 @dataclass(frozen=True, slots=True)
+class CheckClock(Action):
+    """Result: False if the host's date is outside the validity of its CA or certificate."""
+
+
+@dataclass(frozen=True, slots=True)
 class ListCards(Action):
     """Run the card CLI. Result: a tuple of `ListedCard`, or None if it fails."""
 

@@ -11,6 +11,7 @@ from controlplane.cluster.decision import fencing, leadership, local_member, nos
 from controlplane.cluster.decision.actions import (
     Action,
     Bootstrap,
+    CheckClock,
     ListCards,
     Note,
     ProbeMember,
@@ -58,7 +59,8 @@ def decide(state: State, observation: Observation, now: float) -> Decision:
     local_member.supervise(cycle)
     reconcile.log_change(cycle)
     standby = _standby_reason(cycle)
-    leads = leadership.elect(cycle, standby)
+    not_leading = standby or _clock_problem(cycle)
+    leads = leadership.elect(cycle, not_leading)
     if membership is not None and not membership.fresh:
         _bootstrap(cycle, membership)
         nospace.recover(cycle)
@@ -68,7 +70,7 @@ def decide(state: State, observation: Observation, now: float) -> Decision:
                 reconcile.plan_membership(cycle, cycle.view)
                 leadership.update_health(cycle, cycle.view)
         _poll(cycle, membership)
-    leadership.log_cycle(cycle, standby)
+    leadership.log_cycle(cycle, not_leading)
     return Decision(cycle.state, tuple(cycle.actions), tuple(cycle.notes), cycle.wake_at)
 
 
@@ -82,6 +84,12 @@ def _standby_reason(cycle: Cycle) -> str | None:
     if membership.peer_url != cycle.config.peer_url:
         return "this host has moved or is a clone, and has no etcd member yet"
     return None
+
+
+def _clock_problem(cycle: Cycle) -> str | None:
+    """A host that cannot open connections would, as the leader, take every restarted member for dead."""
+    cycle.start(CheckClock(), every=REPORT_SECONDS)
+    return "this host's clock is wrong" if cycle.result(CheckClock.__name__) is False else None
 
 
 def _poll(cycle: Cycle, membership: Membership) -> None:

@@ -126,7 +126,8 @@ def _take_next_step(cycle: Cycle, membership: Membership) -> None:
         if last is not None and not isinstance(last.result, Failed):
             cycle.start(SaveMembership(membership, replace(membership, fresh=False)))
         else:
-            cycle.start(ArchiveData(membership, reason="the host has a new etcd member"))
+            reason = "the host has a new etcd member" if disk.has_data else ""
+            cycle.start(ArchiveData(membership, reason=reason))
     elif admission.membership is not None and membership.phase == "joining" and disk.has_data:
         # Archiving this attempt would overwrite the archive of the host's last real member.
         cycle.start(DeleteData(membership, reason="its first start failed"))
@@ -139,8 +140,8 @@ def _take_next_step(cycle: Cycle, membership: Membership) -> None:
         state.problem = admission.removed
         note = Note("host left the cluster", {"reason": admission.removed}, warning=True)
         cycle.start(SaveMembership(membership, None, note))
-    elif (reason := _reason_to_replace(cycle, membership)) is not None:
-        _request_member(cycle, membership, reason)
+    elif (problem := _reason_to_replace(cycle, membership)) is not None:
+        _request_member(cycle, membership, problem)
     else:
         _start(cycle, membership)
 

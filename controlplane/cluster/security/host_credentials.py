@@ -87,7 +87,9 @@ class HostCredentials:
         try:
             self.files.load(self._now)
         except CredentialsValidityError as error:
-            text = f"it cannot open connections, because at {self._now():%Y-%m-%d}, its date, {error}"
+            text = (
+                f"it cannot open connections, because its clock shows {self._now():%Y-%m-%d %H:%MZ} ({error})"
+            )
             return [Alarm("critical", CLOCK_WRONG, self._host, text, "correct that host's clock")]
         except CredentialsError:  # `renew_when_due` logs it
             pass
