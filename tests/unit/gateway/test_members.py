@@ -45,7 +45,8 @@ async def test_responding_host_stays_preferred(
 
 async def test_host_that_lists_members_but_fails_other_calls_is_left(member_hosts: list[ClusterHost]) -> None:
     async def unimplemented(channel: grpc.aio.Channel) -> None:
-        await channel.unary_unary("/akv.v1.CacheService/Missing")(b"", timeout=15.0)
+        call: Any = channel.unary_unary("/akv.v1.CacheService/Missing")
+        await call(b"", timeout=15.0)
 
     source = MemberSource(list(map(address_of, member_hosts)), 15.0)
     for host in member_hosts * 2:
