@@ -38,6 +38,13 @@ def leader_and_followers(world: World) -> tuple[Host, list[Host]]:
     return leader, [host for host in world.hosts.values() if host is not leader]
 
 
+def leader_and_voting_follower(world: World) -> tuple[Host, Host]:
+    leader, followers = leader_and_followers(world)
+    assert world.newest is not None
+    voters = world.newest.voters
+    return leader, next(host for host in followers if host.data and host.data.member_id in voters)
+
+
 def state_of(host: Host) -> State:
     assert host.service is not None
     return host.service.state
@@ -86,24 +93,19 @@ def test_hung_probes_and_card_cli_do_not_delay_health_updates(monkeypatch: pytes
 
 def test_dead_voter_is_replaced_by_the_learner_after_its_strikes() -> None:
     world = formed_cluster(4)
-    leader, followers = leader_and_followers(world)
-    cluster = world.newest
-    assert cluster is not None
-    victim = next(host for host in followers if host.data and host.data.member_id in cluster.voters)
+    leader, victim = leader_and_voting_follower(world)
     history.crash_host(victim, inf)
     run_for(world, 40)
     removal, promotion = logged(world, "ChangeMembership")[:2]
     assert removal == f"remove of {victim.name}: unresponsive for {leader.config.bad_member_strikes} cycles"
     assert promotion.startswith("promote")
-    assert (len(cluster.voters), len(cluster.connected)) == (3, 3)
+    assert world.newest is not None
+    assert (len(world.newest.voters), len(world.newest.connected)) == (3, 3)
 
 
 def test_voter_that_responds_to_the_fresh_check_is_kept() -> None:
     world = formed_cluster(4)
-    leader, followers = leader_and_followers(world)
-    cluster = world.newest
-    assert cluster is not None
-    victim = next(host for host in followers if host.data and host.data.member_id in cluster.voters)
+    leader, victim = leader_and_voting_follower(world)
     history.suspend_etcd(victim, inf)
     world.reconnect()
     # Results of this cycle's probes are fixed once it has run, so the voter returns right before it.

@@ -1,4 +1,4 @@
-// What a GET returns after writes, deletes and plan changes.
+// Results of GET after writes, deletes and plan changes.
 #include <gtest/gtest.h>
 
 #include <map>
