@@ -21,7 +21,7 @@ from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailab
 from controlplane.store.writes import delete_key, put_if_changed
 
 # Serial check results at `<host>/<device>`. They are for operators; gateways do not read them.
-CHECKS_PREFIX = b"/checks/"
+CHECKS_PREFIX = schema.PRIVATE_PREFIX + b"checks/"
 _CHECK = codec.Codec(CardCheck, "host", "device")
 _MAX_ATTEMPTS = 6
 

@@ -1,4 +1,4 @@
-"""Bounded event log at `/events/<number>`, outside the prefixes that gateways poll."""
+"""Bounded event log at `/akv/events/<number>`, outside the prefixes that gateways poll."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from controlplane.base.backoff import Attempts
 from controlplane.model.events import EVENTS_KEPT, MAX_TEXT, ClusterEvent, EventDetails
-from controlplane.store import codec, kv
+from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 
-EVENTS_PREFIX = b"/events/"
+EVENTS_PREFIX = schema.PRIVATE_PREFIX + b"events/"
 _DIGITS = 20
 _MAX_ATTEMPTS = 8
 # etcd allows 128 operations per transaction.

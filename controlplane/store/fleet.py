@@ -1,6 +1,6 @@
 """The fleet's records in etcd, with a write-through cache.
 
-Only the leader writes under `/fleet/`, so it reads the records once and then trusts its cache. Every write is
+Only the leader writes under `/akv/fleet/`, so it reads them once and then trusts its cache. Every write is
 fenced by the leader's lease.
 """
 
@@ -105,7 +105,7 @@ ENGINES_CODEC = Codec(_Engines)
 
 @dataclass(slots=True)
 class FleetRecords:
-    """The decoded contents of `/fleet/`.
+    """The decoded contents of `/akv/fleet/`.
 
     Attributes:
         node_exclusions: Replica ID -> excluded node ID -> expiry in Unix seconds.

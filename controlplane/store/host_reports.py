@@ -1,4 +1,4 @@
-"""Each host's local observations, stored at `/host_reports/<host>`. Gateways do not read it.
+"""Each host's local observations, stored at `/akv/host_reports/<host>`. Gateways do not read it.
 
 Functions raise `StoreError` if etcd fails.
 """
@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from controlplane.model.alarms import Alarm
-from controlplane.store import codec, kv
+from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.writes import put_if_changed
 
-REPORTS_PREFIX = b"/host_reports/"
+REPORTS_PREFIX = schema.PRIVATE_PREFIX + b"host_reports/"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Issued certificate names and unused join tokens, stored under `/pki/`. Gateways cannot read them.
+"""Issued certificate names and unused join tokens, stored under `/akv/pki/`. Gateways cannot read them.
 
 A name is bound to one role permanently, because etcd identifies callers by name alone. Tokens are stored as
 hashes. Functions raise `StoreError` if etcd fails or a record is invalid.
@@ -18,12 +18,12 @@ from pydantic import FiniteFloat
 
 from controlplane.base.backoff import Attempts
 from controlplane.model.cards import NonEmptyStr
-from controlplane.store import codec, kv
+from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 from controlplane.store.writes import put_if_changed
 
-PKI_PREFIX = b"/pki/"
+PKI_PREFIX = schema.PRIVATE_PREFIX + b"pki/"
 NAMES_PREFIX = PKI_PREFIX + b"names/"
 TOKENS_PREFIX = PKI_PREFIX + b"tokens/"
 _MAX_ATTEMPTS = 4

@@ -10,14 +10,17 @@ from urllib.parse import quote, unquote_to_bytes
 
 from controlplane.model.cards import RecordKind
 
+# Every record that gateways must not read belongs here. Before 3.5.33, etcd lets a user watch from any key
+# that it may read to the end of the key space, so this prefix must sort before the readable ones.
+PRIVATE_PREFIX = b"/akv/"
 CLUSTER_PREFIX = b"/cluster/"
 TARGETS_PREFIX = b"/targets/"
 CONFIG_KEY = b"/cluster/config"
 REGISTRY_PREFIX = b"/cluster/cards/"
 NAMESPACES_PREFIX = b"/cluster/namespaces/"
-LEADER_KEY = b"/leader"
-FLEET_PREFIX = b"/fleet/"
-FLEET_ENGINES_KEY = b"/fleet/engines"
+LEADER_KEY = PRIVATE_PREFIX + b"leader"
+FLEET_PREFIX = PRIVATE_PREFIX + b"fleet/"
+FLEET_ENGINES_KEY = FLEET_PREFIX + b"engines"
 
 _TARGET_KINDS: dict[str, RecordKind] = {"cards": "card", "health": "health"}
 
@@ -70,27 +73,27 @@ def host_prefix(host: str) -> bytes:
 
 
 def fleet_model_key(name: str) -> bytes:
-    """`/fleet/models/<name>`."""
+    """`/akv/fleet/models/<name>`."""
     return FLEET_PREFIX + b"models/" + _encode_segment(name, "model")
 
 
 def fleet_assignment_key(replica: str) -> bytes:
-    """`/fleet/assignments/<replica>`."""
+    """`/akv/fleet/assignments/<replica>`."""
     return FLEET_PREFIX + b"assignments/" + _encode_segment(replica, "replica")
 
 
 def fleet_node_key(node: str) -> bytes:
-    """`/fleet/nodes/<node>`."""
+    """`/akv/fleet/nodes/<node>`."""
     return FLEET_PREFIX + b"nodes/" + _encode_segment(node, "node")
 
 
 def fleet_node_exclusions_key(replica: str) -> bytes:
-    """`/fleet/node_exclusions/<replica>`."""
+    """`/akv/fleet/node_exclusions/<replica>`."""
     return FLEET_PREFIX + b"node_exclusions/" + _encode_segment(replica, "replica")
 
 
 def fleet_fabric_key(name: str) -> bytes:
-    """`/fleet/fabrics/<name>`."""
+    """`/akv/fleet/fabrics/<name>`."""
     return FLEET_PREFIX + b"fabrics/" + _encode_segment(name, "fabric")
 
 
@@ -98,12 +101,12 @@ def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
     """Split a fleet key into kind and name. Returns None for any other key."""
     if key == FLEET_ENGINES_KEY:
         return "engines", ""
-    parts = key.split(b"/")
-    if not key.startswith(FLEET_PREFIX) or len(parts) != 4 or not parts[3]:
+    parts = key.removeprefix(FLEET_PREFIX).split(b"/")
+    if not key.startswith(FLEET_PREFIX) or len(parts) != 2 or not parts[1]:
         return None
-    kind = parts[2].decode("utf-8", "replace")
+    kind = parts[0].decode("utf-8", "replace")
     return (
-        (kind, _decode_segment(parts[3]))
+        (kind, _decode_segment(parts[1]))
         if kind in {"models", "assignments", "nodes", "node_exclusions", "fabrics"}
         else None
     )

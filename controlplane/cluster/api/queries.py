@@ -38,7 +38,7 @@ from controlplane.store.election import read_leader
 from controlplane.store.errors import StoreError
 from controlplane.store.events import read_events
 from controlplane.store.membership import Member, list_members
-from controlplane.store.pki_records import read_names
+from controlplane.store.pki_records import NAMES_PREFIX, read_names
 
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
@@ -117,8 +117,9 @@ class ClusterQueries:
                 alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))
                 alarms += certificate_alarms(await read_names(client, seconds=READ_SECONDS), time.time())
             except RecordError as error:
+                prefix = NAMES_PREFIX.decode()
                 alarms.append(
-                    Alarm("warning", "invalid-record", "/pki/names/", str(error), "correct it with etcdctl")
+                    Alarm("warning", "invalid-record", prefix, str(error), "correct it with etcdctl")
                 )
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))

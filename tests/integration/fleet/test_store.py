@@ -127,7 +127,7 @@ async def test_former_leader_cannot_write(client: EtcdClient) -> None:
 async def test_corrupt_record_is_reported_and_kept(client: EtcdClient) -> None:
     await client.txn([], [kv.put(schema.fleet_model_key("bad"), b'{"name": 3}')])
     await client.txn([], [kv.put(schema.fleet_model_key("m"), fleet_store.MODEL_CODEC.encode(MODEL))])
-    await client.txn([], [kv.put(b"/fleet/later/x", b"of a later version")])
+    await client.txn([], [kv.put(b"/akv/fleet/later/x", b"of a later version")])
     await client.txn(
         [], [kv.put(schema.fleet_node_exclusions_key("m/0"), b'{"replica_id": "m/1", "nodes": []}')]
     )
@@ -136,7 +136,7 @@ async def test_corrupt_record_is_reported_and_kept(client: EtcdClient) -> None:
     await store.load()
     assert list(store.records.models) == ["m"]
     assert len(store.records.problems) == 2
-    assert "/fleet/models/bad" in store.records.problems[0]
+    assert "/akv/fleet/models/bad" in store.records.problems[0]
     assert "replica_id: 'm/1' does not match the key" in store.records.problems[1]
     assert store.records.node_exclusions == {}
     assert store.records.unreadable_models == {"bad"}

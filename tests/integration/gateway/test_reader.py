@@ -112,7 +112,7 @@ async def test_confirmations_count_as_polls(fixture: ReaderFixture, fault: str, 
     for _ in range(3):
         await fixture.reader.read(fixture.now + 0.5, False)
         if other_writes:
-            fixture.records.put(b"/fleet/engines", b"{}")
+            fixture.records.put(b"/akv/fleet/engines", b"{}")
         await fixture.poll()
         routable.append(fixture.routable)
     assert routable == [True, True, False]

@@ -97,7 +97,7 @@ async def test_gateway_can_read_snapshots(root: EtcdClient, gateway: EtcdClient)
 async def test_gateway_can_confirm_snapshots(root: EtcdClient, gateway: EtcdClient) -> None:
     poller = SnapshotPoller(gateway)
     await poller.poll()
-    written = (await root.txn([], [kv.put(b"/leader", b"h")])).header.revision
+    written = (await root.txn([], [kv.put(b"/akv/leader", b"h")])).header.revision
     assert (await poller.poll()).revision == written
 
 
@@ -118,7 +118,7 @@ async def test_gateway_can_watch_polled_prefixes(root: EtcdClient, gateway: Etcd
 
 
 @pytest.mark.parametrize(
-    "key", [b"/cluster/config", b"/targets/h/health/xdp0", b"/leader", b"/pki/names/x", b"anything"]
+    "key", [b"/cluster/config", b"/targets/h/health/xdp0", b"/akv/leader", b"/akv/pki/names/x", b"anything"]
 )
 async def test_gateway_cannot_write(gateway: EtcdClient, key: bytes) -> None:
     assert await refusal(gateway, kv.put(key, b"x")) is Refusal.PERMISSION_DENIED
@@ -126,7 +126,7 @@ async def test_gateway_cannot_write(gateway: EtcdClient, key: bytes) -> None:
 
 
 async def test_gateway_cannot_read_other_prefixes(gateway: EtcdClient) -> None:
-    for key in (b"/pki/tokens/x", b"/events/1", b"/leader"):
+    for key in (b"/akv/pki/tokens/x", b"/akv/events/1", b"/akv/leader"):
         assert await refusal(gateway, kv.get(key)) is Refusal.PERMISSION_DENIED
     assert await refusal(gateway, kv.get_prefix(b"/")) is Refusal.PERMISSION_DENIED
 

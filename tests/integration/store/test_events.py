@@ -54,7 +54,7 @@ async def test_concurrent_appends_lose_nothing(etcd: EtcdCluster) -> None:
 
 async def test_invalid_event_is_skipped(client: EtcdClient) -> None:
     await append_events(client, "h1", [card_event("good")])
-    for key, value in ((b"/events/00000000000000000002", b"{"), (b"/events/x", b"{}")):
+    for key, value in ((b"/akv/events/00000000000000000002", b"{"), (b"/akv/events/x", b"{}")):
         await client.txn([], [kv.put(key, value)])
     assert [event.details.text for event in await read_events(client)] == ["good"]
     await append_events(client, "h1", [card_event("after it")])
@@ -103,5 +103,5 @@ async def test_checks_are_written_on_change_and_pruned(client: EtcdClient) -> No
     assert await write_checks(client, "h/1", [good, bad]) == ()
     assert set(await read_checks(client)) == {good, bad, other}
     assert await write_checks(client, "h/1", [good]) == ()
-    await client.txn([], [kv.put(b"/checks/h2/xdp1", b"garbage")])
+    await client.txn([], [kv.put(b"/akv/checks/h2/xdp1", b"garbage")])
     assert set(await read_checks(client)) == {good, other}

@@ -50,7 +50,7 @@ async def test_other_writes_and_compaction_cause_no_read(
         records.delete(schema.node_key("host-L0P0"))
     poller = SnapshotPoller(client)
     first = await poller.poll()
-    for key in (b"/leader", b"/fleet/nodes/a", b"/cluster", b"/targets0"):
+    for key in (b"/akv/leader", b"/akv/fleet/nodes/a", b"/cluster", b"/targets0"):
         records.put(key, b"x")
     expected = await read_snapshot(client)
     await compact(client, expected.revision)
@@ -99,7 +99,7 @@ async def test_replaced_data_is_not_confirmed(tmp_path: Path, replacement: str) 
         member = cluster.members[0]
         records = create_records(member)
         if replacement == "older revision":
-            records.put(b"/leader", b"x")
+            records.put(b"/akv/leader", b"x")
         async with EtcdClient(cluster.endpoints, call_seconds=15.0) as client:
             poller = SnapshotPoller(client)
             first = await poller.poll()

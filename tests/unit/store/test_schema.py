@@ -20,8 +20,10 @@ from controlplane.model.cards import (
     UnreadableRecord,
 )
 from controlplane.store import codec, schema
+from controlplane.store.access import READABLE_BY_GATEWAYS
 from controlplane.store.kv import prefix_end
 from controlplane.store.snapshot import build_snapshot
+from tests.support.store_keys import private_prefixes
 
 names = st.text(min_size=1, max_size=20)
 
@@ -210,3 +212,10 @@ def test_bad_uuid_and_excess_paths_leave_the_card_usable() -> None:
     snapshot = build_snapshot(1, [pair(schema.card_key("h", "x"), value)])
     (card,) = snapshot.cards
     assert (card.uuid, len(card.paths), len(snapshot.problems), snapshot.unreadable) == ("", 16, 2, ())
+
+
+def test_private_records_sort_before_everything_that_gateways_may_read() -> None:
+    prefixes = private_prefixes()
+    assert {schema.LEADER_KEY, schema.FLEET_PREFIX} < prefixes
+    assert all(prefix.startswith(schema.PRIVATE_PREFIX) for prefix in prefixes)
+    assert prefix_end(schema.PRIVATE_PREFIX) <= min(READABLE_BY_GATEWAYS)

@@ -261,7 +261,11 @@ def test_gateway_cannot_write_to_etcd(hosts: list[ClusterHost], gateway: Issued)
         endpoints = [f"{host.address}:2379" for host in hosts]
         async with EtcdClient(endpoints, call_seconds=SECONDS, credentials=credentials) as client:
             assert len((await read_snapshot(client)).hosts) == 3
-            for operation in (kv.put(b"/cluster/x", b""), kv.delete(b"/leader"), kv.get(b"/pki/names/alice")):
+            for operation in (
+                kv.put(b"/cluster/x", b""),
+                kv.delete(b"/akv/leader"),
+                kv.get(b"/akv/pki/names/alice"),
+            ):
                 with pytest.raises(RequestRefused) as caught:
                     await client.txn([], [operation])
                 assert caught.value.refusal is Refusal.PERMISSION_DENIED
