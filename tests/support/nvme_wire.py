@@ -69,6 +69,8 @@ class Options:
     maxr2t: int = 0
     h2c_bytes: int = 1 << 30
     timeout: float = 60.0
+    source: str = ""
+    """Local address, by which a card tells hosts apart."""
     corrupt: Callable[[int, bytes], bytes] = field(default=lambda kind, pdu: pdu)
 
 
@@ -77,7 +79,8 @@ class Wire:
 
     def __init__(self, address: tuple[str, int], options: Options | None = None) -> None:
         self.options = options or Options()
-        self.socket = socket.create_connection(address, timeout=self.options.timeout)
+        source = (self.options.source, 0) if self.options.source else None
+        self.socket = socket.create_connection(address, self.options.timeout, source)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.max_h2c_data = 0
         self._digests = 0

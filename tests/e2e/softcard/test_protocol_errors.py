@@ -66,7 +66,7 @@ def timeout_ms() -> int:
 @pytest.fixture
 def card(tmp_path: Path, loopback_net: LoopbackNet, timeout_ms: int) -> Iterator[Card]:
     timeouts = ("--handshake-timeout-ms", str(timeout_ms), "--stall-timeout-ms", str(timeout_ms))
-    with Card(tmp_path / "cards", loopback_net.host(1), extra=("--max-connections", "40", *timeouts)) as card:
+    with Card(tmp_path / "cards", loopback_net.host(1), extra=timeouts) as card:
         yield card
 
 
@@ -296,17 +296,6 @@ class TestStalledHosts:
             completions = dict(queue.complete() for _ in sent)
             assert completions.keys() == set(sent)
             assert all(completion.data == expected for completion in completions.values())
-
-    def test_connection_limit(self, card: Card) -> None:
-        with BackgroundHost(card):
-            extra = [socket.create_connection(card.address) for _ in range(60)]
-            wait_until(lambda: card.stats()["refused"] >= 22, "the surplus is refused")
-            assert card.stats()["connections"] <= 40
-            for connection in extra:
-                connection.close()
-        card.wait_connections(0)
-        with card.host() as host:
-            assert host.queue().exist(b"key") == nvme.KEY_ABSENT
 
 
 def send_garbage(card: Card, count: int, seed: int) -> None:

@@ -65,8 +65,9 @@ nvme::KvCommand store_of(std::uint32_t size) {
 
 TEST(Transfers, StartInOrderAndReleaseBudget) {
   ReceiveBudget budget(400, [] {});
+  std::uint64_t host_bytes = 0;
   {
-    TransferTable transfers(budget);
+    TransferTable transfers(budget, host_bytes);
     const auto first = transfers.start(1, store_of(100));
     ASSERT_TRUE(first);
     EXPECT_FALSE(transfers.start(2, store_of(50)));
@@ -90,7 +91,8 @@ TEST(Transfers, StartInOrderAndReleaseBudget) {
 
 TEST(Transfers, ExpireAfterDeadline) {
   ReceiveBudget budget(400, [] {});
-  TransferTable transfers(budget);
+  std::uint64_t host_bytes = 0;
+  TransferTable transfers(budget, host_bytes);
   const auto tag = transfers.start(1, store_of(10));
   const TimePoint now{std::chrono::hours(1)};
   EXPECT_FALSE(transfers.has_expired(now));

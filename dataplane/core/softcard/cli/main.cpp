@@ -49,7 +49,7 @@ struct ServeArguments {
   std::string receive_memory{"128M"};
   unsigned rdma_descriptors{akv::nvme::KeyedSgl::kMaxBlocks};
   std::uint16_t max_queues{64};
-  std::uint32_t max_connections{1024};
+  std::uint32_t max_connections{kDefaultMaxConnections};
   std::string digests{"allow"};
   std::uint32_t handshake_timeout_ms{5000};
   std::uint32_t stall_timeout_ms{30000};
@@ -106,8 +106,10 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--max-queues", arguments.max_queues, "Maximum I/O queues per controller")
       ->check(CLI::Range(1, 1024))
       ->capture_default_str();
-  serve.add_option("--max-connections", arguments.max_connections, "Maximum connections from all hosts")
-      ->check(CLI::Range(2, 65536))
+  serve
+      .add_option("--max-connections", arguments.max_connections,
+                  "Maximum connections from all hosts; a gateway needs one per worker and one more")
+      ->check(CLI::Range(2, 1 << 20))
       ->capture_default_str();
   serve
       .add_option("--receive-memory", arguments.receive_memory, "Memory for values being received, in bytes")
@@ -235,6 +237,7 @@ void print_cards(const std::string& state_dir, bool json) {
       address.append(address.empty() ? "" : ",").append(endpoint.text());
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
+    if (card.drive_error) std::printf("  drive failed: %s\n", card.drive_error->c_str());
   }
 }
 

@@ -10,6 +10,7 @@
 #include <csignal>
 #include <memory>
 #include <nlohmann/json.hpp>
+#include <optional>
 #include <system_error>
 #include <utility>
 #include <vector>
@@ -21,6 +22,7 @@
 #include "softcard/cli/state_dir.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/store/async_store.hpp"
+#include "softcard/store/drive_monitor.hpp"
 #include "softcard/store/file_store.hpp"
 #include "softcard/store/memory_store.hpp"
 #include "softcard/target/target.hpp"
@@ -41,16 +43,23 @@ void tune_malloc() {
   ::mallopt(M_ARENA_MAX, 1);
 }
 
-void raise_descriptor_limit(std::uint32_t connections) {
+// Raises the descriptor limit and returns the connection limit that fits it. A card without descriptors
+// could answer neither a Connect nor its control socket.
+std::uint32_t fit_connection_limit(const ServeOptions& options) {
+  const bool rdma =
+      std::ranges::find(options.listen, Transport::rdma, &Endpoint::transport) != options.listen.end();
+  const rlim_t each = rdma ? 2 : 1;
+  const rlim_t reserved = each * kReservedConnections + kSpareDescriptors;
+  const rlim_t wanted = each * options.card.max_connections + reserved;
   rlimit limit{};
-  if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return;
-  const rlim_t wanted = rlim_t{2} * connections + kSpareDescriptors;  // an RDMA connection has two
-  if (limit.rlim_cur >= wanted) return;
-  limit.rlim_cur = std::min(wanted, limit.rlim_max);
-  // Not fatal: accept() pauses when descriptors run out.
-  if (::setrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur < wanted) {
-    log_event(Level::warning, "descriptor_limit_low", {{"limit", limit.rlim_cur}, {"wanted", wanted}});
-  }
+  if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return options.card.max_connections;
+  const rlimit raised{.rlim_cur = std::min(wanted, limit.rlim_max), .rlim_max = limit.rlim_max};
+  if (raised.rlim_cur > limit.rlim_cur && ::setrlimit(RLIMIT_NOFILE, &raised) == 0) limit = raised;
+  if (limit.rlim_cur >= wanted) return options.card.max_connections;
+  const auto fitting = (std::max(limit.rlim_cur, reserved + 2 * each) - reserved) / each;
+  log_event(Level::warning, "descriptor_limit_low",
+            {{"limit", limit.rlim_cur}, {"wanted", wanted}, {"max_connections", fitting}});
+  return static_cast<std::uint32_t>(fitting);
 }
 
 // Stops the reactor on SIGTERM or SIGINT.
@@ -80,6 +89,7 @@ class StopSignals final : private FdHandler {
 struct Storage {
   std::unique_ptr<Store> store;
   std::unique_ptr<AsyncStore> access;
+  const CardFile* file{nullptr};
 };
 
 Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& faults) {
@@ -97,7 +107,8 @@ Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& fa
                                                         .faults = &faults},
                                            card.share_timeout);
   auto access = std::make_unique<ThreadedStore>(reactor, *store, card.file_readers);
-  return {std::move(store), std::move(access)};
+  const auto* const file = &store->file();
+  return {std::move(store), std::move(access), file};
 }
 
 // `endpoints` is empty while the card is starting.
@@ -136,9 +147,9 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target) 
 }  // namespace
 
 void serve_card(const ServeOptions& options) {
-  const auto& card = options.card;
+  auto card = options.card;
   tune_malloc();
-  raise_descriptor_limit(card.max_connections);
+  card.max_connections = fit_connection_limit(options);
   const CardRegistration registration(options.state_dir, record_of(card, {}));
   Reactor reactor;
   const StopSignals signals(reactor);
@@ -154,6 +165,16 @@ void serve_card(const ServeOptions& options) {
        .stop = [&] { reactor.stop(); },
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
   registration.publish(record_of(card, endpoints));
+  std::optional<DriveMonitor> monitor;
+  if (card.file) {
+    // The verdict goes into the card's record, so that `list` need not wait for any card.
+    monitor.emplace(*storage.file, std::filesystem::absolute(*card.file).string(),
+                    [&](const std::optional<std::string>& error) {
+                      auto record = record_of(card, endpoints);
+                      record.drive_error = error;
+                      registration.publish(record);
+                    });
+  }
   log_event(Level::info, "ready",
             {{"id", card.id},
              {"serial", card.serial},
@@ -166,6 +187,7 @@ void serve_card(const ServeOptions& options) {
   target.shut_down();
   faults.clear();
   faults.release();
+  monitor.reset();
   storage.access.reset();  // waits for pending writes
   storage.store->flush();
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});

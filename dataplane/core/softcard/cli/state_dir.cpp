@@ -88,6 +88,7 @@ CardRecord from_json(const Json& json) {
                     .uuid = json.at("uuid"),
                     .addresses = {},
                     .running = false};
+  if (json.contains("drive_error")) record.drive_error = json.at("drive_error").get<std::string>();
   for (const auto& address : json.at("addresses")) {
     const auto text = address.at("trsvcid").get<std::string>();
     std::uint16_t port = 0;
@@ -113,6 +114,7 @@ void read_record(const fs::path& directory, const fs::path& path, CardList& list
     auto record = from_json(Json::parse(file));
     if (record.serial != serial) throw std::invalid_argument("unexpected serial '" + record.serial + "'");
     record.running = running;
+    if (!running) record.drive_error.reset();
     list.cards.push_back(std::move(record));
   } catch (const std::exception& error) {
     const auto* const remedy = running ? "; restart the card " : "; remove it: no running card has serial ";
@@ -154,11 +156,13 @@ Json to_json(const CardRecord& record) {
                          {"traddr", address.address},
                          {"trsvcid", std::to_string(address.port)}});
   }
-  return {{"id", record.id},
-          {"serial", record.serial},
-          {"nqn", record.nqn},
-          {"uuid", record.uuid},
-          {"addresses", addresses}};
+  Json json{{"id", record.id},
+            {"serial", record.serial},
+            {"nqn", record.nqn},
+            {"uuid", record.uuid},
+            {"addresses", addresses}};
+  if (record.drive_error) json["drive_error"] = *record.drive_error;
+  return json;
 }
 
 CardList list_cards(const fs::path& directory) {
@@ -202,7 +206,7 @@ CardRegistration::CardRegistration(fs::path directory, const CardRecord& record)
 void CardRegistration::publish(const CardRecord& record) const {
   const auto path = file_of(directory_, serial_, kRecordSuffix);
   const auto temp_path = path.string() + ".new";
-  const auto text = to_json(record).dump(2) + "\n";
+  const auto text = to_json(record).dump(2, ' ', false, Json::error_handler_t::replace) + "\n";
   {
     const UniqueFd fd(::open(temp_path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, S_IRUSR | S_IWUSR));
     if (!fd) fail("cannot write", temp_path);

@@ -19,7 +19,8 @@ struct CardRecord {
   std::string nqn;
   std::string uuid;
   std::vector<Endpoint> addresses;
-  bool running{false};  // derived from the lock, not stored
+  bool running{false};                       // derived from the lock, not stored
+  std::optional<std::string> drive_error{};  // the path and the error, while the drive fails
 
   // Returns false during startup, before the addresses are published.
   [[nodiscard]] bool is_serving() const noexcept { return running && !addresses.empty(); }

@@ -254,6 +254,14 @@ std::optional<Fault> FaultInjector::take_armed(FaultOp op) {
   return std::nullopt;
 }
 
+std::optional<Fault> FaultInjector::peek(FaultOp op) const {
+  const std::lock_guard lock(mutex_);
+  const auto found = std::ranges::find_if(faults_, [op](const Fault& fault) {
+    return (fault.mask & bit(op)) != 0 && fault.count == 0 && fault.after == 0;
+  });
+  return found == faults_.end() ? std::nullopt : std::optional(*found);
+}
+
 void FaultInjector::wait(const Fault& fault) {
   std::unique_lock lock(mutex_);
   const auto cleared = [&] { return released_ || fault.id <= last_cleared_id_; };

@@ -88,6 +88,9 @@ class FaultInjector {
   [[nodiscard]] std::optional<Fault> take(FaultOp op) {
     return armed_.load(std::memory_order_relaxed) ? take_armed(op) : std::nullopt;
   }
+  // Returns the oldest fault on `op` that lasts until it is cleared, without counting a hit. The drive's
+  // self-test uses it, so that `count` and `after` refer to the hosts' I/O alone.
+  [[nodiscard]] std::optional<Fault> peek(FaultOp op) const;
   // Blocks the calling thread for a file delay or hang, unless the fault has been cleared since take().
   void wait(const Fault& fault);
 

@@ -52,7 +52,7 @@ class InlineStore final : public AsyncStore {
 };
 
 // Runs a FileStore on `readers` reader threads and one writer, which batches up to 256 puts or 4 MiB. The
-// work queues are bounded by each connection's queue depth and memory limit.
+// work queues are bounded by each host's memory quota.
 class ThreadedStore final : public AsyncStore, private FdHandler {
  public:
   ThreadedStore(Reactor& reactor, FileStore& store, std::size_t readers);

@@ -84,7 +84,8 @@ Superblock plan_layout(const CardFileSpec& spec) {
       plan.align + 2 * record_bytes(plan.max_value_bytes, plan.align) + footer_bytes(2, plan.align);
   const auto wanted = std::min(spec.capacity / kTargetSegments, kMaxSegmentBytes);
   plan.segment_bytes = round_up(std::max<std::uint64_t>(need, wanted), kDirectAlign);
-  plan.segments = static_cast<std::uint32_t>((spec.capacity - kSuperblockBytes) / plan.segment_bytes);
+  plan.segments = static_cast<std::uint32_t>((spec.capacity - kSuperblockBytes - kTestBlocks * kDirectAlign) /
+                                             plan.segment_bytes);
   nvme::set_padded(plan.serial, spec.serial);
   return plan;
 }
@@ -122,6 +123,7 @@ void CardFile::open(const CardFileSpec& spec) {
   if (!fd_) fail_errno(spec.path, "cannot open file");
   if (::flock(fd_.get(), LOCK_EX | LOCK_NB) != 0)
     reject(spec.path, "is in use by another card; each card needs its own file");
+  test_fd_.reset(::open(spec.path.c_str(), O_RDWR | O_CLOEXEC | O_DIRECT));
 }
 
 std::uint64_t CardFile::size_of(const CardFileSpec& spec) {
@@ -152,7 +154,7 @@ void CardFile::create(const CardFileSpec& spec, std::uint64_t size) {
   superblock_ = plan_layout(spec);
   superblock_.salt = random_salt();
   superblock_.crc = superblock_crc(superblock_);
-  const auto total = segment_offset(superblock_.segments);
+  const auto total = total_bytes();
   if (device_ && size < total) {
     reject(spec.path, "has " + std::to_string(size) + " bytes; lower --capacity to fit");
   }
@@ -211,20 +213,55 @@ void CardFile::validate(const CardFileSpec& spec, std::uint64_t size) const {
   if (!layout_matches_capacity(block)) {
     reject(spec.path, "has a layout that does not match its capacity; remove it or use another path");
   }
-  if (const auto whole = segment_offset(block.segments); size < whole) {
+  if (const auto whole = total_bytes(); size < whole) {
     reject(spec.path, "is truncated to " + std::to_string(size) + " of " + std::to_string(whole) +
                           " bytes; remove it or use another path");
   }
 }
 
-bool CardFile::read(std::uint64_t offset, std::span<std::byte> to) const noexcept {
-  if (const auto fault = faults_ == nullptr ? std::nullopt : faults_->take(FaultOp::file_read)) {
-    errno = fault->error_number;
-    if (fault->kind == FaultKind::error) return false;
-    faults_->wait(*fault);
+std::optional<Fault> CardFile::take_fault(FaultOp op) const noexcept {
+  return faults_ == nullptr ? std::nullopt : faults_->take(op);
+}
+
+// Runs `io` under the injected fault, and records its duration and result.
+template <typename Io>
+bool CardFile::perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) const noexcept {
+  const auto started = tracker_.begin();
+  const bool fails = fault && (fault->kind == FaultKind::error || fault->kind == FaultKind::torn);
+  if (fault && !fails) faults_->wait(*fault);
+  const bool done = !fails && io();
+  const int error = fails ? fault->error_number : errno;
+  tracker_.end(started, op == FaultOp::file_write, done ? 0 : error);
+  errno = error;
+  return done;
+}
+
+std::optional<std::string> CardFile::self_test(std::uint64_t round) const {
+  const int fd = test_fd_ ? test_fd_.get() : fd_.get();
+  const auto offset =
+      static_cast<off_t>(segment_offset(superblock_.segments) + round % kTestBlocks * kDirectAlign);
+  alignas(kDirectAlign) std::array<std::uint64_t, kDirectAlign / sizeof(std::uint64_t)> written{};
+  alignas(kDirectAlign) auto found = written;
+  written.fill(superblock_.salt + round);
+  for (const auto op : {FaultOp::file_write, FaultOp::file_read}) {
+    const bool writing = op == FaultOp::file_write;
+    const bool done = perform(op, faults_ == nullptr ? std::nullopt : faults_->peek(op), [&] {
+      errno = EIO;  // for a short transfer
+      const auto bytes = writing ? ::pwrite(fd, written.data(), kDirectAlign, offset)
+                                 : ::pread(fd, found.data(), kDirectAlign, offset);
+      return bytes == static_cast<ssize_t>(kDirectAlign);
+    });
+    if (!done) return describe_io_error(writing, errno);
   }
-  bytes_read_ += to.size();
-  return read_raw(offset, to);
+  if (found != written) return "reads return other data than was written";
+  return std::nullopt;
+}
+
+bool CardFile::read(std::uint64_t offset, std::span<std::byte> to) const noexcept {
+  return perform(FaultOp::file_read, take_fault(FaultOp::file_read), [&] {
+    bytes_read_ += to.size();
+    return read_raw(offset, to);
+  });
 }
 
 bool CardFile::read_raw(std::uint64_t offset, std::span<std::byte> to) const noexcept {
@@ -263,24 +300,17 @@ SharedBytes CardFile::read_shared(std::uint64_t offset, std::size_t bytes) const
 
 bool CardFile::write(std::uint64_t offset, std::span<const std::byte> head,
                      std::span<const std::byte> body) noexcept {
-  const auto fault = faults_ == nullptr ? std::nullopt : faults_->take(FaultOp::file_write);
-  if (!fault) return write_raw(offset, head, body);
-  if (fault->kind == FaultKind::torn) static_cast<void>(write_raw(offset, head, body.first(body.size() / 2)));
-  errno = fault->error_number;
-  if (fault->kind == FaultKind::error || fault->kind == FaultKind::torn) return false;
-  faults_->wait(*fault);
-  return write_raw(offset, head, body);
+  const auto fault = take_fault(FaultOp::file_write);
+  if (fault && fault->kind == FaultKind::torn)
+    static_cast<void>(write_raw(offset, head, body.first(body.size() / 2)));
+  return perform(FaultOp::file_write, fault, [&] { return write_raw(offset, head, body); });
 }
 
 bool CardFile::write_batch(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept {
-  const auto fault = faults_ == nullptr ? std::nullopt : faults_->take(FaultOp::file_write);
-  if (!fault) return write_records(offset, records);
-  if (fault->kind == FaultKind::torn)
+  const auto fault = take_fault(FaultOp::file_write);
+  if (fault && fault->kind == FaultKind::torn)
     static_cast<void>(write_records(offset, records.first(records.size() / 2)));
-  errno = fault->error_number;
-  if (fault->kind == FaultKind::error || fault->kind == FaultKind::torn) return false;
-  faults_->wait(*fault);
-  return write_records(offset, records);
+  return perform(FaultOp::file_write, fault, [&] { return write_records(offset, records); });
 }
 
 bool CardFile::write_raw(std::uint64_t offset, std::span<const std::byte> head,

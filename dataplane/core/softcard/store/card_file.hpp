@@ -6,12 +6,14 @@
 #include <atomic>
 #include <cstdint>
 #include <filesystem>
+#include <optional>
 #include <span>
 #include <string>
 
 #include "base/unique_fd.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
+#include "softcard/store/drive_health.hpp"
 #include "softcard/store/file_format.hpp"
 
 namespace akv::softcard {
@@ -59,6 +61,11 @@ class CardFile {
   // Throws std::system_error.
   void sync() const;
 
+  // Writes one of the test blocks and reads it back, past the page cache where the file system allows it.
+  // Returns the failure, if any. May run concurrently with all other I/O.
+  [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round) const;
+  [[nodiscard]] IoTracker& tracker() const noexcept { return tracker_; }
+
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
 
  private:
@@ -68,6 +75,12 @@ class CardFile {
   void create(const CardFileSpec& spec, std::uint64_t size);
   void validate(const CardFileSpec& spec, std::uint64_t size) const;
   [[nodiscard]] bool is_blank(std::uint64_t size) const;
+  [[nodiscard]] std::uint64_t total_bytes() const noexcept {
+    return segment_offset(superblock_.segments) + kTestBlocks * kDirectAlign;
+  }
+  [[nodiscard]] std::optional<Fault> take_fault(FaultOp op) const noexcept;
+  template <typename Io>
+  [[nodiscard]] bool perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) const noexcept;
   [[nodiscard]] bool read_raw(std::uint64_t offset, std::span<std::byte> to) const noexcept;
   [[nodiscard]] bool write_raw(std::uint64_t offset, std::span<const std::byte> head,
                                std::span<const std::byte> body) noexcept;
@@ -76,6 +89,8 @@ class CardFile {
   [[nodiscard]] bool write_vectors(std::uint64_t offset, std::span<iovec> vectors) noexcept;
 
   UniqueFd fd_;
+  UniqueFd test_fd_;  // with O_DIRECT; closed if the file system has none
+  mutable IoTracker tracker_;
   bool direct_{false};
   bool device_{false};
   FaultInjector* faults_{nullptr};

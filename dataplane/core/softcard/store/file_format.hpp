@@ -1,6 +1,7 @@
-// On-disk format of a card file: a 4,096-byte superblock followed by equal-size log segments. A segment holds
-// a header and records (header + value). When full, it is sealed with a footer: a table of its records and a
-// trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for direct I/O.
+// On-disk format of a card file: a 4,096-byte superblock, equal-size log segments and two blocks for the
+// self-test. A segment holds a header and records (header + value). When full, it is sealed with a footer: a
+// table of its records and a trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for
+// direct I/O.
 //
 // Recovery replays segments by sequence number and records by offset. Each record carries its segment's
 // sequence number and the previous header's CRC, which distinguishes it from data left by an earlier use of
@@ -25,7 +26,8 @@ inline constexpr std::uint64_t kSuperblockBytes = 4096;
 inline constexpr std::uint64_t kRecordAlign = 64;
 inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
 inline constexpr std::uint64_t kDirectAlign = 4096;
-inline constexpr std::uint32_t kFileVersion = 4;
+inline constexpr std::uint32_t kFileVersion = 5;
+inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, after the last segment
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
 inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"

@@ -265,7 +265,8 @@ void FileStore::seal_active() {
     nvme::write_wire(std::span(tail).subspan(i * sizeof(TableEntry)), active_table_[i]);
   nvme::write_wire(std::span(tail).last(sizeof(SegmentTrailer)), trailer);
   if (!file_.write(file_offset(index, table_offset(trailer.records)), tail)) {
-    log_event(Level::error, "segment_not_sealed", {{"segment", index}});
+    if (const auto occurrences = seal_error_log_.count(); occurrences != 0)
+      log_event(Level::error, "segment_not_sealed", {{"segment", index}, {"times", occurrences}});
     return;
   }
   segment.records = trailer.records;

@@ -58,6 +58,8 @@ class FileStore final : public Store {
   // Returns the total bytes read from the file, including recovery.
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return file_.bytes_read(); }
 
+  [[nodiscard]] const CardFile& file() const noexcept { return file_; }
+
   // Marks the records that failed verification in get() as stale on disk.
   void invalidate_corrupt();
 
@@ -179,6 +181,7 @@ class FileStore final : public Store {
   std::atomic<std::uint64_t> bytes_written_{0};
 
   LogRateLimiter write_error_log_;
+  LogRateLimiter seal_error_log_;
   LogRateLimiter mark_error_log_;
   LogRateLimiter corruption_log_;
 

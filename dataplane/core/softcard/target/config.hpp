@@ -19,6 +19,10 @@ inline constexpr std::uint16_t kMaxQueueEntries = 1024;  // MQES + 1
 inline constexpr std::uint32_t kAdminInCapsuleBytes = 8192;
 inline constexpr std::uint32_t kMaxH2cDataBytes = 1U << 20U;
 inline constexpr std::uint32_t kNamespaceId = 1;
+// A gateway needs an admin queue and one I/O queue per worker. This fits 1,000 gateways of 15 workers.
+inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
+// Connections accepted beyond the limit, so that their Connect can be answered.
+inline constexpr std::uint32_t kReservedConnections = 64;
 
 struct CardConfig {
   std::string id;      // host-local name, such as "xdp0"
@@ -32,8 +36,8 @@ struct CardConfig {
   std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
-  std::uint16_t max_queues{64};  // I/O queues per controller
-  std::uint32_t max_connections{1024};
+  std::uint16_t max_queues{64};                           // I/O queues per controller
+  std::uint32_t max_connections{kDefaultMaxConnections};  // established ones
   // In-capsule data limit for I/O queues (IOCCSZ), a multiple of 16. The default fits a 256 KiB block and its
   // envelope.
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};

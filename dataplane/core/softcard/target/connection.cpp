@@ -13,6 +13,11 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::uint16_t kInvalidCidBit = 0x8000;  // flipped by the wrong-id fault
+// Memory of pending commands and responses above which a connection starts no command.
+constexpr std::uint64_t kMaxIoBytes = std::uint64_t{16} << 20U;
+constexpr std::uint64_t kMaxAdminBytes = std::uint64_t{16} << 10U;  // also during the handshake
+// Charged for each pending command, so that the host's quota also bounds its part of the store's queues.
+constexpr std::uint64_t kCommandBytes = 4096;
 
 Payload corrupted_copy(const Payload& data) {
   if (data.bytes.empty()) return data;
@@ -25,12 +30,46 @@ Payload corrupted_copy(const Payload& data) {
 
 }  // namespace
 
-Connection::Connection(Target& target, std::uint64_t id)
+Connection::Connection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer)
     : target_(target),
       id_(id),
-      transfers_(target.budget()),
+      peer_(std::move(peer)),
+      transfers_(target.budget(), peer_->transfer_bytes),
       flush_task_(target.reactor(), [this] { flush_responses(); }),
       phase_deadline_(Clock::now() + target.config().handshake_timeout) {}
+
+bool Connection::may_connect() {
+  refused_ = refused_ || !target_.has_slot_for(*this);
+  return !refused_;
+}
+
+void Connection::establish() {
+  if (established_ || !authenticated()) return;
+  if (!target_.take_slot(*this)) return close("connection limit");
+  established_ = true;
+  peer_->handshake_time.release(handshake_nanoseconds_);
+}
+
+void Connection::charge_handshake(std::chrono::nanoseconds time) noexcept {
+  handshake_nanoseconds_ += static_cast<std::uint64_t>(time.count());
+  peer_->handshake_time.charge(static_cast<std::uint64_t>(time.count()));
+}
+
+void Connection::set_transport_bytes(std::uint64_t bytes) {
+  if (phase_ == Phase::closed) return;
+  const auto before = std::exchange(transport_bytes_, bytes);
+  if (bytes > before) peer_->memory.charge(bytes - before);
+  if (bytes < before) peer_->memory.release(before - bytes);
+}
+
+// Keep Alives and key exchanges that have begun never wait for the host's other connections.
+bool Connection::must_wait(bool resuming) {
+  const bool io = established_ && qid_ != 0;
+  const auto limit = (io ? kMaxIoBytes : kMaxAdminBytes) / (resuming ? 2 : 1);
+  if (transport_bytes_ + pending_bytes_ + delayed_bytes_ > limit) return true;
+  if (io) return peer_->memory.wait(flush_task_) || peer_->list_time.wait(flush_task_);
+  return !established_ && handshake_nanoseconds_ == 0 && peer_->handshake_time.wait(flush_task_);
+}
 
 void Connection::attach(Controller& controller, std::uint16_t qid, std::uint16_t entries,
                         bool sq_flow_control) {
@@ -64,10 +103,14 @@ void Connection::close(std::string_view reason) noexcept {
   delayed_.clear();
   target_.budget().remove_waiter(*this);
   transfers_.clear();
+  for (auto* const quota : {&peer_->memory, &peer_->handshake_time, &peer_->list_time})
+    quota->cancel(flush_task_);
+  peer_->memory.release(std::exchange(transport_bytes_, 0));
   target_.connection_closed(*this, std::exchange(controller_, nullptr), reason);
 }
 
 void Connection::execute(const Request& request) {
+  if (established_ && controller_ != nullptr) controller_->last_command = target_.reactor().now();
   const auto op = fault_op_of(request.sqe, qid_ == 0);
   if (const auto fault = op ? target_.faults().take(*op) : std::nullopt) return inject_fault(*fault, request);
   dispatch(request);
@@ -169,20 +212,26 @@ void Connection::begin_store(std::uint16_t cid, const nvme::KvCommand& command) 
   }
 }
 
-bool Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes) {
+std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes,
+                                                        std::uint64_t budgeted) {
   if (transfers_.size() + pending_.size() >= entries_) {
     on_queue_overrun();
-    return false;
+    return std::nullopt;
   }
-  pending_.emplace(cid, bytes);
-  pending_bytes_ += bytes;
-  return true;
+  pending_.emplace(cid, bytes - budgeted);
+  pending_bytes_ += bytes - budgeted;
+  peer_->memory.charge(bytes + kCommandBytes);
+  return PendingCommand{
+      .target = &target_, .peer = peer_, .connection = id_, .charged = bytes + kCommandBytes, .cid = cid};
 }
 
-void Connection::end_pending(std::uint16_t cid) {
-  const auto ended = pending_.extract(cid);
-  pending_bytes_ -= ended.mapped();
-  flush_task_.request();
+Connection* PendingCommand::finish() const {
+  peer->memory.release(charged);
+  auto* const origin = target->find_connection(connection);
+  if (origin == nullptr) return nullptr;
+  origin->pending_bytes_ -= origin->pending_.extract(cid).mapped();
+  origin->flush_task_.request();
+  return origin;
 }
 
 void Connection::flush_responses() noexcept {

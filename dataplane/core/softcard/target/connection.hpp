@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <map>
+#include <memory>
 #include <optional>
 #include <set>
 #include <string_view>
@@ -12,10 +13,12 @@
 #include "nvme/kv.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
+#include "softcard/target/peer.hpp"
 #include "softcard/transport/transfers.hpp"
 
 namespace akv::softcard {
 
+class Connection;
 class Controller;
 class Target;
 
@@ -46,6 +49,18 @@ struct TransportLimits {
   std::uint8_t msdbd{1};
 };
 
+// A command in the store. Its memory stays charged to its host even if the connection closes meanwhile.
+struct PendingCommand {
+  Target* target{nullptr};
+  std::shared_ptr<Peer> peer;
+  std::uint64_t connection{0};
+  std::uint64_t charged{0};  // bytes
+  std::uint16_t cid{0};
+
+  // Ends the command and schedules a flush. Returns its connection, or null if that is gone.
+  [[nodiscard]] Connection* finish() const;
+};
+
 // Subclasses move capsules and data. They present every host buffer to the command handlers as a transport
 // SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
 class Connection : public BudgetWaiter {
@@ -58,6 +73,9 @@ class Connection : public BudgetWaiter {
   [[nodiscard]] Target& target() const noexcept { return target_; }
   [[nodiscard]] Controller* controller() const noexcept { return controller_; }
   [[nodiscard]] std::uint16_t qid() const noexcept { return qid_; }
+  [[nodiscard]] Peer& peer() const noexcept { return *peer_; }
+  // Returns true once the host has connected and authenticated, and so holds one of the card's slots.
+  [[nodiscard]] bool established() const noexcept { return established_; }
   [[nodiscard]] virtual TransportLimits limits() const noexcept = 0;
 
   bool on_budget_available() override;
@@ -72,14 +90,19 @@ class Connection : public BudgetWaiter {
   // Sends what is queued. Required after responding from outside this connection's own event handler.
   virtual void flush() = 0;
 
-  // Tracks a command submitted to the store that holds `bytes` outside the receive budget. Terminates the
-  // connection and returns false if the host has overrun its queue.
-  [[nodiscard]] bool begin_pending(std::uint16_t cid, std::uint64_t bytes);
-  // Stops tracking the command and schedules a flush.
-  void end_pending(std::uint16_t cid);
+  // Tracks a command submitted to the store that holds `bytes`, of which `budgeted` are in the receive
+  // budget. Terminates the connection and returns nullopt if the host has overrun its queue.
+  [[nodiscard]] std::optional<PendingCommand> begin_pending(std::uint16_t cid, std::uint64_t bytes,
+                                                            std::uint64_t budgeted = 0);
   // Returns bytes to the receive budget.
   void release(std::uint32_t bytes) { transfers_.release(bytes); }
 
+  // Returns false if the card is at its connection limit. A refusal is final, because the check is slow.
+  [[nodiscard]] bool may_connect();
+  // Takes a slot if the host has just finished its handshake, or closes the connection if none is left.
+  void establish();
+  // Charges the host for a step of the key exchange. establish() refunds it.
+  void charge_handshake(std::chrono::nanoseconds time) noexcept;
   // Binds the connection to a controller after Connect. `entries` is SQSIZE + 1.
   void attach(Controller& controller, std::uint16_t qid, std::uint16_t entries, bool sq_flow_control);
   // Refuses everything but Authentication Send and Receive until `handshake` has succeeded.
@@ -99,18 +122,18 @@ class Connection : public BudgetWaiter {
   void close(std::string_view reason) noexcept;
 
  protected:
-  // Backpressure threshold: start no commands while pending commands and responses hold more memory than
-  // this.
-  static constexpr std::uint64_t kMaxBufferedBytes = std::uint64_t{16} << 20U;
-
   enum class Phase : std::uint8_t { connect, live, terminating, closed };
 
-  Connection(Target& target, std::uint64_t id);
+  Connection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer);
 
   [[nodiscard]] Phase phase() const noexcept { return phase_; }
   [[nodiscard]] bool is_open() const noexcept { return phase_ == Phase::connect || phase_ == Phase::live; }
-  // Returns the memory held by commands that have no response yet.
-  [[nodiscard]] std::uint64_t command_bytes() const noexcept { return pending_bytes_ + delayed_bytes_; }
+  // The memory that the transport holds for responses and partly received capsules.
+  [[nodiscard]] std::uint64_t transport_bytes() const noexcept { return transport_bytes_; }
+  void set_transport_bytes(std::uint64_t bytes);
+  // Backpressure. Returns true if no command may start, because the connection or its host holds too much.
+  // flush() is called when that may have changed. `resuming` halves the connection's limit.
+  [[nodiscard]] bool must_wait(bool resuming = false);
   [[nodiscard]] std::chrono::milliseconds transfer_timeout(std::uint64_t bytes) const;
 
   // Call once for each capsule received.
@@ -126,6 +149,8 @@ class Connection : public BudgetWaiter {
   virtual void drop() { close("fault"); }
 
  private:
+  friend struct PendingCommand;
+
   // Queues a response for the next flush().
   virtual void send(Response response) = 0;
   // Queues a request for a Store's value. The transport fills `transfer.bytes`, then calls finish_transfer().
@@ -146,7 +171,12 @@ class Connection : public BudgetWaiter {
 
   Target& target_;
   std::uint64_t id_;
+  std::shared_ptr<Peer> peer_;
   Phase phase_{Phase::connect};
+  bool established_{false};
+  bool refused_{false};
+  std::uint64_t handshake_nanoseconds_{0};
+  std::uint64_t transport_bytes_{0};
   TransferTable transfers_;
 
   std::map<std::uint16_t, std::uint64_t> pending_;  // CID -> bytes held, for commands in the store

@@ -56,6 +56,7 @@ class Controller {
   [[nodiscard]] bool queue_aer(std::uint16_t cid);
   [[nodiscard]] bool abort_aer(std::uint16_t cid);
 
+  TimePoint last_command{};  // on any queue, including Keep Alive
   std::uint32_t async_event_config{0};
   std::uint16_t command_set_profile{0};
 

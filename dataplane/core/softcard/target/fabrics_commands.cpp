@@ -4,7 +4,6 @@
 #include <stdexcept>
 #include <string>
 
-#include "base/events.hpp"
 #include "nvme/connect.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/connection.hpp"
@@ -82,6 +81,7 @@ void connect(Connection& connection, const Request& request) {
   const auto data = nvme::read_wire<nvme::ConnectData>(request.view());
   const bool flow_control = (command.cattr & nvme::kConnectDisableSqFlow) == 0;
   auto error = check_connect(connection.target().config(), command, data);
+  if (!error && !connection.may_connect()) error = ConnectError{nvme::kConnectControllerBusy};
   if (!error) {
     error = command.qid == 0 ? connect_admin(connection, command, data, flow_control)
                              : connect_io(connection, command, data, flow_control);
@@ -93,6 +93,7 @@ void connect(Connection& connection, const Request& request) {
     connection.require_authentication({config.secrets, std::string(nvme::get_nqn(data.hostnqn)), config.nqn});
     result |= nvme::kConnectAuthenticationRequired;
   }
+  connection.establish();
   connection.respond(sqe.cid, nvme::kSuccess, result);
 }
 
@@ -109,14 +110,16 @@ void authentication_send(Connection& connection, const Request& request) {
     return connection.respond(sqe.cid, nvme::dnr(nvme::kDataSglLengthInvalid));
   auto& handshake = *connection.handshake();
   const bool had_failed = handshake.failure().has_value();
+  const auto started = Clock::now();
   try {
     handshake.receive(request.view().first(sqe.cdw11));
   } catch (const std::runtime_error& error) {
     return connection.close(error.what());
   }
+  connection.charge_handshake(Clock::now() - started);
   if (const auto failure = handshake.failure(); failure && !had_failed)
-    log_event(Level::warning, "authentication_failed",
-              {{"connection", connection.id()}, {"reason", to_string(*failure)}});
+    connection.target().count_authentication_failure(connection, to_string(*failure));
+  connection.establish();
   // The host learns of a failure from the next Authentication Receive.
   connection.respond(sqe.cid, nvme::kSuccess);
 }

@@ -71,16 +71,15 @@ Payload make_payload(const Value& value, std::uint32_t size) {
 }
 
 // `size` is the Host Buffer Size.
-void finish_retrieve(Target& target, std::uint64_t connection_id, std::uint16_t cid, std::uint32_t size,
-                     Status status, const Value& value) {
+void finish_retrieve(const PendingCommand& pending, std::uint32_t size, Status status, const Value& value) {
+  auto& target = *pending.target;
   if (status != nvme::kSuccess) ++target.counters().retrieve_misses;
-  auto* const connection = target.find_connection(connection_id);
+  auto* const connection = pending.finish();
   if (connection == nullptr) return;
-  connection->end_pending(cid);
-  if (status != nvme::kSuccess) return connection->respond(cid, status);
+  if (status != nvme::kSuccess) return connection->respond(pending.cid, status);
   auto data = make_payload(value, size);
   target.counters().bytes_out += data.bytes.size();
-  connection->respond_data(cid, std::move(data), value.size);
+  connection->respond_data(pending.cid, std::move(data), value.size);
 }
 
 void retrieve(Connection& connection, const Request& request, const KvCommand& command) {
@@ -89,21 +88,19 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
   if (const auto status = check_buffer(target, request, command.size); status != nvme::kSuccess) {
     return connection.respond(cid, status);
   }
-  if (!connection.begin_pending(cid, target.store().find(command.key).value_or(0))) return;
-  target.access().get(command.key, [&target, id = connection.id(), cid, size = command.size](
-                                       Status status, const Value& value) {
-    finish_retrieve(target, id, cid, size, status, value);
-  });
+  auto pending = connection.begin_pending(cid, target.store().find(command.key).value_or(0));
+  if (!pending) return;
+  target.access().get(
+      command.key, [pending = std::move(*pending), size = command.size](Status status, const Value& value) {
+        finish_retrieve(pending, size, status, value);
+      });
 }
 
 void remove(Connection& connection, std::uint16_t cid, const KvCommand& command) {
-  auto& target = connection.target();
-  if (!connection.begin_pending(cid, 0)) return;
-  target.access().remove(command.key, [&target, id = connection.id(), cid](Status status) {
-    auto* const origin = target.find_connection(id);
-    if (origin == nullptr) return;
-    origin->end_pending(cid);
-    origin->respond(cid, status);
+  auto pending = connection.begin_pending(cid, 0);
+  if (!pending) return;
+  connection.target().access().remove(command.key, [pending = std::move(*pending)](Status status) {
+    if (auto* const origin = pending.finish()) origin->respond(pending.cid, status);
   });
 }
 
@@ -116,6 +113,7 @@ void list(Connection& connection, const Request& request, const KvCommand& comma
   }
   std::vector<std::byte> found(nvme::kListHeaderBytes);
   std::uint32_t count = 0;
+  const auto started = Clock::now();
   connection.target().store().walk(command.key, [&](const nvme::KvKey& key) {
     const auto entry = nvme::list_entry_bytes(key.length);
     const auto used = found.size();
@@ -130,6 +128,8 @@ void list(Connection& connection, const Request& request, const KvCommand& comma
   auto bytes = allocate_bytes(found.size());
   std::ranges::copy(found, bytes.get());
   const std::span<const std::byte> data(bytes.get(), found.size());
+  connection.peer().list_time.charge(
+      static_cast<std::uint64_t>(std::chrono::nanoseconds(Clock::now() - started).count()));
   connection.respond_data(request.sqe.cid, {.owner = std::move(bytes), .bytes = data});
 }
 
@@ -187,15 +187,15 @@ void finish_store(Connection& connection, std::uint16_t cid, const KvCommand& co
                   std::uint32_t budgeted) {
   auto& target = connection.target();
   const auto bytes = value.size;
-  if (!connection.begin_pending(cid, bytes - budgeted)) return target.budget().release(budgeted);
+  auto pending = connection.begin_pending(cid, bytes, budgeted);
+  if (!pending) return target.budget().release(budgeted);
   target.access().put(command.key, std::move(value), command.options,
-                      [&target, id = connection.id(), cid, bytes, budgeted](Status status) {
+                      [&target, pending = std::move(*pending), bytes, budgeted](Status status) {
                         if (status == nvme::kSuccess) target.counters().bytes_in += bytes;
-                        auto* const origin = target.find_connection(id);
+                        auto* const origin = pending.finish();
                         if (origin == nullptr) return target.budget().release(budgeted);
                         origin->release(budgeted);
-                        origin->end_pending(cid);
-                        origin->respond(cid, status);
+                        origin->respond(pending.cid, status);
                       });
 }
 

@@ -21,9 +21,9 @@ bool is_fabrics_write(const nvme::Sqe& sqe) noexcept {
 
 }  // namespace
 
-RdmaConnection::RdmaConnection(Target& target, std::uint64_t id, verbs::CmId request, std::uint16_t entries,
-                               std::uint8_t max_reads)
-    : Connection(target, id), capsules_(entries), connection_(target.reactor(), *this) {
+RdmaConnection::RdmaConnection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer,
+                               verbs::CmId request, std::uint16_t entries, std::uint8_t max_reads)
+    : Connection(target, id, std::move(peer)), capsules_(entries), connection_(target.reactor(), *this) {
   connection_.open(std::move(request));
   connection_.create_queue_pair(kMaxPosted * (nvme::KeyedSgl::kMaxBlocks + 1), entries);
   const auto& device = connection_.device();
@@ -87,7 +87,7 @@ void RdmaConnection::receive_capsule(const ibv_wc& completion) {
 }
 
 void RdmaConnection::flush() {
-  while (is_open() && !received_.empty() && response_bytes_ + command_bytes() <= kMaxBufferedBytes) {
+  while (is_open() && !received_.empty() && !must_wait()) {
     auto request = std::move(received_.front());
     received_.pop_front();
     start(std::move(request));
@@ -151,7 +151,7 @@ void RdmaConnection::send(Response response) {
 }
 
 void RdmaConnection::enqueue(Operation operation) {
-  if (operation.response) response_bytes_ += operation.data.held();
+  if (operation.response) set_transport_bytes(transport_bytes() + operation.data.held());
   operations_.push_back(std::move(operation));
 }
 
@@ -191,7 +191,7 @@ void RdmaConnection::post_response(const nvme::Cqe& cqe, const nvme::KeyedSgl& h
 
 void RdmaConnection::finish_operation() {
   Operation& operation = operations_.front();
-  if (operation.response) response_bytes_ -= operation.data.held();
+  if (operation.response) set_transport_bytes(transport_bytes() - operation.data.held());
   const auto on_read = std::move(operation.on_read);
   operations_.pop_front();
   --posted_;

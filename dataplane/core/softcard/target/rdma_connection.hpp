@@ -20,8 +20,8 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
  public:
   // Accepts the connection `request` for a queue of `entries`. The host serves up to `max_reads` RDMA reads
   // at once. Throws std::system_error.
-  RdmaConnection(Target& target, std::uint64_t id, verbs::CmId request, std::uint16_t entries,
-                 std::uint8_t max_reads);
+  RdmaConnection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer, verbs::CmId request,
+                 std::uint16_t entries, std::uint8_t max_reads);
   ~RdmaConnection() override;
 
   [[nodiscard]] TransportLimits limits() const noexcept override;
@@ -74,11 +74,10 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   verbs::MemoryRegion capsule_region_;
   verbs::MemoryRegion response_region_;
 
-  std::deque<Request> received_;                          // not yet started; see kMaxBufferedBytes
+  std::deque<Request> received_;                          // not yet started; see must_wait()
   std::map<std::uint16_t, nvme::KeyedSgl> host_buffers_;  // by CID, until the response
   std::deque<Operation> operations_;                      // they complete in order
   std::size_t posted_{0};                                 // leading operations that are on the send queue
-  std::uint64_t response_bytes_{0};                       // memory held by the responses in operations_
   std::optional<TimePoint> operation_deadline_;           // of the first operation
 
   verbs::Connection connection_;

@@ -13,7 +13,7 @@
 namespace akv::softcard {
 namespace {
 
-constexpr int kBacklog = 512;
+constexpr int kBacklog = 1024;
 constexpr auto kRebindInterval = std::chrono::seconds(1);
 
 void reject(const verbs::CmId& request, nvme::RdmaStatus status) noexcept {
@@ -65,8 +65,8 @@ class RdmaListener final : public Listener, private FdHandler {
     if (const auto* const status = std::get_if<nvme::RdmaStatus>(&parsed)) return reject(request, *status);
     if (event.initiator_depth == 0) return reject(request, nvme::RdmaStatus::invalid_ird);
     const auto entries = static_cast<std::uint16_t>(std::get<nvme::RdmaRequest>(parsed).hsqsize + 1);
-    target_.accept([&](std::uint64_t id) {
-      return std::make_unique<RdmaConnection>(target_, id, std::move(request), entries,
+    target_.accept(::rdma_get_peer_addr(request.get()), [&](std::uint64_t id, std::shared_ptr<Peer> peer) {
+      return std::make_unique<RdmaConnection>(target_, id, std::move(peer), std::move(request), entries,
                                               event.initiator_depth);
     });
     if (request) reject(request, nvme::RdmaStatus::no_resources);

@@ -13,6 +13,12 @@ namespace {
 constexpr auto kDeadlineCheckInterval = std::chrono::milliseconds(100);
 constexpr std::uint16_t kMaxCntlid = 0xFFEF;  // NVMe Base 2.0, 3.1.2
 constexpr std::uint32_t kPageBytes = 4096;
+constexpr auto kLimitLogInterval = std::chrono::seconds(10);
+constexpr std::size_t kMaxHandshakes = 2048;
+constexpr std::size_t kGuaranteedSlots = 256;  // an active host keeps these, or half of all if that is more
+// Refills a host's time quotas at a tenth of the thread's time.
+constexpr std::uint64_t kBusyNanosecondsPerCheck =
+    std::chrono::nanoseconds(kDeadlineCheckInterval).count() / 10;
 
 std::uint8_t mdts_for(std::uint32_t value_bytes) {
   const auto pages = std::max<std::uint32_t>((value_bytes + kPageBytes - 1) / kPageBytes, 1);
@@ -50,26 +56,90 @@ void Target::shut_down() noexcept {
     connection->close("shutting down");
 }
 
-// Refuses connections over the limit immediately. Leaving them in the backlog would make the card look hung.
-void Target::accept(const ConnectionFactory& create) noexcept {
-  if (connections_.size() >= config_.max_connections) {
-    ++counters_.refused;
-    return;
-  }
+// Accepts even at the connection limit. Leaving a host in the backlog would make the card look hung, and
+// closing its connection would look like a crash.
+void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexcept {
   try {
+    limit_handshakes();
+    const auto peer = peers_.try_emplace(to_endpoint(from).address, std::make_shared<Peer>()).first->second;
     const auto id = ++last_connection_;
-    connections_.emplace(id, create(id));
+    Connection& connection = *connections_.emplace(id, create(id, peer)).first->second;
+    handshakes_.emplace(id, &connection);
+    ++peer->handshakes;
     ++counters_.accepted;
   } catch (const std::exception& error) {  // out of memory, epoll watches or RDMA resources
-    ++counters_.refused;
-    log_event(Level::error, "connection_refused", {{"error", error.what()}});
+    if (std::has_single_bit(++counters_.refused))
+      log_event(Level::error, "connection_refused", {{"error", error.what()}});
   }
+}
+
+// Makes room for one more handshake by closing the oldest of the host that has the most.
+void Target::limit_handshakes() {
+  const std::size_t room = config_.max_connections - established_ + kReservedConnections;
+  if (handshakes_.size() < std::min(room, kMaxHandshakes)) return;
+  const auto load = [](const auto& entry) { return entry.second->peer().handshakes; };
+  ++counters_.refused;
+  std::ranges::max_element(handshakes_, {}, load)->second->close("too many handshakes");
+}
+
+// Returns a connection of a silent controller, or else the newest of another host that exceeds its share.
+Connection* Target::find_displaceable(const Connection& newcomer) const {
+  const auto share = std::max<std::size_t>(config_.max_connections / 2, kGuaranteedSlots);
+  const auto silent_since = reactor_.now() - config_.stall_timeout;
+  Connection* excess = nullptr;
+  for (const auto& [id, connection] : connections_) {
+    const auto* const controller = connection->controller();
+    if (!connection->established() || controller == nullptr || controller == newcomer.controller()) continue;
+    if (controller->last_command < silent_since) return connection.get();
+    if (&connection->peer() != &newcomer.peer() && connection->peer().established > share)
+      excess = connection.get();
+  }
+  return excess;
+}
+
+bool Target::has_slot_for(const Connection& connection) {
+  if (established_ < config_.max_connections) return true;
+  const bool displaceable = find_displaceable(connection) != nullptr;
+  if (!displaceable) ++counters_.refused;
+  if (reactor_.now() >= next_limit_log_) {
+    next_limit_log_ = reactor_.now() + kLimitLogInterval;
+    log_event(
+        Level::warning, "connection_limit_reached",
+        {{"max_connections", config_.max_connections},
+         {"refused", counters_.refused},
+         {"remedy", "raise --max-connections and, if descriptor_limit_low was logged, the open file limit"}});
+  }
+  return displaceable;
+}
+
+bool Target::take_slot(Connection& connection) {
+  if (!has_slot_for(connection)) return false;
+  if (established_ >= config_.max_connections) {
+    ++counters_.refused;
+    find_displaceable(connection)->close("displaced at the connection limit");
+  }
+  connection.peer().handshakes -= handshakes_.erase(connection.id());
+  ++connection.peer().established;
+  ++established_;
+  Controller& controller = *connection.controller();
+  controller.last_command = reactor_.now();
+  // Only now, so that a stranger cannot flood the log.
+  if (connection.qid() == 0)
+    log_event(Level::info, "controller_created",
+              {{"cntlid", controller.cntlid()}, {"hostnqn", controller.hostnqn()}});
+  return true;
 }
 
 void Target::check_deadlines() {
   const auto now = reactor_.now();
   for (const auto& [id, connection] : connections_)
     connection->check_deadlines(now);
+  std::erase_if(peers_, [](const auto& entry) {
+    Peer& peer = *entry.second;
+    peer.handshake_time.release(kBusyNanosecondsPerCheck);
+    peer.list_time.release(kBusyNanosecondsPerCheck);
+    return entry.second.use_count() == 1 && peer.handshake_time.used() + peer.list_time.used() == 0;
+  });
   std::vector<Connection*> expired;
   for (const auto& [cntlid, controller] : controllers_) {
     if (controller->keep_alive_expired(now)) expired.push_back(controller->admin());
@@ -86,8 +156,6 @@ Controller* Target::create_controller(const nvme::ConnectData& host, Connection&
   } while (controllers_.contains(last_cntlid_));
   auto& controller = controllers_[last_cntlid_];
   controller = std::make_unique<Controller>(last_cntlid_, config_, host, &admin);
-  log_event(Level::info, "controller_created",
-            {{"cntlid", last_cntlid_}, {"hostnqn", controller->hostnqn()}});
   return controller.get();
 }
 
@@ -110,11 +178,18 @@ void Target::connection_closed(Connection& connection, Controller* controller,
                                std::string_view reason) noexcept {
   // Destruction is deferred because the connection is on the call stack.
   reactor_.defer([this, id = connection.id()] { connections_.erase(id); });
+  connection.peer().handshakes -= handshakes_.erase(connection.id());
+  if (connection.established()) {
+    --connection.peer().established;
+    --established_;
+  }
   if (controller == nullptr) return;
   if (connection.qid() != 0) return controller->remove_queue(connection.qid());
   close_io_queues(*controller, reason);
-  log_event(Level::info, "controller_removed",
-            {{"cntlid", controller->cntlid()}, {"hostnqn", controller->hostnqn()}, {"reason", reason}});
+  if (connection.established()) {
+    log_event(Level::info, "controller_removed",
+              {{"cntlid", controller->cntlid()}, {"hostnqn", controller->hostnqn()}, {"reason", reason}});
+  }
   controllers_.erase(controller->cntlid());
 }
 
@@ -128,6 +203,13 @@ void Target::count_fatal_error(const Connection& connection, std::string_view er
              {"cntlid", connection.controller() == nullptr ? 0U : connection.controller()->cntlid()},
              {"qid", connection.qid()},
              {"fatal_errors", counters_.fatal_errors}});
+}
+
+void Target::count_authentication_failure(const Connection& connection, std::string_view reason) {
+  if (!std::has_single_bit(++counters_.authentication_failures)) return;
+  log_event(
+      Level::warning, "authentication_failed",
+      {{"connection", connection.id()}, {"reason", reason}, {"times", counters_.authentication_failures}});
 }
 
 nlohmann::ordered_json Target::stats() const {
@@ -154,10 +236,12 @@ nlohmann::ordered_json Target::stats() const {
           {"bytes_in", counters_.bytes_in},
           {"bytes_out", counters_.bytes_out},
           {"connections", connections()},
+          {"max_connections", config_.max_connections},
           {"controllers", controllers()},
           {"accepted", counters_.accepted},
           {"refused", counters_.refused},
           {"fatal_errors", counters_.fatal_errors},
+          {"authentication_failures", counters_.authentication_failures},
           {"faults", counters_.faults},
           {"receive_bytes", budget_.used()}};
 }

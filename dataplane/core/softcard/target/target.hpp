@@ -34,7 +34,8 @@ struct Counters {
   std::uint64_t bytes_in{0};   // value bytes stored
   std::uint64_t bytes_out{0};  // value bytes retrieved
   std::uint64_t accepted{0};   // connections
-  std::uint64_t refused{0};    // connections rejected for lack of resources
+  std::uint64_t refused{0};    // connections rejected or displaced for lack of resources
+  std::uint64_t authentication_failures{0};
   std::uint64_t fatal_errors{0};
   std::uint64_t faults{0};  // commands with an injected fault
 };
@@ -48,9 +49,14 @@ class Target {
 
   // Adds a listener and returns its endpoint. Port 0 selects a free port. Throws std::runtime_error.
   Endpoint listen(const Endpoint& endpoint);
-  // Adds the connection that `create` returns, unless the connection limit is reached or `create` throws.
-  using ConnectionFactory = std::function<std::unique_ptr<Connection>(std::uint64_t id)>;
-  void accept(const ConnectionFactory& create) noexcept;
+  // Adds the connection that `create` returns, unless it throws. It takes no slot until it is established.
+  using ConnectionFactory =
+      std::function<std::unique_ptr<Connection>(std::uint64_t id, std::shared_ptr<Peer>)>;
+  void accept(const sockaddr* from, const ConnectionFactory& create) noexcept;
+  // Returns true if a slot is free or can be freed for `connection`. Otherwise counts and logs the refusal.
+  [[nodiscard]] bool has_slot_for(const Connection& connection);
+  // Like has_slot_for(), but frees and takes the slot.
+  [[nodiscard]] bool take_slot(Connection& connection);
   // Closes all listeners and connections.
   void shut_down() noexcept;
 
@@ -75,6 +81,7 @@ class Target {
   // Called by Connection::close(). Closing an admin queue also destroys its controller and I/O queues.
   void connection_closed(Connection& connection, Controller* controller, std::string_view reason) noexcept;
   void count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info = 0);
+  void count_authentication_failure(const Connection& connection, std::string_view reason);
 
   [[nodiscard]] std::size_t connections() const noexcept { return connections_.size(); }
   [[nodiscard]] std::size_t controllers() const noexcept { return controllers_.size(); }
@@ -82,6 +89,8 @@ class Target {
 
  private:
   void check_deadlines();
+  void limit_handshakes();
+  [[nodiscard]] Connection* find_displaceable(const Connection& newcomer) const;
 
   Reactor& reactor_;
   const CardConfig& config_;
@@ -94,6 +103,10 @@ class Target {
   std::vector<std::unique_ptr<Listener>> listeners_;
   std::map<std::uint16_t, std::unique_ptr<Controller>> controllers_;
   std::map<std::uint64_t, std::unique_ptr<Connection>> connections_;
+  std::map<std::uint64_t, Connection*> handshakes_;     // open connections that are not established
+  std::map<std::string, std::shared_ptr<Peer>> peers_;  // by address
+  std::size_t established_{0};
+  TimePoint next_limit_log_{};
   std::uint64_t last_connection_{0};
   std::uint16_t last_cntlid_{0};
   TimerId deadline_timer_{0};

@@ -30,8 +30,8 @@ constexpr std::size_t kDatalOffset = 16;
 
 }  // namespace
 
-TcpConnection::TcpConnection(Target& target, std::uint64_t id, UniqueFd socket)
-    : Connection(target, id),
+TcpConnection::TcpConnection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer, UniqueFd socket)
+    : Connection(target, id, std::move(peer)),
       socket_(std::move(socket)),
       interest_(EPOLLIN),
       rules_{.role = nvme::Role::controller,
@@ -87,7 +87,8 @@ void TcpConnection::flush() {
   if (phase() == Phase::terminating) paused_ = false;  // input must be drained
   while (phase() != Phase::closed) {
     if (tx_.flush(socket_.get()) == TxQueue::Result::failed) return close("connection reset");
-    if (!paused_ || held_bytes() > kMaxBufferedBytes / 2) break;
+    account();
+    if (!paused_ || must_wait(/*resuming=*/true)) break;
     paused_ = false;
     process();  // already buffered commands will not trigger EPOLLIN
   }
@@ -152,9 +153,11 @@ void TcpConnection::check_transport_deadlines(TimePoint now) {
 }
 
 void TcpConnection::process() {
-  while (is_open() && !paused_ && process_one()) {
+  while (is_open() && !paused_) {
+    account();
+    paused_ = !rx_.expecting_data() && must_wait();
+    if (paused_ || !process_one()) return;
     pdu_deadline_.reset();
-    paused_ = held_bytes() > kMaxBufferedBytes;
   }
 }
 
@@ -240,7 +243,7 @@ void TcpConnection::begin_capsule(const nvme::PduHeader& header) {
 // Only Store and Fabrics commands use in-capsule data. Anything else is discarded without allocating memory.
 bool TcpConnection::needs_capsule_data(std::uint32_t capsule_data) const {
   if (request_.sqe.opcode == nvme::kFabricsOpcode) return capsule_data <= kAdminInCapsuleBytes;
-  return qid() != 0 && is_valid_in_capsule_store(target(), request_.sqe, capsule_data);
+  return qid() != 0 && established() && is_valid_in_capsule_store(target(), request_.sqe, capsule_data);
 }
 
 // Releases the budget charged for in-capsule data.
@@ -304,6 +307,7 @@ void TcpConnection::send(Response response) {
     if (response.bad_digest) tx_.corrupt_last_digest();
   }
   tx_.push(nvme::CapsuleResp{.cqe = response.cqe}, send_framing_);
+  account();
 }
 
 void TcpConnection::fetch_value(std::uint16_t tag, const Transfer& transfer) {

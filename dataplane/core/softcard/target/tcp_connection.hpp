@@ -15,7 +15,7 @@ namespace akv::softcard {
 
 class TcpConnection final : public Connection, private FdHandler {
  public:
-  TcpConnection(Target& target, std::uint64_t id, UniqueFd socket);
+  TcpConnection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer, UniqueFd socket);
   ~TcpConnection() override;
 
   [[nodiscard]] TransportLimits limits() const noexcept override;
@@ -47,12 +47,12 @@ class TcpConnection final : public Connection, private FdHandler {
   void terminate(const nvme::FatalError& error, std::span<const std::byte> header);
   void drain();
   void update_pdu_deadline(TimePoint now);
-  [[nodiscard]] std::uint64_t held_bytes() const noexcept { return tx_.held() + command_bytes(); }
+  void account() { set_transport_bytes(tx_.held() + capsule_bytes_); }
 
   UniqueFd socket_;
   std::uint32_t interest_{0};
   bool initialized_{false};  // ICReq has been received
-  bool paused_{false};       // see kMaxBufferedBytes
+  bool paused_{false};       // see must_wait()
 
   nvme::ReceiveRules rules_;
   nvme::Framing send_framing_{};

@@ -31,11 +31,12 @@ class TcpListener final : public Listener, private FdHandler {
  private:
   void on_events(std::uint32_t) noexcept override {
     for (int accepted = 0; accepted < kAcceptsPerEvent; ++accepted) {
-      UniqueFd socket(::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
+      SocketAddress from{.size = sizeof(sockaddr_storage)};
+      UniqueFd socket(::accept4(socket_.get(), from.get(), &from.size, SOCK_NONBLOCK | SOCK_CLOEXEC));
       if (socket) {
         set_card_socket_options(socket.get());
-        target_.accept([&](std::uint64_t id) {
-          return std::make_unique<TcpConnection>(target_, id, std::move(socket));
+        target_.accept(from.get(), [&](std::uint64_t id, std::shared_ptr<Peer> peer) {
+          return std::make_unique<TcpConnection>(target_, id, std::move(peer), std::move(socket));
         });
       } else if (errno == EMFILE || errno == ENFILE || errno == ENOMEM || errno == ENOBUFS) {
         return pause();

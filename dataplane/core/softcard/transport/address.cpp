@@ -14,7 +14,7 @@
 namespace akv::softcard {
 namespace {
 
-constexpr int kBacklog = 512;
+constexpr int kBacklog = 4096;
 
 bool fill_v4(SocketAddress& out, const Endpoint& endpoint) {
   sockaddr_in v4{};
@@ -117,15 +117,19 @@ Endpoint local_endpoint(int socket) {
   if (::getsockname(socket, address.get(), &address.size) != 0) {
     throw std::system_error(errno, std::generic_category(), "getsockname");
   }
+  return to_endpoint(address.get());
+}
+
+Endpoint to_endpoint(const sockaddr* address) {
   std::array<char, INET6_ADDRSTRLEN> text{};
-  if (address.storage.ss_family == AF_INET6) {
+  if (address->sa_family == AF_INET6) {
     sockaddr_in6 v6{};
-    std::memcpy(&v6, &address.storage, sizeof v6);
+    std::memcpy(&v6, address, sizeof v6);
     ::inet_ntop(AF_INET6, &v6.sin6_addr, text.data(), text.size());
     return {.address = text.data(), .port = ntohs(v6.sin6_port)};
   }
   sockaddr_in v4{};
-  std::memcpy(&v4, &address.storage, sizeof v4);
+  std::memcpy(&v4, address, sizeof v4);
   ::inet_ntop(AF_INET, &v4.sin_addr, text.data(), text.size());
   return {.address = text.data(), .port = ntohs(v4.sin_port)};
 }

@@ -42,6 +42,8 @@ struct SocketAddress {
 
 // Returns a non-blocking listening socket. Throws std::system_error.
 [[nodiscard]] UniqueFd listen_tcp(const Endpoint& endpoint);
+// `address` must be IPv4 or IPv6.
+[[nodiscard]] Endpoint to_endpoint(const sockaddr* address);
 // Returns the socket's bound address. Throws std::system_error.
 [[nodiscard]] Endpoint local_endpoint(int socket);
 

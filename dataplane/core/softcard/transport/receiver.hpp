@@ -4,8 +4,8 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <span>
-#include <vector>
 
 #include "base/crc32c.hpp"
 #include "nvme/pdu.hpp"
@@ -16,14 +16,12 @@ class Receiver {
  public:
   enum class Read : std::uint8_t { more, drained, would_block, end, failed };
 
-  Receiver() : buffer_(kBufferBytes) {}
-
   // Issues one readv() covering the expected payload and then the header buffer.
   [[nodiscard]] Read read(int socket) noexcept;
 
   // Returns unconsumed bytes. Valid only while !expecting_data().
   [[nodiscard]] std::span<const std::byte> buffered() const noexcept {
-    return std::span(buffer_).subspan(begin_, end_ - begin_);
+    return buffer_.subspan(begin_, end_ - begin_);
   }
   void consume(std::size_t bytes) noexcept { begin_ += bytes; }
 
@@ -48,7 +46,9 @@ class Receiver {
   void add_inflight(std::byte* to, std::size_t bytes, bool digest) noexcept;
   void account_data(std::span<const std::byte> chunk) noexcept;
 
-  std::vector<std::byte> buffer_;
+  // Uninitialized, so that a quiet connection keeps most of it out of RAM.
+  std::unique_ptr<std::byte[]> memory_{std::make_unique_for_overwrite<std::byte[]>(kBufferBytes)};
+  std::span<std::byte> buffer_{memory_.get(), kBufferBytes};
   std::size_t begin_{0};
   std::size_t end_{0};
 

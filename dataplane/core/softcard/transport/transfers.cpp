@@ -48,7 +48,7 @@ std::optional<std::uint16_t> TransferTable::start_waiting() {
 }
 
 std::optional<std::uint16_t> TransferTable::try_start(Transfer transfer) {
-  if (!budget_.take(transfer.command.size, held_)) return std::nullopt;
+  if (host_bytes_ >= kMaxHostBytes || !budget_.take(transfer.command.size, held_)) return std::nullopt;
   held_ += transfer.command.size;
   transfer.bytes = allocate_bytes(transfer.command.size);
   if (free_.empty()) {
@@ -57,6 +57,7 @@ std::optional<std::uint16_t> TransferTable::try_start(Transfer transfer) {
   }
   const auto tag = free_.back();
   free_.pop_back();
+  host_bytes_ += transfer.command.size;
   slots_[tag] = std::move(transfer);
   ++active_;
   return tag;
@@ -72,6 +73,7 @@ Transfer TransferTable::finish(std::uint16_t tag) {
   slots_[tag].reset();
   free_.push_back(tag);
   --active_;
+  host_bytes_ -= transfer.command.size;
   return transfer;
 }
 

@@ -1,8 +1,8 @@
 // Host-to-controller transfers, by R2T or RDMA read, and the memory budget that limits them.
 //
 // A transfer starts only when its buffer fits in the target-wide ReceiveBudget. Each connection may always
-// run one transfer, so a stalled host cannot starve the others, and memory is bounded by the limit plus one
-// value per connection. In-capsule data cannot be delayed and is charged unconditionally.
+// run one transfer, so a stalled host cannot starve the others, unless its own host has kMaxHostBytes under
+// way. In-capsule data cannot be delayed and is charged unconditionally.
 #pragma once
 
 #include <cstdint>
@@ -61,7 +61,11 @@ struct Transfer {
 
 class TransferTable {
  public:
-  explicit TransferTable(ReceiveBudget& budget) noexcept : budget_(budget) {}
+  static constexpr std::uint64_t kMaxHostBytes = std::uint64_t{256} << 20U;
+
+  // `host_bytes` is the size of the running transfers of all connections from the same host.
+  TransferTable(ReceiveBudget& budget, std::uint64_t& host_bytes) noexcept
+      : budget_(budget), host_bytes_(host_bytes) {}
   TransferTable(const TransferTable&) = delete;
   TransferTable& operator=(const TransferTable&) = delete;
   ~TransferTable() { clear(); }
@@ -89,6 +93,7 @@ class TransferTable {
   [[nodiscard]] std::optional<std::uint16_t> try_start(Transfer transfer);
 
   ReceiveBudget& budget_;
+  std::uint64_t& host_bytes_;
   std::vector<std::optional<Transfer>> slots_;  // indexed by TTAG
   std::vector<std::uint16_t> free_;
   std::deque<Transfer> waiting_;
