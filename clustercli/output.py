@@ -71,11 +71,11 @@ def escape_log_line(text: str) -> str:
 
 
 def escape_document(value: Any) -> Any:
-    """Escape every string value in a document."""
+    """Escape every string in a document."""
     if isinstance(value, str):
         return escape_controls(value)
     if isinstance(value, dict):
-        return {key: escape_document(inner) for key, inner in value.items()}
+        return {escape_document(key): escape_document(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return [escape_document(inner) for inner in value]
     return value

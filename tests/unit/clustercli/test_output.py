@@ -29,6 +29,7 @@ from clustercli.target import Target
 def test_control_characters_are_escaped(text: str, escaped: str) -> None:
     assert escape_controls(text) == escaped
     assert escape_document({"a": [text, 1, None, {"b": text}]}) == {"a": [escaped, 1, None, {"b": escaped}]}
+    assert escape_document({text: 1}) == {escaped: 1}
 
 
 def test_log_lines_keep_only_colours() -> None:
