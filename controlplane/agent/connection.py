@@ -118,12 +118,18 @@ class Session:
         self._queue: asyncio.Queue[Outgoing] = asyncio.Queue(MAX_QUEUED)
         self._full = asyncio.Event()
 
-    async def open(self, register: agent_pb2.Register) -> agent_pb2.Ack:
-        """Register and return the leader's Ack, or raise SessionError."""
+    async def open(
+        self, register: agent_pb2.Register, handle: Callable[[agent_pb2.LeaderMessage], None]
+    ) -> agent_pb2.Ack:
+        """Register and return the leader's Ack, or raise SessionError.
+
+        If another agent has taken over the node, `handle` gets the leader's stops before the rejection.
+        """
         try:
             async with asyncio.timeout(ACK_SECONDS):
                 await self._write(Outgoing(agent_pb2.AgentMessage(register=register)))
-                message = await self._read()
+                while (message := await self._read()).HasField("stop_shard"):
+                    handle(message)
         except TimeoutError:
             raise SessionError(f"no Ack within {ACK_SECONDS:g} s") from None
         if message.WhichOneof("message") != "ack":
@@ -262,7 +268,7 @@ class LeaderConnection:
         async with self._channel(host) as channel:
             session = Session(channel, self._sequence)
             try:
-                ack = await session.open(self._handler.register())
+                ack = await session.open(self._handler.register(), self._handler.handle)
                 self._last_errors.clear()
                 log.info("Connected to the leader", host=str(host), leader=ack.leader)
                 self._hosts.connected(host)

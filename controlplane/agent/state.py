@@ -73,11 +73,12 @@ class AgentState:
     def next_incarnation(self, wall: float | None = None) -> int:
         """Return an incarnation number above all earlier ones.
 
-        The number is at least the Unix time, which covers a lost file. On a full disk the clock alone is used
-        if it is ahead of the file, so that a restarted agent can still adopt its shards.
+        The number is at least the Unix time in microseconds. That covers a lost file, and orders two agents
+        that start together under one name. On a full disk the clock alone is used if it is ahead of the file,
+        so that a restarted agent can still adopt its shards.
 
         Args:
-            wall: Unix time in seconds. Defaults to now.
+            wall: Unix time in microseconds. Defaults to now.
 
         Raises:
             StateError: The number cannot be stored.
@@ -89,7 +90,7 @@ class AgentState:
                 last = stored.incarnation
         except DocumentError as error:
             log.warning("Cannot read the incarnation file; using the clock", error=str(error))
-        now = int(time.time() if wall is None else wall)
+        now = int(time.time() * 1e6 if wall is None else wall)
         incarnation = max(last + 1, now)
         try:
             write_document(path, _Incarnation(incarnation))

@@ -64,3 +64,15 @@ def test_incarnation_write_failure(
                 state.next_incarnation(wall)
         else:
             assert state.next_incarnation(wall) == 2000
+
+
+def test_agents_that_start_in_the_same_second_get_different_incarnations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With equal numbers, two agents with one name would displace each other for ever."""
+    incarnations = set()
+    for name, now in (("a", 1.7e9 + 0.001), ("b", 1.7e9 + 0.002)):
+        monkeypatch.setattr("time.time", lambda now=now: now)
+        with AgentState(tmp_path / name) as state:
+            incarnations.add(state.next_incarnation())
+    assert len(incarnations) == 2
