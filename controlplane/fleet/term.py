@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 import time
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock, Random
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, RequestError
+from controlplane.fleet.agents import limits
 from controlplane.fleet.agents.connections import Connection, Connections, DisconnectReason
 from controlplane.fleet.agents.requests import AgentRequests
 from controlplane.fleet.fabric.scanner import FabricScanner
@@ -49,6 +51,7 @@ class LeaderTerm:
         self.wake = asyncio.Event()
         # Serializes read-modify-write updates of models.
         self.catalogue_lock = asyncio.Lock()
+        self.budgets = limits.Budgets(limits.UNITS_PER_SECOND, limits.BURST_UNITS)
         self.inventory = Inventory(
             timeouts, on_change=self.wake.set, on_event=self._on_node_event, clock=clock, wall=wall
         )
@@ -86,6 +89,31 @@ class LeaderTerm:
 
     def close(self, reason: DisconnectReason) -> None:
         self.connections.close_all(reason)
+
+    async def throttle(self, node_id: str) -> None:
+        """Wait until a node's next message may be read. Flow control holds the agent back meanwhile."""
+        while delay := self.budgets.delay(node_id):  # noqa: ASYNC110 - another stream may have added debt
+            await asyncio.sleep(delay)
+
+    def accept(self, node_id: str, message: pb.AgentMessage) -> pb.AgentMessage:
+        """Charge a message to a node's budget, and return it within the size limits."""
+        started, size = time.thread_time(), message.ByteSize()
+        if exceeded := limits.truncate(message):
+            log.warning("agent message truncated", node=node_id, fields=exceeded)
+        # The time to walk a message grows with its number of fields, as does all later work on it.
+        units = size / limits.BYTES_PER_UNIT + (time.thread_time() - started) / limits.CPU_SECONDS_PER_UNIT
+        self.budgets.charge(node_id, 1 + units + len(message.register.running_shards))
+        # Any part that is kept would keep the whole allocation alive, including what was cut from it.
+        return copy.deepcopy(message) if size > limits.BYTES_PER_UNIT else message
+
+    def register(self, register: pb.Register, sequence: int) -> Admission:
+        """Add the node of a new stream to the inventory, unless a newer incarnation is registered."""
+        node = self.inventory.nodes.get(register.node_id)
+        restarted = node is not None and node.sequence_filter.incarnation != register.incarnation
+        verdict = self.inventory.register(register, sequence)
+        if restarted and verdict is Admission.ADMITTED:
+            self.budgets.charge(register.node_id, limits.INCARNATION_UNITS)
+        return verdict
 
     def attach(self, connection: Connection, register: pb.Register) -> None:
         """Attach a registered stream, adopt the node's shards and stop unclaimed ones."""
@@ -149,6 +177,7 @@ class LeaderTerm:
             log.warning("message dropped", node=register.node_id, kind="register", verdict=verdict.value)
 
     def _on_node_event(self, node_id: str, change: FactChange) -> None:
+        self.budgets.charge(node_id, 1)  # each one is logged
         self.scanner.on_node_event(node_id, change)
 
     def _on_shard_event(self, node: Node, event: pb.ShardEvent) -> None:

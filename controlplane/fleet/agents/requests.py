@@ -10,10 +10,11 @@ import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import plan_pb2
+from google.protobuf.message import Message
 
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (
@@ -49,6 +50,8 @@ FEATURE_SINCE = {
     "doctor": "0.1.0",
 }
 
+R = TypeVar("R")
+
 log = get_logger("fleet-requests")
 
 
@@ -68,19 +71,24 @@ class PendingRequest:
     def node_id(self) -> str:
         return self.connection.node_id
 
-    async def next(self, seconds: float) -> Any:
+    async def next(self, expected: type[R], seconds: float) -> R:
         """Wait for the next response.
 
         Raises:
             DeadlineExceeded: None arrived within `seconds`.
             Unavailable: The stream closed.
+            RequestError: The response has the wrong type.
         """
         response = asyncio.ensure_future(self._responses.get())
         closed = self.connection.closed
         try:
             await asyncio.wait({response, closed}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
             if response.done():
-                return response.result()
+                if isinstance(result := response.result(), expected):
+                    return result
+                raise RequestError(
+                    f"node {self.node_id} responded to {self.description} with a {type(result).__name__}"
+                )
         finally:
             response.cancel()
         if closed.done():
@@ -158,7 +166,7 @@ class AgentRequests:
             return pb.LeaderMessage(logs_request=request)
 
         with self.send(node_id, feature, "log requests", build) as pending:
-            response: pb.LogsResponse = await pending.next(LOGS_SECONDS)
+            response = await pending.next(pb.LogsResponse, LOGS_SECONDS)
         if response.error:
             known = f"; available logs: {', '.join(response.sources)}" if response.sources else ""
             raise NotFound(f"node {node_id}: {response.error}{known}")
@@ -170,7 +178,7 @@ class AgentRequests:
             return pb.LeaderMessage(fabric_scan_request=scan)
 
         with self.send(node_id, "fabric-scan", "fabric scans", build) as pending:
-            response: pb.FabricScanResponse = await pending.next(SCAN_SECONDS)
+            response = await pending.next(pb.FabricScanResponse, SCAN_SECONDS)
         if response.error or not response.topology.links:
             reason = response.error or "its agent sent no topology; upgrade it"
             raise RequestError(f"node {node_id} could not map the fabric of {hca}/{port}: {reason}")
@@ -194,9 +202,10 @@ class AgentRequests:
         self.require_fabric_test(client[0])  # check first, so that the server is not started in vain
         limit = fabric_test_deadline(seconds)
         with self._test(*server) as server_call:
-            listening = await server_call.next(limit)
+            listening = await server_call.next(Message, limit)
             if not isinstance(listening, pb.FabricTestListening):
-                raise RequestError(f"node {server[0]} could not start the test server: {listening.error}")
+                reason = getattr(listening, "error", "")
+                raise RequestError(f"node {server[0]} could not start the test server: {reason}")
             request = pb.FabricTestRequest()
             request.CopyFrom(client[1])
             request.tcp_port = listening.tcp_port
@@ -226,7 +235,7 @@ class AgentRequests:
             return pb.LeaderMessage(doctor_request=pb.DoctorRequest(request_id=request_id, cards=cards))
 
         with self.send(node_id, "doctor", "node checks", build) as pending:
-            response: pb.DoctorResponse = await pending.next(DOCTOR_SECONDS)
+            response = await pending.next(pb.DoctorResponse, DOCTOR_SECONDS)
         if response.error:
             raise RequestError(f"node {node_id} could not run the checks: {response.error}")
         return response
@@ -240,7 +249,7 @@ class AgentRequests:
             return pb.LeaderMessage(remove_weights=pb.RemoveWeights(request_id=request_id, paths=paths))
 
         with self.send(node_id, "remove-weights", "requests to remove weights", build) as pending:
-            response: pb.RemoveWeightsResponse = await pending.next(REMOVE_SECONDS)
+            response = await pending.next(pb.RemoveWeightsResponse, REMOVE_SECONDS)
         if response.error:
             raise RequestError(f"node {node_id} removed nothing: {response.error}")
         return response
@@ -268,7 +277,7 @@ async def _measurement(
 
 
 async def _test_result(side: PendingRequest, seconds: float) -> pb.FabricTestResponse:
-    response: pb.FabricTestResponse = await side.next(seconds)
+    response = await side.next(pb.FabricTestResponse, seconds)
     if response.error:
         raise RequestError(f"node {side.node_id} could not run the test: {response.error}")
     return response

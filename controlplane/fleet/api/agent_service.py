@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import grpc
@@ -13,10 +14,11 @@ from akv.v1 import agent_pb2_grpc
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, RequestError
-from controlplane.base.security.pki import Role
+from controlplane.base.security.pki import Identity, Role
 from controlplane.base.security.tls import NoPeerError, peer_identity
 from controlplane.base.version import DISTRIBUTION, program_version
 from controlplane.fleet.agents.connections import Connection, DisconnectReason
+from controlplane.fleet.agents.limits import NAME_BYTES
 from controlplane.fleet.agents.peer_connection import close_connection
 from controlplane.fleet.inventory.facts import first_register
 from controlplane.fleet.inventory.nodes import Admission
@@ -28,16 +30,21 @@ LEADER_METADATA = "akv-leader"
 REGISTER_SECONDS = 15.0
 # Time an agent has to read the final status of its stream.
 CLOSE_SECONDS = 5.0
+# An agent runs at most 64 commands at once. It lists the remaining shards when it retries.
+MAX_REJECTED_STOPS = 64
 
 log = get_logger("fleet-streams")
 
 
 class StreamRejected(Exception):
-    """Rejects a stream during registration."""
+    """Rejects a stream during registration. The agent is first told to stop the shards in `unclaimed`."""
 
-    def __init__(self, code: grpc.StatusCode, details: str) -> None:
+    def __init__(
+        self, code: grpc.StatusCode, details: str, unclaimed: Sequence[pb.RunningShard] = ()
+    ) -> None:
         super().__init__(details)
         self.code = code
+        self.unclaimed = unclaimed
 
 
 class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
@@ -62,6 +69,8 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         self._term = term
         self._leader_api = leader_api
         self._require_identity = require_identity
+        # The streams of one name open in turn, so that they cannot all spend the same budget.
+        self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.rejected = RejectedIdentities()
         self._version = program_version(DISTRIBUTION).split()[-1]
 
@@ -75,8 +84,10 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         try:
             connection, register = await self._register(context, term)
         except StreamRejected as rejection:
-            log.warning("agent rejected", peer=context.peer(), reason=str(rejection))
-            await self._abort(context, DisconnectReason(rejection.code, str(rejection)))
+            unclaimed = rejection.unclaimed[:MAX_REJECTED_STOPS]
+            stopping = [shard.shard_id for shard in unclaimed]
+            log.warning("agent rejected", peer=context.peer(), reason=str(rejection), stopping=stopping)
+            await self._disconnect(context, DisconnectReason(rejection.code, str(rejection)), unclaimed)
             return
         try:
             term.attach(connection, register)
@@ -86,18 +97,23 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
             # The node stays ready until its heartbeats time out.
             log.info("agent stream closed", node=connection.node_id)
         if reason is not None:
-            await self._disconnect(context, connection, reason)
+            await self._disconnect(context, reason)
 
-    async def _disconnect(self, context: Any, connection: Connection, reason: DisconnectReason) -> None:
+    async def _disconnect(
+        self, context: Any, reason: DisconnectReason, unclaimed: Sequence[pb.RunningShard] = ()
+    ) -> None:
         """Send the final status. Close the TCP connection if the agent does not read it in time."""
         try:
             async with asyncio.timeout(CLOSE_SECONDS):
+                for shard in unclaimed:
+                    stop = pb.StopShard(shard_id=shard.shard_id, generation=shard.generation)
+                    await context.write(pb.LeaderMessage(stop_shard=stop))
                 await self._abort(context, reason)
         except TimeoutError:
             closed = await asyncio.to_thread(close_connection, context.peer())
             log.warning(
                 "closed connection of unresponsive agent",
-                node=connection.node_id,
+                peer=context.peer(),
                 reason=reason.details,
                 closed=closed,
             )
@@ -108,20 +124,23 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
 
     async def _register(self, context: Any, term: LeaderTerm) -> tuple[Connection, pb.Register]:
         """Read, validate and admit the first message, or raise StreamRejected."""
-        try:
-            async with asyncio.timeout(REGISTER_SECONDS):
-                first = await context.read()
-        except TimeoutError:
-            raise StreamRejected(
-                grpc.StatusCode.INVALID_ARGUMENT, f"no opening message within {REGISTER_SECONDS:g} s"
-            ) from None
-        if not isinstance(first, pb.AgentMessage):
-            raise StreamRejected(grpc.StatusCode.INVALID_ARGUMENT, "no opening message: the stream ended")
+        peer = self._authenticate(context)
+        if peer is None:
+            first = await _read_first(context)
+            first = term.accept(first.register.node_id[:NAME_BYTES], first)
+        else:
+            async with self._opening[peer.name]:
+                await term.throttle(peer.name)
+                first = term.accept(peer.name, await _read_first(context))
         try:
             register = first_register(first)
         except InvalidRequest as error:
             raise StreamRejected(error.code, str(error)) from None
-        self._authenticate(context, register.node_id)
+        if peer is not None and (peer.role is not Role.AGENT or peer.name != register.node_id):
+            raise StreamRejected(
+                grpc.StatusCode.PERMISSION_DENIED,
+                f"the certificate is for {peer}, not for agent {register.node_id}",
+            )
         if self._term() is not term:
             # Leadership ended during the read. The old term would never close this stream.
             redirect = standby_redirect(self._leader_api())
@@ -129,22 +148,22 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         self._admit(term, register, first.sequence)
         return self._open_connection(term, register), register
 
-    def _authenticate(self, context: Any, node_id: str) -> None:
-        """Require an agent certificate whose name is the claimed node ID."""
+    def _authenticate(self, context: Any) -> Identity | None:
+        """Return the identity in the caller's certificate. Only in insecure mode may there be none."""
         try:
-            peer = peer_identity(context)
+            return peer_identity(context)
         except NoPeerError as error:
             if not self._require_identity:
-                return
+                return None
             raise StreamRejected(grpc.StatusCode.UNAUTHENTICATED, str(error)) from None
-        if peer.role is not Role.AGENT or peer.name != node_id:
-            raise StreamRejected(
-                grpc.StatusCode.PERMISSION_DENIED, f"the certificate is for {peer}, not for agent {node_id}"
-            )
 
     def _admit(self, term: LeaderTerm, register: pb.Register, sequence: int) -> None:
-        """Add the node to the inventory, unless a newer incarnation is registered."""
-        verdict = term.inventory.register(register, sequence)
+        """Register the node, or raise StreamRejected if a newer incarnation has.
+
+        A rejected agent keeps the shards that still count as the node's, because it may be the node's only
+        agent, restarted without its incarnation file.
+        """
+        verdict = term.register(register, sequence)
         if verdict is Admission.ADMITTED:
             return
         text = "an agent was rejected because another one has registered under this node_id"
@@ -156,6 +175,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
             grpc.StatusCode.ALREADY_EXISTS,
             f"node {register.node_id} registered as incarnation {newest} already, this is a {verdict.value} "
             f"({register.incarnation}): check for a second agent with the same node_id",
+            [shard for shard in register.running_shards if not term.shards.is_live(register.node_id, shard)],
         )
 
     def _open_connection(self, term: LeaderTerm, register: pb.Register) -> Connection:
@@ -199,13 +219,27 @@ def standby_redirect(leader_api: str) -> DisconnectReason:
     return DisconnectReason(grpc.StatusCode.UNAVAILABLE, f"this host is a standby: {hint}")
 
 
+async def _read_first(context: Any) -> pb.AgentMessage:
+    try:
+        async with asyncio.timeout(REGISTER_SECONDS):
+            first = await context.read()
+    except TimeoutError:
+        raise StreamRejected(
+            grpc.StatusCode.INVALID_ARGUMENT, f"no opening message within {REGISTER_SECONDS:g} s"
+        ) from None
+    if not isinstance(first, pb.AgentMessage):
+        raise StreamRejected(grpc.StatusCode.INVALID_ARGUMENT, "no opening message: the stream ended")
+    return first
+
+
 async def _read(context: Any, connection: Connection, term: LeaderTerm) -> DisconnectReason | None:
     while True:
+        await term.throttle(connection.node_id)
         message = await context.read()
         if not isinstance(message, pb.AgentMessage):
             return None
         try:
-            term.handle(connection, message)
+            term.handle(connection, term.accept(connection.node_id, message))
         except RequestError as error:
             return DisconnectReason(error.code, str(error))
 

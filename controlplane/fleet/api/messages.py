@@ -80,7 +80,9 @@ def node_summary(term: LeaderTerm, node: Node, placements: PlacementsByNode) -> 
         summary.engines.update(
             {name[:MAX_NAME_CHARS]: facts.engines[name][:MAX_NAME_CHARS] for name in _truncate(facts.engines)}
         )
-        summary.problems.extend(_truncate(_problems(facts), MAX_PROBLEM_CHARS))
+        unclaimed = ", ".join(_truncate(sorted(term.shards.unclaimed_shards(node.node_id))))
+        stopping = [f"unclaimed shards have not stopped: {unclaimed}"] if unclaimed else []
+        summary.problems.extend(_truncate([*stopping, *_problems(facts)], MAX_PROBLEM_CHARS))
     return summary
 
 
@@ -163,7 +165,7 @@ def tail_lines(output: Sequence[str], lines: int, max_chars: int) -> list[str]:
     """Return the last `lines` lines, dropping older ones to stay within `max_chars` in total."""
     kept: list[str] = []
     for line in reversed(output[-lines:]):
-        max_chars -= len(line)
+        max_chars -= len(line.encode())
         if max_chars < 0:
             break
         kept.append(line)

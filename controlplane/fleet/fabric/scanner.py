@@ -9,6 +9,8 @@ import asyncio
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
 
 from akv.v1 import agent_pb2 as pb
 
@@ -16,7 +18,8 @@ from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import NotFound, RequestError
 from controlplane.fleet.agents.connections import Connections
-from controlplane.fleet.agents.requests import AgentRequests
+from controlplane.fleet.agents.limits import Budgets, truncate
+from controlplane.fleet.agents.requests import SCAN_SECONDS, AgentRequests
 from controlplane.fleet.fabric import topology
 from controlplane.fleet.fabric.rails import ACTIVE, ETHERNET
 from controlplane.fleet.fabric.topology import FabricState
@@ -31,12 +34,51 @@ from controlplane.store.fleet import FleetStore
 SETTLE_SECONDS = 30.0
 INTERVAL_SECONDS = 300.0
 MAX_FABRICS = 64
-# Ports tried per round among those that appear to be on one fabric.
+# Fabrics that one node can add during a term, and scans that it gets in a round. Other nodes do the rest.
+MAX_FABRICS_PER_NODE, MAX_SCANS_PER_NODE = 8, 16
+# Among the ports that appear to be on one fabric, a round tries this many nodes and this many ports of each.
 MAX_FAILED_SCANS = 3
 # A failed switch must not push everything else out of the cluster's event log.
 EVENTS_PER_WINDOW, EVENT_WINDOW_SECONDS = 20, 60.0
+# Nor may one node. After a burst of EVENTS_PER_WINDOW, it causes one event in this time.
+NODE_EVENT_SECONDS = 300.0
+MAX_LOGGED_CHANGES = 100
 
 log = get_logger("fleet-scans")
+
+
+@dataclass(slots=True)
+class _Round:
+    """One round of scans.
+
+    Attributes:
+        scans: By fabric name, the topology that each scanning node reported.
+        errors: Failures by port GUID.
+        found: The port GUIDs in the scans.
+        failures: By presumed fabric, the number of each node's scans that did not find their port.
+        attempts: Scans requested from each node.
+        seconds: Time spent waiting for each node.
+    """
+
+    scans: dict[str, list[tuple[str, pb.Topology]]] = field(default_factory=lambda: defaultdict(list))
+    errors: dict[str, str] = field(default_factory=dict)
+    found: set[str] = field(default_factory=set)
+    failures: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    attempts: Counter[str] = field(default_factory=Counter)
+    seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+    def should_scan(self, node_id: str, port: pb.IbPort) -> bool:
+        failures = self.failures[_presumed_fabric(port)]
+        return (
+            port.port_guid not in self.found
+            and max(len(failures), failures[node_id]) < MAX_FAILED_SCANS
+            and self.attempts[node_id] < MAX_SCANS_PER_NODE
+            and self.seconds[node_id] < SCAN_SECONDS
+        )
+
+
+def _presumed_fabric(port: pb.IbPort) -> str:
+    return port.sm_guid or port.fabric
 
 
 class FabricScanner:
@@ -66,6 +108,8 @@ class FabricScanner:
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._window_end, self._window_events = clock(), 0
+        self._node_events = Budgets(1 / NODE_EVENT_SECONDS, EVENTS_PER_WINDOW, clock)
+        self._added_by: dict[str, str] = {}  # fabric name -> node ID
         self.fabrics: dict[str, FabricState] = {}
         self.missed: set[str] = set()
         self.errors: dict[str, str] = {}
@@ -89,7 +133,7 @@ class FabricScanner:
     def on_node_event(self, node_id: str, change: FactChange) -> None:
         """Report a port's change, and bring the next scan forward if a fabric may have changed."""
         if change.kind == "port":
-            self._report(node_id, f"port {change.subject} is {change.after} (was {change.before})")
+            self._report(node_id, node_id, f"port {change.subject} is {change.after} (was {change.before})")
         if change.kind in {"port", "subnet-manager", "registered"}:
             self._changed.set()
 
@@ -104,11 +148,17 @@ class FabricScanner:
     async def scan_all(self) -> None:
         """Scan every fabric. One that cannot be scanned keeps its last state."""
         async with self._lock:
-            scans, self.errors = await self._collect()
-            self.missed = self.fabrics.keys() - scans.keys()
-            for name, parts in scans.items():
+            current = _Round()
+            for node_id, port in list(self._active_ports()):
+                if current.should_scan(node_id, port):
+                    await self._scan(current, node_id, port)
+            self.errors, self.missed = current.errors, self.fabrics.keys() - current.scans.keys()
+            for name, parts in current.scans.items():
                 if name in self.fabrics or len(self.fabrics) < MAX_FABRICS:
-                    await self._update(name, topology.merge(parts))
+                    merged = topology.merge([scan for _, scan in parts])
+                    if len(parts) > 1:
+                        truncate(merged)
+                    await self._update(parts[0][0], name, merged)
 
     async def forget(self, name: str) -> None:
         """Discard a fabric's history. Raises NotFound or StoreError."""
@@ -117,39 +167,41 @@ class FabricScanner:
                 raise NotFound(f"there is no scanned InfiniBand fabric {name[:80]!r}: see clustercli fabrics")
             await self._store.delete_fabric(name)
             del self.fabrics[name]
-        self._report(name, "was forgotten by an administrator")
+            self._added_by.pop(name, None)
+        self._record_event("fabric", name, "was forgotten by an administrator")
         self._changed.set()
 
-    async def _collect(self) -> tuple[dict[str, list[pb.Topology]], dict[str, str]]:
-        """Return the scans by fabric name, and the errors by port GUID."""
-        scans: dict[str, list[pb.Topology]] = defaultdict(list)
-        errors: dict[str, str] = {}
-        found: set[str] = set()
-        failures: Counter[str] = Counter()
-        for node_id, port in list(self._active_ports()):
-            group = port.sm_guid or port.fabric
-            if port.port_guid in found or failures[group] >= MAX_FAILED_SCANS:
-                continue
-            try:
-                scan = (await self._requests.scan_fabric(node_id, port.hca, port.port)).topology
-            except RequestError as error:
-                log.warning("could not map a fabric", fabric=port.fabric, node=node_id, reason=str(error))
-                errors[port.port_guid] = str(error)
-                failures[group] += 1
-                continue
-            scans[topology.fabric_name(scan, self.fabrics)].append(scan)
-            found |= topology.port_guids(scan)
-            if port.port_guid not in found:  # scans do not list virtual functions
-                failures[group] += 1
-        return scans, errors
+    async def _scan(self, current: _Round, node_id: str, port: pb.IbPort) -> None:
+        """Scan from one port, and add the outcome to the round."""
+        started = self._clock()
+        try:
+            scan = (await self._requests.scan_fabric(node_id, port.hca, port.port)).topology
+            current.scans[self._fabric_name(node_id, scan)].append((node_id, scan))
+            current.found |= topology.port_guids(scan)
+        except RequestError as error:
+            log.warning("could not map a fabric", fabric=port.fabric, node=node_id, reason=str(error))
+            current.errors[port.port_guid] = str(error)
+        current.attempts[node_id] += 1
+        current.seconds[node_id] += self._clock() - started
+        if port.port_guid not in current.found:  # it failed, or the port is a virtual function
+            current.failures[_presumed_fabric(port)][node_id] += 1
 
-    async def _update(self, name: str, scan: pb.Topology) -> None:
+    def _fabric_name(self, node_id: str, scan: pb.Topology) -> str:
+        """Return the name of a scan's fabric, or raise RequestError if the node may add no more fabrics."""
+        name = topology.fabric_name(scan, self.fabrics)
+        if name not in self.fabrics and name not in self._added_by:
+            if Counter(self._added_by.values())[node_id] >= MAX_FABRICS_PER_NODE:
+                raise RequestError(f"node {node_id} has already added {MAX_FABRICS_PER_NODE} fabrics")
+            self._added_by[name] = node_id
+        return name
+
+    async def _update(self, node_id: str, name: str, scan: pb.Topology) -> None:
         before = self.fabrics[name].topology if name in self.fabrics else pb.Topology()
         after = topology.grade_links(before, scan)
         state = self.fabrics[name] = FabricState(topology.identifying_guids(after), after, self._clock())
-        for text in topology.changes(before, after):
+        for text in islice(topology.changes(before, after), MAX_LOGGED_CHANGES):
             log.warning("fabric changed", fabric=name, change=text)
-            self._report(name, text)
+            self._report(node_id, name, text)
         try:
             await self._store.put_fabric(topology.to_record(name, state))
         except StoreError as error:
@@ -157,7 +209,11 @@ class FabricScanner:
                 "cannot record a fabric; retrying after the next scan", fabric=name, reason=str(error)
             )
 
-    def _report(self, subject: str, text: str) -> None:
+    def _report(self, node_id: str, subject: str, text: str) -> None:
+        """Record an event that is based on the word of this node."""
+        if self._node_events.delay(node_id):
+            return
+        self._node_events.charge(node_id, 1)
         now = self._clock()
         if now >= self._window_end:
             self._window_end, self._window_events = now + EVENT_WINDOW_SECONDS, 0

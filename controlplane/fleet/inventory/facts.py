@@ -5,6 +5,8 @@ The functions here are pure. Messages stored in NodeFacts are shared between ver
 
 from __future__ import annotations
 
+import copy
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -14,11 +16,11 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.model.catalogue import CatalogueError, check_node_name
 
-MAX_GPUS = 256
-MAX_SHARDS = 4096
-
 # Samples further apart than this give no useful rate.
 MAX_GAP_SECONDS = 120.0
+
+# An IP address, with an optional zone, or a host name.
+_ADDRESS = re.compile(r"([\w:][\w:.%-]*)?", re.ASCII)
 
 PortId = tuple[str, int]
 
@@ -39,7 +41,7 @@ def first_register(message: pb.AgentMessage) -> pb.Register:
 
 
 def check_register(register: pb.Register) -> None:
-    """Raise InvalidRequest if the message is malformed or exceeds a limit."""
+    """Raise InvalidRequest if the message is malformed."""
     if not register.node_id:
         raise InvalidRequest("node_id is required: the node's name, as in the agent's certificate")
     try:
@@ -48,8 +50,9 @@ def check_register(register: pb.Register) -> None:
         raise InvalidRequest(str(error)) from None
     if register.incarnation == 0:
         raise InvalidRequest("incarnation is required: a number that grows with each start of the agent")
-    if len(register.gpus) > MAX_GPUS or len(register.running_shards) > MAX_SHARDS:
-        raise InvalidRequest(f"more than {MAX_GPUS} GPUs or {MAX_SHARDS} shards on one node")
+    # Other nodes put the address into command lines.
+    if not _ADDRESS.fullmatch(address := register.address or register.hostname):
+        raise InvalidRequest(f"address {address[:80]!r} is neither an IP address nor a host name")
     _require_unique("GPU uuid", (gpu.uuid for gpu in register.gpus))
     _require_unique("GPU index", (str(gpu.index) for gpu in register.gpus))
     _require_unique("shard", (shard.shard_id for shard in register.running_shards))
@@ -207,7 +210,7 @@ def _add_problems(facts: NodeFacts, reported: Iterable[pb.Problem]) -> FactUpdat
     for problem in reported:
         if _problem_key(problem) not in known and len(facts.problems) + len(added) < MAX_PROBLEMS:
             known.add(_problem_key(problem))
-            added.append(problem)
+            added.append(copy.deepcopy(problem))  # the original keeps its whole heartbeat in memory
     changes = tuple(
         FactChange(
             "problem", f"gpu {p.gpu_index}" if p.HasField("gpu_index") else "node", "", p.text, warn=True

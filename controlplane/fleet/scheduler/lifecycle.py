@@ -16,6 +16,7 @@ FIRST_RETRY_SECONDS = 2.0
 LONGEST_RETRY_SECONDS = 300.0
 # Running for this long resets the count of consecutive failures.
 STABLE_SECONDS = 600.0
+NEVER = float("-inf")
 MAX_OUTPUT_LINES = 50
 MAX_LINE_CHARS = 1000
 
@@ -56,7 +57,7 @@ class ShardStatus:
     reason: str = ""
     failures: int = 0
     retry_at: float = 0.0
-    stop_requested_at: float = float("-inf")
+    stop_requested_at: float = NEVER
     port: int = 0
     progress: pb.ShardProgress | None = None
     last_output: tuple[str, ...] = ()
@@ -104,7 +105,9 @@ def failed(status: ShardStatus, reason: str, now: float, delay: RetryDelay = ret
 
 
 def stopped(status: ShardStatus, now: float, delay: RetryDelay = retry_delay) -> ShardStatus:
-    """Record a requested stop. The shard restarts after the shortest delay if it is still desired."""
+    """Record a stop. If it was requested and the shard is still desired, it restarts without a backoff."""
+    if status.stop_requested_at == NEVER:
+        return failed(status, "stopped without a request from the leader", now, delay)
     return replace(
         status, phase=Phase.STOPPED, since=now, reason="stopped", retry_at=now + delay(1), progress=None
     )
@@ -182,6 +185,9 @@ def adopted(status: ShardStatus, running: pb.RunningShard, now: float) -> ShardS
     phase = _PHASES.get(running.state, Phase.RUNNING)
     if phase is status.phase or status.phase is Phase.ABORTING:
         return replace(status, port=running.port or status.port)
+    if status.phase is not Phase.UNKNOWN:
+        # Only the history under an earlier leader is taken on trust. An invented one would reset the backoff.
+        return replace(status, phase=phase, since=now, reason="", port=running.port)
     if phase is Phase.DRAINING:
         # The drain's start time is unknown, so allow the full drain period again.
         return replace(status, phase=phase, since=now, stop_requested_at=now, reason="", port=running.port)

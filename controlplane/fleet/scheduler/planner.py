@@ -23,6 +23,8 @@ from controlplane.model.catalogue import Assignment, ModelSpec, Placement
 
 # Time allowed beyond the drain and grace periods before a stop is sent again.
 STOP_MARGIN_SECONDS = 10.0
+# Time allowed beyond the same periods before an eviction stops waiting for its nodes.
+EVICTION_MARGIN_SECONDS = 120.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +32,7 @@ class PlannerInput:
     """Snapshot of the fleet at the monotonic time `now`.
 
     `unreadable` names models with a corrupt etcd record; their replicas are left in place. `node_exclusions`
-    comes from the previous plan.
+    comes from the previous plan. `evicted_at` holds the time at which each eviction began.
     """
 
     models: Mapping[str, ModelSpec]
@@ -40,6 +42,7 @@ class PlannerInput:
     now: float
     unreadable: frozenset[str] = frozenset()
     node_exclusions: NodeExclusions = field(default_factory=dict)
+    evicted_at: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +216,11 @@ def _reserve_alternative(
 
 
 def _plan_eviction(snapshot: PlannerInput, assignment: Assignment, result: Plan) -> bool:
-    """Plan the shutdown of a replica's shards. Return True once none is running."""
+    """Plan the shutdown of a replica's shards. Return True once none is running, or at the deadline."""
+    profile = assignment.profile
+    waited = snapshot.now - snapshot.evicted_at.get(assignment.replica_id, snapshot.now)
+    if waited >= profile.drain_seconds + profile.stop_grace_seconds + EVICTION_MARGIN_SECONDS:
+        return True  # otherwise a node could hold a replica for ever
     all_exited = True
     for placement in assignment.placements:
         node, status = snapshot.nodes.get(placement.node_id), snapshot.statuses[placement.shard_id]

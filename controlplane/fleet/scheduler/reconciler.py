@@ -21,7 +21,7 @@ from controlplane.fleet.agents.commands import PendingCommands
 from controlplane.fleet.agents.connections import Connections, DisconnectReason
 from controlplane.fleet.inventory.facts import NodeFacts
 from controlplane.fleet.inventory.nodes import Inventory, Node, NodeState
-from controlplane.fleet.scheduler.lifecycle import Phase
+from controlplane.fleet.scheduler.lifecycle import INACTIVE_PHASES, Phase
 from controlplane.fleet.scheduler.node_exclusions import NodeExclusions, from_record, to_record
 from controlplane.fleet.scheduler.placement import GpuView, NodeView
 from controlplane.fleet.scheduler.planner import Drain, Plan, PlannerInput, Start, Stop, plan
@@ -43,8 +43,6 @@ _COUNTER_BITS = 20
 # An unassigned GPU whose memory use exceeds both limits is occupied by a foreign process.
 FOREIGN_BYTES = 1 << 30
 FOREIGN_SHARE = 0.05
-
-_EMPTY: frozenset[str] = frozenset()
 
 log = get_logger("fleet-reconciler")
 
@@ -76,6 +74,7 @@ class Reconciler:
         self._commands = PendingCommands(clock)
         self._views = NodeViewCache(inventory, connections, shards)
         self._start_count = 0
+        self._evicted_at: dict[str, float] = {}
         self._due = True
         self._planned_at = clock()
         self._last_error: str | None = None
@@ -121,6 +120,11 @@ class Reconciler:
         if awaited or not self._is_due():
             return False
         self._store.check()
+        self._evicted_at = {
+            replica: self._evicted_at.get(replica, self._clock())
+            for replica, assignment in self._store.records.assignments.items()
+            if assignment.eviction_reason
+        }
         actions = plan(self.snapshot())
         # Evictions free capacity without triggering a wake-up, so plan again.
         self._due, self._planned_at = bool(actions.evict or actions.remove), self._clock()
@@ -145,6 +149,7 @@ class Reconciler:
             now=self._clock(),
             unreadable=frozenset(records.unreadable_models),
             node_exclusions=self.node_exclusions,
+            evicted_at=self._evicted_at,
         )
 
     def on_reconnect(self, node_id: str) -> None:
@@ -224,6 +229,7 @@ class Reconciler:
             self._drain(drain)
         if actions.remove:
             await self._store.delete_assignments([a.replica_id for a in actions.remove])
+            self._stop_leftovers(actions.remove)
             self._shards.drop(actions.remove)
         if actions.assign:
             await self._store.put_assignments(actions.assign)
@@ -232,6 +238,14 @@ class Reconciler:
                 nodes = [placement.node_id for placement in assignment.placements]
                 log.info("replica placed", replica=assignment.replica_id, nodes=nodes)
         await self._start(actions.start)
+
+    def _stop_leftovers(self, removed: Iterable[Assignment]) -> None:
+        """Keep stopping the shards that outlived their eviction. A lost node lists them when it returns."""
+        for placement in (placement for assignment in removed for placement in assignment.placements):
+            node = self._inventory.nodes.get(placement.node_id)
+            exited = self._shards.statuses[placement.shard_id].phase in INACTIVE_PHASES
+            if not exited and node is not None and node.state is not NodeState.LOST:
+                self.stop_unclaimed(self._shards.disown(placement))
 
     async def _start(self, starts: Iterable[Start]) -> None:
         """Assign generations, persist them, and only then send the start commands."""
@@ -346,16 +360,15 @@ class NodeViewCache:
         for assignment in assignments.values():
             for placement in assignment.placements:
                 assigned_gpus.setdefault(placement.node_id, set()).update(placement.gpu_uuids)
-        unclaimed_gpus, unclaimed_shards = self._shards.unclaimed_by_node()
         cache = {}
         for name, node in self._inventory.nodes.items():
             inputs = _ViewInputs(
                 node.state,
                 node.draining,
                 self._connections.is_open(name),
-                frozenset(assigned_gpus[name]) if name in assigned_gpus else _EMPTY,
-                unclaimed_gpus.get(name, _EMPTY),
-                unclaimed_shards.get(name, _EMPTY),
+                frozenset(assigned_gpus.get(name, ())),
+                self._shards.unclaimed_gpus(name),
+                self._shards.unclaimed_shards(name),
             )
             cache[name] = self._entry(node, inputs)
         self._cache = cache

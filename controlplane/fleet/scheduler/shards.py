@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -13,6 +14,9 @@ from controlplane.base.logging import get_logger
 from controlplane.fleet.scheduler import lifecycle
 from controlplane.fleet.scheduler.lifecycle import Phase, ShardStatus
 from controlplane.model.catalogue import Assignment, Placement
+
+# Per node. Any further ones are found when the node registers again.
+MAX_UNCLAIMED = 4096
 
 log = get_logger("fleet-shards")
 
@@ -43,7 +47,8 @@ class ShardTracker:
         self._on_change = on_change
         self._uniform = uniform
         self._placements: dict[str, Placement] = {}
-        self._unclaimed: dict[tuple[str, str], UnclaimedShard] = {}
+        # By node ID and shard ID.
+        self._unclaimed: defaultdict[str, dict[str, UnclaimedShard]] = defaultdict(dict)
         self.statuses: dict[str, ShardStatus] = {}
 
     def assign(self, assignments: Iterable[Assignment]) -> None:
@@ -64,26 +69,31 @@ class ShardTracker:
 
     def forget(self, node_id: str) -> None:
         """Drop a node's unclaimed shards."""
-        self._unclaimed = {key: unclaimed for key, unclaimed in self._unclaimed.items() if key[0] != node_id}
+        self._unclaimed.pop(node_id, None)
 
     def find_unclaimed(self, node_id: str, shard_id: str) -> UnclaimedShard | None:
-        return self._unclaimed.get((node_id, shard_id))
+        return self._unclaimed[node_id].get(shard_id)
 
-    def unclaimed_by_node(self) -> tuple[dict[str, frozenset[str]], dict[str, frozenset[str]]]:
-        """Return the GPU UUIDs and the IDs of unclaimed shards, each keyed by node."""
-        nodes = {node for node, _ in self._unclaimed}
-        return {node: self.unclaimed_gpus(node) for node in nodes}, {
-            node: self.unclaimed_shards(node) for node in nodes
-        }
+    def is_live(self, node_id: str, shard: pb.RunningShard) -> bool:
+        """Return True if this generation is assigned to the node and has not exited or been found missing."""
+        return (
+            self._is_assigned(node_id, shard.shard_id, shard.generation)
+            and self.statuses[shard.shard_id].phase not in lifecycle.INACTIVE_PHASES
+        )
+
+    def disown(self, placement: Placement) -> UnclaimedShard:
+        """Track a shard as unclaimed, because its assignment is removed before it has exited."""
+        shard = UnclaimedShard(
+            placement.node_id, placement.shard_id, placement.generation, placement.gpu_uuids
+        )
+        self._unclaimed[shard.node_id][shard.shard_id] = shard
+        return shard
 
     def unclaimed_shards(self, node_id: str) -> frozenset[str]:
-        return frozenset(shard for node, shard in self._unclaimed if node == node_id)
+        return frozenset(self._unclaimed[node_id])
 
     def unclaimed_gpus(self, node_id: str) -> frozenset[str]:
-        unclaimed_shards = (
-            unclaimed for unclaimed in self._unclaimed.values() if unclaimed.node_id == node_id
-        )
-        return frozenset(uuid for unclaimed in unclaimed_shards for uuid in unclaimed.gpu_uuids)
+        return frozenset(uuid for shard in self._unclaimed[node_id].values() for uuid in shard.gpu_uuids)
 
     def adopt(self, node_id: str, running: Iterable[pb.RunningShard]) -> list[UnclaimedShard]:
         """Reconcile statuses with the complete shard list from a node's Register.
@@ -92,7 +102,6 @@ class ShardTracker:
             The unclaimed shards, which the caller must stop.
         """
         present = {shard.shard_id: shard for shard in running}
-        self.forget(node_id)
         for placement in [
             placement for placement in self._placements.values() if placement.node_id == node_id
         ]:
@@ -112,7 +121,7 @@ class ShardTracker:
             UnclaimedShard(node_id, shard.shard_id, shard.generation, tuple(shard.gpu_uuids))
             for shard in present.values()
         ]
-        self._unclaimed.update({(node_id, unclaimed.shard_id): unclaimed for unclaimed in unclaimed_shards})
+        self._unclaimed[node_id] = {shard.shard_id: shard for shard in unclaimed_shards}
         self._on_change()
         return unclaimed_shards
 
@@ -147,7 +156,7 @@ class ShardTracker:
         """Handle a stop or drain response saying that the shard is not running."""
         if self._is_assigned(node_id, shard_id, generation):
             self._set(shard_id, lifecycle.gone(self.statuses[shard_id], self._clock(), self._delay))
-        elif self._unclaimed.pop((node_id, shard_id), None) is not None:
+        elif self._unclaimed[node_id].pop(shard_id, None) is not None:
             self._on_change()
 
     def start_sent(self, placement: Placement) -> None:
@@ -165,17 +174,20 @@ class ShardTracker:
         )
 
     def _on_unclaimed_event(self, node_id: str, event: pb.ShardEvent) -> UnclaimedShard | None:
-        key = (node_id, event.shard_id)
+        known = self._unclaimed[node_id]
         if event.state in {pb.SHARD_STATE_STOPPED, pb.SHARD_STATE_FAILED}:
-            if self._unclaimed.get(key) and self._unclaimed[key].generation == event.generation:
-                del self._unclaimed[key]
+            if event.shard_id in known and known[event.shard_id].generation == event.generation:
+                del known[event.shard_id]
                 self._on_change()
             return None
-        if key in self._unclaimed or event.state == pb.SHARD_STATE_UNSPECIFIED:
+        if (
+            event.shard_id in known
+            or event.state == pb.SHARD_STATE_UNSPECIFIED
+            or len(known) >= MAX_UNCLAIMED
+        ):
             return None
-        unclaimed = UnclaimedShard(node_id, event.shard_id, event.generation)
-        self._unclaimed[key] = unclaimed
-        return unclaimed
+        known[event.shard_id] = UnclaimedShard(node_id, event.shard_id, event.generation)
+        return known[event.shard_id]
 
     def _is_assigned(self, node_id: str, shard_id: str, generation: int) -> bool:
         placement = self._placements.get(shard_id)

@@ -143,5 +143,16 @@ def test_output_is_bounded() -> None:
 def test_missing_shard_fails_only_if_it_should_be_running() -> None:
     assert lifecycle.missing(status(Phase.RUNNING), 110.0).phase is Phase.FAILED
     assert lifecycle.missing(lifecycle.placed(GENERATION, 1.0), 110.0).phase is Phase.FAILED
-    assert lifecycle.missing(status(Phase.DRAINING), 110.0).phase is Phase.STOPPED
+    assert lifecycle.missing(lifecycle.draining(status(), 105.0), 110.0).phase is Phase.STOPPED
     assert lifecycle.missing(lifecycle.placed(0, 1.0), 110.0) == lifecycle.placed(0, 1.0)
+
+
+@pytest.mark.parametrize("claimed", [pb.SHARD_STATE_RUNNING, pb.SHARD_STATE_DRAINING])
+def test_agent_cannot_reset_the_backoff_with_an_invented_history(claimed: pb.ShardState.ValueType) -> None:
+    running = pb.RunningShard(shard_id="m-0-0", generation=GENERATION, state=claimed, age_seconds=9000)
+    adopted = lifecycle.adopted(status(failures=5), running, 110.0)
+    for after in (
+        lifecycle.on_event(adopted, event(pb.SHARD_STATE_STOPPED), 111.0),
+        lifecycle.missing(adopted, 111.0),
+    ):
+        assert (after.phase, after.failures) == (Phase.FAILED, 6)
