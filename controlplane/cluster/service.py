@@ -62,6 +62,8 @@ LOCK_FILE = "lock"
 
 METRICS_SECONDS = 2.0
 EVENTS_SECONDS = 5.0
+# Interval at which the certificates of open calls are checked again.
+RECHECK_SECONDS = 1.0
 # A sample older than this many scrape intervals is stale.
 STALE_AFTER_SCRAPES = 3
 
@@ -213,6 +215,7 @@ class ClusterService:
             ]
             if self._credentials.secure:
                 work.append(run_periodically(self._revocations.cycle, cycle))
+                work.append(run_periodically(self._authorizer.end_unauthorized_calls, RECHECK_SECONDS))
                 work.append(run_periodically(self._listeners.cycle, cycle, self._credentials.changed))
             await run_until(stop, work)
 

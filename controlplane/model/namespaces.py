@@ -44,3 +44,8 @@ class GatewayReport:
     copies_pending: _Count
     copies_failed: _Count
     unreachable_serials: _Serials
+
+    @property
+    def serials(self) -> set[str]:
+        """Every card that the report names."""
+        return {*self.draining_serials, *self.unreachable_serials}

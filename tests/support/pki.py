@@ -92,3 +92,14 @@ def run_authority() -> TestAuthority:
 
 def _now() -> datetime:
     return pki.utc_now()
+
+
+class RevokedSet(set[str]):
+    """The revoked names for an `Authorizer`. Those in `unread` are so far revoked only in etcd."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.unread: set[str] = set()
+
+    async def confirm(self, name: str) -> None:
+        self.update(self.unread & {name})

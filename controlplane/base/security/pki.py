@@ -291,6 +291,12 @@ def identity_of(pem: bytes) -> Identity:
     return identity
 
 
+@lru_cache(maxsize=1024)
+def expiry_of(pem: bytes) -> float:
+    """Return the end of a certificate's validity in Unix seconds."""
+    return load_certificate(pem).not_valid_after_utc.timestamp()
+
+
 def lifetime(certificate: x509.Certificate) -> timedelta:
     """Return the time from issue to expiry, which excludes the backdating by `CLOCK_SKEW`."""
     validity = certificate.not_valid_after_utc - certificate.not_valid_before_utc

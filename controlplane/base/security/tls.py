@@ -147,6 +147,14 @@ def peer_identity(context: ServerContext) -> Identity:
         raise NoPeerError(f"invalid client certificate: {error}") from error
 
 
+def caller_name(context: ServerContext) -> str:
+    """Return the name that an authorized call is charged to. Without TLS all callers share one."""
+    try:
+        return peer_identity(context).name
+    except NoPeerError:
+        return LOCAL_ADMIN.name
+
+
 def peer_certificate_pem(context: ServerContext) -> bytes:
     """Return the caller's verified certificate. Raises NoPeerError if it has none."""
     properties = context.auth_context()

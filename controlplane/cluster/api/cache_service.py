@@ -13,6 +13,7 @@ from akv.v1 import cache_pb2_grpc
 
 from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
+from controlplane.base.security.tls import caller_name
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
 from controlplane.cluster.cards.admin import writable_serials
@@ -70,16 +71,16 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
                 if request.clears:
                     await self._with_snapshot(partial(self._record_clears, request.clears))
             except RequestError:
-                await self._reports.submit(request)
+                await self._reports.submit(caller_name(context), request)
                 raise
-            await self._reports.submit(request)
+            await self._reports.submit(caller_name(context), request)
             return pb.ReportGatewayResponse()
 
         return await self._runner.run(context, READ_SECONDS, operation)
 
     async def ForwardReport(self, request: Any, context: Any) -> pb.ForwardReportResponse:
         async def operation(_: float) -> pb.ForwardReportResponse:
-            self._reports.store(request.report)
+            self._reports.store(request.certificate, request.report)
             return pb.ForwardReportResponse()
 
         return await self._runner.run(context, READ_SECONDS, operation)

@@ -46,12 +46,12 @@ class GatewayReports:
         self._leader_api = ""
         self._channel: grpc.aio.Channel | None = None
 
-    async def submit(self, report: pb.ReportGatewayRequest) -> None:
+    async def submit(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
         """Store a report on the leader. Raises RequestError if it is unreachable or refuses the report."""
         if self._election().leads:
-            self.store(report)
+            self.store(certificate, report)
             return
-        request = pb.ForwardReportRequest(report=report)
+        request = pb.ForwardReportRequest(report=report, certificate=certificate)
         await self._call_leader(lambda stub: stub.ForwardReport(request, timeout=FORWARD_SECONDS))
 
     async def summary(self) -> pb.ReportSummary:
@@ -67,13 +67,13 @@ class GatewayReports:
             return pb.ReportSummary(complete=False)
         return response.summary
 
-    def store(self, report: pb.ReportGatewayRequest) -> None:
+    def store(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
         """Store a report on this host. Raises Unavailable on a follower, or like `ReportTable.add`."""
-        self._current_table().add(report, self._clock())
+        self._current_table().add(certificate, report, self._clock())
 
     def local_summary(self) -> pb.ReportSummary:
         """Sum up the reports on this host. Raises Unavailable on a follower."""
-        return self._current_table().summary(self._clock())
+        return self._current_table().summary(self._clock(), self._election().revoked)
 
     async def close(self) -> None:
         """Close the channel to the leader. The next call opens a new one."""

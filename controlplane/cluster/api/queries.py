@@ -25,6 +25,7 @@ from controlplane.cluster.status.alarms import (
     certificate_alarms,
     gateway_alarms,
     quorum_alarms,
+    quota_alarms,
     service_alarm,
 )
 from controlplane.model.alarms import CLOCK_WRONG, Alarm
@@ -125,6 +126,7 @@ class ClusterQueries:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         own_clock = self._credentials.alarms()
         alarms += own_clock
+        alarms += quota_alarms(reports.over_quota)
         for alarm in quorum_alarms(state):
             unreliable = own_clock and alarm.name in {"no-quorum", "member-down"}
             alarms.append(replace(alarm, remedy=WRONG_CLOCK_REMEDY) if unreliable else alarm)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Container, Iterable
+from typing import TypeVar
 
 from akv.v1 import cache_pb2 as pb
 from pydantic import TypeAdapter, ValidationError
@@ -11,54 +13,94 @@ from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS, GatewayReport
 
-MAX_GATEWAYS = 20_000
-# Summed over all reports. Namespace names are most of a report's size.
-MAX_NAMESPACE_ENTRIES = 200_000
+# The quota of each certificate name, which all replicas of a deployment may share.
+MAX_GATEWAYS = 5000
+# Summed over the reports. It bounds the leader's memory.
+MAX_NAMESPACE_ENTRIES = 100_000
+# Different namespace generations and card serials. It bounds the size of the summary.
+MAX_SUBJECTS = 4096
 
+T = TypeVar("T")
 _REPORT = TypeAdapter(GatewayReport)
+
+
+class _CertificateReports:
+    """The reports that were sent with one certificate name."""
+
+    def __init__(self) -> None:
+        # Expiry time and report by gateway ID, oldest first.
+        self.reports: OrderedDict[str, tuple[float, GatewayReport]] = OrderedDict()
+        # Number of gateways by namespace and generation.
+        self.users: Counter[tuple[str, int]] = Counter()
+        self.over_quota_until = float("-inf")
+        self._serials: Counter[str] = Counter()
+
+    def add(self, gateway_id: str, report: GatewayReport, now: float) -> None:
+        self.expire(now)
+        self._remove(gateway_id)
+        self.reports[gateway_id] = now + REPORT_TTL_SECONDS, report
+        self.users.update(report.namespaces.items())
+        self._serials.update(report.serials)
+        if (
+            len(self.reports) > MAX_GATEWAYS
+            or self.users.total() > MAX_NAMESPACE_ENTRIES
+            or len(self.users) + len(self._serials) > MAX_SUBJECTS
+        ):
+            self._remove(gateway_id)
+            self.over_quota_until = now + REPORT_WARMUP_SECONDS
+            raise ResourceExhausted(
+                f"one certificate may report for {MAX_GATEWAYS} gateways, which list {MAX_NAMESPACE_ENTRIES} "
+                f"namespaces in all and {MAX_SUBJECTS} different ones: spread them over more certificates"
+            )
+
+    def expire(self, now: float) -> None:
+        while self.reports:
+            gateway_id, (expiry, _) = next(iter(self.reports.items()))
+            if expiry > now:
+                return
+            self._remove(gateway_id)
+
+    def _remove(self, gateway_id: str) -> None:
+        if gateway_id in self.reports:
+            _, report = self.reports.pop(gateway_id)
+            _discard(self.users, report.namespaces.items())
+            _discard(self._serials, report.serials)
 
 
 class ReportTable:
     """The reports of one term, which started at `started_at`."""
 
     def __init__(self, started_at: float) -> None:
-        # Expiry time and report by gateway ID, oldest first.
-        self._reports: OrderedDict[str, tuple[float, GatewayReport]] = OrderedDict()
-        self._namespace_entries = 0
+        self._certificates: defaultdict[str, _CertificateReports] = defaultdict(_CertificateReports)
         self._complete_at = started_at + REPORT_WARMUP_SECONDS
 
-    def add(self, request: pb.ReportGatewayRequest, now: float) -> None:
-        """Replace a gateway's report.
+    def add(self, certificate: str, request: pb.ReportGatewayRequest, now: float) -> None:
+        """Replace a gateway's report. Its ID counts only within the name of its `certificate`.
 
         Raises:
             InvalidRequest: The report is malformed or too large.
-            ResourceExhausted: The table is full. The summary is incomplete until that stops.
+            ResourceExhausted: The certificate has used up its quota. The summary names it until that stops.
         """
-        report = _parse(request)
-        self._expire(now)
-        self._remove(request.gateway_id)
-        entries = self._namespace_entries + len(report.namespaces)
-        if len(self._reports) >= MAX_GATEWAYS or entries > MAX_NAMESPACE_ENTRIES:
-            self._complete_at = now + REPORT_WARMUP_SECONDS
-            raise ResourceExhausted(
-                f"the leader holds the reports of at most {MAX_GATEWAYS} gateways, which list at most "
-                f"{MAX_NAMESPACE_ENTRIES} namespaces in all; use fewer of them in this cluster"
-            )
-        self._reports[request.gateway_id] = now + REPORT_TTL_SECONDS, report
-        self._namespace_entries = entries
+        self._certificates[certificate].add(request.gateway_id, _parse(request), now)
 
-    def summary(self, now: float) -> pb.ReportSummary:
-        """Sum up the reports that have not expired."""
-        self._expire(now)
-        reports = [report for _, report in self._reports.values()]
+    def summary(self, now: float, revoked: Container[str] = ()) -> pb.ReportSummary:
+        """Sum up the reports that have not expired, and drop those of `revoked` names."""
+        for name in [name for name in self._certificates if name in revoked]:
+            del self._certificates[name]
+        reports: list[GatewayReport] = []
+        users: Counter[tuple[str, int]] = Counter()
+        for sent in self._certificates.values():
+            sent.expire(now)
+            reports += (report for _, report in sent.reports.values())
+            users.update(sent.users)
         summary = pb.ReportSummary(
             complete=now >= self._complete_at,
+            over_quota=[name for name, sent in self._certificates.items() if now < sent.over_quota_until],
             gateways_with_clients=sum(bool(report.namespaces) for report in reports),
             unreachable_serials=Counter(
                 serial for report in reports for serial in report.unreachable_serials
             ),
         )
-        users = Counter(entry for report in reports for entry in report.namespaces.items())
         for (name, generation), count in users.items():
             summary.namespaces[name].gateways[generation] = count
         for report in reports:
@@ -71,17 +113,12 @@ class ReportTable:
                 drain.progress.copies_failed += report.copies_failed
         return summary
 
-    def _expire(self, now: float) -> None:
-        while self._reports:
-            gateway_id, (expiry, _) = next(iter(self._reports.items()))
-            if expiry > now:
-                return
-            self._remove(gateway_id)
 
-    def _remove(self, gateway_id: str) -> None:
-        if gateway_id in self._reports:
-            _, report = self._reports.pop(gateway_id)
-            self._namespace_entries -= len(report.namespaces)
+def _discard(counter: Counter[T], keys: Iterable[T]) -> None:
+    for key in keys:
+        counter[key] -= 1
+        if not counter[key]:
+            del counter[key]
 
 
 def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:

@@ -37,6 +37,9 @@ _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", 4 << 20),
     ("grpc.max_metadata_size", 16 << 10),
     ("grpc.max_concurrent_streams", 64),
+    # It also counts finished calls that are not yet freed, and so refuses calls of an honest burst, such as
+    # forwarded reports. The quotas bound the calls of each certificate instead.
+    ("grpc.http.overload_protection", 0),
     ("grpc.server_handshake_timeout_ms", 5000),
     ("grpc.keepalive_time_ms", 20000),
     ("grpc.keepalive_timeout_ms", 5000),

@@ -1,4 +1,4 @@
-"""Role-based authorization of RPCs, and the audit log.
+"""Role-based authorization of RPCs, the limits per certificate, and the audit log.
 
 The role comes from the caller's certificate. Unlisted methods require the admin role. Hosts may call the
 fleet API because they forward administrators' calls to the leader.
@@ -7,23 +7,38 @@ fleet API because they forward administrators' calls to the leader.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Container
-from contextlib import aclosing
-from typing import Any
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NoReturn, Protocol
 
 import grpc
+from google.protobuf.message import DecodeError
 
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
-from controlplane.base.security.pki import Identity, Role
-from controlplane.base.security.tls import LOCAL_ADMIN, NoPeerError, peer_identity
+from controlplane.base.request_errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    PermissionDenied,
+    RequestError,
+    ResourceExhausted,
+    Unauthenticated,
+)
+from controlplane.base.security.pki import Identity, Role, expiry_of
+from controlplane.base.security.tls import LOCAL_ADMIN, NoPeerError, peer_certificate_pem, peer_identity
+from controlplane.cluster.security.quotas import MAX_OPEN_CALLS, MAX_REQUEST_BYTES, CallQuota
 
 # Trailing metadata key that names the host that returned an error.
 HOST_METADATA = "awide-host"
 MAX_SUMMARY = 400
 # Maximum duration of health watch and reflection streams.
 STREAM_SECONDS = 600.0
+# Time to send the request of a call that has begun.
+REQUEST_SECONDS = 10.0
 
 _EVERYONE = frozenset(Role)
 _ADMIN = frozenset({Role.ADMIN})
@@ -33,6 +48,7 @@ _CLUSTER, _OPERATOR = "/akv.v1.ClusterService/", "/akv.v1.OperatorService/"
 _FLEET, _PKI = "/akv.v1.FleetService/", "/akv.v1.PkiService/"
 _CACHE = "/akv.v1.CacheService/"
 JOIN = f"{_CLUSTER}JoinCluster"
+_RENEW = f"{_PKI}RenewCertificate"
 _EXCHANGE_EPOCH = "/akv.v1.RecoveryService/ExchangeEpoch"
 # Exempt from STREAM_SECONDS: heartbeats detect a dead agent.
 _AGENT_STREAM = "/akv.v1.AgentService/Connect"
@@ -50,7 +66,7 @@ _METHODS: dict[str, frozenset[Role]] = {
     f"{_OPERATOR}ListEvents": _HOSTS,
     f"{_OPERATOR}ListAlarms": _READERS,
     f"{_OPERATOR}CheckPeer": _HOSTS,
-    f"{_PKI}RenewCertificate": _EVERYONE,
+    _RENEW: _EVERYONE,
     _AGENT_STREAM: frozenset({Role.AGENT}),
 }
 _SERVICES: dict[str, frozenset[Role]] = {
@@ -88,6 +104,8 @@ _NOT_AUDITED = frozenset(
         _AGENT_STREAM,
     }
 )
+# With these codes a handler refuses the caller's input, which is audited like a denial.
+_REFUSALS = frozenset({InvalidRequest.code.name, ResourceExhausted.code.name, PermissionDenied.code.name})
 _SECRET_FIELDS = frozenset({"token", "request_pem"})
 
 log = get_logger("audit")
@@ -129,21 +147,48 @@ def summarize_request(request: Any) -> str:
     return text if len(text) <= MAX_SUMMARY else text[: MAX_SUMMARY - 1] + "…"
 
 
+class RevokedNames(Protocol):
+    """The revoked names, as this host last read them."""
+
+    def __contains__(self, name: object) -> bool: ...
+
+    async def confirm(self, name: str) -> None:
+        """Bring the entry of one name up to date, if etcd is available."""
+
+
+@dataclass(eq=False, slots=True)
+class _Call:
+    """An open call.
+
+    Attributes:
+        identity: None in insecure-loopback mode.
+        expires: Expiry of the caller's certificate in Unix seconds.
+    """
+
+    method: str
+    context: Any
+    timeout: asyncio.Timeout
+    caller: str = "unknown"
+    identity: Identity | None = None
+    expires: float = math.inf
+    request: Any = None
+
+
 class Authorizer(grpc.aio.ServerInterceptor):
-    """Interceptor that authorizes every call and writes the `audit` log events.
+    """Interceptor that authorizes and limits every call, and writes the `audit` log events.
 
     Args:
         host: This host's name, reported in error metadata.
         revoked: Live view of the revoked names.
         secure: If False (insecure-loopback), every call is allowed but still audited.
-        clock: Monotonic clock for log rate limiting.
+        clock: Monotonic clock for rate limits.
         stream_seconds: Maximum duration of a stream other than an agent's.
     """
 
     def __init__(
         self,
         host: str,
-        revoked: Container[str],
+        revoked: RevokedNames,
         *,
         secure: bool,
         clock: Clock = time.monotonic,
@@ -152,113 +197,175 @@ class Authorizer(grpc.aio.ServerInterceptor):
         self._host = host
         self._revoked = revoked
         self._secure = secure
+        self._clock = clock
         self._stream_seconds = stream_seconds
         self._denial_limiter = LogRateLimiter(clock)
+        self._quotas: dict[Identity, CallQuota] = {}
+        self._calls: set[_Call] = set()
 
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Wrap the handler with authorization and auditing."""
+        """Wrap the handler.
+
+        Every method is presented to gRPC as taking a stream. gRPC would otherwise wait for the request, and
+        parse it, before the call is charged to anyone.
+        """
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
-        method = str(handler_call_details.method)
-        wrap = self._streaming if handler.response_streaming else self._unary
-        make = {
-            (False, False): grpc.unary_unary_rpc_method_handler,
-            (False, True): grpc.unary_stream_rpc_method_handler,
-            (True, False): grpc.stream_unary_rpc_method_handler,
-            (True, True): grpc.stream_stream_rpc_method_handler,
-        }[handler.request_streaming, handler.response_streaming]
-        inner = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
-        return make(wrap(method, inner), handler.request_deserializer, handler.response_serializer)
+        make: Any = grpc.stream_unary_rpc_method_handler
+        if handler.response_streaming:
+            make = grpc.stream_stream_rpc_method_handler
+        serve = partial(self._serve, str(handler_call_details.method), handler)
+        deserializer = handler.request_deserializer if handler.request_streaming else None
+        return make(serve, deserializer, handler.response_serializer)
 
-    def _unary(self, method: str, inner: Callable[[Any, Any], Awaitable[Any]]) -> Callable[[Any, Any], Any]:
-        async def call(request: Any, context: Any) -> Any:
-            caller = await self._authorize(method, request, context)
-            if not is_audited(method):
-                return await inner(request, context)
-            result = "FAILED"
-            try:
-                response = await inner(request, context)
-                result = "OK"
-                return response
-            finally:
-                self._audit(
-                    method, request, caller, result if result == "OK" else _status_name(context), context
-                )
+    async def end_unauthorized_calls(self) -> None:
+        """End the open calls whose certificate was revoked or has expired. Call it periodically."""
+        for call in self._calls:
+            if not call.timeout.expired() and self._certificate_error(call) is not None:
+                call.timeout.reschedule(0)
 
-        return call
-
-    def _streaming(self, method: str, inner: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-        limit = None if method == _AGENT_STREAM else self._stream_seconds
-
-        async def call(request: Any, context: Any) -> AsyncIterator[Any]:
-            caller = await self._authorize(method, request, context)
-            if is_audited(method):
-                self._audit(method, request, caller, "STARTED", context)
-            try:
-                async with asyncio.timeout(limit) as timeout:
-                    responses = inner(request, context)
-                    if not hasattr(responses, "__aiter__"):
-                        await responses  # the handler uses context.write()
-                        return
-                    async with aclosing(responses) as stream:
-                        async for response in stream:
-                            yield response
-            except TimeoutError:
-                if not timeout.expired():
-                    raise
-                await self._end_stream(context)
-
-        return call
-
-    async def _end_stream(self, context: Any) -> None:
-        reason = f"streams are limited to {self._stream_seconds:g} s: open a new one"
-        await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, reason, ((HOST_METADATA, self._host),))
-
-    async def _authorize(self, method: str, request: Any, context: Any) -> str:
-        if not self._secure:
-            return "anyone (insecure-loopback)"
+    async def _serve(self, method: str, handler: Any, requests: Any, context: Any) -> Any:
+        limited = handler.response_streaming and method != _AGENT_STREAM
+        call = _Call(method, context, asyncio.timeout(self._stream_seconds if limited else None))
         try:
-            identity = peer_identity(context)
-        except NoPeerError as error:
-            return await self._deny(
-                method, request, "unknown", grpc.StatusCode.UNAUTHENTICATED, str(error), context
+            async with call.timeout:
+                self._calls.add(call)
+                async with self._admit(call):
+                    call.request = requests if handler.request_streaming else await _read(call, handler)
+                    await self._authorize(call)
+                    return await self._run(call, handler)
+        except RequestError as error:
+            refusal = error
+        except TimeoutError:
+            if not call.timeout.expired():
+                raise
+            refusal = self._certificate_error(call) or DeadlineExceeded(
+                f"streams are limited to {self._stream_seconds:g} s: open a new one"
             )
-        reason = denial_reason(method, identity, request)
-        if identity != LOCAL_ADMIN and identity.name in self._revoked:
-            reason = f"the certificates of {identity} were revoked: issue one under another name"
-        if reason:
-            code = grpc.StatusCode.PERMISSION_DENIED
-            return await self._deny(method, request, str(identity), code, reason, context)
-        return str(identity)
+        finally:
+            self._calls.discard(call)
+        return await self._deny(call, refusal)
 
-    async def _deny(
-        self, method: str, request: Any, caller: str, code: grpc.StatusCode, reason: str, context: Any
-    ) -> str:
-        """Abort the call. Denials are audited once a minute per caller and method."""
-        suppressed = self._denial_limiter.admit((caller, method))
-        if suppressed is not None:
-            self._audit(method, request, caller, code.name, context, suppressed)
-        await context.abort(code, reason, ((HOST_METADATA, self._host),))
+    def _admit(self, call: _Call) -> AbstractAsyncContextManager[None]:
+        """Identify the caller, charge the call to it and return its turn. Raises RequestError."""
+        if not self._secure:
+            call.caller = "anyone (insecure-loopback)"
+            return nullcontext()
+        try:
+            call.identity = identity = peer_identity(call.context)
+        except NoPeerError as error:
+            raise Unauthenticated(str(error)) from error
+        call.caller = str(identity)
+        # Hosts sign their own certificates, and one with a wrong clock must still reach the others.
+        if identity != LOCAL_ADMIN and identity.role is not Role.HOST:
+            call.expires = expiry_of(peer_certificate_pem(call.context))
+        if (problem := self._certificate_error(call)) is not None:
+            raise problem
+        if identity.role not in MAX_OPEN_CALLS:
+            return nullcontext()
+        if identity not in self._quotas:
+            self._quotas[identity] = CallQuota(identity)
+        quota = self._quotas[identity]
+        if call.method == _RENEW:
+            quota.count_renewal(self._clock())
+        quota.open_call()
+        # The call stays open after its handler, for as long as the caller does not read the response.
+        call.context.add_done_callback(lambda _: quota.close_call())
+        return quota.turn(call.method)
+
+    async def _authorize(self, call: _Call) -> None:
+        if call.identity is None:
+            return
+        if reason := denial_reason(call.method, call.identity, call.request):
+            raise PermissionDenied(reason)
+        # Otherwise a revoked administrator could issue itself another name before this host notices.
+        if is_audited(call.method) and call.identity != LOCAL_ADMIN:
+            await self._revoked.confirm(call.identity.name)
+        if (problem := self._certificate_error(call)) is not None:
+            raise problem
+
+    def _certificate_error(self, call: _Call) -> RequestError | None:
+        if call.identity is not None and call.identity.name in self._revoked:
+            return PermissionDenied(
+                f"the certificates of {call.identity} were revoked: issue one under another name"
+            )
+        if time.time() > call.expires:
+            return Unauthenticated(f"the certificate of {call.identity} has expired: connect with a new one")
+        return None
+
+    async def _run(self, call: _Call, handler: Any) -> Any:
+        """Run the handler and audit its result."""
+        audited, context = is_audited(call.method), call.context
+        inner = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        if audited and handler.response_streaming:
+            self._audit(call, "STARTED")
+        result = None
+        try:
+            outcome = inner(call.request, context)
+            response = await (_write_all(outcome, context) if hasattr(outcome, "__aiter__") else outcome)
+            result = "OK"
+            return response
+        finally:
+            result = result or _status_name(context)
+            if audited and not handler.response_streaming:
+                self._audit(call, result)
+            elif result in _REFUSALS:
+                self._audit_refusal(call, result)
+
+    async def _deny(self, call: _Call, error: RequestError) -> NoReturn:
+        if not isinstance(error, DeadlineExceeded):
+            self._audit_refusal(call, error.code.name)
+        await call.context.abort(error.code, str(error), ((HOST_METADATA, self._host),))
         raise AssertionError("abort always raises")
 
-    def _audit(
-        self, method: str, request: Any, caller: str, result: str, context: Any, suppressed: int = 0
-    ) -> None:
-        summary = summarize_request(request)
+    def _audit_refusal(self, call: _Call, result: str) -> None:
+        """Audit once a minute per caller, method and result."""
+        suppressed = self._denial_limiter.admit((call.caller, call.method, result))
+        if suppressed is not None:
+            self._audit(call, result, suppressed)
+
+    def _audit(self, call: _Call, result: str, suppressed: int = 0) -> None:
         log.info(
             "audit",
-            who=caller,
-            call=method[1:],
-            what=summary,
+            who=call.caller,
+            call=call.method[1:],
+            what=summarize_request(call.request),
             result=result,
-            peer=context.peer(),
+            peer=call.context.peer(),
             **repeat_field(suppressed),
         )
+
+
+async def _read(call: _Call, handler: Any) -> Any:
+    """Read and parse the only request of a call. Raises RequestError."""
+    try:
+        async with asyncio.timeout(REQUEST_SECONDS):
+            data = await call.context.read()
+    except TimeoutError:
+        data = None
+    if not isinstance(data, bytes):
+        raise InvalidRequest(f"the call brought no request within {REQUEST_SECONDS:g} s")
+    if call.identity is not None and call.identity.role in MAX_OPEN_CALLS and len(data) > MAX_REQUEST_BYTES:
+        raise ResourceExhausted(
+            f"the request has {len(data)} bytes, but {call.identity} may send at most {MAX_REQUEST_BYTES}"
+        )
+    try:
+        return handler.request_deserializer(data)
+    except DecodeError:
+        raise InvalidRequest(
+            "the request is malformed: check that the caller runs the same version"
+        ) from None
+
+
+async def _write_all(responses: Any, context: Any) -> None:
+    async with aclosing(responses) as stream:
+        async for response in stream:
+            await context.write(response)
 
 
 def _status_name(context: Any) -> str:

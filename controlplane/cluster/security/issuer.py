@@ -357,6 +357,13 @@ class Revocations:
     def __contains__(self, name: object) -> bool:
         return name in self.names
 
+    async def confirm(self, name: str) -> None:
+        """Add `name` to the set if etcd has it as revoked."""
+        with suppress(StoreError, RequestError):
+            record = await pki_records.read_name(self._connection.client, name)
+            if record is not None and record.revoked:
+                self.names |= {name}
+
     async def cycle(self) -> None:
         """Refresh the set from etcd."""
         try:

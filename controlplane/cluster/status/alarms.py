@@ -134,6 +134,14 @@ def gateway_alarms(unreachable: Mapping[str, int]) -> Iterator[Alarm]:
         yield Alarm("warning", "card-unreachable", serial, f"gateways that cannot use it: {count}", remedy)
 
 
+def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:
+    """Yield an alarm for each certificate name that has used up its quota of gateway reports."""
+    for name in names:
+        text = "some gateways with this certificate are missing from namespace, drain and card reports"
+        remedy = "spread its gateways over more certificates, or run pki revoke if it is being abused"
+        yield Alarm("warning", "reports-refused", name, text, remedy)
+
+
 def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alarm]:
     """Yield an alarm for each certificate whose renewal is overdue at `now` (Unix seconds)."""
     for record in names:

@@ -13,20 +13,21 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import grpc
 import pytest
-from akv.v1 import cluster_pb2, cluster_pb2_grpc
+from akv.v1 import cache_pb2, cache_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 
 from controlplane.base.security import pki, tls
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
 from controlplane.cluster.security.enrollment import enroll
 from controlplane.cluster.security.join_token import parse_join_token
-from controlplane.store import kv
+from controlplane.store import kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import Refusal, RequestRefused
-from controlplane.store.snapshot import read_snapshot
+from controlplane.store.snapshot import PREFIXES, read_snapshot
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import Outcome, run_cli
 from tests.support.cluster_hosts import (
@@ -271,6 +272,61 @@ def test_gateway_cannot_write_to_etcd(hosts: list[ClusterHost], gateway: Issued)
                 assert caught.value.refusal is Refusal.PERMISSION_DENIED
 
     asyncio.run(attempt())
+
+
+def test_a_running_cluster_has_no_private_record_that_a_gateway_could_watch(hosts: list[ClusterHost]) -> None:
+    async def keys() -> list[bytes]:
+        credentials = tls.ReloadingCredentials(CredentialFiles.in_directory(hosts[0].pki_dir))
+        endpoints = [f"{hosts[0].address}:2379"]
+        async with EtcdClient(endpoints, call_seconds=SECONDS, credentials=credentials) as client:
+            return [pair.key for pair in (await client.range(b"\0", b"\0")).kvs]
+
+    assert [
+        key for key in asyncio.run(keys()) if not key.startswith((schema.PRIVATE_PREFIX, *PREFIXES))
+    ] == []
+
+
+def report(host: ClusterHost, issued: Issued, *namespaces: list[str]) -> list[grpc.StatusCode]:
+    """Send one report for each list of namespaces, all at once and under invented IDs."""
+
+    async def send() -> list[grpc.StatusCode]:
+        credentials = tls.channel_credentials(issued.files.load())
+        async with grpc.aio.secure_channel(host.api, credentials, tls.TLS_OPTIONS) as channel:
+            stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
+            requests = (
+                cache_pb2.ReportGatewayRequest(gateway_id=str(uuid4()), namespaces=dict.fromkeys(names, 0))
+                for names in namespaces
+            )
+            calls = [stub.ReportGateway(request, timeout=SECONDS) for request in requests]
+            return [await call.code() for call in calls]
+
+    return asyncio.run(send())
+
+
+def test_a_flood_of_reports_harms_only_its_certificate(
+    hosts: list[ClusterHost], gateway: Issued, tmp_path: Path
+) -> None:
+    leader = wait_until(lambda: wait_quorum(hosts[0], 3)["leader"], "a leader", every=0.2)
+    follower = next(host for host in hosts if host.name != leader)
+    flooder = issue(follower, "gateway", "flooder", tmp_path)
+    refused = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def names(call: int, count: int) -> list[str]:
+        return [f"{call}-{index}".ljust(128, "x") for index in range(count)]
+
+    def listed() -> set[str]:
+        return {namespace["name"] for namespace in cli_json(follower, "namespace", "list")["namespaces"]}
+
+    assert report(follower, flooder, *[names(0, 5800)] * 100) == [refused] * 100  # 780 KB each
+    assert audit(follower, "ReportGateway", "gateway flooder")["result"] == refused.name
+    assert report(follower, flooder, *(names(call, 1024) for call in range(20))).count(refused) == 16
+    assert report(follower, gateway, ["honest"]) == [grpc.StatusCode.OK]
+    alarms = json.loads(run_as(follower, gateway, "alarms").stdout)["alarms"]
+    assert ("reports-refused", "flooder") in {(alarm["name"], alarm["subject"]) for alarm in alarms}
+    assert "no-quorum" not in {alarm["name"] for alarm in alarms}
+    assert "honest" in listed()
+    cli_json(follower, "pki", "revoke", "--name", "flooder")
+    wait_until(lambda: listed() == {"honest"}, "its reports are dropped", SECONDS, every=0.2)
 
 
 def test_gateway_renews_its_own_certificate(hosts: list[ClusterHost], tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from controlplane.cluster.api import handlers
 from controlplane.cluster.api.server import ClusterServer
 from controlplane.cluster.security.authorization import Authorizer
 from tests.support.addresses import LoopbackNet, free_port
+from tests.support.pki import RevokedSet
 
 LIMIT = 0.3
 TIMEOUT = 30.0
@@ -35,7 +36,7 @@ class HangingOperations:
 @asynccontextmanager
 async def serving(net: LoopbackNet) -> AsyncIterator[grpc.aio.Channel]:
     endpoint = f"{net.host(1)}:{free_port(net.host(1))}"
-    authorizer = Authorizer("host-1", frozenset(), secure=False, stream_seconds=LIMIT)
+    authorizer = Authorizer("host-1", RevokedSet(), secure=False, stream_seconds=LIMIT)
     server = ClusterServer(endpoint, "host-1", HangingOperations(), authorizer)
     await server.start()
     try:

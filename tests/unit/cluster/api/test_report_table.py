@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
@@ -20,10 +21,10 @@ def report(number: int, **fields: Any) -> pb.ReportGatewayRequest:
 
 def test_sums_the_latest_report_of_each_gateway() -> None:
     table, progress = ReportTable(0.0), pb.DrainProgress(blocks_moved=5, copies_pending=2, copies_failed=1)
-    table.add(report(1, namespaces={"old": 0}, unreachable_serials=["C"]), 0.0)
-    table.add(report(1, namespaces={"a": 7}, draining_serials=["A"], progress=progress), 1.0)
-    table.add(report(2, namespaces={"a": 3}, unreachable_serials=["B"]), 1.0)
-    table.add(report(3, draining_serials=["A"], progress=progress, unreachable_serials=["B"]), 1.0)
+    table.add("pod", report(1, namespaces={"old": 0}, unreachable_serials=["C"]), 0.0)
+    table.add("pod", report(1, namespaces={"a": 7}, draining_serials=["A"], progress=progress), 1.0)
+    table.add("pod", report(2, namespaces={"a": 3}, unreachable_serials=["B"]), 1.0)
+    table.add("pod", report(3, draining_serials=["A"], progress=progress, unreachable_serials=["B"]), 1.0)
     total = pb.DrainProgress(blocks_moved=10, copies_pending=4, copies_failed=2)
     assert table.summary(REPORT_WARMUP_SECONDS) == pb.ReportSummary(
         complete=True,
@@ -36,7 +37,7 @@ def test_sums_the_latest_report_of_each_gateway() -> None:
 
 def test_incomplete_until_every_gateway_had_time_to_report() -> None:
     table = ReportTable(100.0)
-    table.add(report(1, unreachable_serials=["A"]), 100.0)
+    table.add("pod", report(1, unreachable_serials=["A"]), 100.0)
     early = table.summary(99.0 + REPORT_WARMUP_SECONDS)
     assert (early.complete, dict(early.unreachable_serials)) == (False, {"A": 1})
     assert table.summary(100.0 + REPORT_WARMUP_SECONDS).complete
@@ -45,26 +46,56 @@ def test_incomplete_until_every_gateway_had_time_to_report() -> None:
 def test_a_report_expires_unless_it_is_repeated() -> None:
     table = ReportTable(0.0)
     for number, now in ((1, 0.0), (2, 1.0), (1, 2.0)):
-        table.add(report(number, namespaces={str(number): 0}), now)
+        table.add("pod", report(number, namespaces={str(number): 0}), now)
     listed = [set(table.summary(REPORT_TTL_SECONDS + age).namespaces) for age in (0.5, 1.5, 2.5)]
     assert listed == [{"1", "2"}, {"1"}, set()]
 
 
-@pytest.mark.parametrize("limit", ["MAX_GATEWAYS", "MAX_NAMESPACE_ENTRIES"])
-def test_a_full_table_refuses_new_gateways_and_is_incomplete(
+@pytest.mark.parametrize("limit", ["MAX_GATEWAYS", "MAX_NAMESPACE_ENTRIES", "MAX_SUBJECTS"])
+def test_a_certificate_over_its_quota_affects_only_itself(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(report_table, limit, 2)
     table = ReportTable(-1000.0)
     for number in (1, 2, 1, 2):
-        table.add(report(number, namespaces={"a": 0}), 0.0)
-    assert table.summary(0.0).complete
+        table.add("pod", report(number, namespaces={str(number): 0}), 0.0)
+    assert not table.summary(0.0).over_quota
     with pytest.raises(ResourceExhausted):
-        table.add(report(3, namespaces={"a": 0}), 0.0)
-    assert not table.summary(1.0).complete
-    table.add(report(3, namespaces={"a": 0}), REPORT_TTL_SECONDS)
+        table.add("pod", report(3, namespaces={"3": 0}), 0.0)
+    table.add("other", report(4, namespaces={"4": 0}), 0.0)
+    summary = table.summary(1.0)
+    assert (summary.complete, list(summary.over_quota)) == (True, ["pod"])
+    assert set(summary.namespaces) == set("124")
+    table.add("pod", report(3, namespaces={"3": 0}), REPORT_TTL_SECONDS)
     summary = table.summary(REPORT_TTL_SECONDS)
-    assert (summary.complete, summary.gateways_with_clients) == (True, 1)
+    assert (list(summary.over_quota), summary.gateways_with_clients) == ([], 1)
+
+
+def test_invented_names_and_serials_cannot_inflate_the_summary() -> None:
+    table = ReportTable(0.0)
+    for number in range(1000):
+        names = {f"{number}-{index}".ljust(128, "x"): 0 for index in range(1024 if number < 3 else 0)}
+        serials = [f"{number}-{index}" for index in range(8)]
+        with suppress(ResourceExhausted):
+            table.add("pod", report(number, namespaces=names, draining_serials=serials), 0.0)
+    summary = table.summary(0.0)
+    assert len(summary.namespaces) + len(summary.drains) == report_table.MAX_SUBJECTS
+    assert summary.ByteSize() < 1 << 20
+
+
+def test_two_thousand_gateways_can_share_a_certificate() -> None:
+    table = ReportTable(0.0)
+    for number in range(2000):
+        table.add("pod", report(number, namespaces=dict.fromkeys([f"own-{number}", *"abcdefghij"], 0)), 0.0)
+    assert table.summary(0.0).gateways_with_clients == 2000
+
+
+def test_a_certificate_cannot_replace_the_report_of_another_and_loses_its_own_when_revoked() -> None:
+    table = ReportTable(0.0)
+    table.add("pod", report(1, namespaces={"a": 0}), 0.0)
+    table.add("thief", report(1, namespaces={"b": 0}), 0.0)
+    assert set(table.summary(0.0).namespaces) == {"a", "b"}
+    assert set(table.summary(0.0, {"thief"}).namespaces) == {"a"}
 
 
 @pytest.mark.parametrize(
@@ -82,5 +113,5 @@ def test_a_full_table_refuses_new_gateways_and_is_incomplete(
 def test_malformed_reports_are_refused(fields: dict[str, Any]) -> None:
     table = ReportTable(0.0)
     with pytest.raises(InvalidRequest):
-        table.add(report(1, **fields), 0.0)
+        table.add("pod", report(1, **fields), 0.0)
     assert table.summary(0.0) == pb.ReportSummary()
