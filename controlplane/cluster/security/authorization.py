@@ -139,8 +139,9 @@ def denial_reason(method: str, identity: Identity, request: Any) -> str | None:
 def summarize_request(request: Any) -> str:
     """Format a request for the audit log, truncated and with secrets hidden."""
     fields: list[tuple[Any, Any]] = getattr(request, "ListFields", list)()
+    # A message with a name is shown as that name, because a model's profiles may hold secrets.
     parts = [
-        f"{field.name}={'(hidden)' if field.name in _SECRET_FIELDS else repr(value)}"
+        f"{field.name}={'(hidden)' if field.name in _SECRET_FIELDS else repr(getattr(value, 'name', value))}"
         for field, value in fields
     ]
     text = " ".join(" ".join(parts).split())

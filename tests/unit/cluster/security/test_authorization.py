@@ -124,3 +124,8 @@ def test_summary_hides_secrets_and_stays_short() -> None:
     assert len(long) == 400
     assert "\n" not in long
     assert summarize_request(iter(())) == ""
+
+
+def test_summary_omits_the_profiles_of_a_model() -> None:
+    model = fleet_pb2.Model(name="chat", profiles=[fleet_pb2.Profile(environment={"HF_TOKEN": "SECRET"})])
+    assert summarize_request(fleet_pb2.ApplyModelRequest(model=model)) == "model='chat'"
