@@ -88,31 +88,6 @@ def rotated(path: Path, number: int) -> Path:
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
-def last_lines(path: Path, lines: int, limit: int, files: int = 100) -> list[str]:
-    """Return the last lines across rotated files, including a partial one, within `limit` bytes."""
-    data = b""
-    for number in range(files):
-        part = _tail_bytes(rotated(path, number), limit - len(data))
-        if part is None:
-            break
-        data = part + data
-        if len(data) >= limit or data.count(b"\n") > lines:
-            break
-    decoded = data.decode("utf-8", "replace").splitlines()
-    return decoded[-lines:] if lines > 0 else []
-
-
-def _tail_bytes(path: Path, limit: int) -> bytes | None:
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-    except OSError:
-        return None
-    with open(descriptor, "rb") as file:
-        size = os.fstat(descriptor).st_size
-        file.seek(max(0, size - limit))
-        return file.read(limit)
-
-
 def drain_pipe(descriptor: int) -> Iterator[bytes]:
     """Yield the data available in a non-blocking pipe. An empty block means end of file."""
     while True:

@@ -20,7 +20,7 @@ from controlplane.agent.files import (
     write_document,
     write_reserved,
 )
-from controlplane.agent.logs import last_lines
+from controlplane.agent.logs import read_log
 from controlplane.agent.procfs import ProcessId
 from controlplane.agent.shards.spec import ShardSpec, SpecError, validate_spec
 from controlplane.base.files import try_lock
@@ -96,7 +96,7 @@ class ShardDir:
 
     def shim_errors(self) -> str:
         """Return the last lines of the shim's stderr."""
-        return "\n".join(last_lines(self.path / SHIM_ERRORS, 5, 1000, files=1))
+        return "\n".join(read_log(self.path / SHIM_ERRORS, 5, limit=1000).lines)
 
     def create(self, spec: ShardSpec, token: str) -> None:
         """Write the files for a new start, keeping earlier logs."""

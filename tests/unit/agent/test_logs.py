@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.agent.logs import RotatingLog, last_lines, read_log
+from controlplane.agent.logs import RotatingLog, read_log
 
 
 def test_a_log_rotates_and_reads_in_order(tmp_path: Path) -> None:
@@ -16,8 +16,8 @@ def test_a_log_rotates_and_reads_in_order(tmp_path: Path) -> None:
         log.write(f"line {number:02}\n".encode())
     assert [entry.name for entry in sorted(tmp_path.iterdir())] == ["log", "log.1", "log.2"]
     assert all(entry.stat().st_size <= 100 for entry in tmp_path.iterdir())
-    assert last_lines(path, 3, 1000) == ["line 37", "line 38", "line 39"]
-    assert len(last_lines(path, 1000, 1 << 20)) > 20
+    assert read_log(path, 3, limit=1000).lines == ["line 37", "line 38", "line 39"]
+    assert len(read_log(path, 1000).lines) > 20
     assert log.last_output().splitlines()[-1] == "line 39"
     assert log.lost == 0
 
