@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -131,15 +131,16 @@ class AgentRequests:
 
     @contextlib.contextmanager
     def send(
-        self, node_id: str, feature: str, description: str, build: Callable[[str], pb.LeaderMessage]
+        self, node_id: str, feature: str, description: str, message: pb.LeaderMessage
     ) -> Iterator[PendingRequest]:
-        """Send `build(request_id)` and accept responses until the context exits."""
+        """Send a request under a new ID, and accept responses until the context exits."""
         connection = self.require_feature(node_id, feature, description)
         request_id = f"{feature}-{next(self._ids)}"
+        getattr(message, message.WhichOneof("message") or "").request_id = request_id
         pending = PendingRequest(request_id, connection, description, asyncio.Queue(_MAX_RESPONSES))
         self._pending[request_id] = pending
         try:
-            connection.send(build(request_id))
+            connection.send(message)
             yield pending
         finally:
             del self._pending[request_id]
@@ -160,12 +161,7 @@ class AgentRequests:
             raise InvalidRequest(f"{lines} lines requested; use 1 to {MAX_LOG_LINES}")
         request = pb.LogsRequest(source=source or "agent", lines=lines or 100, cursor=cursor)
         feature = "logs-follow" if cursor else "logs"
-
-        def build(request_id: str) -> pb.LeaderMessage:
-            request.request_id = request_id
-            return pb.LeaderMessage(logs_request=request)
-
-        with self.send(node_id, feature, "log requests", build) as pending:
+        with self.send(node_id, feature, "log requests", pb.LeaderMessage(logs_request=request)) as pending:
             response = await pending.next(pb.LogsResponse, LOGS_SECONDS)
         if response.error:
             known = f"; available logs: {', '.join(response.sources)}" if response.sources else ""
@@ -173,11 +169,8 @@ class AgentRequests:
         return response
 
     async def scan_fabric(self, node_id: str, hca: str, port: int) -> pb.FabricScanResponse:
-        def build(request_id: str) -> pb.LeaderMessage:
-            scan = pb.FabricScanRequest(request_id=request_id, hca=hca, port=port)
-            return pb.LeaderMessage(fabric_scan_request=scan)
-
-        with self.send(node_id, "fabric-scan", "fabric scans", build) as pending:
+        message = pb.LeaderMessage(fabric_scan_request=pb.FabricScanRequest(hca=hca, port=port))
+        with self.send(node_id, "fabric-scan", "fabric scans", message) as pending:
             response = await pending.next(pb.FabricScanResponse, SCAN_SECONDS)
         if response.error or not response.topology.links:
             reason = response.error or "its agent sent no topology; upgrade it"
@@ -213,16 +206,10 @@ class AgentRequests:
                 return await _measurement(client_call, server_call, limit)
 
     @contextlib.contextmanager
-    def _test(self, node_id: str, template: pb.FabricTestRequest) -> Iterator[PendingRequest]:
+    def _test(self, node_id: str, request: pb.FabricTestRequest) -> Iterator[PendingRequest]:
         """Start one side of a test, and stop it on exit so that it never outlives its peer or the caller."""
-
-        def build(request_id: str) -> pb.LeaderMessage:
-            request = pb.FabricTestRequest()
-            request.CopyFrom(template)
-            request.request_id = request_id
-            return pb.LeaderMessage(fabric_test_request=request)
-
-        with self.send(node_id, "fabric-test", "fabric tests", build) as pending:
+        message = pb.LeaderMessage(fabric_test_request=request)
+        with self.send(node_id, "fabric-test", "fabric tests", message) as pending:
             try:
                 yield pending
             finally:
@@ -231,10 +218,8 @@ class AgentRequests:
                     pending.connection.send(pb.LeaderMessage(cancel_fabric_test=cancel))
 
     async def doctor(self, node_id: str, cards: Sequence[plan_pb2.CardTarget]) -> pb.DoctorResponse:
-        def build(request_id: str) -> pb.LeaderMessage:
-            return pb.LeaderMessage(doctor_request=pb.DoctorRequest(request_id=request_id, cards=cards))
-
-        with self.send(node_id, "doctor", "node checks", build) as pending:
+        message = pb.LeaderMessage(doctor_request=pb.DoctorRequest(cards=cards))
+        with self.send(node_id, "doctor", "node checks", message) as pending:
             response = await pending.next(pb.DoctorResponse, DOCTOR_SECONDS)
         if response.error:
             raise RequestError(f"node {node_id} could not run the checks: {response.error}")
@@ -244,11 +229,8 @@ class AgentRequests:
         """Request the deletion of cached weights. The agent keeps any path that is unsafe to delete."""
         if not 1 <= len(paths) <= MAX_PATHS:
             raise InvalidRequest(f"{len(paths)} paths given; use 1 to {MAX_PATHS}")
-
-        def build(request_id: str) -> pb.LeaderMessage:
-            return pb.LeaderMessage(remove_weights=pb.RemoveWeights(request_id=request_id, paths=paths))
-
-        with self.send(node_id, "remove-weights", "requests to remove weights", build) as pending:
+        message = pb.LeaderMessage(remove_weights=pb.RemoveWeights(paths=paths))
+        with self.send(node_id, "remove-weights", "requests to remove weights", message) as pending:
             response = await pending.next(pb.RemoveWeightsResponse, REMOVE_SECONDS)
         if response.error:
             raise RequestError(f"node {node_id} removed nothing: {response.error}")

@@ -10,7 +10,6 @@ import grpc
 from akv.v1 import fleet_pb2 as pb
 from akv.v1 import fleet_pb2_grpc
 
-from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import PermissionDenied, RequestError, Unauthenticated, Unavailable
 from controlplane.base.security.pki import Role
 from controlplane.base.security.tls import NoPeerError, peer_identity
@@ -33,8 +32,7 @@ DEADLINE_MARGIN_SECONDS = 10.0
 HOST_METADATA = "awide-host"
 
 R = TypeVar("R")
-
-log = get_logger("fleet-api")
+Work = Callable[[Operations, Any], Awaitable[R]]
 
 
 def insecure_channel(target: str) -> grpc.aio.Channel:
@@ -79,6 +77,15 @@ class Forwarder:
         return self._channel
 
 
+def _handler(seconds: float, work: Work[Any]) -> Any:
+    """Build the method that serves a call within `seconds`."""
+
+    async def method(servicer: FleetServicer, request: Any, context: Any) -> Any:
+        return await servicer._run(request, context, seconds, work)
+
+    return method
+
+
 class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
     """Authorizes operator calls and runs them on the leader.
 
@@ -105,136 +112,34 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
         self._forwarder = forwarder
         self._require_identity = require_identity
 
-    async def ListNodes(self, request: Any, context: Any) -> pb.ListNodesResponse:
-        return await self._run(
-            "ListNodes", request, context, READ_SECONDS, lambda ops: ops.list_nodes(self._host)
-        )
-
-    async def GetNode(self, request: Any, context: Any) -> pb.GetNodeResponse:
-        return await self._run(
-            "GetNode", request, context, READ_SECONDS, lambda ops: ops.get_node(request.node_id)
-        )
-
-    async def GetLogs(self, request: Any, context: Any) -> pb.GetLogsResponse:
-        return await self._run("GetLogs", request, context, CHANGE_SECONDS, lambda ops: ops.get_logs(request))
-
-    async def ListShards(self, request: Any, context: Any) -> pb.ListShardsResponse:
-        return await self._run(
-            "ListShards", request, context, READ_SECONDS, lambda ops: ops.list_shards(request.model)
-        )
-
-    async def ApplyModel(self, request: Any, context: Any) -> pb.ApplyModelResponse:
-        log.info("apply model requested", model=request.model.name, peer=context.peer())
-        return await self._run(
-            "ApplyModel", request, context, CHANGE_SECONDS, lambda ops: ops.apply_model(request.model)
-        )
-
-    async def GetModels(self, request: Any, context: Any) -> pb.GetModelsResponse:
-        return await self._run(
-            "GetModels", request, context, READ_SECONDS, lambda ops: ops.get_models(request.name)
-        )
-
-    async def DeleteModel(self, request: Any, context: Any) -> pb.DeleteModelResponse:
-        log.info("delete model requested", model=request.name, peer=context.peer())
-        return await self._run(
-            "DeleteModel", request, context, CHANGE_SECONDS, lambda ops: ops.delete_model(request.name)
-        )
-
-    async def ScaleModel(self, request: Any, context: Any) -> pb.ScaleModelResponse:
-        log.info("scale model requested", model=request.name, replicas=request.replicas, peer=context.peer())
-        return await self._run(
-            "ScaleModel",
-            request,
-            context,
-            CHANGE_SECONDS,
-            lambda ops: ops.scale_model(request.name, request.replicas),
-        )
-
-    async def DrainNode(self, request: Any, context: Any) -> pb.DrainNodeResponse:
-        log.info("drain node requested", node=request.node_id, undo=request.undo, peer=context.peer())
-        return await self._run(
-            "DrainNode",
-            request,
-            context,
-            CHANGE_SECONDS,
-            lambda ops: ops.drain_node(request.node_id, undo=request.undo),
-        )
-
-    async def SetEngines(self, request: Any, context: Any) -> pb.SetEnginesResponse:
-        if not request.show:
-            log.info(
-                "set engines requested", engines=[e.engine for e in request.engines], peer=context.peer()
-            )
-        return await self._run(
-            "SetEngines", request, context, CHANGE_SECONDS, lambda ops: ops.set_engines(request)
-        )
-
-    async def RemoveNodeWeights(self, request: Any, context: Any) -> pb.RemoveNodeWeightsResponse:
-        log.info("remove weights requested", node=request.node_id, peer=context.peer())
-        return await self._run(
-            "RemoveNodeWeights",
-            request,
-            context,
-            AGENT_REQUEST_SECONDS,
-            lambda ops: ops.remove_weights(request),
-        )
-
-    async def ForgetNode(self, request: Any, context: Any) -> pb.ForgetNodeResponse:
-        log.info("forget node requested", node=request.node_id, peer=context.peer())
-        return await self._run(
-            "ForgetNode", request, context, CHANGE_SECONDS, lambda ops: ops.forget_node(request.node_id)
-        )
-
-    async def ScanFabric(self, request: Any, context: Any) -> pb.ScanFabricResponse:
-        log.info("fabric scan requested", node=request.node_id, hca=request.hca, peer=context.peer())
-        return await self._run(
-            "ScanFabric", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.fabric.scan(request)
-        )
-
-    async def RescanFabrics(self, request: Any, context: Any) -> pb.RescanFabricsResponse:
-        return await self._run(
-            "RescanFabrics", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.fabric.rescan()
-        )
-
-    async def ListFabrics(self, request: Any, context: Any) -> pb.ListFabricsResponse:
-        return await self._run(
-            "ListFabrics", request, context, READ_SECONDS, lambda ops: ops.fabric.describe(request.name)
-        )
-
-    async def ForgetFabric(self, request: Any, context: Any) -> pb.ForgetFabricResponse:
-        log.info("forget fabric requested", fabric=request.name, peer=context.peer())
-        return await self._run(
-            "ForgetFabric",
-            request,
-            context,
-            AGENT_REQUEST_SECONDS,
-            lambda ops: ops.fabric.forget(request.name),
-        )
-
-    async def CheckNode(self, request: Any, context: Any) -> pb.CheckNodeResponse:
-        return await self._run(
-            "CheckNode", request, context, AGENT_REQUEST_SECONDS, lambda ops: ops.check_node(request.node_id)
-        )
-
-    async def PairRails(self, request: Any, context: Any) -> pb.PairRailsResponse:
-        return await self._run(
-            "PairRails", request, context, READ_SECONDS, lambda ops: ops.fabric.pair(request)
-        )
+    ListNodes = _handler(READ_SECONDS, lambda ops, request: ops.list_nodes())
+    GetNode = _handler(READ_SECONDS, lambda ops, request: ops.get_node(request.node_id))
+    GetLogs = _handler(CHANGE_SECONDS, Operations.get_logs)
+    ListShards = _handler(READ_SECONDS, lambda ops, request: ops.list_shards(request.model))
+    ApplyModel = _handler(CHANGE_SECONDS, lambda ops, request: ops.apply_model(request.model))
+    GetModels = _handler(READ_SECONDS, lambda ops, request: ops.get_models(request.name))
+    DeleteModel = _handler(CHANGE_SECONDS, lambda ops, request: ops.delete_model(request.name))
+    ScaleModel = _handler(
+        CHANGE_SECONDS, lambda ops, request: ops.scale_model(request.name, request.replicas)
+    )
+    DrainNode = _handler(
+        CHANGE_SECONDS, lambda ops, request: ops.drain_node(request.node_id, undo=request.undo)
+    )
+    SetEngines = _handler(CHANGE_SECONDS, Operations.set_engines)
+    RemoveNodeWeights = _handler(AGENT_REQUEST_SECONDS, Operations.remove_weights)
+    ForgetNode = _handler(CHANGE_SECONDS, lambda ops, request: ops.forget_node(request.node_id))
+    ScanFabric = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.scan(request))
+    RescanFabrics = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.rescan())
+    ListFabrics = _handler(READ_SECONDS, lambda ops, request: ops.fabric.describe(request.name))
+    ForgetFabric = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.forget(request.name))
+    CheckNode = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.check_node(request.node_id))
+    PairRails = _handler(READ_SECONDS, lambda ops, request: ops.fabric.pair(request))
 
     async def TestRail(self, request: Any, context: Any) -> pb.TestRailResponse:
-        nodes = f"{request.client_node} {request.server_node}"
-        log.info("rail test requested", nodes=nodes, hca=request.rail.client_hca, peer=context.peer())
         limit = fabric_test_deadline(min(request.seconds, MAX_TEST_SECONDS)) + DEADLINE_MARGIN_SECONDS
-        return await self._run("TestRail", request, context, limit, lambda ops: ops.fabric.test(request))
+        return await self._run(request, context, limit, lambda ops, request: ops.fabric.test(request))
 
-    async def _run(
-        self,
-        method: str,
-        request: Any,
-        context: Any,
-        seconds: float,
-        work: Callable[[Operations], Awaitable[R]],
-    ) -> R:
+    async def _run(self, request: Any, context: Any, seconds: float, work: Work[R]) -> R:
         """Run or forward a call within `seconds` or the caller's deadline, and map errors to gRPC status."""
         remaining = context.time_remaining()
         limit = seconds if remaining is None else min(seconds, remaining)
@@ -244,8 +149,8 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
             async with asyncio.timeout(limit):
                 term = self._term()
                 if term is not None:
-                    return await work(Operations(term))
-                return cast(R, await self._forward(method, request, context, limit))
+                    return await work(Operations(term, self._host), request)
+                return cast(R, await self._forward(request, context, limit))
         except RequestError as error:
             code, details = error.code, str(error)
         except StoreError as error:
@@ -258,11 +163,12 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
         await context.abort(code, details, ((HOST_METADATA, rejected_by),))
         raise AssertionError("abort always raises")
 
-    async def _forward(self, method: str, request: Any, context: Any, seconds: float) -> Any:
+    async def _forward(self, request: Any, context: Any, seconds: float) -> Any:
         if any(key == FORWARDED_METADATA for key, _ in context.invocation_metadata()):
             raise Unavailable(
                 f"{self._host} is not the leader: retry in a few seconds, or see clustercli alarms"
             )
+        method = type(request).__name__.removesuffix("Request")  # buf lint enforces this naming
         return await self._forwarder.call(self._leader_api(), method, request, seconds)
 
     def _authorize(self, context: Any) -> None:

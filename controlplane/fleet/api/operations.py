@@ -34,16 +34,17 @@ MAX_MESSAGE_BYTES = 16 << 20
 class Operations:
     """Node, model and engine operations. Methods raise RequestError or StoreError."""
 
-    def __init__(self, term: LeaderTerm) -> None:
+    def __init__(self, term: LeaderTerm, leader: str) -> None:
+        self._leader = leader
         self._term = term
         self._records = term.store.records
         self.fabric = FabricOperations(term)
 
-    async def list_nodes(self, leader: str) -> pb.ListNodesResponse:
+    async def list_nodes(self) -> pb.ListNodesResponse:
         nodes = sorted(self._term.inventory.nodes.items())
         placements = messages.placements_by_node(self._term)
         return pb.ListNodesResponse(
-            leader=leader,
+            leader=self._leader,
             nodes=[messages.node_summary(self._term, node, placements) for _, node in nodes],
             waiting=self._term.reconciler.waiting or "",
         )
