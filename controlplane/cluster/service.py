@@ -52,7 +52,8 @@ from controlplane.cluster.recovery.admin import RecoveryAdmin
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer
 from controlplane.cluster.security.host_credentials import HostCredentials
-from controlplane.cluster.security.issuer import Issuer, Revocations
+from controlplane.cluster.security.issuer import Issuer
+from controlplane.cluster.security.revocations import Revocations
 from controlplane.cluster.settings import DOCKER, MTLS, ClusterSettings
 from controlplane.model.alarms import Alarm
 from controlplane.model.events import RecordEvent
@@ -192,7 +193,7 @@ class ClusterService:
             CacheServicer(settings.host, local, connection, events, self._reports).register,
             PkiServicer(settings.host, issuer).register,
         )
-        self._revocations = Revocations(self._connection, settings.state_dir / "revoked")
+        self._revocations = Revocations(self._connection, settings.state_dir / "revoked", credentials.files)
         self._authorizer = Authorizer(settings.host, self._revocations, secure=self._credentials.secure)
         endpoint = HostPort(settings.address, settings.enroll_port)
         preflight = partial(run_preflight, self._credentials, queries.get_cluster)

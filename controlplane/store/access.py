@@ -19,11 +19,17 @@ ROOT_USER = "root"
 GATEWAY_ROLE = "gateway"
 READABLE_BY_GATEWAYS = (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX)
 AUTH_CALL_SECONDS = 2.0
+# etcd lists all lease IDs to any client unless a lease holds a key that the client cannot read. Without this
+# permanent one, a gateway could find and revoke each candidate's lease before it holds the leader key.
+GUARD_KEY = schema.PRIVATE_PREFIX + b"lease_guard"
+_GUARD_LEASE = pb.LeaseGrantRequest(id=1, ttl=100 * 365 * 24 * 3600)
 _MAX_ATTEMPTS = 4
 
 
 async def enable_access_control(client: EtcdClient, host: str) -> None:
-    """Create the roles, make `host` an administrator and enable authentication."""
+    """Hide the leases, create the roles, make `host` an administrator and enable authentication."""
+    await _write_idempotent(client, lambda e: e.lease.LeaseGrant, _GUARD_LEASE, Refusal.LEASE_EXISTS)
+    await _write_idempotent(client, lambda e: e.kv.Put, pb.PutRequest(key=GUARD_KEY, lease=_GUARD_LEASE.id))
     await _add_role(client, GATEWAY_ROLE)
     for prefix in READABLE_BY_GATEWAYS:
         permission = pb.Permission(kind=pb.Permission.READ, key=prefix, range_end=kv.prefix_end(prefix))

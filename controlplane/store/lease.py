@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 
 from akv.etcd import etcd_pb2 as pb
 
@@ -41,7 +42,9 @@ class Lease:
             StoreError: The grant failed. Any lease it created expires on its own.
         """
         sent = client.clock()
-        response = await client.write(lambda e: e.lease.LeaseGrant, pb.LeaseGrantRequest(ttl=ttl), seconds)
+        # etcd's own IDs are predictable, and any client may take an unused ID or revoke a lease without keys.
+        request = pb.LeaseGrantRequest(ttl=ttl, id=secrets.randbits(63))
+        response = await client.write(lambda e: e.lease.LeaseGrant, request, seconds)
         return cls(client, response.id, float(response.ttl), sent)
 
     @property

@@ -148,6 +148,12 @@ async def take_token(client: EtcdClient, token: TokenRecord) -> bool:
     return (await client.txn([kv.present(key)], [kv.delete(key)])).succeeded
 
 
+async def delete_tokens(client: EtcdClient) -> None:
+    """Delete all unused tokens."""
+    everything = pb.DeleteRangeRequest(key=TOKENS_PREFIX, range_end=kv.prefix_end(TOKENS_PREFIX))
+    await client.txn([], [pb.RequestOp(request_delete_range=everything)])
+
+
 def _name_key(name: str) -> bytes:
     return NAMES_PREFIX + quote(name, safe="").encode("ascii")
 

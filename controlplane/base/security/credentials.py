@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -163,7 +164,7 @@ def replace_certificate(files: CredentialFiles, current: Credentials, certificat
     _check_issuer(path, renewed, files.ca, load_certificate(current.ca_pem))
     if identity != current.identity or renewed.public_key() != current.certificate.public_key():
         raise CredentialsError(f"{path}: the renewed certificate is for another identity or key")
-    write_atomically(path, to_pem(renewed).decode(), 0o644, durable=True, writer=f"{renewed.serial_number:x}")
+    write_atomically(path, to_pem(renewed).decode(), 0o644, durable=True, writer=secrets.token_hex(8))
 
 
 def _read(path: Path) -> bytes:

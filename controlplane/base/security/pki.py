@@ -7,9 +7,10 @@ no file I/O.
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -192,6 +193,7 @@ def create_authority(cluster_name: str, cluster_uuid: str, now: datetime) -> Aut
         ]
     )
     builder = _builder(subject, subject, key.public_key(), now, now + timedelta(days=CA_DAYS))
+    builder = builder.serial_number(x509.random_serial_number())
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
     builder = builder.add_extension(
@@ -253,6 +255,8 @@ def issue(
     check_validity(authority.certificate, now)
     end = min(now + timedelta(days=days), authority.certificate.not_valid_after_utc)
     builder = _builder(_subject(identity), authority.certificate.subject, key, now, end)
+    serial = _gateway_serial(identity.name) if identity.role is Role.GATEWAY else x509.random_serial_number()
+    builder = builder.serial_number(serial)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
     builder = builder.add_extension(_purposes(identity.role), critical=False)
@@ -260,6 +264,26 @@ def issue(
     authority_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     builder = builder.add_extension(authority_key, critical=False)
     return builder.sign(authority.key, hashes.SHA256())
+
+
+def revocation_list(names: Iterable[str]) -> bytes:
+    """Return a DER list that makes etcd refuse every gateway certificate with one of these names.
+
+    etcd reads only the serial numbers. A throwaway key signs the list, so that writing it depends neither on
+    the CA key nor on the clock.
+    """
+    date = datetime(2000, 1, 1, tzinfo=UTC)
+    issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, HOST_DNS_NAME)])
+    builder = x509.CertificateRevocationListBuilder(issuer, last_update=date, next_update=date)
+    for name in sorted(names):
+        entry = x509.RevokedCertificateBuilder(_gateway_serial(name), date).build()
+        builder = builder.add_revoked_certificate(entry)
+    return builder.sign(new_key(), hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+
+
+def _gateway_serial(name: str) -> int:
+    """Derive the serial from the name: etcd revokes by serial, and a gateway can renew at will."""
+    return int.from_bytes(hashlib.sha256(name.encode()).digest()[:16])
 
 
 def addresses_of(certificate: x509.Certificate) -> frozenset[str]:
@@ -337,7 +361,6 @@ def _builder(
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
-        .serial_number(x509.random_serial_number())
         .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(end)
     )

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,6 +38,8 @@ CALL_SECONDS = 10.0
 HANDSHAKE_SECONDS = 10.0
 # The port needs no client certificate, so connections are limited in number and duration.
 MAX_CONNECTIONS, CONNECTION_SECONDS = 64, 30.0
+MAX_CONNECTIONS_PER_ADDRESS = 16
+ACCEPT_RETRY_SECONDS = 0.1
 MAX_BYTES, MAX_REPORT_BYTES = 16 << 10, 1 << 20
 _FIELDS = ("token_id", "secret", "host", "address", "request_pem")
 _PREFLIGHT_FIELDS = ("token_id", "secret", "host", "endpoints")
@@ -64,9 +68,10 @@ class EnrollServer:
         self._issuer = issuer
         self._preflight = preflight
         self._runner: web.AppRunner | None = None
-        self._listener: asyncio.Server | None = None
+        self._listener: asyncio.Task[None] | None = None
         self._context: ssl.SSLContext | None = None
-        self._connections: list[_Connection] = []
+        # The peer's address by socket. A closed socket stays until the next connection arrives.
+        self._connections: dict[socket.socket, str] = {}
         self._rejection_limiter = LogRateLimiter()
 
     async def start(self) -> None:
@@ -80,34 +85,46 @@ class EnrollServer:
         self.renew()
         self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=5.0, shutdown_timeout=1.0)
         await self._runner.setup()
+        address = (self._endpoint.host, self._endpoint.port)
         try:
-            self._listener = await asyncio.get_running_loop().create_server(
-                self._accept,
-                self._endpoint.host,
-                self._endpoint.port,
-                ssl=self._context,
-                ssl_handshake_timeout=HANDSHAKE_SECONDS,
+            listener = socket.create_server(
+                address, family=socket.AF_INET6 if ":" in address[0] else socket.AF_INET
             )
         except OSError:
             await self.stop()
             raise
+        listener.setblocking(False)
+        self._listener = asyncio.create_task(self._accept(listener), name="enrollment")
+        self._listener.add_done_callback(lambda _: listener.close())
         log.info("enrollment server listening", listen=str(self._endpoint))
 
-    def _accept(self) -> asyncio.BaseProtocol:
-        """Create the protocol for a new connection, enforcing the connection limits."""
+    async def _accept(self, listener: socket.socket) -> None:
+        """Accept connections. Those over a limit are closed before they cost a TLS handshake."""
+        async with asyncio.TaskGroup() as handshakes:
+            while True:
+                await asyncio.sleep(0)  # `sock_accept` does not yield while connections are waiting
+                try:
+                    connection, (peer, *_) = await asyncio.get_running_loop().sock_accept(listener)
+                except OSError:
+                    await asyncio.sleep(ACCEPT_RETRY_SECONDS)
+                    continue
+                self._connections = {s: a for s, a in self._connections.items() if s.fileno() >= 0}
+                peers = list(self._connections.values())
+                if len(peers) >= MAX_CONNECTIONS or peers.count(peer) >= MAX_CONNECTIONS_PER_ADDRESS:
+                    connection.close()
+                    continue
+                self._connections[connection] = peer
+                handshakes.create_task(self._start_tls(connection))
+
+    async def _start_tls(self, connection: socket.socket) -> None:
         assert self._runner is not None, "set by start()"
-        server = self._runner.server
-        assert server is not None, "set by AppRunner.setup()"
+        assert self._runner.server is not None, "set by AppRunner.setup()"
         loop = asyncio.get_running_loop()
-        self._connections = [
-            connection for connection in self._connections if connection.is_open(loop.time())
-        ]
-        if len(self._connections) >= MAX_CONNECTIONS:
-            return _HangUp()
-        handler = server()
-        self._connections.append(_Connection(handler, loop.time()))
-        loop.call_later(CONNECTION_SECONDS, handler.force_close)
-        return handler
+        with suppress(OSError):  # a failed handshake closes the socket
+            transport, _ = await loop.connect_accepted_socket(
+                self._runner.server, connection, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_SECONDS
+            )
+            loop.call_later(CONNECTION_SECONDS, transport.abort)
 
     def renew(self) -> None:
         """Reload the certificate from disk. Raises OSError, including ssl.SSLError."""
@@ -116,7 +133,8 @@ class EnrollServer:
 
     async def stop(self) -> None:
         if self._listener is not None:
-            self._listener.close()
+            self._listener.cancel()
+            await asyncio.gather(self._listener, return_exceptions=True)
             self._listener = None
         if self._runner is not None:
             await self._runner.cleanup()
@@ -188,28 +206,6 @@ class EnrollServer:
 
 def _peer(request: web.Request) -> str:
     return request.remote or "unknown"
-
-
-@dataclass(slots=True)
-class _Connection:
-    """An accepted connection. Its handler has a transport only between the TLS handshake and close."""
-
-    handler: web.RequestHandler
-    accepted_at: float
-    was_established: bool = False
-
-    def is_open(self, now: float) -> bool:
-        """Return True if the connection is established or may still be in its handshake."""
-        established = self.handler.transport is not None
-        self.was_established = self.was_established or established
-        return established or (not self.was_established and now - self.accepted_at < HANDSHAKE_SECONDS)
-
-
-class _HangUp(asyncio.Protocol):
-    """Closes a connection that exceeds MAX_CONNECTIONS."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport.close()
 
 
 def _parse_fields(body: bytes, names: Sequence[str]) -> dict[str, str]:

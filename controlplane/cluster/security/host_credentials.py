@@ -1,12 +1,13 @@
 """This host's TLS credentials: creation, renewal, and use for gRPC and etcd.
 
-AWC_PKI_DIR holds `ca.pem`, `cert.pem`, `key.pem` and `ca.key`. Every host has the CA key and can sign.
+AWC_PKI_DIR holds `ca.pem`, `cert.pem`, `key.pem`, `ca.key` and etcd's `revoked.crl`. Every host has the CA
+key and can sign.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 
@@ -31,6 +32,7 @@ from controlplane.model.alarms import CLOCK_WRONG, Alarm
 from controlplane.store.endpoints import CredentialsSource
 
 CA_KEY_FILE = "ca.key"
+CRL_FILE = "revoked.crl"
 NO_CERTIFICATE = (
     "this host has no certificate yet: run clustercli create_cluster on the first host, and clustercli "
     "add_node -n HOST --token TOKEN on the others"
@@ -118,7 +120,7 @@ class HostCredentials:
         return self._reloading if self.secure else None
 
     def etcd_flags(self) -> dict[str, str]:
-        """Return etcd's TLS flags, which are empty in insecure-loopback mode."""
+        """Return etcd's TLS flags, which are empty in insecure-loopback mode. Raises OSError."""
         if not self.secure:
             return {}
         return etcd_tls_flags(self.files)
@@ -190,16 +192,28 @@ class HostCredentials:
         self.changed.set()
 
 
+def write_revocation_list(files: CredentialFiles, names: Iterable[str]) -> None:
+    """Make etcd refuse new connections of the gateways with these names. Raises OSError."""
+    write_file(files.ca.with_name(CRL_FILE), pki.revocation_list(names), private=False)
+
+
 def etcd_tls_flags(files: CredentialFiles) -> dict[str, str]:
     """Return etcd flags that admit only hosts as peers, and only hosts and gateways as clients.
 
     Peer source addresses are not verified, because a multi-homed host may connect from any of them. The JSON
     gateway is disabled, because it would call etcd with the member's own certificate.
+
+    Raises:
+        OSError: The revocation list is missing and cannot be created. etcd would refuse every client.
     """
+    crl = files.ca.with_name(CRL_FILE)
+    if not crl.exists():
+        write_revocation_list(files, ())
     ca, certificate, key = (str(path) for path in (files.ca, files.certificate, files.key))
     return {
         "client-cert-auth": "true",
         "client-cert-allowed-hostname": f"{pki.HOST_DNS_NAME},{pki.GATEWAY_DNS_NAME}",
+        "client-crl-file": str(crl),
         "trusted-ca-file": ca,
         "cert-file": certificate,
         "key-file": key,

@@ -8,12 +8,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from pathlib import Path
 
 from akv.v1 import pki_pb2
 
 from controlplane.base.addresses import AddressError, canonical_address
-from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (
     InvalidRequest,
@@ -33,7 +31,7 @@ from controlplane.store.access import GATEWAY_ROLE, ROOT_ROLE, add_user, enable_
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_host, update_host
 from controlplane.store.errors import StoreError
-from controlplane.store.pki_records import NameRecord, TokenRecord, read_names
+from controlplane.store.pki_records import NameRecord, TokenRecord
 
 TOKEN_SECONDS = 24 * 3600
 MAX_TOKEN_SECONDS = 30 * 24 * 3600
@@ -100,9 +98,9 @@ class Issuer:
                 f"invalid role {role[:40]!r}: choose admin, gateway or agent (hosts enroll with add_node "
                 "--token)"
             )
-        certificate = await self._sign(
-            Identity(Role(role), name), request_pem, days or self._settings.certificate_days
-        )
+        identity = Identity(Role(role), name)
+        certificate = await self._sign(identity, request_pem, days or self._settings.certificate_days)
+        await self._grant_access(identity)
         return pki_pb2.IssueCertificateResponse(
             certificate_pem=pki.to_pem(certificate).decode(), ca_pem=self._credentials.load().ca_pem.decode()
         )
@@ -113,6 +111,7 @@ class Issuer:
         """Issue a new certificate for the caller's existing identity. Raises RequestError.
 
         It lasts for `lifetime`, that of the caller's current certificate, but no longer than the default.
+        It never creates an etcd user, or a renewal that raced a revocation would restore the access.
         """
         if identity.role is Role.HOST:
             raise InvalidRequest("host certificates are renewed automatically")
@@ -123,7 +122,10 @@ class Issuer:
         )
 
     async def revoke(self, name: str) -> pki_pb2.RevokeNameResponse:
-        """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError."""
+        """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError.
+
+        Revoking an administrator or a host also deletes all join tokens, because it may have created them.
+        """
         self._require_mtls()
         client = self._connection.request_client
         try:
@@ -134,6 +136,8 @@ class Issuer:
                 await _require_removed(client, name)
             revoked = await pki_records.revoke_name(client, name) or holder
             await remove_user(client, name)
+            if revoked.role in {Role.ADMIN, Role.HOST}:
+                await pki_records.delete_tokens(client)
             if revoked.role == Role.HOST:  # it may have joined again since the check
                 await update_host(client, name, lambda record: record and replace(record, enabled=False))
         except StoreError as error:
@@ -203,6 +207,7 @@ class Issuer:
             authority, key, identity, self._now(), self._settings.certificate_days, [literal]
         )
         await self._register(identity, certificate)
+        await self._grant_access(identity)
         log.info("host enrolled", host=host, address=literal, by=token_id)
         return pki.to_pem(certificate).decode(), pki.key_pem(authority.key).decode()
 
@@ -269,17 +274,27 @@ class Issuer:
         return certificate
 
     async def _register(self, identity: Identity, certificate: pki.Certificate) -> None:
-        """Record the certificate, and create an etcd user if the role needs one."""
+        """Record the certificate. Raises RequestError if the name is revoked or has another role."""
         record = self._name(identity, certificate)
         try:
             holder = await pki_records.claim_name(self._connection.request_client, record)
-            if holder == record and identity.role in _ETCD_ROLES:
-                await add_user(self._connection.request_client, identity.name, _ETCD_ROLES[identity.role])
         except StoreError as error:
-            raise Unavailable(
-                f"cannot issue a certificate for {identity}: etcd: {error}; try again"
-            ) from error
+            raise _cannot_issue(identity, error) from error
         _check_role(holder, identity)
+
+    async def _grant_access(self, identity: Identity) -> None:
+        """Create an etcd user if the role needs one, unless the name is revoked meanwhile."""
+        if identity.role not in _ETCD_ROLES:
+            return
+        client = self._connection.request_client
+        try:
+            await add_user(client, identity.name, _ETCD_ROLES[identity.role])
+            holder = await pki_records.read_name(client, identity.name)
+            if holder is not None and holder.revoked:
+                await remove_user(client, identity.name)
+                _check_role(holder, identity)
+        except StoreError as error:
+            raise _cannot_issue(identity, error) from error
 
     async def _consume_token(self, token_id: str, secret: bytes, identity: Identity) -> None:
         """Delete the token if it is valid and the name is available. Raises RequestError or StoreError."""
@@ -323,6 +338,10 @@ async def _require_removed(client: EtcdClient, host: str) -> None:
         raise InvalidRequest(f"{host} is still in the cluster: run remove_node -n {host} first")
 
 
+def _cannot_issue(identity: Identity, error: StoreError) -> Unavailable:
+    return Unavailable(f"cannot issue a certificate for {identity}: etcd: {error}; try again")
+
+
 def _check_role(holder: NameRecord, identity: Identity) -> None:
     if holder.revoked:
         raise RequestError(f"the name {identity.name} was revoked: choose another name")
@@ -338,45 +357,3 @@ def _decode_secret(secret: str) -> bytes:
         return base64.b64decode(secret, validate=True)
     except (binascii.Error, ValueError) as error:
         raise InvalidRequest("the secret of the join token is not base64") from error
-
-
-class Revocations:
-    """Cached set of revoked names. Keeps its last value while etcd is unavailable.
-
-    The set is saved in `file`, because a restarted host serves recovery calls before it can read etcd.
-    """
-
-    def __init__(self, connection: EtcdConnection, file: Path) -> None:
-        self._connection = connection
-        self._file = file
-        self.names: frozenset[str] = frozenset()
-        with suppress(FileNotFoundError):
-            self.names = frozenset(file.read_text(encoding="utf-8", errors="replace").split())
-        self._saved = self.names
-
-    def __contains__(self, name: object) -> bool:
-        return name in self.names
-
-    async def confirm(self, name: str) -> None:
-        """Add `name` to the set if etcd has it as revoked."""
-        with suppress(StoreError, RequestError):
-            record = await pki_records.read_name(self._connection.client, name)
-            if record is not None and record.revoked:
-                self.names |= {name}
-
-    async def cycle(self) -> None:
-        """Refresh the set from etcd."""
-        try:
-            records = await read_names(self._connection.client)
-        except (StoreError, RequestError):
-            return
-        names = frozenset(record.name for record in records if record.revoked)
-        if names != self.names:
-            log.info("revoked names", names=sorted(names))
-        self.names = names
-        if names != self._saved:
-            try:
-                write_atomically(self._file, "\n".join(sorted(names)), 0o600, durable=True)
-                self._saved = names
-            except OSError as error:
-                log.warning("cannot save the revoked names", file=str(self._file), reason=error.strerror)

@@ -15,7 +15,7 @@ from akv.etcd import etcd_pb2 as pb
 from controlplane.base.security.pki import Role
 from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
 from controlplane.store import kv, schema
-from controlplane.store.access import GATEWAY_ROLE, add_user, enable_access_control, remove_user
+from controlplane.store.access import GATEWAY_ROLE, GUARD_KEY, add_user, enable_access_control, remove_user
 from controlplane.store.client import EtcdClient
 from controlplane.store.lease import Lease
 from tests.support.store_keys import private_prefixes
@@ -25,7 +25,7 @@ SECONDS = 60.0
 SECRET = b"a private value"
 # Sorts last, so every open-ended watch receives it.
 LAST_KEY = b"/targets/~last"
-DENIALS = ("permission denied", "user name not found", "authentication failed")
+DENIALS = ("permission denied", "user name not found", "user not found", "authentication failed")
 STARTS = (b"", b"\0", b"/", b"/cluster", b"/cluster/", b"/cluster/x", b"/targets/", schema.LEADER_KEY)
 ENDS = (b"", b"\0", b"\0\0", b"/", b"/cluster0", b"/targets0", b"\xff")
 
@@ -98,7 +98,7 @@ async def intruder(etcd: TlsEtcd, request: pytest.FixtureRequest) -> AsyncIterat
         if request.param == "revoked":
             await remove_user(root, "pod-1")
         lease = await Lease.grant(root, 600)
-        await root.txn([], [kv.put(key, SECRET, lease.id) for key in private_prefixes()])
+        await root.txn([], [kv.put(key, SECRET, lease.id) for key in private_prefixes() - {GUARD_KEY}])
         revision = (await root.txn([], [kv.put(LAST_KEY, b"")])).header.revision
         async with grpc.aio.secure_channel(target, credentials, TLS_OPTIONS) as channel:
             yield Intruder(channel, root, lease, revision)
@@ -158,3 +158,16 @@ async def test_everything_else_is_denied(intruder: Intruder) -> None:
     calls += [("v3lockpb.Lock/Unlock", field(1, key))]
     assert [method for method, request in calls if await intruder.call(method, request) is not None] == []
     assert await intruder.root.get(key) is not None
+
+
+async def test_the_lease_of_a_candidate_cannot_be_found(intruder: Intruder) -> None:
+    """Until it holds the leader key, anyone who knows its ID can revoke it."""
+    await intruder.lease.close()
+    candidate = await Lease.grant(intruder.root, 60)
+    try:
+        assert await intruder.call("etcdserverpb.Lease/LeaseLeases", b"") is None
+        own = await intruder.call("etcdserverpb.Lease/LeaseGrant", field(1, 60))
+        assert own is not None
+        assert abs(pb.LeaseGrantResponse.FromString(own).id - candidate.id) > 1 << 20
+    finally:
+        await candidate.close()

@@ -188,7 +188,8 @@ def test_preflight_probes_a_host_without_a_certificate(hosts: list[ClusterHost],
 def test_keys_and_admin_socket_are_private(hosts: list[ClusterHost]) -> None:
     for host in hosts:
         modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in host.pki_dir.iterdir()}
-        assert modes == {"ca.pem": 0o644, "cert.pem": 0o644, "key.pem": 0o600, "ca.key": 0o600}
+        public = dict.fromkeys(("ca.pem", "cert.pem", "revoked.crl"), 0o644)
+        assert modes == {**public, "key.pem": 0o600, "ca.key": 0o600}
         assert stat.S_IMODE(host.pki_dir.stat().st_mode) == 0o700
         assert stat.S_IMODE(host.admin_socket.stat().st_mode) == 0o600
 
@@ -336,7 +337,7 @@ def test_gateway_renews_its_own_certificate(hosts: list[ClusterHost], tmp_path: 
     assert outcome.returncode == 0, outcome.stderr
     after = issued.files.load()
     assert after.identity == before.identity
-    assert after.certificate.serial_number != before.certificate.serial_number
+    assert after.certificate != before.certificate
 
 
 @pytest.mark.parametrize(("days", "renewed_days"), [(2, 2), (800, 365)])

@@ -159,23 +159,19 @@ async def test_rejections_are_rate_limited_in_the_audit_log(
     assert "token, as host host-0" in logged[0]
 
 
+@pytest.mark.parametrize("limit", ["MAX_CONNECTIONS", "MAX_CONNECTIONS_PER_ADDRESS"])
 async def test_connections_over_the_limit_are_closed(
-    listener: Listener, monkeypatch: pytest.MonkeyPatch
+    listener: Listener, monkeypatch: pytest.MonkeyPatch, loopback_net: LoopbackNet, limit: str
 ) -> None:
-    """Connections that never start TLS count until their handshake times out."""
-    monkeypatch.setattr(enrollment, "MAX_CONNECTIONS", 4)
-    refused: list[object] = []
-
-    class HangUp(enrollment._HangUp):
-        def __init__(self) -> None:
-            refused.append(self)
-
-    monkeypatch.setattr(enrollment, "_HangUp", HangUp)
-    address = (listener.endpoint.host, listener.endpoint.port)
+    """Connections that never start TLS count too, and one address cannot use up all of them."""
+    monkeypatch.setattr(enrollment, limit, 4)
+    address, source = (listener.endpoint.host, listener.endpoint.port), (loopback_net.host(9), 0)
     async with asyncio.timeout(SECONDS):
-        idle = await asyncio.gather(*(asyncio.open_connection(*address) for _ in range(12)))
-        await eventually(lambda: len(refused) == 8, "eight of twelve are refused")
-        monkeypatch.setattr(enrollment, "HANDSHAKE_SECONDS", 0.0)
+        idle = [await asyncio.open_connection(*address, local_addr=source) for _ in range(12)]
+        await eventually(lambda: sum(r.at_eof() for r, _ in idle) == 8, "eight of twelve are refused")
+        if limit == "MAX_CONNECTIONS":
+            idle[0][1].write(b"not a TLS handshake")
+            await idle[0][0].read()
         code, _ = await post(listener, body())
         assert code == 403
     for _, writer in idle:

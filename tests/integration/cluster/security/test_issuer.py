@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -28,13 +29,16 @@ from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.etcd.connection import CALL_SECONDS, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.security.enrollment import EnrollServer, enroll
-from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
-from controlplane.cluster.security.issuer import MAX_OPEN_TOKENS, Issuer, Revocations
+from controlplane.cluster.security.host_credentials import CA_KEY_FILE, CRL_FILE, HostCredentials
+from controlplane.cluster.security.issuer import MAX_OPEN_TOKENS, Issuer
 from controlplane.cluster.security.join_token import JoinToken, parse_join_token
+from controlplane.cluster.security.revocations import Revocations
 from controlplane.cluster.settings import ClusterSettings, load_settings
 from controlplane.model.cards import HostRecord
+from controlplane.store import pki_records
 from controlplane.store.cluster_records import update_host
-from controlplane.store.errors import StoreError
+from controlplane.store.errors import RequestRefused, StoreError
+from controlplane.store.lease import Lease
 from controlplane.store.snapshot import read_snapshot
 from tests.support.addresses import free_port
 from tests.support.pki import TestAuthority
@@ -164,7 +168,7 @@ async def test_revocation_is_immediate_in_etcd_and_permanent(
 ) -> None:
     _, request = request_of(Identity(Role.GATEWAY, "pod-9"))
     await signer.issuer.issue("gateway", "pod-9", request, 0)
-    revocations = Revocations(signer.connection, tmp_path / "revoked")
+    revocations = Revocations(signer.connection, tmp_path / "revoked", etcd.host_files)
     async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-9"), 15.0) as client:
         await read_snapshot(client)
         assert (await signer.issuer.revoke("pod-9")).role == "gateway"
@@ -174,7 +178,9 @@ async def test_revocation_is_immediate_in_etcd_and_permanent(
     assert "pod-9" not in revocations
     await revocations.cycle()
     assert "pod-9" in revocations
-    assert "pod-9" in Revocations(signer.connection, tmp_path / "revoked"), "lost by a restart"
+    assert "pod-9" in Revocations(signer.connection, tmp_path / "revoked", etcd.host_files), (
+        "lost by a restart"
+    )
     assert "pod-1" not in revocations
     for attempt in (
         signer.issuer.issue("gateway", "pod-9", request, 0),
@@ -183,8 +189,70 @@ async def test_revocation_is_immediate_in_etcd_and_permanent(
         with pytest.raises(RequestError, match="the name pod-9 was revoked: choose another"):
             await attempt
     with pytest.raises(StoreError):
-        async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-9"), 15.0) as client:
+        async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-9"), 1.0) as client:
             await read_snapshot(client)
+
+
+async def test_revoked_gateway_keeps_only_leases_and_only_on_open_connections(
+    signer: SigningHost, etcd: TlsEtcd, tmp_path: Path
+) -> None:
+    for name in ("pod-10", "pod-11"):
+        await signer.issuer.issue("gateway", name, request_of(Identity(Role.GATEWAY, name))[1], 0)
+    revocations = Revocations(signer.connection, tmp_path / "revoked", etcd.host_files)
+    async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-10"), 15.0) as connected:
+        await read_snapshot(connected)
+        await signer.issuer.revoke("pod-10")
+        await revocations.cycle()
+        await (await Lease.grant(connected, 60)).close()
+    async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-10"), 0.5) as renewed:
+        with pytest.raises(StoreError):
+            await Lease.grant(renewed, 60)
+    async with etcd.client(etcd.authority.issue(Role.GATEWAY, "pod-11"), 15.0) as other:
+        await read_snapshot(other)
+
+
+async def test_a_lost_revocation_list_is_written_again(
+    signer: SigningHost, etcd: TlsEtcd, tmp_path: Path
+) -> None:
+    revocations = Revocations(signer.connection, tmp_path / "revoked", etcd.host_files)
+    await revocations.cycle()
+    etcd.host_files.ca.with_name(CRL_FILE).unlink()
+    await revocations.cycle()
+    async with etcd.client(etcd.host_files, 15.0) as client:
+        await read_snapshot(client)
+
+
+@pytest.mark.parametrize("name", ["renewed", "issued"])
+async def test_a_new_certificate_cannot_outrun_the_revocation_of_its_name(
+    signer: SigningHost, etcd: TlsEtcd, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    identity = Identity(Role.GATEWAY, name)
+    _, request = request_of(identity)
+    await signer.issuer.issue("gateway", name, request, 0)
+    claim_name = pki_records.claim_name
+
+    async def claim_then_revoke(*arguments: Any) -> pki_records.NameRecord:
+        holder = await claim_name(*arguments)
+        await signer.issuer.revoke(name)
+        return holder
+
+    monkeypatch.setattr(pki_records, "claim_name", claim_then_revoke)
+    if name == "renewed":
+        await signer.issuer.renew(identity, request, timedelta(days=1))
+    else:
+        with pytest.raises(RequestError, match="was revoked"):
+            await signer.issuer.issue("gateway", name, request, 0)
+    async with etcd.client(etcd.authority.issue(Role.GATEWAY, name), 15.0) as client:
+        with pytest.raises(RequestRefused):
+            await read_snapshot(client)
+
+
+async def test_revoking_an_administrator_deletes_the_join_tokens(signer: SigningHost) -> None:
+    await signer.token()
+    for role, tokens_remain in ((Role.AGENT, True), (Role.ADMIN, False)):
+        await signer.issuer.issue(role, f"bad-{role}", request_of(Identity(role, "any"))[1], 0)
+        await signer.issuer.revoke(f"bad-{role}")
+        assert bool((await signer.issuer.overview()).tokens) is tokens_remain
 
 
 async def test_enabled_host_and_unknown_name_cannot_be_revoked(signer: SigningHost) -> None:
@@ -203,7 +271,7 @@ async def test_removed_host_can_be_revoked(
     await update_host(
         enrolling_signer.connection.client, "stolen", lambda _: HostRecord("stolen", False, False, {})
     )
-    revocations = Revocations(enrolling_signer.connection, tmp_path / "revoked")
+    revocations = Revocations(enrolling_signer.connection, tmp_path / "revoked", etcd.host_files)
     async with etcd.client(etcd.authority.issue(Role.HOST, "stolen"), 15.0) as client:
         await read_snapshot(client)
         assert (await enrolling_signer.issuer.revoke("stolen")).role == "host"
