@@ -73,8 +73,19 @@ TEST_P(SelfTest, SeesLastingFaultsAndLeavesCountedOnesToTheHosts) {
   EXPECT_EQ(store.file().self_test(3), describe_io_error(true, ENOSPC));
 }
 
+TEST_P(SelfTest, ValuesOutlastAFailureOfTheWholeDrive) {
+  FileStore store(file_spec());
+  ASSERT_EQ(store.put(key_of("a"), value_of(5000, 1)), nvme::kSuccess);
+  inject("file-read error");
+  Value value;
+  EXPECT_EQ(store.get(key_of("a"), value), nvme::kInternalError);
+  faults_.clear();
+  expect_value(store, "a", 5000, 1);
+}
+
 TEST_P(SelfTest, RealErrorsOfOtherIoAreTracked) {
   const FileStore store(file_spec());
+  EXPECT_FALSE(store.file().tracker().take_frequent_error()) << "the reads at startup";
   fs::resize_file(directory_.file(), 0);
   std::array<std::byte, 64> bytes{};
   for (int i = 0; i < 3; ++i)

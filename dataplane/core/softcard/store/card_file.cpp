@@ -236,25 +236,34 @@ bool CardFile::perform(FaultOp op, const std::optional<Fault>& fault, const Io& 
   return done;
 }
 
-std::optional<std::string> CardFile::self_test(std::uint64_t round) const {
+bool CardFile::transfer_test_block(FaultOp op, std::uint64_t round, void* block) const noexcept {
   const int fd = test_fd_ ? test_fd_.get() : fd_.get();
   const auto offset =
       static_cast<off_t>(segment_offset(superblock_.segments) + round % kTestBlocks * kDirectAlign);
+  return perform(op, faults_ == nullptr ? std::nullopt : faults_->peek(op), [&] {
+    errno = EIO;  // for a short transfer
+    const auto bytes = op == FaultOp::file_write ? ::pwrite(fd, block, kDirectAlign, offset)
+                                                 : ::pread(fd, block, kDirectAlign, offset);
+    return bytes == static_cast<ssize_t>(kDirectAlign);
+  });
+}
+
+std::optional<std::string> CardFile::self_test(std::uint64_t round) const {
   alignas(kDirectAlign) std::array<std::uint64_t, kDirectAlign / sizeof(std::uint64_t)> written{};
   alignas(kDirectAlign) auto found = written;
   written.fill(superblock_.salt + round);
-  for (const auto op : {FaultOp::file_write, FaultOp::file_read}) {
-    const bool writing = op == FaultOp::file_write;
-    const bool done = perform(op, faults_ == nullptr ? std::nullopt : faults_->peek(op), [&] {
-      errno = EIO;  // for a short transfer
-      const auto bytes = writing ? ::pwrite(fd, written.data(), kDirectAlign, offset)
-                                 : ::pread(fd, found.data(), kDirectAlign, offset);
-      return bytes == static_cast<ssize_t>(kDirectAlign);
-    });
-    if (!done) return describe_io_error(writing, errno);
-  }
+  if (!transfer_test_block(FaultOp::file_write, round, written.data())) return describe_io_error(true, errno);
+  if (!transfer_test_block(FaultOp::file_read, round, found.data())) return describe_io_error(false, errno);
   if (found != written) return "reads return other data than was written";
   return std::nullopt;
+}
+
+bool CardFile::is_readable() const noexcept {
+  alignas(kDirectAlign) std::array<std::byte, kDirectAlign> block{};
+  for (std::uint32_t round = 0; round < kTestBlocks; ++round) {
+    if (transfer_test_block(FaultOp::file_read, round, block.data())) return true;
+  }
+  return false;
 }
 
 bool CardFile::read(std::uint64_t offset, std::span<std::byte> to) const noexcept {

@@ -64,6 +64,8 @@ class CardFile {
   // Writes one of the test blocks and reads it back, past the page cache where the file system allows it.
   // Returns the failure, if any. May run concurrently with all other I/O.
   [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round) const;
+  // Returns false if even a test block cannot be read.
+  [[nodiscard]] bool is_readable() const noexcept;
   [[nodiscard]] IoTracker& tracker() const noexcept { return tracker_; }
 
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
@@ -79,6 +81,7 @@ class CardFile {
     return segment_offset(superblock_.segments) + kTestBlocks * kDirectAlign;
   }
   [[nodiscard]] std::optional<Fault> take_fault(FaultOp op) const noexcept;
+  [[nodiscard]] bool transfer_test_block(FaultOp op, std::uint64_t round, void* block) const noexcept;
   template <typename Io>
   [[nodiscard]] bool perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) const noexcept;
   [[nodiscard]] bool read_raw(std::uint64_t offset, std::span<std::byte> to) const noexcept;

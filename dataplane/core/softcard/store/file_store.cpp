@@ -511,6 +511,8 @@ nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
   while (const auto location = locate(key)) {
     if (!location->entry.live()) break;
     const bool read = read_value(*location, value);
+    // If the whole drive fails, the record may be intact once it recovers.
+    if (!read && !file_.is_readable()) return nvme::kInternalError;
     const std::lock_guard lock(mutex_);
     auto* const entry = index_.find(key);
     const bool unchanged = entry != nullptr && entry->live() && entry->same_location(location->entry) &&

@@ -58,7 +58,8 @@ class Store {
   [[nodiscard]] virtual bool touch(const nvme::KvKey& key) = 0;
   // Returns a check_store_options() status, kCapacityExceeded, or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) = 0;
-  // Returns kSuccess, kKvKeyDoesNotExist, or kKvUnrecoveredError, which also drops the entry.
+  // Returns kSuccess, kKvKeyDoesNotExist, kKvUnrecoveredError, which also drops the entry, or
+  // kInternalError if the drive cannot be read at all.
   [[nodiscard]] virtual nvme::Status get(const nvme::KvKey& key, Value& value) = 0;
   // Returns kSuccess, kKvKeyDoesNotExist, or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status remove(const nvme::KvKey& key) = 0;
