@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
+import socket
 import ssl
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Annotated
@@ -30,6 +33,8 @@ TlsOption = Annotated[
     typer.Option("--tls-dir", help="Serve HTTPS, with the cluster's ca.pem, cert.pem and key.pem in DIR."),
 ]
 TLS_POLL_SECONDS = 2.0
+HANDSHAKE_SECONDS = 5.0
+MAX_CONNECTIONS = 256
 
 log = get_logger("exporter")
 
@@ -99,6 +104,38 @@ def application(render: Render, tls: HttpTls | None = None) -> web.Application:
     return app
 
 
+async def _accept(listener: socket.socket, server: web.Server, context: ssl.SSLContext | None) -> None:
+    """Accept connections. At the limit, end the oldest one of the address that has the most.
+
+    Connections count from before their TLS handshake, so that strangers cannot use up the descriptors.
+    """
+    loop = asyncio.get_running_loop()
+    peers: dict[socket.socket, str] = {}
+
+    async def start(connection: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            timeout = HANDSHAKE_SECONDS if context is not None else None
+            await loop.connect_accepted_socket(server, connection, ssl=context, ssl_handshake_timeout=timeout)
+
+    async with asyncio.TaskGroup() as handshakes:
+        while True:
+            try:
+                connection, address = await loop.sock_accept(listener)
+            except OSError:  # out of descriptors or memory, or already reset
+                await asyncio.sleep(0.1)
+                continue
+            peers = {other: peer for other, peer in peers.items() if other.fileno() >= 0}
+            if len(peers) >= MAX_CONNECTIONS:
+                [(busiest, _)] = Counter(peers.values()).most_common(1)
+                oldest = next(other for other, peer in peers.items() if peer == busiest)
+                del peers[oldest]
+                with contextlib.suppress(OSError):
+                    oldest.shutdown(socket.SHUT_RDWR)
+            peers[connection] = address[0]
+            handshakes.create_task(start(connection))
+            await asyncio.sleep(0)
+
+
 async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: Path | None = None) -> None:
     """Serve /metrics until `stop` is set. With `tls_dir`, first wait for a certificate.
 
@@ -109,17 +146,21 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
     context = await _wait_for_certificate(tls, stop) if tls is not None else None
     if stop.is_set():
         return
-    runner = web.AppRunner(application(render, tls), access_log=None)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, listen.host, listen.port, ssl_context=context).start()
-        port = runner.addresses[0][1]
-        log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
-        while not await _wait_for_stop(stop, TLS_POLL_SECONDS):
-            if tls is not None and context is not None:
-                _reload_certificate(tls, context)
-    finally:
-        await runner.cleanup()
+    family, _, _, _, address = socket.getaddrinfo(listen.host, listen.port, type=socket.SOCK_STREAM)[0]
+    with socket.create_server(address, family=family, backlog=MAX_CONNECTIONS) as listener:
+        listener.setblocking(False)
+        runner = web.AppRunner(application(render, tls), access_log=None)
+        await runner.setup()
+        assert runner.server is not None, "set by setup()"
+        async with asyncio.TaskGroup() as tasks:
+            accepting = tasks.create_task(_accept(listener, runner.server, context))
+            port = listener.getsockname()[1]
+            log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
+            while not await _wait_for_stop(stop, TLS_POLL_SECONDS):
+                if tls is not None and context is not None:
+                    _reload_certificate(tls, context)
+            accepting.cancel()
+    await runner.cleanup()
 
 
 async def _wait_for_certificate(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLContext | None:
