@@ -79,7 +79,7 @@ def _card_cells(card: dict[str, Any], document: dict[str, Any]) -> tuple[str, ..
 
 
 def cards_table(document: dict[str, Any]) -> RenderableType:
-    """Render one row per card location, followed by any serial-check problems."""
+    """Render one row per card location, followed by any serial-check problems and card alarms."""
     table = new_table(
         f"cards of {document['cluster_name']}",
         ("serial", "joined", "slot", "host", "card", "health_xdp", "check", "addresses"),
@@ -94,6 +94,11 @@ def cards_table(document: dict[str, Any]) -> RenderableType:
             first = ("", "", "")
             if location and location["check_text"]:
                 remarks.append(f"{card['xdp_serial']}: {location['check']}: {location['check_text']}")
+        remarks += [
+            f"{alarm['subject']}: {alarm['name']}: {alarm['text']}"
+            for alarm in document.get("status", {}).get("alarms", ())
+            if alarm["subject"] == card["xdp_serial"] and alarm["name"].startswith("card-")
+        ]
     return Group(table, *remarks, f"slot plan {document['fingerprint']}")
 
 

@@ -17,6 +17,7 @@ from controlplane.base.nvme import CardPath, is_nqn, is_serial
 
 MAX_OUTPUT_BYTES = 1 << 20
 MAX_CARDS = 256
+MAX_DRIVE_ERROR = 300
 
 _DEVICE = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -27,7 +28,13 @@ class CardCliError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ListedCard:
-    """A card as the CLI lists it. `device` is its xdpN name; `state` is "running" or "stopped"."""
+    """A card as the CLI lists it.
+
+    Attributes:
+        device: The card's xdpN name.
+        state: "running" or "stopped".
+        drive_error: The drive's path and its error, while the card reports that the drive has failed.
+    """
 
     device: str
     serial: str
@@ -35,6 +42,14 @@ class ListedCard:
     uuid: str
     state: str
     paths: tuple[CardPath, ...]
+    drive_error: str | None = None
+
+
+def drive_error_text(text: str) -> str:
+    """Make a drive error printable and short. Rejecting it instead would hide the failure."""
+    if len(text) > MAX_DRIVE_ERROR:
+        text = f"{text[: MAX_DRIVE_ERROR // 2 - 3]}...{text[-MAX_DRIVE_ERROR // 2 :]}"
+    return "".join(character if character.isprintable() else "?" for character in text)
 
 
 def _string_field(record: dict[str, Any], key: str, limit: int = 256) -> str:
@@ -89,9 +104,9 @@ def _parse_card(record: Any) -> ListedCard:
     if not isinstance(addresses, list):
         raise CardCliError(f"the addresses of {device} are not a list")
     uuid = "" if record.get("uuid") is None else _string_field(record, "uuid")
-    return ListedCard(
-        device, serial, nqn, uuid, state, tuple(sorted({_parse_path(entry) for entry in addresses}))
-    )
+    paths = tuple(sorted({_parse_path(entry) for entry in addresses}))
+    drive_error = drive_error_text(str(record["drive_error"])) if record.get("drive_error") else None
+    return ListedCard(device, serial, nqn, uuid, state, paths, drive_error)
 
 
 def parse_card_list(text: str) -> tuple[ListedCard, ...]:

@@ -1,4 +1,4 @@
-"""akv-card-exporter: exports the state of each card's storage service on port 7891.
+"""akv-card-exporter: exports the state of each card's storage service and drive on port 7891.
 
 If the card CLI fails, `xdp_service_status` is omitted, because a 0 would mark healthy cards sick.
 """
@@ -90,9 +90,14 @@ class CardCollector:
         status = GaugeMetricFamily(
             "xdp_service_status", "1 while the card's storage service runs, else 0", labels=labels
         )
+        drives = GaugeMetricFamily(
+            "xdp_drive_failed", "1 while the card's drive fails, else absent", labels=(*labels, "error")
+        )
         for card in self.reading.cards:
             status.add_metric((card.device, card.serial), float(card.state == "running"))
-        yield status
+            if card.drive_error:
+                drives.add_metric((card.device, card.serial, card.drive_error), 1)
+        yield from (status, drives)
         yield GaugeMetricFamily(
             "card_cli_up",
             "1 when the last call of the card CLI succeeded",

@@ -1,4 +1,4 @@
-"""Reports the gateway's namespaces, clears, drain progress and failed cards to the cluster."""
+"""Reports the gateway's namespaces, clears, drain progress and card faults to the cluster."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.members import MembersError, MemberSource
+from controlplane.model.alarms import CONNECTION_LIMIT, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
 
@@ -38,8 +39,10 @@ class ReportBuilder:
             gateway_id=status.host_uuid, draining_serials=status.draining_serials
         )
         routable = {card.serial for card in plan.cards if card.reason is None}
-        failed_cards = {card.serial for card in status.cards if card.fault and not card.active}
-        report.unreachable_serials.extend(sorted(routable & failed_cards))
+        for card in status.cards:
+            lasting = not card.active or card.fault in {SLOW, CONNECTION_LIMIT}
+            if card.serial in routable and card.fault and lasting:
+                report.card_faults[card.serial] = card.fault
         published = dict(plan.generations)
         for namespace in status.namespace_states:
             if namespace.sessions:
@@ -110,4 +113,4 @@ async def watch_clears(dataplane: DataplaneClient, on_clear: Callable[[], None])
 
 
 def _has_content(report: cache_pb2.ReportGatewayRequest) -> bool:
-    return bool(report.namespaces or report.clears or report.draining_serials or report.unreachable_serials)
+    return bool(report.namespaces or report.clears or report.draining_serials or report.card_faults)

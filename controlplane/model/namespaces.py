@@ -19,7 +19,9 @@ REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
 Generation = Annotated[int, Field(ge=0, lt=2**57)]
-_Serials = Annotated[tuple[Annotated[str, Field(max_length=20)], ...], Field(max_length=8)]
+_Serial = Annotated[str, Field(max_length=20)]
+_Fault = Annotated[str, Field(pattern="^[a-z-]{1,32}$")]
+_Serials = Annotated[tuple[_Serial, ...], Field(max_length=8)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
 
 
@@ -43,9 +45,9 @@ class GatewayReport:
     blocks_moved: _Count
     copies_pending: _Count
     copies_failed: _Count
-    unreachable_serials: _Serials
+    card_faults: Annotated[dict[_Serial, _Fault], Field(max_length=8)]
 
     @property
     def serials(self) -> set[str]:
         """Every card that the report names."""
-        return {*self.draining_serials, *self.unreachable_serials}
+        return {*self.draining_serials, *self.card_faults}

@@ -98,15 +98,15 @@ function quorum({ members, leader, current }) {
 }
 
 // A host reports a stopped card before the leader marks it sick, so it must not count as healthy meanwhile.
-// Neither does a hung card, which only the gateways notice.
+// Neither does a hung or slow card, which only the gateways notice.
 function cardStates(card, place, { status }) {
   if (!place) return ["missing"];
   if (!place.in_use) return [place.check];
   const health = HEALTH[place.health_xdp];
-  const unreachable = status.data?.alarms.some(
-    ({ name, subject }) => name === "card-unreachable" && subject === card.xdp_serial,
+  const reported = ["unreachable", "slow"].find((fault) =>
+    status.data?.alarms.some(({ name, subject }) => name === `card-${fault}` && subject === card.xdp_serial),
   );
-  if (place.state === "running") return [unreachable && health === "healthy" ? "unreachable" : health];
+  if (place.state === "running") return [reported && health === "healthy" ? reported : health];
   return health === "sick" ? [health, place.state] : [place.state];
 }
 
@@ -126,6 +126,7 @@ function cards({ cards }, state) {
       const states = cardStates(card, place, state);
       let reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
       if (states[0] === "unreachable") reason = "a gateway cannot use it";
+      if (states[0] === "slow") reason = "a gateway finds it slow";
       if (states[0] === "healthy") reason = state.status.data?.gateways_unknown && "gateway access unknown";
       return [
         bold(card.xdp_serial),

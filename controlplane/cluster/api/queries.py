@@ -113,6 +113,8 @@ class ClusterQueries:
         state, reports = await asyncio.gather(self._monitor.observe(membership), self._reports.summary())
         alarms: list[Alarm] = []
         if state.snapshot is not None:
+            faults = {serial: summary.gateways for serial, summary in reports.card_faults.items()}
+            alarms += gateway_alarms(state.snapshot, faults)
             client = self._connection.client
             try:
                 alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))
@@ -132,7 +134,6 @@ class ClusterQueries:
             alarms.append(replace(alarm, remedy=WRONG_CLOCK_REMEDY) if unreliable else alarm)
         wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == CLOCK_WRONG}
         alarms += await self._service_alarms(state, membership.host, wrong_clocks)
-        alarms += gateway_alarms(reports.unreachable_serials)
         if problem := self._local.problem:
             alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
         return cluster_pb2.ListAlarmsResponse(

@@ -19,6 +19,7 @@ MAX_GATEWAYS = 5000
 MAX_NAMESPACE_ENTRIES = 100_000
 # Different namespace generations and card serials. It bounds the size of the summary.
 MAX_SUBJECTS = 4096
+MAX_FAULTS_PER_CARD = 8
 
 T = TypeVar("T")
 _REPORT = TypeAdapter(GatewayReport)
@@ -97,10 +98,11 @@ class ReportTable:
             complete=now >= self._complete_at,
             over_quota=[name for name, sent in self._certificates.items() if now < sent.over_quota_until],
             gateways_with_clients=sum(bool(report.namespaces) for report in reports),
-            unreachable_serials=Counter(
-                serial for report in reports for serial in report.unreachable_serials
-            ),
         )
+        faults = Counter(entry for report in reports for entry in report.card_faults.items())
+        for (serial, fault), count in faults.most_common():
+            if len(summary.card_faults[serial].gateways) < MAX_FAULTS_PER_CARD:
+                summary.card_faults[serial].gateways[fault] = count
         for (name, generation), count in users.items():
             summary.namespaces[name].gateways[generation] = count
         for report in reports:
@@ -130,7 +132,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "blocks_moved": request.progress.blocks_moved,
         "copies_pending": request.progress.copies_pending,
         "copies_failed": request.progress.copies_failed,
-        "unreachable_serials": tuple(request.unreachable_serials),
+        "card_faults": dict(request.card_faults),
     }
     try:
         return _REPORT.validate_python(fields)

@@ -168,6 +168,11 @@ async def check_cards(settings: ClusterSettings, cli: CardCli) -> tuple[list[Fin
     findings = [ok("card-cli", f"cards listed: {len(cards)}")]
     if not cards and not settings.witness:
         findings = [warning("card-cli", "no cards listed", "start the cards, or set AWC_WITNESS=1")]
+    findings += [
+        failed(f"drive-{card.device}", f"{card.serial}: {card.drive_error}", "repair or replace the drive")
+        for card in cards
+        if card.drive_error
+    ]
     identify = CardIdentifier(dhchap_secret_file=settings.dhchap_secret_file)
     checks = [_check_serial(card, settings.xdp_serials.get(card.device), identify) for card in cards]
     return findings + list(await asyncio.gather(*checks)), list(cards)

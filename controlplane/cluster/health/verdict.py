@@ -1,7 +1,7 @@
 """Decide whether a card is healthy, sick or unknown. Pure functions.
 
-A card is sick only if its exporter reports that it is down or packet loss is confirmed. Missing or ambiguous
-metrics mean unknown.
+A card is sick only if its exporter reports that it is down or that its drive has failed, or if packet loss is
+confirmed. Missing or ambiguous metrics mean unknown.
 
 A host that loses packets may itself be isolated. Loss is therefore confirmed only if at least two hosts lose
 all of the card's addresses, each of them reaches some other host, and no host reaches the card.
@@ -16,6 +16,7 @@ from controlplane.cluster.monitoring.metric_sources import HostSample, PathLoss
 from controlplane.model.cards import CardRecord, Health, HealthRecord
 
 LOSS = "packet loss"
+DRIVE_FAILED = "drive failed"
 NOT_REACHED_SINCE = "storage service is running, but no host has reached the card since the packet loss"
 
 # A path is down at LOST_PERCENT packet loss or more, and up below REACHED_PERCENT.
@@ -128,6 +129,8 @@ def _service_verdict(card: CardRecord, sample: HostSample) -> Verdict:
     value = sample.status.get(card.xdp_serial)
     if value is None:
         return Verdict(Health.UNKNOWN, f"the exporter of {card.host} has no xdp_service_status for it")
+    if value == 1 and (drive_error := sample.drive_errors.get(card.xdp_serial)) is not None:
+        return Verdict(Health.SICK, f"{DRIVE_FAILED}: {drive_error}")
     if value == 1:
         return Verdict(Health.HEALTHY, "storage service is running")
     if value == 0:

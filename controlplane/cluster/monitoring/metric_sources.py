@@ -9,24 +9,26 @@ import asyncio
 import json
 import math
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
-from prometheus_client.samples import Sample
 
 from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.card_cli import drive_error_text
 from controlplane.base.security.credentials import CredentialsError
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.security.pki import HOST_DNS_NAME
 from controlplane.cluster.monitoring.scrape_config import CARD_JOB, PING_JOB
 
 STATUS_METRIC = "xdp_service_status"
+DRIVE_METRIC = "xdp_drive_failed"
 LOSS_METRIC = "ping_loss_percent"
 MAX_EXPORTER_BYTES = 1 << 20
-
+# The parser takes quadratic time in the length of a line.
+MAX_LINE_CHARACTERS = 4096
 MAX_PROMETHEUS_BYTES = 8 << 20
 
 
@@ -41,10 +43,17 @@ class HostEndpoints:
 
 @dataclass(frozen=True, slots=True)
 class HostSample:
-    """One host's xdp_service_status values by serial, or the `error` that prevented reading them."""
+    """The metrics of one host's cards.
+
+    Attributes:
+        status: xdp_service_status by serial.
+        error: The reason why the metrics could not be read.
+        drive_errors: The path and error of each failed drive, by serial.
+    """
 
     status: Mapping[str, float]
     error: str | None = None
+    drive_errors: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -72,6 +81,15 @@ class MetricsSnapshot:
     problem: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Series:
+    """One sample: its metric's name, its other labels, and its value."""
+
+    name: str
+    labels: Mapping[str, str]
+    value: float
+
+
 def unavailable_metrics(hosts: Mapping[str, HostEndpoints], problem: str) -> MetricsSnapshot:
     """Return the snapshot for a source that failed entirely."""
     samples = {host: HostSample({}, problem) for host, endpoints in hosts.items() if endpoints.cards}
@@ -80,6 +98,10 @@ def unavailable_metrics(hosts: Mapping[str, HostEndpoints], problem: str) -> Met
 
 class HttpReadError(Exception):
     """An HTTP read failed. The message is stable for a given cause, so it can be deduplicated."""
+
+
+class ResponseTooLargeError(HttpReadError):
+    """The body exceeds the reader's size limit."""
 
 
 class HttpReader:
@@ -137,7 +159,7 @@ class HttpReader:
         async for chunk in content.iter_any():
             body += chunk
             if len(body) > self._max_bytes:
-                raise HttpReadError(f"returned more than {self._max_bytes} bytes")
+                raise ResponseTooLargeError(f"returned more than {self._max_bytes} bytes")
         return bytes(body)
 
 
@@ -152,7 +174,10 @@ class MetricSource(Protocol):
 
 
 class ExporterSource:
-    """MetricSource that scrapes all exporters concurrently, each within `timeout` seconds."""
+    """MetricSource that scrapes all exporters concurrently, each within `timeout` seconds.
+
+    Parsing runs on threads, so that a large response cannot delay the renewal of the leader's lease.
+    """
 
     def __init__(self, timeout: float, tls: HttpTls | None = None) -> None:
         self._reader = HttpReader(timeout, MAX_EXPORTER_BYTES, tls)
@@ -176,14 +201,14 @@ class ExporterSource:
 
     async def _scrape_cards(self, url: str) -> HostSample:
         try:
-            return parse_sample(await self._reader.get(url))
+            return await asyncio.to_thread(parse_sample, await self._reader.get(url))
         except HttpReadError as problem:
             return HostSample({}, f"its exporter {problem}")
 
     async def _scrape_ping(self, host: str, url: str) -> tuple[PathLoss, ...]:
         """Return the loss measured by `host`, or nothing if its exporter is unavailable."""
         try:
-            return parse_loss(host, await self._reader.get(url))
+            return await asyncio.to_thread(parse_loss, host, await self._reader.get(url))
         except HttpReadError:
             return ()
 
@@ -193,20 +218,26 @@ def _url(endpoints: HostEndpoints, endpoint: str) -> str:
 
 
 def parse_sample(body: bytes) -> HostSample:
-    """Parse xdp_service_status from the Prometheus text format."""
-    try:
-        samples = _samples(body, STATUS_METRIC)
-        return HostSample(unambiguous_status((s.labels.get("serial", ""), s.value) for s in samples))
-    except (ValueError, KeyError, IndexError):
-        return HostSample({}, "its exporter returned malformed metrics")
+    """Parse the card metrics from the Prometheus text format."""
+    series = _parse_text(body)
+    return (
+        HostSample({}, "its exporter returned malformed metrics") if series is None else _card_sample(series)
+    )
+
+
+def _card_sample(series: Sequence[Series]) -> HostSample:
+    status = ((item.labels.get("serial", ""), item.value) for item in series if item.name == STATUS_METRIC)
+    drive_errors = {
+        item.labels.get("serial", ""): drive_error_text(item.labels.get("error", "no details"))
+        for item in series
+        if item.name == DRIVE_METRIC and item.value == 1
+    }
+    return HostSample(unambiguous_status(status), drive_errors=drive_errors)
 
 
 def parse_loss(host: str, body: bytes) -> tuple[PathLoss, ...]:
     """Parse ping_loss_percent from the Prometheus text format. Malformed input yields nothing."""
-    try:
-        paths = [path_loss(host, s.labels, s.value) for s in _samples(body, LOSS_METRIC)]
-    except (ValueError, KeyError, IndexError):
-        return ()
+    paths = (path_loss(host, s.labels, s.value) for s in _parse_text(body) or () if s.name == LOSS_METRIC)
     return tuple(path for path in paths if path is not None)
 
 
@@ -234,23 +265,20 @@ def path_loss(host: str, labels: Mapping[str, str], value: float) -> PathLoss | 
         return None
 
 
-def _samples(body: bytes, metric: str) -> Iterator[Sample]:
-    for family in text_string_to_metric_families(body.decode("utf-8")):
-        if family.name == metric:
-            yield from family.samples
+def _parse_text(body: bytes) -> list[Series] | None:
+    """Parse the Prometheus text format. Return None if it is malformed."""
+    try:
+        text = body.decode("utf-8")
+        if any(len(line) > MAX_LINE_CHARACTERS for line in text.split("\n")):
+            return None
+        families = text_string_to_metric_families(text)
+        return [Series(s.name, s.labels, float(s.value)) for family in families for s in family.samples]
+    except (ValueError, LookupError, OverflowError):
+        return None
 
 
 class PrometheusResponseError(ValueError):
     """A Prometheus response is malformed, unsuccessful or partial."""
-
-
-@dataclass(frozen=True, slots=True)
-class Series:
-    """One series of an instant vector: its name, its other labels, and its value."""
-
-    name: str
-    labels: Mapping[str, str]
-    value: float
 
 
 class PrometheusSource:
@@ -264,31 +292,47 @@ class PrometheusSource:
 
     def __init__(self, url: str, timeout: float, max_age: float) -> None:
         self._url = url
-        self._query = build_query(max_age)
+        self._max_age = max_age
         self._timeout = timeout
         self._reader = HttpReader(timeout, MAX_PROMETHEUS_BYTES)
 
     async def read(self, hosts: Mapping[str, HostEndpoints]) -> MetricsSnapshot:
-        parameters = {"query": self._query, "timeout": f"{self._timeout:g}s"}
         try:
-            body = await self._reader.get(f"{self._url}/api/v1/query", parameters)
-            return metrics_from_series(parse_query_response(body), hosts)
+            try:
+                return metrics_from_series(await self._query(), hosts)
+            except ResponseTooLargeError:
+                parts = await asyncio.gather(*(self._read_host(*item) for item in hosts.items()))
         except (HttpReadError, PrometheusResponseError) as problem:
             return unavailable_metrics(hosts, f"Prometheus at {self._url} {problem}")
+        samples = {host: sample for part in parts for host, sample in part.samples.items()}
+        return MetricsSnapshot(samples, tuple(sorted(path for part in parts for path in part.loss)))
+
+    async def _read_host(self, host: str, endpoints: HostEndpoints) -> MetricsSnapshot:
+        """Read one host alone, so that an exporter with too many series costs only its own cards' health."""
+        try:
+            return metrics_from_series(await self._query(host), {host: endpoints})
+        except ResponseTooLargeError as problem:
+            return unavailable_metrics({host: endpoints}, f"its exporters {problem}")
+
+    async def _query(self, host: str | None = None) -> tuple[Series, ...]:
+        parameters = {"query": build_query(self._max_age, host), "timeout": f"{self._timeout:g}s"}
+        return parse_query_response(await self._reader.get(f"{self._url}/api/v1/query", parameters))
 
     async def close(self) -> None:
         await self._reader.close()
 
 
-def build_query(max_age: float) -> str:
+def build_query(max_age: float, host: str | None = None) -> str:
     """Build the PromQL query. It filters by age, because Prometheus returns stale values for five minutes.
 
-    `max_age` is in seconds.
+    `max_age` is in seconds. With `host`, the query selects only that host's series.
     """
+    only = "" if host is None else f",host={json.dumps(host)}"
     selectors = (
-        f'up{{job=~"{CARD_JOB}|{PING_JOB}"}}',
-        f'{STATUS_METRIC}{{job="{CARD_JOB}"}}',
-        f'{LOSS_METRIC}{{job="{PING_JOB}"}}',
+        f'up{{job=~"{CARD_JOB}|{PING_JOB}"{only}}}',
+        f'{STATUS_METRIC}{{job="{CARD_JOB}"{only}}}',
+        f'{DRIVE_METRIC}{{job="{CARD_JOB}"{only}}}',
+        f'{LOSS_METRIC}{{job="{PING_JOB}"{only}}}',
     )
     return " or ".join(
         f"({selector} and (time() - timestamp({selector}) <= {max_age:g}))" for selector in selectors
@@ -344,10 +388,9 @@ def _host_sample(host: str, series: tuple[Series, ...]) -> HostSample:
         return HostSample({}, "Prometheus has no fresh scrape of its exporter")
     if any(value != 1 for value in up):
         return HostSample({}, "Prometheus cannot scrape its exporter")
-    host_series = (
-        item for item in _select(series, STATUS_METRIC, CARD_JOB) if item.labels.get("host") == host
+    return _card_sample(
+        [item for item in series if (item.labels.get("job"), item.labels.get("host")) == (CARD_JOB, host)]
     )
-    return HostSample(unambiguous_status((item.labels.get("serial", ""), item.value) for item in host_series))
 
 
 def _select(series: tuple[Series, ...], name: str, job: str) -> Iterator[Series]:

@@ -8,10 +8,11 @@ from itertools import permutations
 
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
+from controlplane.cluster.health.verdict import DRIVE_FAILED
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
 from controlplane.cluster.membership.monitor import QuorumState
 from controlplane.cluster.membership.view import MemberState
-from controlplane.model.alarms import IDENTITY_CONFLICT, Alarm
+from controlplane.model.alarms import CONNECTION_LIMIT, IDENTITY_CONFLICT, SLOW, Alarm
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
@@ -124,14 +125,36 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
         verdict = health.get((card.host, card.device, entry.serial))
         if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
             name, remedy = f"card-{verdict.health_xdp.name.lower()}", f"run clustercli doctor on {card.host}"
+            if verdict.reason.startswith(DRIVE_FAILED):
+                remedy = f"repair or replace that drive of {card.host}"
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
 
 
-def gateway_alarms(unreachable: Mapping[str, int]) -> Iterator[Alarm]:
-    """Yield the cards that fail on the data path. A hung card still looks healthy to its exporter."""
-    for serial, count in unreachable.items():
-        remedy = "check the card and the storage network; the gateways' logs name the fault"
-        yield Alarm("warning", "card-unreachable", serial, f"gateways that cannot use it: {count}", remedy)
+def gateway_alarms(snapshot: ClusterSnapshot, faults: Mapping[str, Mapping[str, int]]) -> Iterator[Alarm]:
+    """Yield the warnings about cards that fail on the data path, which their exporters may not see.
+
+    Args:
+        snapshot: Only its registered cards count, so that a gateway cannot invent alarms without limit.
+        faults: Number of gateways by serial and fault.
+    """
+    for entry in snapshot.registry:
+        counts = dict(faults.get(entry.serial, {}))
+        if slow := counts.pop(SLOW, 0):
+            text, remedy = (
+                f"gateways that find it slow: {slow}",
+                "check the load on the card, its drive and link",
+            )
+            yield Alarm("warning", "card-slow", entry.serial, text, remedy)
+        if counts:
+            listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))
+            remedy = (
+                "raise the card's connection limit, which is --max-connections of a software card"
+                if CONNECTION_LIMIT in counts
+                else "check the card and the storage network; the gateways' logs have the details"
+            )
+            yield Alarm(
+                "warning", "card-unreachable", entry.serial, f"gateways that cannot use it: {listed}", remedy
+            )
 
 
 def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from typing import Any
 
@@ -240,6 +241,27 @@ def test_hung_card_is_detected_by_timeouts_and_raises_an_alarm(cluster: ClusterF
         cluster.heal()
         traffic.assert_all_hits()
         cluster.wait_no_alarms()
+
+
+def test_failed_drive_makes_an_idle_card_sick_and_is_named(cluster: ClusterFixture) -> None:
+    host, other = cluster.hosts["storage-2"], cluster.hosts["storage-1"]
+    error = f"{host.card_file(VICTIM)}: writes fail: Input/output error"
+    host.inject(VICTIM, "file-write error error=EIO")
+    wait_reason(cluster, SICK, error)
+    cluster.wait_in_use(OTHERS)
+    cards = cluster.request(other, "cards")
+    [place] = next(card["places"] for card in cards["cards"] if card["xdp_serial"] == VICTIM)
+    assert (place["health_xdp"], place["state"], place["reason"]) == (
+        SICK,
+        "running",
+        f"drive failed: {error}",
+    )
+    assert any(alarm["name"] == "card-sick" and error in alarm["text"] for alarm in cards["status"]["alarms"])
+    checks = json.loads(cluster.console.cli(host, "doctor").out)["checks"]
+    found = {(check["name"], check["result"]) for check in checks if error in check["text"]}
+    assert found == {("drive-xdp0", "failed"), ("alarm-card-sick", "warning")}
+    cluster.heal()
+    cluster.wait_no_alarms()
 
 
 def test_isolated_host_costs_only_its_own_card(cluster: ClusterFixture) -> None:

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host
 from tests.support.procs import wait_until
-from tests.support.softcard import Card, card_cli
+from tests.support.softcard import Card, card_cli, list_cards
 
 MIB = 1 << 20
 VALUE = bytes(range(256)) * 256
@@ -113,6 +114,56 @@ class TestSlowDisk:
             assert queue.retrieve(b"key", len(VALUE)).data == VALUE
             card.fault("clear")
             assert queue.store(b"new", VALUE).status == 0
+
+
+def test_idle_cards_report_failed_drives_and_their_recovery(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    """One card per fault, all at once, because a hang takes 10 s to count."""
+    hung = "I/O has hung for more than 10 s"
+    cases = {
+        "file-write error error=EIO": "writes fail: Input/output error",
+        "file-write error error=ENOSPC": "writes fail: No space left on device",
+        "file-write torn": "writes fail: Input/output error",
+        "file-read error error=EIO": "reads fail: Input/output error",
+        "file-write hang": hung,
+        "file-read hang": hung,
+        "file-write hang count=1": hung,
+        "file-read error count=1": None,
+        "file-write delay ms=1500": None,
+    }
+
+    def drive_errors() -> dict[str, str]:
+        return {card["id"]: card["drive_error"] for card in list_cards(tmp_path) if "drive_error" in card}
+
+    with ExitStack() as stack:
+        cards, expected = [], {}
+        for number, (fault, error) in enumerate(cases.items()):
+            name, file = f"xdp{number}", tmp_path / f"{number}.data"
+            card = Card(
+                tmp_path,
+                loopback_net.host(1),
+                card_id=name,
+                serial=name,
+                capacity="1M",
+                extra=("--file", str(file)),
+            )
+            cards.append(stack.enter_context(card))
+            queue = stack.enter_context(card.host()).queue()
+            assert queue.store(b"key", b"value").status == 0
+            card.fault(*fault.split())
+            if "count" in fault:
+                queue.submit(nvme.kv(nvme.DELETE if "write" in fault else nvme.RETRIEVE, b"key", 5))
+            if error:
+                expected[name] = f"{file}: {error}"
+        wait_until(lambda: drive_errors() == expected, "every failed drive is listed", 60, every=0.2)
+        for card in cards:
+            assert card.stats()["state"] == "running"
+            card.fault("clear")
+        wait_until(lambda: not drive_errors(), "every drive has recovered", every=0.2)
+        assert {
+            card.card_id for card in cards if any(e["event"] == "drive_failed" for e in card.events())
+        } == set(expected)
 
 
 class TestKill:

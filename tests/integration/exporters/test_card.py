@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import json
+import socket
 import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from controlplane.cluster.monitoring.metric_sources import parse_sample
 from controlplane.exporters.card import main
+from controlplane.exporters.serving import MAX_CONNECTIONS
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main
 from tests.support.cluster_hosts import ClusterHost, card
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import Program, descriptors, python_module, wait_until
 
 PORT = 7891
 
@@ -48,6 +51,26 @@ def test_running_and_stopped_cards(host: ClusterHost) -> None:
     assert 'xdp_service_status{serial="L0P0",xdp="xdp0"} 1.0' in text
     assert "card_cli_up 1.0" in text
     assert parse_sample(text.encode()).status == {"L0P0": 1.0, "L0P1": 0.0}
+
+
+def test_failed_drive_is_exported_with_its_error(host: ClusterHost) -> None:
+    error = '/dev/disk/"a": writes fail'
+    host.set_cards(card(0), {**card(1), "drive_error": error})
+    wait_until(lambda: parse_sample(scrape(host).encode()).drive_errors == {"L0P1": error}, "the error")
+
+
+def test_idle_connections_displace_only_their_own_hosts(host: ClusterHost) -> None:
+    address = (host.address, PORT)
+    with ExitStack() as stack:
+        scraper = stack.enter_context(socket.create_connection(address, 15))
+        for _ in range(2 * MAX_CONNECTIONS):
+            stack.enter_context(socket.create_connection(address, 15, (host.address, 0)))
+        assert "card_cli_up" in scrape(host)
+        assert host.exporter is not None
+        pid = host.exporter.pid
+        wait_until(lambda: len(descriptors(pid)) < MAX_CONNECTIONS + 50, "the surplus is closed")
+        scraper.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+        assert b"200 OK" in scraper.recv(100)
 
 
 @pytest.mark.parametrize("script", ["exit 1", "echo garbage"])

@@ -117,6 +117,19 @@ tests:
           - {labels: '{alertname="AkvCardOutOfService"}', value: 1}
           - {labels: '{alertname="AkvCardServiceDown"}', value: 1}
 
+  - name: a drive fails with changing errors
+    interval: 1m
+    input_series:
+      - series: 'xdp_drive_failed{job="akv", instance="a", serial="A", error="writes fail"}'
+        values: 1x18 stale
+      - series: 'xdp_drive_failed{job="akv", instance="a", serial="A", error="reads fail"}'
+        values: _x19 1 1
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="AkvDriveFailed"}', value: 1}
+
   - name: a card is overloaded
     interval: 1m
     input_series:

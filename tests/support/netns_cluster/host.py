@@ -19,7 +19,7 @@ from tests.hosts import NetHost
 from tests.support.clock import SkewedClock
 from tests.support.cluster_hosts import START_SECONDS, ClusterHost
 from tests.support.procs import Program, suspend, wait_until
-from tests.support.softcard import softcard_program
+from tests.support.softcard import card_cli, softcard_program
 
 CARD_PORT = 4420
 CAPACITY = "192M"
@@ -49,6 +49,7 @@ class StorageHost(ClusterHost):
     resumed_at: list[float] = field(default_factory=list)
     _suspended: set[int] = field(default_factory=set)
     _slow: list[SlowProcess] = field(default_factory=list, repr=False)
+    _faulty: set[str] = field(default_factory=set)
     _earlier_events: list[dict[str, Any]] = field(default_factory=list, repr=False)
 
     @classmethod
@@ -127,11 +128,21 @@ class StorageHost(ClusterHost):
             "--state-dir",
             str(self.card_state),
             "--file",
-            str(self.directory / f"{spec.serial}.card"),
+            str(self.card_file(spec.serial)),
         ]
         program = Program(self.wrap_command(command), name=f"card-{spec.serial}")
         self.cards[spec.serial] = program
         return program
+
+    def card_file(self, serial: str) -> Path:
+        return self.directory / f"{serial}.card"
+
+    def inject(self, serial: str, fault: str) -> None:
+        """Run `akv-softcard ctl fault` on a card. `resume` clears the fault."""
+        self._faulty.add(serial)
+        card = ("--state-dir", str(self.card_state), "--id", self.specs[serial].device)
+        result = card_cli("ctl", *card, "fault", *fault.split())
+        assert result.returncode == 0, result.stderr
 
     def restore_card_cli(self) -> None:
         self.set_cli(f"exec {self._real_cli}")
@@ -203,7 +214,7 @@ class StorageHost(ClusterHost):
         self._slow.append(SlowProcess(pid))
 
     def resume(self) -> None:
-        """Undo `suspend` and `slow_down`."""
+        """Undo `suspend`, `slow_down` and `inject`."""
         while self._slow:
             self._slow.pop().stop()
         if self._suspended:
@@ -212,6 +223,10 @@ class StorageHost(ClusterHost):
             if Path(f"/proc/{pid}").exists():
                 os.kill(pid, signal.SIGCONT)
         self._suspended.clear()
+        for serial in list(self._faulty):
+            if running(self.cards.get(serial)):
+                self.inject(serial, "clear")
+        self._faulty.clear()
 
     def wait_etcd(self, other_than: int = 0, seconds: float = 30.0) -> int:
         """Wait for an etcd process whose pid is not `other_than`, and return its pid."""

@@ -166,6 +166,14 @@ groups:
           summary: "The storage service of card {{ $labels.serial }} is not running."
           runbook: docs/troubleshoot/alerts.md#akvcardservicedown
 
+      - alert: AkvDriveFailed
+        expr: max without (error) (xdp_drive_failed) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The drive of card {{ $labels.serial }} fails or hangs."
+          runbook: docs/troubleshoot/alerts.md#akvdrivefailed
+
       - alert: AkvCardCliFailing
         expr: card_cli_up == 0
         for: 10m

@@ -14,6 +14,7 @@ import pytest
 
 from controlplane.cluster.monitoring.metric_sources import (
     HostEndpoints,
+    HostSample,
     MetricsSnapshot,
     PathLoss,
     PrometheusSource,
@@ -135,6 +136,18 @@ def test_status_and_loss_are_read(stack: MonitoringStack) -> None:
     stack.exporters["ping2"].text = ping_loss("s2", s1=("192.0.2.1", 75))
     loss = (PathLoss("s1", "s2", "192.0.2.2", 0.0), PathLoss("s2", "s1", "192.0.2.1", 75.0))
     stack.wait(lambda e: stack.statuses(e)["s1"] == {"A": 0} and e.loss == loss, "both")
+
+
+def test_exporter_that_floods_prometheus_does_not_affect_other_hosts(stack: MonitoringStack) -> None:
+    """JSON needs six bytes for each of these characters, so the series overflow the leader's limit."""
+    stack.exporters["cards1"].text = "".join(
+        f'xdp_service_status{{serial="{number}",filler="{"<" * 15_000}"}} 1\n' for number in range(100)
+    )
+    stack.exporters["cards2"].text = card_status(B=1) + 'xdp_drive_failed{serial="B",error="/dev/x: EIO"} 1\n'
+    other = HostSample({"B": 1}, drive_errors={"B": "/dev/x: EIO"})
+    stack.wait(
+        lambda e: "more than" in str(e.samples["s1"].error) and e.samples["s2"] == other, "only s1 fails"
+    )
 
 
 def test_broken_exporter_does_not_affect_other_hosts(stack: MonitoringStack) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from string import ascii_lowercase
 from typing import Any
 from uuid import UUID
 
@@ -12,7 +13,9 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.cluster.api import report_table
 from controlplane.cluster.api.report_table import ReportTable
+from controlplane.cluster.status.alarms import gateway_alarms
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS
+from tests.support.simulated_cluster import SimulatedCluster
 
 
 def report(number: int, **fields: Any) -> pb.ReportGatewayRequest:
@@ -21,25 +24,40 @@ def report(number: int, **fields: Any) -> pb.ReportGatewayRequest:
 
 def test_sums_the_latest_report_of_each_gateway() -> None:
     table, progress = ReportTable(0.0), pb.DrainProgress(blocks_moved=5, copies_pending=2, copies_failed=1)
-    table.add("pod", report(1, namespaces={"old": 0}, unreachable_serials=["C"]), 0.0)
+    table.add("pod", report(1, namespaces={"old": 0}, card_faults={"C": "hung"}), 0.0)
     table.add("pod", report(1, namespaces={"a": 7}, draining_serials=["A"], progress=progress), 1.0)
-    table.add("pod", report(2, namespaces={"a": 3}, unreachable_serials=["B"]), 1.0)
-    table.add("pod", report(3, draining_serials=["A"], progress=progress, unreachable_serials=["B"]), 1.0)
+    table.add("pod", report(2, namespaces={"a": 3}, card_faults={"B": "hung"}), 1.0)
+    table.add("pod", report(3, draining_serials=["A"], progress=progress, card_faults={"B": "hung"}), 1.0)
     total = pb.DrainProgress(blocks_moved=10, copies_pending=4, copies_failed=2)
     assert table.summary(REPORT_WARMUP_SECONDS) == pb.ReportSummary(
         complete=True,
         gateways_with_clients=2,
         namespaces={"a": pb.NamespaceSummary(gateways={7: 1, 3: 1})},
         drains={"A": pb.DrainSummary(gateways=2, gateways_with_clients=1, progress=total)},
-        unreachable_serials={"B": 2},
+        card_faults={"B": pb.CardFaultSummary(gateways={"hung": 2})},
     )
+
+
+def test_card_faults_are_warnings_about_registered_cards() -> None:
+    table = ReportTable(0.0)
+    table.add("pod", report(0, card_faults={"L0P0": "slow", "L0P1": "connection-limit"}), 0.0)
+    table.add("pod", report(1, card_faults={"L0P0": "slow", "L0P1": "hung"}), 0.0)
+    for number, letter in enumerate(ascii_lowercase):
+        table.add("liar", report(number, card_faults={"L0P2": letter, f"X{number}": "hung"}), 0.0)
+    faults = {serial: summary.gateways for serial, summary in table.summary(0.0).card_faults.items()}
+    slow, limited, slandered = gateway_alarms(SimulatedCluster.of(3).snapshot(), faults)
+    assert (slow.name, slow.subject, slow.text) == ("card-slow", "L0P0", "gateways that find it slow: 2")
+    assert limited.text == "gateways that cannot use it: 1 (connection-limit), 1 (hung)"
+    assert "--max-connections" in limited.remedy
+    assert slandered.text.count("(") == report_table.MAX_FAULTS_PER_CARD
+    assert {alarm.severity for alarm in (slow, limited, slandered)} == {"warning"}
 
 
 def test_incomplete_until_every_gateway_had_time_to_report() -> None:
     table = ReportTable(100.0)
-    table.add("pod", report(1, unreachable_serials=["A"]), 100.0)
+    table.add("pod", report(1, card_faults={"A": "hung"}), 100.0)
     early = table.summary(99.0 + REPORT_WARMUP_SECONDS)
-    assert (early.complete, dict(early.unreachable_serials)) == (False, {"A": 1})
+    assert (early.complete, dict(early.card_faults["A"].gateways)) == (False, {"hung": 1})
     assert table.summary(100.0 + REPORT_WARMUP_SECONDS).complete
 
 
@@ -106,7 +124,9 @@ def test_a_certificate_cannot_replace_the_report_of_another_and_loses_its_own_wh
         {"namespaces": {"a" * 200: 0}},
         {"namespaces": dict.fromkeys(map(str, range(1025)), 0)},
         {"draining_serials": list("123456789")},
-        {"unreachable_serials": ["s" * 21]},
+        {"card_faults": {"s" * 21: "hung"}},
+        {"card_faults": {"A": "run clustercli recover"}},
+        {"card_faults": dict.fromkeys("123456789", "hung")},
         {"progress": pb.DrainProgress(blocks_moved=2**63)},
     ],
 )

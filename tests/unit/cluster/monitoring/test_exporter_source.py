@@ -33,6 +33,22 @@ def test_serial_with_two_values_or_nan_is_left_out() -> None:
     assert parse_sample("".join(f"xdp_service_status{line}\n" for line in lines).encode()).status == {}
 
 
+@pytest.mark.parametrize(
+    "line", ['{serial="A"} ' + "9" * 400, '{serial="' + "A" * 5000 + '"} 1'], ids=["value", "line"]
+)
+def test_oversized_sample_is_malformed(line: str) -> None:
+    sample = parse_sample(f"xdp_service_status{line}\n".encode())
+    assert (sample.status, sample.error) == ({}, "its exporter returned malformed metrics")
+
+
+def test_drive_error_is_made_short_and_printable() -> None:
+    body = (
+        f'xdp_drive_failed{{serial="A",error="\x1b/{"x" * 3000}: EIO"}} 1\nxdp_drive_failed{{serial="B"}} 0\n'
+    )
+    [(serial, error)] = parse_sample(body.encode()).drive_errors.items()
+    assert (serial, len(error), error[:3], error[-5:]) == ("A", 300, "?/x", ": EIO")
+
+
 def loss_line(source: str, destination: str, address: str, value: str) -> str:
     labels = f'source="{source}",destination="{destination}",address="{address}"'
     return f"ping_loss_percent{{{labels}}} {value}\n"
