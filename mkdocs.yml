@@ -58,6 +58,7 @@ nav:
       - design/architecture.md
       - design/placement.md
       - design/eviction.md
+      - design/clears.md
       - design/decisions.md
       - design/testing.md
       - design/dependencies.md

@@ -29,7 +29,7 @@ from akv.v1 import (
 from google.protobuf.message import Message
 from rich.console import Console, RenderableType
 
-from clustercli.call import CallError, call_cluster
+from clustercli.call import EXIT_FAILED, CallError, call_cluster
 from clustercli.output import escape_controls, escape_document, to_document
 from clustercli.render.status import banner
 from clustercli.target import Target
@@ -66,6 +66,7 @@ class Watch:
     interval_seconds: float
 
 
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 WatchFlag = Annotated[bool, typer.Option("--watch", help="Refresh until interrupted.")]
 WatchEvery = Annotated[
     float,
@@ -170,3 +171,10 @@ def session_of(context: typer.Context) -> Session:
     session = context.find_object(Session)
     assert session is not None, "the app's callback makes the session"
     return session
+
+
+def confirm(consequences: str, description: str, answer: str) -> None:
+    """Ask the operator to type `answer`, which `description` names. Raises CallError for any other input."""
+    typer.echo(escape_controls(f"{consequences}\nType {description} to continue: "), err=True, nl=False)
+    if typer.get_text_stream("stdin").readline().strip() != answer:
+        raise CallError("not confirmed, so nothing was changed; in a script, pass --yes", EXIT_FAILED)

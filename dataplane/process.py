@@ -18,9 +18,11 @@ from controlplane.base.config.gateway_program import handle_signals
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
+from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import run_until
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
+from dataplane.generations import GenerationStore
 from dataplane.host import (
     REQUIRED_DESCRIPTORS,
     HostSetupError,
@@ -37,7 +39,6 @@ STALL_SECONDS = 5.0
 # Time to disconnect from the cards after the drain.
 DISCONNECT_SECONDS = 4.0
 GRPC_GRACE_SECONDS = 1.0
-GENERATIONS_FILE = "namespace_generations"
 _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
 
 log = get_logger("dataplane")
@@ -74,10 +75,7 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
         name: NamespacePolicy(settings.encrypt, settings.max_write_rate or 0)
         for name, settings in config.namespaces.items()
     }
-    try:
-        dataplane.namespaces.configure(policies, Path(config.state_dir) / GENERATIONS_FILE)
-    except ValueError as error:
-        raise HostSetupError(str(error)) from error
+    dataplane.namespaces.configure(policies)
     return dataplane
 
 
@@ -93,11 +91,12 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
     """Run until SIGTERM or SIGINT, then drain.
 
     Raises:
-        HostSetupError: The control socket cannot be bound.
+        HostSetupError: The control socket cannot be bound, or the saved generations cannot be read.
         ProbeAddressError: The `dataplane_probes` address cannot be bound.
     """
     config, loop = source.config, asyncio.get_running_loop()
     stop = handle_signals(source)
+    generations = GenerationStore(dataplane.namespaces, Path(config.state_dir))
     limit = raise_descriptor_limit()
     if 0 <= limit < REQUIRED_DESCRIPTORS:
         log.warning("Descriptor limit is low", limit=limit, required=REQUIRED_DESCRIPTORS)
@@ -109,7 +108,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
         async with (
             serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
             _draining(dataplane, config.drain_timeout_ms),
-            _control_socket(source, dataplane, PathChecker(config, cores[:-1])),
+            _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1])),
         ):
             log.info(
                 "Dataplane ready",
@@ -120,7 +119,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
                 workers=config.thread_pool_size,
                 pinned_cores=cores,
             )
-            work = [source.watch(partial(_reload_secrets, dataplane))]
+            work = [generations.run(), source.watch(partial(_reload_secrets, dataplane))]
             if config.start_clean:
                 work.append(erase_cards(dataplane, {card.serial for card in config.storage_devices or ()}))
             await run_until(stop, work)
@@ -176,13 +175,16 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 @asynccontextmanager
 async def _control_socket(
-    source: ConfigSource, dataplane: Dataplane, paths: PathChecker
+    source: ConfigSource, dataplane: Dataplane, generations: GenerationStore, paths: PathChecker
 ) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
-    server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
+    server = grpc.aio.server(
+        options=(("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", MAX_PLAN_BYTES))
+    )
     config = source.config
     servicer = DataplaneServicer(
         dataplane,
+        generations,
         config.storage_backend,
         host_uuid(Path(config.state_dir)),
         lambda: source.reload_failed,

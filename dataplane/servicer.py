@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 
 import grpc
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.logging import get_logger
-from controlplane.base.tasks import take_event
 from controlplane.base.version import package_version
 from dataplane._native import (
     CARD_METRIC_HELP,
@@ -20,6 +18,7 @@ from dataplane._native import (
     Dataplane,
     LatencySnapshot,
 )
+from dataplane.generations import GenerationStore
 from dataplane.plans import (
     StalePlanError,
     change_between,
@@ -48,12 +47,14 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     def __init__(
         self,
         dataplane: Dataplane,
+        generations: GenerationStore,
         backend: str,
         host_uuid: str,
         reload_failed: Callable[[], bool],
         check_paths: Callable[[plan_pb2.Plan], None],
     ) -> None:
         self._dataplane = dataplane
+        self._generations = generations
         self._backend = backend
         self._reload_failed = reload_failed
         self._check_paths = check_paths
@@ -62,12 +63,9 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._settled = True
         self._applying: asyncio.Task[bool] | None = None
         self._host_uuid = host_uuid
-        self._cleared = asyncio.Event()
-        asyncio.get_running_loop().add_reader(dataplane.namespaces.clear_fd, self._on_clear)
 
     async def close(self) -> None:
         """Wait for a plan that is being applied. Call this after the server has stopped."""
-        asyncio.get_running_loop().remove_reader(self._dataplane.namespaces.clear_fd)
         if self._applying is not None:
             await asyncio.wait({self._applying})
 
@@ -128,15 +126,13 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             plan_sequence=self._plan.sequence if self._plan is not None and self._settled else 0,
         )
 
-    async def WaitForClear(
-        self, request: dataplane_pb2.WaitForClearRequest, context: _Context
-    ) -> dataplane_pb2.WaitForClearResponse:
-        cleared = await take_event(self._cleared, LONG_POLL_SECONDS)
-        return dataplane_pb2.WaitForClearResponse(cleared=cleared)
-
-    def _on_clear(self) -> None:
-        os.eventfd_read(self._dataplane.namespaces.clear_fd)
-        self._cleared.set()
+    async def SyncClears(
+        self, request: dataplane_pb2.SyncClearsRequest, context: _Context
+    ) -> dataplane_pb2.SyncClearsResponse:
+        if request.recorded:
+            await asyncio.shield(self._generations.acknowledge(dict(request.recorded), request.revision))
+        unrecorded = await self._generations.unrecorded_clears(min(LONG_POLL_SECONDS, request.wait_seconds))
+        return dataplane_pb2.SyncClearsResponse(unrecorded=unrecorded)
 
     def _draining_serials(self) -> list[str]:
         if self._plan is None or not self._settled:
@@ -162,7 +158,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 log.info(f"Initializing {name} with {len(plan.slots)} storage devices")
             self._plan, self._settled = plan, False
             # First, so that a starting gateway never reads a card with an old generation.
-            await asyncio.to_thread(self._dataplane.namespaces.merge, dict(plan.namespace_generations))
+            if plan.HasField("generations"):
+                await self._generations.apply(plan.cluster_uuid, plan.generations)
             await asyncio.to_thread(
                 self._dataplane.apply_plan,
                 cluster_uuid=plan.cluster_uuid,

@@ -1,4 +1,4 @@
-"""Namespace commands: namespace list, namespace clear."""
+"""Namespace commands: namespace list, namespace clear, namespace prune."""
 
 from __future__ import annotations
 
@@ -9,18 +9,21 @@ from akv.v1 import cache_pb2
 
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
-from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
+from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, Yes, confirm, session_of
 
 
 def register(app: typer.Typer) -> None:
-    group = typer.Typer(help="List and clear cache namespaces.", no_args_is_help=True, rich_markup_mode=None)
+    group = typer.Typer(
+        help="List, clear and prune cache namespaces.", no_args_is_help=True, rich_markup_mode=None
+    )
     group.command("list")(list_namespaces)
     group.command("clear")(clear)
+    group.command("prune")(prune)
     app.add_typer(group, name="namespace")
 
 
 def list_namespaces(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
-    """List the namespaces that have a client or were ever cleared."""
+    """List the namespaces that have a client or were cleared since the last prune."""
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:
@@ -34,3 +37,12 @@ def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The 
     session = session_of(context)
     response = session.call("namespace clear", cache_pb2.ClearNamespaceRequest(name=name), WRITE_SECONDS)
     session.show(to_document(response.namespace), render_cache.cleared_text)
+
+
+def prune(context: typer.Context, yes: Yes = False) -> None:
+    """Free the records of all clears. Namespaces that have no client now lose their blocks."""
+    session = session_of(context)
+    if not yes:
+        confirm("Every namespace that has no client now loses its blocks.", '"prune"', "prune")
+    response = session.call("namespace prune", cache_pb2.PruneNamespacesRequest(), WRITE_SECONDS)
+    session.show(to_document(response), render_cache.pruned_text)

@@ -12,14 +12,13 @@ from akv.v1 import recovery_pb2 as pb
 from akv.v1.recovery_pb2_grpc import RecoveryServiceStub
 
 from clustercli.call import EXIT_FAILED, CallError, connect
-from clustercli.output import escape_controls, to_document
+from clustercli.output import to_document
 from clustercli.render.common import time_text
-from clustercli.session import Session, session_of
+from clustercli.session import Session, Yes, confirm, session_of
 from controlplane.base.backup_archive import ArchiveError, read_chunks, verify_archive
 
 RECOVERY_SECONDS = 300.0
-
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
+_IDLE_NAMESPACES = "Only namespaces with a client on a running gateway keep their blocks."
 
 
 def register(app: typer.Typer) -> None:
@@ -70,10 +69,11 @@ def restore(
     except (OSError, ArchiveError) as error:
         raise CallError(f"restore: {file}: {error}", EXIT_FAILED) from None
     if not yes:
-        _confirm(
+        confirm(
             f"This returns cluster {manifest.cluster_name} ({', '.join(sorted(manifest.hosts))}) to its "
             f"state of {time_text(manifest.created)}.\n"
-            "All later changes are lost, including certificate revocations.",
+            f"All later changes are lost, including certificate revocations.\n{_IDLE_NAMESPACES}",
+            "the cluster's name",
             manifest.cluster_name,
         )
     typer.echo("Restoring the snapshot and restarting etcd", err=True)
@@ -90,22 +90,17 @@ def recover(context: typer.Context, yes: Yes = False) -> None:
     if not yes:
         typer.echo("Checking that the quorum is lost", err=True)
         plan = session.call("recover", pb.RecoverClusterRequest(dry_run=True), RECOVERY_SECONDS).result
-        _confirm(
+        confirm(
             f"{plan.host} reaches no quorum of cluster {plan.cluster_name}. "
             f"Not responding: {', '.join(plan.missing_hosts) or 'none'}.\n"
             f"This makes {plan.host} the only voter. Changes that have not reached it are lost,\n"
-            "even if the other hosts are only cut off from it and still have a quorum.",
+            f"even if the other hosts are only cut off from it and still have a quorum.\n{_IDLE_NAMESPACES}",
+            "the cluster's name",
             plan.cluster_name,
         )
     typer.echo("Rebuilding the quorum", err=True)
     response = session.call("recover", pb.RecoverClusterRequest(), RECOVERY_SECONDS)
     session.show(to_document(response.result), _summary)
-
-
-def _confirm(consequences: str, cluster_name: str) -> None:
-    typer.echo(escape_controls(f"{consequences}\nType the cluster's name to continue: "), err=True, nl=False)
-    if typer.get_text_stream("stdin").readline().strip() != cluster_name:
-        raise CallError("not confirmed, so nothing was changed; in a script, pass --yes", EXIT_FAILED)
 
 
 def _summary(document: dict[str, Any]) -> str:

@@ -13,7 +13,7 @@ from clustercli.render.status import GATEWAYS_UNKNOWN
 def namespaces_table(document: dict[str, Any]) -> RenderableType:
     table = new_table("namespaces", ("name", "last cleared", "gateways with clients", "gateways behind"))
     for namespace in document["namespaces"]:
-        cleared = time_text(namespace["generation"] / 1e6) or "never"
+        cleared = time_text(namespace["cleared"]) or "-"
         counts = (namespace["gateways"], namespace["gateways_behind"])
         table.add_row(namespace["name"], cleared, *("unknown" if n is None else str(n) for n in counts))
     if document["gateways_unknown"]:
@@ -26,6 +26,10 @@ def cleared_text(namespace: dict[str, Any]) -> str:
     if namespace["gateways"] == 0:
         return f"{text} No gateway reports a client in it: check the name with `clustercli namespace list`."
     return f"{text} `clustercli namespace list` shows whether any gateway is still behind."
+
+
+def pruned_text(document: dict[str, Any]) -> str:
+    return f"Freed {document['freed']} records. {document['kept']} namespaces with clients keep their blocks."
 
 
 def drain_text(document: dict[str, Any]) -> str:

@@ -24,6 +24,7 @@ from controlplane.base.tasks import run_until
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
+from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.recovery_service import RecoveryServicer
 from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
@@ -176,6 +177,7 @@ class ClusterService:
 
         self._joiner = ClusterJoiner(settings, local, credentials, issuer, connection)
         self._reports = GatewayReports(self._election_state, credentials.channel)
+        self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
         queries = ClusterQueries(local, connection, monitor, credentials, self._reports)
         self._operations = HostOperations(queries, self._joiner, hosts)
         operator = OperatorServicer(
@@ -190,7 +192,7 @@ class ClusterService:
             RecoveryServicer(settings.host, recovery).register,
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
-            CacheServicer(settings.host, local, connection, events, self._reports).register,
+            CacheServicer(settings.host, local, connection, events, self._reports, self._namespaces).register,
             PkiServicer(settings.host, issuer).register,
         )
         self._revocations = Revocations(self._connection, settings.state_dir / "revoked", credentials.files)
@@ -212,6 +214,7 @@ class ClusterService:
             work = [
                 self._controller.run(),
                 run_periodically(self._events.cycle, EVENTS_SECONDS, self._events.wake),
+                run_periodically(partial(self._namespaces.verify_restored, self._election_state), cycle),
                 *(plugin.run(self._election_state, self._events.record) for plugin in self._plugins),
             ]
             if self._credentials.secure:

@@ -20,13 +20,14 @@ from controlplane.base.logging import get_logger
 from controlplane.base.probes import Watchdog, serve_probes
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.base.tasks import run_until
+from controlplane.gateway.clears import relay_clears
 from controlplane.gateway.dataplane import CALL_SECONDS, DataplaneClient, DataplaneError
 from controlplane.gateway.fixed_list import FixedList
 from controlplane.gateway.members import MAX_MEMBERS, MemberSource
 from controlplane.gateway.metrics import GatewayStatus
 from controlplane.gateway.pusher import PlanPusher
 from controlplane.gateway.reader import ClusterReader
-from controlplane.gateway.reporter import GatewayReporter, watch_clears
+from controlplane.gateway.reporter import GatewayReporter
 from controlplane.gateway.saved_plan import SavedPlan
 from controlplane.gateway.state import StateDir, StateError
 from controlplane.gateway.status import IDLE_SECONDS, StatusWriter
@@ -156,7 +157,7 @@ class ControlProcess:
             self._poll(reader),
             reader.run_member_refresh(config.cluster_poll_ms / 1000),
             self._reporter.run(source),
-            watch_clears(self._dataplane, self._status.touch),
+            relay_clears(self._dataplane, source),
             *([CertificateRenewer(files, config.cluster_hosts()).run()] if files is not None else []),
         ]
 

@@ -8,15 +8,17 @@ import grpc
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.addresses import unix_target
+from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.nvme import CardPath
+from controlplane.model.generations import GenerationTable
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
 CALL_SECONDS = 2.0
-LONG_POLL_SECONDS = 60.0
 
 _OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.max_receive_message_length", MAX_PLAN_BYTES),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 200),
     ("grpc.max_reconnect_backoff_ms", 500),
@@ -37,7 +39,13 @@ def plan_to_message(plan: GatewayPlan, sequence: int) -> plan_pb2.Plan:
         num_dbs=plan.num_dbs,
         fingerprint=plan.fingerprint,
         slots=[_slot_to_message(card) for card in plan.cards],
-        namespace_generations=dict(plan.generations),
+        generations=_table_to_message(plan.generations) if plan.generations is not None else None,
+    )
+
+
+def _table_to_message(table: GenerationTable) -> plan_pb2.GenerationTable:
+    return plan_pb2.GenerationTable(
+        default_generation=table.default, namespaces=table.namespaces, revision=table.revision
     )
 
 
@@ -59,7 +67,9 @@ def plan_from_message(message: plan_pb2.Plan) -> GatewayPlan:
         PlanError: A path has an unknown transport.
     """
     cards = tuple(_slot_from_message(slot) for slot in message.slots)
-    generations = frozenset(message.namespace_generations.items())
+    generations, table = None, message.generations
+    if message.HasField("generations"):
+        generations = GenerationTable(table.default_generation, dict(table.namespaces), table.revision)
     return GatewayPlan(message.cluster_uuid, message.num_dbs, cards, message.layout_version, generations)
 
 
@@ -148,13 +158,13 @@ class DataplaneClient:
         except grpc.aio.AioRpcError as error:
             raise _failure("GetStatus", error) from error
 
-    async def wait_for_clear(self) -> bool:
-        """Return True once a client has cleared a namespace, or False when the long poll ends."""
+    async def sync_clears(self, request: dataplane_pb2.SyncClearsRequest) -> dict[str, str]:
+        """Return the nonces of the clears that the cluster has not recorded, by namespace."""
         try:
-            request = dataplane_pb2.WaitForClearRequest()
-            return (await self._stub.WaitForClear(request, timeout=LONG_POLL_SECONDS)).cleared
+            response = await self._stub.SyncClears(request, timeout=request.wait_seconds + CALL_SECONDS)
         except grpc.aio.AioRpcError as error:
-            raise _failure("WaitForClear", error) from error
+            raise _failure("SyncClears", error) from error
+        return dict(response.unrecorded)
 
     async def disconnected(self) -> None:
         """Wait until the connection is lost."""

@@ -1,9 +1,8 @@
-"""Reports the gateway's namespaces, clears, drain progress and card faults to the cluster."""
+"""Reports the gateway's namespaces, drain progress and card faults to the cluster."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import grpc
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
@@ -11,7 +10,6 @@ from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
-from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.members import MembersError, MemberSource
 from controlplane.model.alarms import CONNECTION_LIMIT, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
@@ -20,7 +18,6 @@ from controlplane.model.plan import GatewayPlan
 log = get_logger("reporter")
 
 CALL_SECONDS = 5.0
-# Bounds the etcd writes that a client can cause by clearing in a loop.
 MIN_INTERVAL_SECONDS = 0.5
 # Well below REPORT_WARMUP_SECONDS.
 MAX_RETRY_SECONDS = 3.0
@@ -43,12 +40,7 @@ class ReportBuilder:
             lasting = not card.active or card.fault in {SLOW, CONNECTION_LIMIT}
             if card.serial in routable and card.fault and lasting:
                 report.card_faults[card.serial] = card.fault
-        published = dict(plan.generations)
-        for namespace in status.namespace_states:
-            if namespace.sessions:
-                report.namespaces[namespace.name] = namespace.generation
-            if namespace.generation > published.get(namespace.name, 0):
-                report.clears[namespace.name] = namespace.generation
+        report.namespaces.update({state.name: state.generation for state in status.namespace_states})
         moved, failed = status.counters["drained_blocks"], status.counters["drain_failures"]
         if not status.draining_serials:
             self._moved_before, self._failed_before = moved, failed
@@ -82,13 +74,12 @@ class GatewayReporter:
         failing = False
         while True:
             repeat = REPORT_SECONDS if _has_content(self._report) else None
-            # A change ends the backoff: without a leader every report fails, but its clears are recorded.
             await take_event(self._changed, backoff.next() if failing else repeat)
             try:
                 await hosts.call_current(self._send)
             except MembersError as error:
                 if not failing:
-                    log.warning("Gateway report failed", error=str(error), clears=sorted(self._report.clears))
+                    log.warning("Gateway report failed", error=str(error))
                 failing = True
             else:
                 failing = False
@@ -100,17 +91,5 @@ class GatewayReporter:
         await stub.ReportGateway(self._report, timeout=CALL_SECONDS)
 
 
-async def watch_clears(dataplane: DataplaneClient, on_clear: Callable[[], None]) -> None:
-    """Call `on_clear` as soon as a client clears a namespace, rather than at the next status poll."""
-    backoff = Backoff(0.2, 2.0)
-    while True:
-        try:
-            if await dataplane.wait_for_clear():
-                on_clear()
-            backoff.reset()
-        except DataplaneError:  # The plan pusher logs an unreachable dataplane.
-            await asyncio.sleep(backoff.next())
-
-
 def _has_content(report: cache_pb2.ReportGatewayRequest) -> bool:
-    return bool(report.namespaces or report.clears or report.draining_serials or report.card_faults)
+    return bool(report.namespaces or report.draining_serials or report.card_faults)

@@ -11,12 +11,12 @@ from google.protobuf import json_format
 from controlplane.base.backoff import Backoff
 from controlplane.base.files import read_bounded, write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.gateway.dataplane import plan_from_message, plan_to_message
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.slots import LAYOUT_VERSION
 
 PLAN_FILE = "plan.json"
-_MAX_BYTES = 4 << 20
 
 log = get_logger("gateway")
 
@@ -32,7 +32,7 @@ class SavedPlan:
     def load(self) -> GatewayPlan | None:
         """Return the saved plan, or None if it is missing or unusable."""
         try:
-            return _parse(read_bounded(self._path, _MAX_BYTES))
+            return _parse(read_bounded(self._path, MAX_PLAN_BYTES))
         except FileNotFoundError:
             return None
         except (OSError, ValueError, OverflowError, json_format.ParseError) as error:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field, FiniteFloat, PlainSerializer, PlainValidator
 
 from controlplane.base.nvme import CardPath, NamespaceUuid, Nqn, Serial
-from controlplane.model.namespaces import NamespaceRecord
+from controlplane.model.generations import DefaultGenerations, GenerationTable, NamespaceRecord
 
 
 def _parse_flag(value: object) -> bool:
@@ -21,7 +21,7 @@ def _parse_flag(value: object) -> bool:
 NonEmptyStr = Annotated[str, Field(min_length=1)]
 # A boolean that is stored as 0 or 1.
 NumericBool = Annotated[bool, PlainValidator(_parse_flag), PlainSerializer(int, return_type=int)]
-RecordKind = Literal["config", "registry", "node", "card", "health", "namespace"]
+RecordKind = Literal["config", "registry", "node", "card", "health", "namespace", "generations"]
 
 
 class Health(IntEnum):
@@ -138,11 +138,19 @@ class ClusterSnapshot:
     problems: tuple[str, ...] = ()
     unreadable: tuple[UnreadableRecord, ...] = ()
     namespaces: tuple[NamespaceRecord, ...] = ()
+    default_generations: DefaultGenerations = field(default_factory=DefaultGenerations)
+    etcd_cluster_id: int = 0
 
     @property
-    def generations(self) -> dict[str, int]:
-        """Generation of each namespace that was cleared."""
-        return {record.name: record.generation for record in self.namespaces}
+    def generations(self) -> GenerationTable:
+        """The generation of every namespace."""
+        defaults, cleared = self.default_generations, {r.name: r.generation for r in self.namespaces}
+        return GenerationTable(defaults.default, defaults.kept | cleared, self.revision)
+
+    @property
+    def generations_verified(self) -> bool:
+        """False after a restore or recovery, which may lose clears, until the leader has pruned them."""
+        return self.default_generations.etcd_cluster_id in {0, self.etcd_cluster_id}
 
     @property
     def enabled_cards(self) -> tuple[CardRecord, ...]:

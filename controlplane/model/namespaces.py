@@ -1,4 +1,4 @@
-"""Namespace generations, and the reports in which gateways list the namespaces that they serve."""
+"""The reports in which gateways list the namespaces that they serve."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ from pydantic import AfterValidator, Field
 
 from controlplane.base.namespaces import check_namespace_name
 
-# Every gateway reads all of them after each change in the cluster.
-MAX_CLEARED_NAMESPACES = 1024
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
 REPORT_SECONDS = 10
 REPORT_TTL_SECONDS = 75
@@ -18,22 +16,11 @@ REPORT_TTL_SECONDS = 75
 REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
-Generation = Annotated[int, Field(ge=0, lt=2**57)]
+Generation = Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
 _Serial = Annotated[str, Field(max_length=20)]
 _Fault = Annotated[str, Field(pattern="^[a-z-]{1,32}$")]
 _Serials = Annotated[tuple[_Serial, ...], Field(max_length=8)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
-
-
-@dataclass(frozen=True, slots=True)
-class NamespaceRecord:
-    """A namespace that was cleared, stored at `/cluster/namespaces/<name>`.
-
-    `generation` is the Unix time of the latest clear in microseconds. It never decreases.
-    """
-
-    name: NamespaceName
-    generation: Generation
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from typing import Literal
 
 from controlplane.base.nvme import CardPath
 from controlplane.model.cards import RegistryEntry
+from controlplane.model.generations import GenerationTable
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, moved_slots, plan_slots
 
 # Stands in for the cluster UUID when the cards come from `storage_devices` in gateway.yaml.
@@ -48,7 +49,7 @@ class GatewayPlan:
     num_dbs: int
     cards: tuple[PlannedCard, ...]
     layout_version: int = LAYOUT_VERSION
-    generations: frozenset[tuple[str, int]] = frozenset()  # of the namespaces that were cleared
+    generations: GenerationTable | None = None
 
     @property
     def slot_plan(self) -> SlotPlan:
@@ -102,10 +103,17 @@ def plan_events(before: GatewayPlan | None, after: GatewayPlan) -> list[Event]:
         *(_forgotten(card) for card in before.cards if card.serial not in new),
         *(event for pair in both for event in _card_events(*pair)),
         *(_drain_event(card) for previous, card in both if card.draining != previous.draining),
-        *(
-            Event("Cluster namespace cleared", fields={"namespace": name, "generation": generation})
-            for name, generation in sorted(after.generations - before.generations)
-        ),
+        *_generation_events(before.generations or GenerationTable(), after.generations or GenerationTable()),
+    ]
+
+
+def _generation_events(before: GenerationTable, after: GenerationTable) -> list[Event]:
+    if after.default != before.default:
+        return [Event("Cluster generations replaced", fields={"namespaces": len(after.namespaces)})]
+    return [
+        Event("Cluster namespace cleared", fields={"namespace": name, "generation": generation})
+        for name, generation in sorted(after.namespaces.items())
+        if generation != before.of(name)
     ]
 
 

@@ -17,6 +17,7 @@ from controlplane.model.debounce import (
     first_state,
     next_state,
 )
+from controlplane.model.generations import GenerationTable, provisional_table
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.plan import Event, GatewayPlan, PlannedCard, plan_events
 from controlplane.model.slots import moved_slots, plan_slots
@@ -97,6 +98,8 @@ class GatewayView:
         self._registry = DebouncedRegistry(limits.absent_polls)
         self._cards: dict[str, _TrackedCard] = {}
         self._stale_since = 0.0
+        # Not taken from a saved plan, which may be older than a clear.
+        self._verified_generations: GenerationTable | None = None
 
     @property
     def cluster_uuid(self) -> str | None:
@@ -183,10 +186,20 @@ class GatewayView:
         planned = tuple(
             _planned(slot, by_serial[serial], cards[serial]) for slot, serial in slots.slots.items()
         )
-        generations = frozenset(snapshot.generations.items())
+        generations = self._next_generations(snapshot)
         return GatewayPlan(
             self._identity.uuid or "", self._num_dbs, planned, generations=generations
         ), problems
+
+    def _next_generations(self, snapshot: ClusterSnapshot) -> GenerationTable:
+        table = snapshot.generations
+        if snapshot.generations_verified:
+            self._verified_generations = table
+        else:
+            table = provisional_table(table, self._verified_generations, snapshot.etcd_cluster_id)
+        # Any write to etcd advances the revision, and must not cause a new plan.
+        current = self.plan.generations if self.plan is not None else None
+        return current if current and current == replace(table, revision=current.revision) else table
 
     def _next_card(
         self, entry: RegistryEntry, index: SnapshotIndex, counts: bool

@@ -1,41 +1,72 @@
 """Namespace generations and drain marks in etcd.
 
-Every function raises `StoreError` if etcd is unavailable, and `RecordError` if its input is invalid.
+Every function raises `StoreError` if etcd is unavailable.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import secrets
+from collections.abc import Sequence
 from dataclasses import replace
 
-from controlplane.base.backoff import Attempts
-from controlplane.model.cards import RegistryEntry
-from controlplane.model.namespaces import NamespaceRecord
+from akv.etcd import etcd_pb2 as pb
+
+from controlplane.model.cards import ClusterSnapshot, RegistryEntry
+from controlplane.model.generations import DefaultGenerations, NamespaceRecord
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
-from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
+from controlplane.store.errors import StoreUnavailable
 
-_MAX_ATTEMPTS = 6
+# etcd allows 128 operations in a transaction.
+MAX_CLEARS_PER_WRITE = 100
 
 
-async def advance_generation(client: EtcdClient, name: str, propose: Callable[[int], int]) -> int:
-    """Raise a namespace's generation to `propose(current)`, never lowering it, and return the result."""
-    key = schema.namespace_key(name)
-    async for _ in Attempts(_MAX_ATTEMPTS):
-        pair, current = await client.get(key), 0
-        with suppress(codec.RecordError):  # An unreadable record is replaced.
-            current = codec.NAMESPACE.decode(pair.value, name=name).generation if pair else 0
-        generation = propose(current)
-        if generation <= current:
-            return current
-        value = codec.NAMESPACE.encode(NamespaceRecord(name, generation))
-        codec.NAMESPACE.decode(value, name=name)
-        compare = [kv.unchanged(key, pair.mod_revision if pair else 0)]
-        with suppress(OutcomeUnknown):
-            if (await client.txn(compare, [kv.put(key, value)])).succeeded:
-                return generation
-    raise StoreUnavailable(f"cannot clear namespace {name!r}: every attempt conflicted or timed out")
+def random_generation() -> str:
+    """Return a generation that no namespace has had."""
+    return secrets.token_hex(16)
+
+
+async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], revision: int) -> int:
+    """Store generations that were derived from those at `revision`, and return the revision of the write.
+
+    If one of those has changed since, random generations are stored instead, so a clear never has to retry.
+    """
+    keys = [schema.GENERATIONS_KEY, *(schema.namespace_key(record.name) for record in records)]
+    response = await client.txn(
+        [kv.not_newer(key, revision) for key in keys],
+        [_put(record) for record in records],
+        [_put(replace(record, generation=random_generation())) for record in records],
+    )
+    return response.header.revision
+
+
+async def write_clear(client: EtcdClient, record: NamespaceRecord) -> None:
+    """Store a random generation, whatever the previous one was."""
+    await client.txn([], [_put(record)])
+
+
+async def prune_generations(client: EtcdClient, snapshot: ClusterSnapshot, kept: dict[str, str]) -> bool:
+    """Delete all records, and give each namespace outside `kept` a new generation.
+
+    Returns:
+        False if nothing was changed, because a generation is newer than `snapshot`.
+    """
+    defaults = DefaultGenerations(snapshot.etcd_cluster_id, random_generation(), kept)
+    response = await client.txn(
+        [
+            kv.not_newer(schema.GENERATIONS_KEY, snapshot.revision),
+            kv.prefix_not_newer(schema.NAMESPACES_PREFIX, snapshot.revision),
+        ],
+        [
+            kv.delete_prefix(schema.NAMESPACES_PREFIX),
+            kv.put(schema.GENERATIONS_KEY, codec.GENERATIONS.encode(defaults)),
+        ],
+    )
+    return response.succeeded
+
+
+def _put(record: NamespaceRecord) -> pb.RequestOp:
+    return kv.put(schema.namespace_key(record.name), codec.NAMESPACE.encode(record))
 
 
 async def set_draining(client: EtcdClient, entry: RegistryEntry, draining: bool, revision: int) -> None:

@@ -15,7 +15,7 @@ from controlplane.model.cards import (
     HostRecord,
     RegistryEntry,
 )
-from controlplane.model.namespaces import NamespaceRecord
+from controlplane.model.generations import DefaultGenerations, NamespaceRecord
 from controlplane.store.errors import StoreError
 
 T = TypeVar("T")
@@ -94,6 +94,7 @@ class Codec(Generic[T]):
 CONFIG = Codec(ClusterConfig)
 REGISTRY = Codec(RegistryEntry)
 NAMESPACE = Codec(NamespaceRecord, "name")
+GENERATIONS = Codec(DefaultGenerations)
 HOST = Codec(HostRecord, "host")
 CARD = Codec(CardRecord, "host", "device", "create_revision")
 HEALTH = Codec(HealthRecord, "host", "device")

@@ -18,6 +18,7 @@ TARGETS_PREFIX = b"/targets/"
 CONFIG_KEY = b"/cluster/config"
 REGISTRY_PREFIX = b"/cluster/cards/"
 NAMESPACES_PREFIX = b"/cluster/namespaces/"
+GENERATIONS_KEY = b"/cluster/generations"
 LEADER_KEY = PRIVATE_PREFIX + b"leader"
 FLEET_PREFIX = PRIVATE_PREFIX + b"fleet/"
 FLEET_ENGINES_KEY = FLEET_PREFIX + b"engines"
@@ -114,8 +115,8 @@ def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
 
 def parse_key(key: bytes) -> RecordKey | None:
     """Parse the key of a snapshot record. Returns None for any other key."""
-    if key == CONFIG_KEY:
-        return RecordKey("config")
+    if key in {CONFIG_KEY, GENERATIONS_KEY}:
+        return RecordKey("config" if key == CONFIG_KEY else "generations")
     parts = key.split(b"/")
     if key.startswith((REGISTRY_PREFIX, NAMESPACES_PREFIX)) and len(parts) == 4 and parts[3]:
         kind: RecordKind = "registry" if key.startswith(REGISTRY_PREFIX) else "namespace"

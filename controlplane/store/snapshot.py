@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from akv.etcd import etcd_pb2 as pb
 
+from controlplane.base.namespaces import is_namespace_name
 from controlplane.base.nvme import is_uuid
 from controlplane.model.cards import (
     CardRecord,
@@ -22,15 +23,23 @@ from controlplane.model.cards import (
     RegistryEntry,
     UnreadableRecord,
 )
-from controlplane.model.namespaces import NamespaceRecord
+from controlplane.model.generations import DefaultGenerations, NamespaceRecord, next_generation
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 
-DECODE_CACHE_SIZE = 2048
+DECODE_CACHE_SIZE = 16384
 # The most paths per card that the dataplane accepts.
 MAX_PATHS = 16
 PREFIXES = (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX)
-Record = ClusterConfig | RegistryEntry | HostRecord | CardRecord | HealthRecord | NamespaceRecord
+Record = (
+    ClusterConfig
+    | RegistryEntry
+    | HostRecord
+    | CardRecord
+    | HealthRecord
+    | NamespaceRecord
+    | DefaultGenerations
+)
 
 
 async def read_snapshot(client: EtcdClient, *, seconds: float | None = None) -> ClusterSnapshot:
@@ -47,16 +56,15 @@ async def read_snapshot(client: EtcdClient, *, seconds: float | None = None) -> 
 
 @dataclass(frozen=True, slots=True)
 class _Records:
-    """A snapshot, with etcd's cluster ID, the stored configuration and the number of keys per prefix."""
+    """A snapshot, with the stored configuration and the number of keys per prefix."""
 
     snapshot: ClusterSnapshot
-    cluster_id: int
     config: list[pb.KeyValue]
     counts: list[int]
 
     def has_origin(self, header: pb.ResponseHeader, config: Iterable[pb.KeyValue]) -> bool:
         """Return True if a response comes from the same cluster, at the same revision or a later one."""
-        same_cluster = header.cluster_id == self.cluster_id and list(config) == self.config
+        same_cluster = header.cluster_id == self.snapshot.etcd_cluster_id and list(config) == self.config
         return same_cluster and header.revision >= self.snapshot.revision
 
 
@@ -116,14 +124,13 @@ async def _read_records(client: EtcdClient, seconds: float | None = None) -> _Re
     ranges = [response.response_range.kvs for response in result.responses]
     pairs = [pair for kvs in ranges for pair in kvs]
     return _Records(
-        build_snapshot(result.header.revision, pairs),
-        result.header.cluster_id,
+        build_snapshot(result.header.revision, pairs, result.header.cluster_id),
         [pair for pair in pairs if pair.key == schema.CONFIG_KEY],
         [len(kvs) for kvs in ranges],
     )
 
 
-def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapshot:
+def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue], etcd_cluster_id: int = 0) -> ClusterSnapshot:
     """Decode key-value pairs into a snapshot, ignoring unknown keys."""
     records: list[Record] = []
     problems: list[str] = []
@@ -135,6 +142,7 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapsh
         if isinstance(decoded, str):
             problems.append(f"record {key} is unreadable: {decoded}")
             unreadable.append(UnreadableRecord(key.kind, key.host, key.name))
+            records += _substitute_generation(key, pair.mod_revision)
         elif isinstance(decoded, CardRecord):
             card = replace(decoded, create_revision=pair.create_revision)
             records.append(_drop_unusable_fields(card, problems))
@@ -150,7 +158,17 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue]) -> ClusterSnapsh
         tuple(problems),
         tuple(unreadable),
         tuple(record for record in records if isinstance(record, NamespaceRecord)),
+        next((record for record in records if isinstance(record, DefaultGenerations)), DefaultGenerations()),
+        etcd_cluster_id,
     )
+
+
+def _substitute_generation(key: schema.RecordKey, mod_revision: int) -> list[Record]:
+    """Make an unreadable generation act as a clear. Leaving it out would bring an earlier one back."""
+    generation = next_generation("", f"unreadable {mod_revision}")
+    if key.kind == "namespace" and is_namespace_name(key.name):
+        return [NamespaceRecord(key.name, generation)]
+    return [DefaultGenerations(default=generation)] if key.kind == "generations" else []
 
 
 @functools.lru_cache(maxsize=DECODE_CACHE_SIZE)
@@ -170,8 +188,8 @@ def _decode_pair(key: bytes, value: bytes) -> tuple[schema.RecordKey | None, Rec
 
 def _decode_record(key: schema.RecordKey, value: bytes) -> Record:
     match key.kind:
-        case "config":
-            return codec.CONFIG.decode(value)
+        case "config" | "generations":
+            return codec.CONFIG.decode(value) if key.kind == "config" else codec.GENERATIONS.decode(value)
         case "registry":
             return codec.REGISTRY.decode(value, serial=key.name)
         case "namespace":

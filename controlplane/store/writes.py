@@ -13,6 +13,7 @@ from akv.etcd import etcd_pb2 as pb
 
 from controlplane.base.backoff import Attempts
 from controlplane.model.cards import CardRecord, ClusterConfig, HealthRecord
+from controlplane.model.generations import DefaultGenerations
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import Leadership, LeadershipLost
@@ -24,11 +25,15 @@ _MAX_ATTEMPTS = 4
 async def create_cluster(client: EtcdClient, config: ClusterConfig) -> ClusterConfig:
     """Store the cluster's identity unless one exists, and return the stored one."""
     value = codec.CONFIG.encode(config)
+    generations = DefaultGenerations((await client.range(schema.CONFIG_KEY)).header.cluster_id)
     async for _ in Attempts(_MAX_ATTEMPTS):
         try:
             response = await client.txn(
                 [kv.absent(schema.CONFIG_KEY)],
-                [kv.put(schema.CONFIG_KEY, value)],
+                [
+                    kv.put(schema.CONFIG_KEY, value),
+                    kv.put(schema.GENERATIONS_KEY, codec.GENERATIONS.encode(generations)),
+                ],
                 [kv.get(schema.CONFIG_KEY)],
             )
         except OutcomeUnknown:

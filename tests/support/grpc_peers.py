@@ -125,9 +125,9 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
             context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the test holds this answer")
         return dataplane_pb2.GetPlanResponse(plan=self.plan, unsettled=self.unsettled)
 
-    def WaitForClear(
-        self, request: dataplane_pb2.WaitForClearRequest, context: grpc.ServicerContext
-    ) -> dataplane_pb2.WaitForClearResponse:
+    def SyncClears(
+        self, request: dataplane_pb2.SyncClearsRequest, context: grpc.ServicerContext
+    ) -> dataplane_pb2.SyncClearsResponse:
         context.abort(grpc.StatusCode.UNIMPLEMENTED, "this dataplane has no clients")
 
     def GetStatus(

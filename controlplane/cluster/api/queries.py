@@ -24,6 +24,7 @@ from controlplane.cluster.status.alarms import (
     card_alarms,
     certificate_alarms,
     gateway_alarms,
+    namespace_alarms,
     quorum_alarms,
     quota_alarms,
     service_alarm,
@@ -115,6 +116,7 @@ class ClusterQueries:
         if state.snapshot is not None:
             faults = {serial: summary.gateways for serial, summary in reports.card_faults.items()}
             alarms += gateway_alarms(state.snapshot, faults)
+            alarms += namespace_alarms(state.snapshot)
             client = self._connection.client
             try:
                 alarms += card_alarms(state.snapshot, await read_checks(client, seconds=READ_SECONDS))

@@ -32,7 +32,7 @@ class _CertificateReports:
         # Expiry time and report by gateway ID, oldest first.
         self.reports: OrderedDict[str, tuple[float, GatewayReport]] = OrderedDict()
         # Number of gateways by namespace and generation.
-        self.users: Counter[tuple[str, int]] = Counter()
+        self.users: Counter[tuple[str, str]] = Counter()
         self.over_quota_until = float("-inf")
         self._serials: Counter[str] = Counter()
 
@@ -89,7 +89,7 @@ class ReportTable:
         for name in [name for name in self._certificates if name in revoked]:
             del self._certificates[name]
         reports: list[GatewayReport] = []
-        users: Counter[tuple[str, int]] = Counter()
+        users: Counter[tuple[str, str]] = Counter()
         for sent in self._certificates.values():
             sent.expire(now)
             reports += (report for _, report in sent.reports.values())

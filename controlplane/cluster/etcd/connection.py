@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.model.cards import ClusterSnapshot
+from controlplane.model.generations import GenerationTable
 from controlplane.store.client import EtcdClient
 from controlplane.store.endpoints import CredentialsSource, canonical_endpoint
 from controlplane.store.errors import StoreError
@@ -36,6 +37,7 @@ class EtcdConnection:
         self._local_client: EtcdClient | None = None
         self._uuid = ""
         self._epoch = self._member_id = 0
+        self._last_verified: ClusterSnapshot | None = None
 
     @property
     def client(self) -> EtcdClient:
@@ -48,6 +50,11 @@ class EtcdConnection:
     def request_client(self) -> EtcdClient:
         """Like `client`, for an operator's request, which no later cycle would repeat after a timeout."""
         return self.client.with_timeout(REQUEST_SECONDS)
+
+    @property
+    def verified_generations(self) -> GenerationTable | None:
+        """The latest verified generations that this process has read. They outlive a restore."""
+        return self._last_verified.generations if self._last_verified is not None else None
 
     async def sync_membership(self, membership: Membership | None) -> None:
         """Reconnect if the host's cluster, epoch or member has changed. None disconnects.
@@ -92,6 +99,8 @@ class EtcdConnection:
         if snapshot.revision < membership.epoch:
             self.client.avoid_current()
             raise Unavailable("an etcd member responded with data from before the latest recovery")
+        if snapshot.generations_verified:
+            self._last_verified = snapshot
         return snapshot
 
     async def local_status(self) -> MemberStatus | None:

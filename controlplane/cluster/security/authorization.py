@@ -58,6 +58,7 @@ _METHODS: dict[str, frozenset[Role]] = {
     f"{_CLUSTER}GetCluster": _READERS,
     JOIN: _HOSTS,
     f"{_CACHE}ReportGateway": frozenset({Role.GATEWAY}),
+    f"{_CACHE}RecordClears": frozenset({Role.GATEWAY}),
     f"{_CACHE}ForwardReport": _HOSTS,
     f"{_CACHE}SummarizeReports": _HOSTS,
     _EXCHANGE_EPOCH: _HOSTS,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from itertools import permutations
@@ -15,6 +16,7 @@ from controlplane.cluster.membership.view import MemberState
 from controlplane.model.alarms import CONNECTION_LIMIT, IDENTITY_CONFLICT, SLOW, Alarm
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
+from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.store.pki_records import NameRecord
 
@@ -163,6 +165,14 @@ def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:
         text = "some gateways with this certificate are missing from namespace, drain and card reports"
         remedy = "spread its gateways over more certificates, or run pki revoke if it is being abused"
         yield Alarm("warning", "reports-refused", name, text, remedy)
+
+
+def namespace_alarms(snapshot: ClusterSnapshot) -> Iterator[Alarm]:
+    """Yield an alarm for each certificate that has used up its quota of cleared namespaces."""
+    for owner, count in Counter(record.owner for record in snapshot.namespaces).items():
+        if owner and count >= MAX_RECORDS_PER_CERTIFICATE:
+            text = f"it has cleared {count} namespaces; the clear of another one stays on its own gateway"
+            yield Alarm("warning", "clear-quota", owner, text, "run clustercli namespace prune")
 
 
 def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alarm]:

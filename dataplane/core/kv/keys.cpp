@@ -50,6 +50,11 @@ Hash unkeyed() {
   return hash;
 }
 
+std::string to_hex(const CardKey& bytes) {
+  std::array<char, 2 * sizeof bytes + 1> text;
+  return sodium_bin2hex(text.data(), text.size(), raw(bytes.data()), bytes.size());
+}
+
 }  // namespace
 
 // The hash after the fields that all keys of a namespace share.
@@ -94,11 +99,21 @@ Secret derive_secret(const Secret& secret, std::string_view label, std::span<con
   return derived;
 }
 
-Secret generation_secret(const Secret& secret, std::uint64_t generation) {
-  if (generation == 0) return secret;
-  std::array<std::byte, sizeof generation> input;
-  store_le(input.data(), generation);
-  return derive_secret(secret, "akv-generation-1", input);
+Secret generation_secret(const Secret& secret, std::string_view generation) {
+  return generation.empty() ? secret : derive_secret(secret, "akv-generation-1", as_byte_span(generation));
+}
+
+std::string next_generation(std::string_view previous, std::string_view nonce) {
+  Hash hash = unkeyed();
+  update_field(hash, as_byte_span(previous));
+  update(hash, as_byte_span(nonce));
+  return to_hex(finish(hash));
+}
+
+std::string random_nonce() {
+  CardKey bytes;
+  randombytes_buf(bytes.data(), bytes.size());
+  return to_hex(bytes);
 }
 
 KeyDeriver::KeyDeriver(std::string_view name, const Secret& secret, std::uint32_t num_dbs)
@@ -142,10 +157,7 @@ std::string plan_fingerprint(std::uint32_t num_dbs, std::span<const PlannedCard>
     update_number(hash, static_cast<std::uint16_t>(card.serial.size()));
     update(hash, as_byte_span(card.serial));
   }
-  const CardKey digest = finish(hash);
-  std::array<char, 2 * 8 + 1> text;
-  sodium_bin2hex(text.data(), text.size(), raw(digest.data()), 8);
-  return std::string(text.data());
+  return to_hex(finish(hash)).substr(0, 16);
 }
 
 }  // namespace akv::kv

@@ -30,8 +30,14 @@ void init_crypto();
 [[nodiscard]] Secret derive_secret(const Secret& secret, std::string_view label,
                                    std::span<const std::byte> input);
 
-// The secret for the card keys of a namespace's generation. Generation 0 uses the namespace's own.
-[[nodiscard]] Secret generation_secret(const Secret& secret, std::uint64_t generation);
+// The secret for the card keys of a namespace's generation. The empty generation uses the namespace's own.
+[[nodiscard]] Secret generation_secret(const Secret& secret, std::string_view generation);
+
+// The generation after a clear, as 32 hex digits. It matches controlplane/model/generations.py.
+[[nodiscard]] std::string next_generation(std::string_view previous, std::string_view nonce);
+
+// 32 random hex digits.
+[[nodiscard]] std::string random_nonce();
 
 // Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card").
 class KeyDeriver {

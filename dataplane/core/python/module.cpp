@@ -1,8 +1,8 @@
 // Python bindings (dataplane._native), documented in dataplane/_native.pyi. Blocking calls release the GIL.
 #include <nanobind/nanobind.h>
-#include <nanobind/stl/filesystem.h>
 #include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
+#include <nanobind/stl/pair.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/string_view.h>
 #include <nanobind/stl/vector.h>
@@ -217,8 +217,11 @@ void bind_namespaces(nb::module_& module) {
       .def_ro("sessions", &NamespaceStatus::sessions);
   nb::class_<NamespaceTable>(module, "NamespaceTable")
       .def(nb::init<>())
-      .def("configure", &NamespaceTable::configure, "policies"_a, "file"_a)
-      .def("merge", &NamespaceTable::merge, "generations"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("configure", &NamespaceTable::configure, "policies"_a)
+      .def("pending_clears", &NamespaceTable::pending_clears)
+      .def("add_pending_clears", &NamespaceTable::add_pending_clears, "nonces"_a)
+      .def("set_saved", &NamespaceTable::set_saved, "number"_a)
+      .def("set_shared", &NamespaceTable::set_shared, "default_generation"_a, "generations"_a, "included"_a)
       .def("status", &NamespaceTable::status)
       .def_prop_ro("clear_fd", &NamespaceTable::clear_fd);
 }

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import uuid
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -14,18 +16,23 @@ from akv.v1 import cache_pb2, cache_pb2_grpc
 from akv_client import Client, Status
 
 from controlplane.local.cluster import LocalCluster
-from controlplane.model.namespaces import MAX_CLEARED_NAMESPACES
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import Outcome, run_cli
+from tests.support.clock import SkewedClock
 
 Dialog = dict[bytes, bytes]
+
+SETTINGS = {
+    "lookup_timeout_ms": 30_000,
+    "io_timeout_ms": 60_000,
+    "cluster_etcd_timeout_ms": 5000,
+    "thread_pool_size": 2,
+}
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    timeouts = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000, "cluster_etcd_timeout_ms": 5000}
-    settings = {**timeouts, "thread_pool_size": 2}
-    with LocalCluster(cards=3, hosts=1, gateways=2, settings=settings) as started:
+    with LocalCluster(cards=3, hosts=1, gateways=2, settings=SETTINGS) as started:
         yield started
 
 
@@ -39,7 +46,7 @@ def query(cluster: LocalCluster, *arguments: str) -> Any:
     return json.loads(outcome.stdout)
 
 
-def wait_listed(cluster: LocalCluster, name: str, **fields: int) -> None:
+def wait_listed(cluster: LocalCluster, name: str, **fields: object) -> None:
     expected = {"name": name, **fields}.items()
     cluster.wait_until(
         lambda: any(expected <= row.items() for row in query(cluster, "namespace", "list")["namespaces"]),
@@ -73,7 +80,7 @@ def test_an_operators_clear_reaches_running_and_new_gateways(cluster: LocalClust
     with first.connect(name) as writer, second.connect(name) as reader, first.connect("other") as other:
         blocks, others = store_blocks(writer, 8), store_blocks(other, 8)
         assert count_hits(reader, blocks) == 8
-        wait_listed(cluster, name, gateways=2, generation=0)
+        wait_listed(cluster, name, gateways=2, generation="")
         generation = query(cluster, "namespace", "clear", name)["generation"]
         wait_listed(cluster, name, gateways=2, gateways_behind=0, generation=generation)
         assert name in cli(cluster, "namespace", "list").stdout
@@ -108,13 +115,77 @@ def test_a_clients_clear_reaches_the_other_gateway(cluster: LocalCluster, cluste
         assert count_hits(remote, blocks) == 0
 
 
-def test_clears_over_the_limit_do_not_hold_back_a_known_namespace(cluster: LocalCluster) -> None:
-    generation = query(cluster, "namespace", "clear", "known")["generation"] + 1
-    clears = dict.fromkeys(["known", *map(str, range(MAX_CLEARED_NAMESPACES))], generation)
-    report = cache_pb2.ReportGatewayRequest(gateway_id=str(uuid.uuid4()), clears=clears)
-    with grpc.insecure_channel(cluster.hosts[0].endpoint) as channel, pytest.raises(grpc.RpcError):
-        cache_pb2_grpc.CacheServiceStub(channel).ReportGateway(report, timeout=60)
-    wait_listed(cluster, "known", generation=generation)
+def test_a_clear_on_a_cut_off_gateway_with_a_slow_clock_hides_later_blocks(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    first, second = cluster.gateways
+    clock = SkewedClock(tmp_path / "clock")
+    second.dataplane.kill()
+    with patch.dict(os.environ, clock.environment):
+        clock.set(-20)
+        second.start()
+    cluster.wait_active()
+    with first.connect("skewed") as engine, second.connect("skewed") as cut_off:
+        second.control.suspend()
+        try:
+            assert engine.clear_namespace()
+            between = store_blocks(engine, 4)
+            cluster.wait_until(lambda: "skewed" in first.plan().generations.namespaces, "the first clear")
+            assert cut_off.clear_namespace()
+        finally:
+            second.control.resume()
+        cluster.wait_until(lambda: count_hits(engine, between) == 0, "the second clear to spread")
+        cluster.wait_until(lambda: count_hits(cut_off, store_blocks(engine, 1)), "a shared generation")
+        assert (count_hits(engine, between), count_hits(cut_off, between)) == (0, 0)
+
+
+def test_the_clears_of_1100_namespaces_spread_and_a_prune_frees_them(cluster: LocalCluster) -> None:
+    first, second = cluster.gateways
+    with grpc.insecure_channel(cluster.hosts[0].endpoint) as channel:
+        for start in range(0, 1100, 100):
+            clears = dict.fromkeys(map(str, range(start, start + 100)), "f" * 32)
+            request = cache_pb2.RecordClearsRequest(clears=clears)
+            cache_pb2_grpc.CacheServiceStub(channel).RecordClears(request, timeout=60)
+    with first.connect("idle") as engine, second.connect("idle") as remote:
+        old = store_blocks(engine, 4)
+        assert engine.clear_namespace()
+        cluster.wait_until(lambda: count_hits(remote, old) == 0, "the clear to spread")
+    with first.connect("busy") as engine, second.connect("busy") as remote:
+        kept = store_blocks(engine, 4)
+        wait_listed(cluster, "busy", gateways=2, gateways_behind=0)
+        wait_listed(cluster, "idle", gateways=0)
+        assert query(cluster, "namespace", "prune", "--yes")["freed"] > 1100
+        cluster.wait_until(lambda: set(second.plan().generations.namespaces) == {"busy"}, "the prune")
+        with second.connect("idle") as returning:
+            assert (count_hits(remote, kept), count_hits(returning, old)) == (4, 0)
+
+
+def test_a_restore_revives_no_block_and_keeps_those_of_running_engines(tmp_path: Path) -> None:
+    backup = str(tmp_path / "backup.zip")
+    with LocalCluster(cards=1, hosts=1, gateways=1, settings=SETTINGS) as cluster, ExitStack() as stack:
+        running = cluster.gateway
+        clients = {name: stack.enter_context(running.connect(name)) for name in ("kept", "cleared", "idle")}
+        blocks = {name: store_blocks(client, 4) for name, client in clients.items()}
+        query(cluster, "backup", backup)
+        for name in ("cleared", "idle"):
+            query(cluster, "namespace", "clear", name)
+        cluster.wait_until(lambda: count_hits(clients["idle"], blocks["idle"]) == 0, "the clears")
+        clients["idle"].close()
+        query(cluster, "restore", "--yes", backup)
+
+        new = cluster.add_gateway()
+        cluster.wait_active()
+        readers = {name: stack.enter_context(new.connect(name)) for name in blocks}
+
+        def shared() -> bool:
+            assert count_hits(clients["kept"], blocks["kept"]) == 4
+            assert count_hits(clients["cleared"], blocks["cleared"]) == 0
+            assert not any(count_hits(readers[name], blocks[name]) for name in ("cleared", "idle"))
+            return count_hits(readers["kept"], blocks["kept"]) == 4
+
+        cluster.wait_until(shared, "the new gateway to share the kept namespace")
+        cluster.wait_until(lambda: count_hits(readers["cleared"], store_blocks(clients["cleared"], 1)), "all")
+        assert shared()
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def test_log_follow_skips_pause_while_backlogged(
 @pytest.mark.parametrize("name", ["team:a:llama", "[2001:db8:100:cd::1]:4420", "[bold]chat[/bold]"])
 def test_names_are_printed_verbatim(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     session = Session(Target("h"), Output.TABLE, None)
-    namespace = {"name": name, "generation": 0, "gateways": 1, "gateways_behind": 0}
+    namespace = {"name": name, "cleared": 0, "gateways": 1, "gateways_behind": 0}
     session.show({"namespaces": [namespace], "gateways_unknown": False}, render_cache.namespaces_table)
     session.show(namespace, render_cache.cleared_text)
     assert capsys.readouterr().out.count(name) == 2

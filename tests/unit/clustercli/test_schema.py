@@ -125,6 +125,7 @@ def test_every_command_is_documented() -> None:
         "cards drain",
         "namespace list",
         "namespace clear",
+        "namespace prune",
         "pki issue",
         "pki renew",
         "pki revoke",

@@ -17,6 +17,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
 from dataplane._native import Dataplane, NamespaceTable
+from dataplane.generations import GenerationStore
 from dataplane.servicer import DataplaneServicer
 from tests.support.gateway_plans import make_plan, running
 from tests.support.procs import DEFAULT_TIMEOUT
@@ -61,8 +62,9 @@ class Service:
     def __init__(self, socket: Path) -> None:
         self.socket = str(socket)
         self.dataplane = ScriptedDataplane()
+        generations = GenerationStore(self.dataplane.namespaces, socket.parent)
         self.servicer = DataplaneServicer(
-            cast(Dataplane, self.dataplane), "kv-nvme", "", lambda: False, lambda _: None
+            cast(Dataplane, self.dataplane), generations, "kv-nvme", "", lambda: False, lambda _: None
         )
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)

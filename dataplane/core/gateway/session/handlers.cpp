@@ -267,10 +267,26 @@ void Session::handle_report(const Frame& frame) {
 void Session::handle_clear(const Frame& frame) {
   if (!frame.body.empty()) throw wire::BadBody{"CLEAR takes no body"};
   // Closing the session keeps the requests behind this one from reading the old blocks.
-  if (!context_.shared.namespaces.clear(namespace_name_))
-    return fail_stream("too many namespaces were cleared; use a new namespace instead");
+  const auto number = context_.shared.namespaces.clear(namespace_name_);
+  if (!number) return fail_stream("too many namespaces have a pending clear; use a new namespace instead");
   context_.counters.add(Counter::namespace_clears);
-  reply(frame.header, 0);
+  if (unsaved_clears_.size() >= limits().credits)
+    return refuse(frame.header, FrameStatus::busy, "too many clears are waiting to be saved");
+  unsaved_clears_.emplace_back(*number, frame.header);
+  confirm_saved_clears();
+}
+
+// A confirmed clear must survive a crash. Another thread saves it, because a worker never waits for a disk.
+void Session::confirm_saved_clears() {
+  context_.reactor.cancel(std::exchange(clear_timer_, 0));
+  if (state_ != State::open) return;
+  while (!unsaved_clears_.empty() && unsaved_clears_.front().first <= context_.shared.namespaces.saved()) {
+    reply(unsaved_clears_.front().second, 0);
+    unsaved_clears_.pop_front();
+  }
+  if (unsaved_clears_.empty()) return;
+  clear_timer_ =
+      context_.reactor.call_after(std::chrono::milliseconds(2), [this] { confirm_saved_clears(); });
 }
 
 void Session::handle_stats(const Frame& frame) {
@@ -334,12 +350,16 @@ std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
 
 const std::shared_ptr<const Keyspace>& Session::keyspace() {
   const std::uint32_t num_dbs = context_.host.num_dbs();
-  const std::uint64_t generation = namespace_->generation();
-  if (keyspace_ == nullptr || keyspace_dbs_ != num_dbs || keyspace_generation_ != generation) {
+  const std::uint64_t changes = namespace_->generation_changes();
+  const bool reusable = keyspace_ != nullptr && keyspace_dbs_ == num_dbs;
+  if (reusable && generation_changes_ == changes) return keyspace_;
+  generation_changes_ = changes;
+  std::string generation = context_.shared.namespaces.generation(namespace_name_);
+  if (!reusable || keyspace_generation_ != generation) {
     keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
                               namespace_->policy().encrypt);
     keyspace_dbs_ = num_dbs;
-    keyspace_generation_ = generation;
+    keyspace_generation_ = std::move(generation);
   }
   return keyspace_;
 }

@@ -4,11 +4,12 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
-#include <filesystem>
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -22,7 +23,7 @@ struct NamespacePolicy {
 };
 
 using NamespacePolicies = std::map<std::string, NamespacePolicy>;
-using NamespaceGenerations = std::map<std::string, std::uint64_t>;
+using ByNamespace = std::map<std::string, std::string>;
 
 // Thread-safe.
 class Namespace {
@@ -30,8 +31,8 @@ class Namespace {
   explicit Namespace(NamespacePolicy policy) noexcept : policy_(policy) {}
 
   [[nodiscard]] const NamespacePolicy& policy() const noexcept { return policy_; }
-  // Part of every card key, so a new generation makes all stored blocks unreachable. 0 until the first clear.
-  [[nodiscard]] std::uint64_t generation() const noexcept { return generation_.load(); }
+  // Grows whenever NamespaceTable::generation() may have changed. Cheap enough to check for each request.
+  [[nodiscard]] std::uint64_t generation_changes() const noexcept { return generation_changes_.load(); }
   // Charges a write to the rate limit, which allows bursts of one second. Returns false if it is exhausted.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
 
@@ -39,48 +40,63 @@ class Namespace {
   friend class NamespaceTable;
 
   const NamespacePolicy policy_;
-  std::atomic<std::uint64_t> generation_{0};
+  std::atomic<std::uint64_t> generation_changes_{0};
   std::atomic<TimePoint> paid_until_{};  // when the admitted writes would end if sent at exactly the limit
 };
 
 struct NamespaceStatus {
   std::string name;
-  std::uint64_t generation{0};
+  std::string generation;
   std::size_t sessions{0};
 };
 
-// A generation is the Unix time of the latest clear in microseconds. It only grows, so gateways and the
-// cluster agree by taking the maximum, in whatever order they learn of clears. Thread-safe.
+// A generation is part of every card key, so a new one makes all stored blocks unreachable. A namespace uses
+// the cluster's shared generation, hashed with a nonce while a clear on this gateway is pending
+// (docs/design/clears.md). dataplane/generations.py saves this state. Thread-safe.
 class NamespaceTable {
  public:
-  static constexpr std::size_t kMaxCleared = 1024;
+  static constexpr std::size_t kMaxPendingClears = 4096;
 
   NamespaceTable();
 
-  // Call before the first open(). Restores the generations from `file` and saves them there from now on.
-  // Throws std::invalid_argument if the file exists but cannot be read.
-  void configure(const NamespacePolicies& policies, std::filesystem::path file);
+  // Call before the first open().
+  void configure(const NamespacePolicies& policies);
 
   // The namespace counts as having one more session for as long as the result is held.
   [[nodiscard]] std::shared_ptr<Namespace> open(const std::string& name);
-  // Starts a new generation. Returns false if kMaxCleared other namespaces have one.
-  [[nodiscard]] bool clear(const std::string& name);
-  // Adopts the generations that are newer than ours.
-  void merge(const NamespaceGenerations& generations);
-
-  // The namespaces that have a session or a generation.
+  [[nodiscard]] std::string generation(const std::string& name) const;
+  // The namespaces that have a session.
   [[nodiscard]] std::vector<NamespaceStatus> status() const;
+
+  // Starts a private generation and returns the clear's number, or nullopt if too many are pending.
+  [[nodiscard]] std::optional<std::uint64_t> clear(const std::string& name);
   // A non-blocking eventfd that clear() signals.
   [[nodiscard]] int clear_fd() const noexcept { return cleared_.get(); }
+  // Returns the number of the latest clear, and the nonce of each pending one.
+  [[nodiscard]] std::pair<std::uint64_t, ByNamespace> pending_clears() const;
+  // Makes clears pending, except in namespaces that already have one.
+  void add_pending_clears(const ByNamespace& nonces);
+  // Clears up to this number survive a crash.
+  void set_saved(std::uint64_t number) noexcept { saved_ = number; }
+  [[nodiscard]] std::uint64_t saved() const noexcept { return saved_; }
+
+  // Replaces the shared generations. A pending clear ends if its nonce is in `included`, or if its private
+  // generation has become the shared one.
+  void set_shared(std::string default_generation, ByNamespace generations, const ByNamespace& included);
 
  private:
-  [[nodiscard]] const std::shared_ptr<Namespace>& find_or_add(const std::string& name);
-  void save() const;
+  [[nodiscard]] const std::string& shared_generation(const std::string& name) const;
+  [[nodiscard]] std::string current_generation(const std::string& name) const;
+  void notify_sessions();
 
   mutable std::mutex mutex_;
   std::map<std::string, std::shared_ptr<Namespace>> namespaces_;
   NamespacePolicies policies_;
-  std::filesystem::path file_;
+  std::string default_generation_;
+  ByNamespace shared_generations_;
+  ByNamespace nonces_;
+  std::uint64_t clears_{0};
+  std::atomic<std::uint64_t> saved_{0};
   UniqueFd cleared_;
 };
 

@@ -46,6 +46,7 @@ void Session::close() noexcept {
   if (std::exchange(state_, State::closed) == State::closed) return;
   context_.reactor.remove(socket_.get());
   context_.reactor.cancel(backlog_timer_);
+  context_.reactor.cancel(clear_timer_);
   socket_.reset();
   abandon_requests();
   regions_ = {};

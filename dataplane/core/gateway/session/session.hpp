@@ -11,6 +11,7 @@
 #include <span>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "base/reactor.hpp"
@@ -103,6 +104,7 @@ class Session final : private FdHandler, private RequestSink {
   void handle_cancel(const Frame& frame);
   void handle_report(const Frame& frame);
   void handle_clear(const Frame& frame);
+  void confirm_saved_clears();
   void handle_stats(const Frame& frame);
   void handle_register(const Frame& frame);
   [[nodiscard]] Request* find_outstanding(std::uint64_t request_id) const noexcept;
@@ -136,8 +138,11 @@ class Session final : private FdHandler, private RequestSink {
   kv::Secret secret_{};
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint32_t keyspace_dbs_{0};
-  std::uint64_t keyspace_generation_{0};
+  std::string keyspace_generation_;
+  std::uint64_t generation_changes_{0};
   std::shared_ptr<Namespace> namespace_;
+  std::deque<std::pair<std::uint64_t, wire::Header>> unsaved_clears_;  // each with its number
+  TimerId clear_timer_{0};
 
   bool regions_granted_{false};
   RegionTable regions_;

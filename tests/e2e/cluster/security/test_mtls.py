@@ -295,7 +295,7 @@ def report(host: ClusterHost, issued: Issued, *namespaces: list[str]) -> list[gr
         async with grpc.aio.secure_channel(host.api, credentials, tls.TLS_OPTIONS) as channel:
             stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
             requests = (
-                cache_pb2.ReportGatewayRequest(gateway_id=str(uuid4()), namespaces=dict.fromkeys(names, 0))
+                cache_pb2.ReportGatewayRequest(gateway_id=str(uuid4()), namespaces=dict.fromkeys(names, ""))
                 for names in namespaces
             )
             calls = [stub.ReportGateway(request, timeout=SECONDS) for request in requests]

@@ -15,6 +15,8 @@ from akv.v1 import cache_pb2_grpc
 
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
+from controlplane.cluster.api.namespaces import NamespaceAdmin
+from controlplane.model.generations import next_generation
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import ElectionState, campaign
@@ -46,7 +48,8 @@ class Host:
             record=lambda *event: self.events.append(event),
         )
         self.server = grpc.aio.server()
-        CacheServicer("host", rest, rest, rest, self.reports).register(self.server)
+        namespaces = NamespaceAdmin(rest, rest, rest, self.reports)
+        CacheServicer("host", rest, rest, rest, self.reports, namespaces).register(self.server)
         self.api = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self._channel = grpc.aio.insecure_channel(self.api)
         self.stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(self._channel)
@@ -101,7 +104,7 @@ async def test_reports_reach_the_leader_without_a_call_to_etcd(hosts: Hosts) -> 
     leader.skew = REPORT_WARMUP_SECONDS
     for receiver, name in ((leader, "first"), (follower, "second")):
         calls = [host.client.counts.calls for host in hosts]
-        await receiver.report(namespaces={name: 0})
+        await receiver.report(namespaces={name: ""})
         assert [host.client.counts.calls for host in hosts] == calls
         for host in hosts:
             listed = pb.CacheNamespace(name=name, gateways=1, gateways_behind=0)
@@ -116,7 +119,7 @@ async def test_each_term_starts_unknown_and_empty(hosts: Hosts) -> None:
         await leader.lead(follower)
         for host in hosts:
             assert await host.namespaces() == pb.ListNamespacesResponse(gateways_unknown=True)
-        await follower.report(namespaces={"a": 0}, draining_serials=["L0P0"])
+        await follower.report(namespaces={"a": ""}, draining_serials=["L0P0"])
         for host in hosts:
             assert list((await host.namespaces()).namespaces) == [pb.CacheNamespace(name="a")]
             assert await host.drain() == UNKNOWN_DRAIN
@@ -131,25 +134,26 @@ async def test_clears_need_no_leader(hosts: Hosts, leader_state: str) -> None:
         await leader.lead(follower)
         leader.skew = REPORT_WARMUP_SECONDS
         await (leader.resign() if leader_state == "deposed" else leader.server.stop(None))
-    for _ in range(2):
-        with pytest.raises(grpc.aio.AioRpcError) as failed:
-            await follower.report(clears={"a": 7})
-        assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
+    await follower.stub.RecordClears(pb.RecordClearsRequest(clears={"a": "7" * 32}), timeout=SECONDS)
     assert len(follower.events) == 1
-    cleared = pb.CacheNamespace(name="a", generation=7)
-    assert await follower.namespaces() == pb.ListNamespacesResponse(
-        namespaces=[cleared], gateways_unknown=True
-    )
+    listed = await follower.namespaces()
+    (cleared,) = listed.namespaces
+    assert (cleared.name, cleared.generation) == ("a", next_generation("", "7" * 32))
+    assert listed.gateways_unknown
     assert await follower.drain() == UNKNOWN_DRAIN
     response = await follower.stub.ClearNamespace(pb.ClearNamespaceRequest(name="a"), timeout=SECONDS)
-    assert response.namespace.generation > 7
+    assert response.namespace.generation not in {"", cleared.generation}
+    with pytest.raises(grpc.aio.AioRpcError) as failed:
+        await follower.stub.PruneNamespaces(pb.PruneNamespacesRequest(), timeout=SECONDS)
+    assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_a_refused_clear_does_not_hide_its_gateway(hosts: Hosts) -> None:
+async def test_a_malformed_report_does_not_replace_the_last_one(hosts: Hosts) -> None:
     leader, follower = hosts
     await leader.lead(follower)
-    for fields in ({"namespaces": {"a": 0}, "clears": {"": 1}}, {"namespaces": {"": 0}}):
+    await follower.report(namespaces={"a": ""})
+    for namespaces in ({"": ""}, {"a": str(2**57 - 1)}):
         with pytest.raises(grpc.aio.AioRpcError) as failed:
-            await follower.report(**fields)
+            await follower.report(namespaces=namespaces)
         assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert [namespace.name for namespace in (await leader.namespaces()).namespaces] == ["a"]

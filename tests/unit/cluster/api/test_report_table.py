@@ -24,15 +24,15 @@ def report(number: int, **fields: Any) -> pb.ReportGatewayRequest:
 
 def test_sums_the_latest_report_of_each_gateway() -> None:
     table, progress = ReportTable(0.0), pb.DrainProgress(blocks_moved=5, copies_pending=2, copies_failed=1)
-    table.add("pod", report(1, namespaces={"old": 0}, card_faults={"C": "hung"}), 0.0)
-    table.add("pod", report(1, namespaces={"a": 7}, draining_serials=["A"], progress=progress), 1.0)
-    table.add("pod", report(2, namespaces={"a": 3}, card_faults={"B": "hung"}), 1.0)
+    table.add("pod", report(1, namespaces={"old": ""}, card_faults={"C": "hung"}), 0.0)
+    table.add("pod", report(1, namespaces={"a": "7" * 32}, draining_serials=["A"], progress=progress), 1.0)
+    table.add("pod", report(2, namespaces={"a": "3" * 32}, card_faults={"B": "hung"}), 1.0)
     table.add("pod", report(3, draining_serials=["A"], progress=progress, card_faults={"B": "hung"}), 1.0)
     total = pb.DrainProgress(blocks_moved=10, copies_pending=4, copies_failed=2)
     assert table.summary(REPORT_WARMUP_SECONDS) == pb.ReportSummary(
         complete=True,
         gateways_with_clients=2,
-        namespaces={"a": pb.NamespaceSummary(gateways={7: 1, 3: 1})},
+        namespaces={"a": pb.NamespaceSummary(gateways={"7" * 32: 1, "3" * 32: 1})},
         drains={"A": pb.DrainSummary(gateways=2, gateways_with_clients=1, progress=total)},
         card_faults={"B": pb.CardFaultSummary(gateways={"hung": 2})},
     )
@@ -64,7 +64,7 @@ def test_incomplete_until_every_gateway_had_time_to_report() -> None:
 def test_a_report_expires_unless_it_is_repeated() -> None:
     table = ReportTable(0.0)
     for number, now in ((1, 0.0), (2, 1.0), (1, 2.0)):
-        table.add("pod", report(number, namespaces={str(number): 0}), now)
+        table.add("pod", report(number, namespaces={str(number): ""}), now)
     listed = [set(table.summary(REPORT_TTL_SECONDS + age).namespaces) for age in (0.5, 1.5, 2.5)]
     assert listed == [{"1", "2"}, {"1"}, set()]
 
@@ -76,15 +76,15 @@ def test_a_certificate_over_its_quota_affects_only_itself(
     monkeypatch.setattr(report_table, limit, 2)
     table = ReportTable(-1000.0)
     for number in (1, 2, 1, 2):
-        table.add("pod", report(number, namespaces={str(number): 0}), 0.0)
+        table.add("pod", report(number, namespaces={str(number): ""}), 0.0)
     assert not table.summary(0.0).over_quota
     with pytest.raises(ResourceExhausted):
-        table.add("pod", report(3, namespaces={"3": 0}), 0.0)
-    table.add("other", report(4, namespaces={"4": 0}), 0.0)
+        table.add("pod", report(3, namespaces={"3": ""}), 0.0)
+    table.add("other", report(4, namespaces={"4": ""}), 0.0)
     summary = table.summary(1.0)
     assert (summary.complete, list(summary.over_quota)) == (True, ["pod"])
     assert set(summary.namespaces) == set("124")
-    table.add("pod", report(3, namespaces={"3": 0}), REPORT_TTL_SECONDS)
+    table.add("pod", report(3, namespaces={"3": ""}), REPORT_TTL_SECONDS)
     summary = table.summary(REPORT_TTL_SECONDS)
     assert (list(summary.over_quota), summary.gateways_with_clients) == ([], 1)
 
@@ -92,7 +92,7 @@ def test_a_certificate_over_its_quota_affects_only_itself(
 def test_invented_names_and_serials_cannot_inflate_the_summary() -> None:
     table = ReportTable(0.0)
     for number in range(1000):
-        names = {f"{number}-{index}".ljust(128, "x"): 0 for index in range(1024 if number < 3 else 0)}
+        names = {f"{number}-{index}".ljust(128, "x"): "" for index in range(1024 if number < 3 else 0)}
         serials = [f"{number}-{index}" for index in range(8)]
         with suppress(ResourceExhausted):
             table.add("pod", report(number, namespaces=names, draining_serials=serials), 0.0)
@@ -104,14 +104,14 @@ def test_invented_names_and_serials_cannot_inflate_the_summary() -> None:
 def test_two_thousand_gateways_can_share_a_certificate() -> None:
     table = ReportTable(0.0)
     for number in range(2000):
-        table.add("pod", report(number, namespaces=dict.fromkeys([f"own-{number}", *"abcdefghij"], 0)), 0.0)
+        table.add("pod", report(number, namespaces=dict.fromkeys([f"own-{number}", *"abcdefghij"], "")), 0.0)
     assert table.summary(0.0).gateways_with_clients == 2000
 
 
 def test_a_certificate_cannot_replace_the_report_of_another_and_loses_its_own_when_revoked() -> None:
     table = ReportTable(0.0)
-    table.add("pod", report(1, namespaces={"a": 0}), 0.0)
-    table.add("thief", report(1, namespaces={"b": 0}), 0.0)
+    table.add("pod", report(1, namespaces={"a": ""}), 0.0)
+    table.add("thief", report(1, namespaces={"b": ""}), 0.0)
     assert set(table.summary(0.0).namespaces) == {"a", "b"}
     assert set(table.summary(0.0, {"thief"}).namespaces) == {"a"}
 
@@ -120,9 +120,9 @@ def test_a_certificate_cannot_replace_the_report_of_another_and_loses_its_own_wh
     "fields",
     [
         {"gateway_id": "gateway-1"},
-        {"namespaces": {"": 0}},
-        {"namespaces": {"a" * 200: 0}},
-        {"namespaces": dict.fromkeys(map(str, range(1025)), 0)},
+        {"namespaces": {"": ""}},
+        {"namespaces": {"a" * 200: ""}},
+        {"namespaces": dict.fromkeys(map(str, range(1025)), "")},
         {"draining_serials": list("123456789")},
         {"card_faults": {"s" * 21: "hung"}},
         {"card_faults": {"A": "run clustercli recover"}},

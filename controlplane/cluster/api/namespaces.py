@@ -1,0 +1,168 @@
+"""Lists, clears and prunes namespaces (docs/design/clears.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+
+from akv.v1 import cache_pb2 as pb
+
+from controlplane.base.backoff import Attempts
+from controlplane.base.logging import LogRateLimiter, get_logger
+from controlplane.base.namespaces import check_namespace_name
+from controlplane.base.request_errors import InvalidRequest, RequestError, ResourceExhausted, Unavailable
+from controlplane.cluster.api.gateway_reports import GatewayReports
+from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
+from controlplane.cluster.events import EventSink
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.model.cards import ClusterSnapshot
+from controlplane.model.generations import (
+    MAX_RECORDS_PER_CERTIFICATE,
+    NamespaceRecord,
+    generations_to_keep,
+    next_generation,
+)
+from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
+from controlplane.store import cache_records
+from controlplane.store.election import ElectionState
+from controlplane.store.errors import StoreError
+
+# Between two writes for one certificate. Each write makes every gateway read the cluster again.
+WRITE_INTERVAL_SECONDS = 0.1
+_PRUNE_ATTEMPTS = 6
+_is_nonce = re.compile("[0-9a-f]{32}").fullmatch
+
+log = get_logger("namespaces")
+
+
+class NamespaceAdmin:
+    """Changes the generations in etcd. Methods raise RequestError or StoreError on failure."""
+
+    def __init__(
+        self, local: LocalMember, connection: EtcdConnection, events: EventSink, reports: GatewayReports
+    ) -> None:
+        self._local = local
+        self._connection = connection
+        self._events = events
+        self._reports = reports
+        self._queues: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._limiter = LogRateLimiter(burst=10)
+        self._verified_term = 0
+
+    async def list_all(self) -> pb.ListNamespacesResponse:
+        """Return the namespaces that have a client or a generation of their own."""
+        snapshot, reports = await self._snapshot(), await self._reports.summary()
+        table, records = snapshot.generations, {record.name: record for record in snapshot.namespaces}
+        return pb.ListNamespacesResponse(
+            namespaces=[
+                _message(records.get(name) or NamespaceRecord(name, table.of(name)), reports)
+                for name in sorted({*reports.namespaces, *table.namespaces})
+            ],
+            gateways_unknown=not reports.complete,
+        )
+
+    async def clear(self, name: str) -> pb.ClearNamespaceResponse:
+        """Clear a namespace for an administrator, who has no quota."""
+        record = NamespaceRecord(_checked(name), cache_records.random_generation(), time.time())
+        await self._snapshot()  # Refuses an etcd that belongs to another cluster.
+        reports = await self._reports.summary()
+        await cache_records.write_clear(self._connection.request_client, record)
+        self._events.record("namespace", name, "was cleared by an administrator")
+        return pb.ClearNamespaceResponse(namespace=_message(record, reports))
+
+    async def record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
+        """Record some of a gateway's clears. Raises ResourceExhausted if its quota allows none of them."""
+        if not nonces or not all(map(_is_nonce, nonces.values())):
+            raise InvalidRequest("clears: expected at least one, each with a nonce of 32 hexadecimal digits")
+        async with self._queues[certificate]:
+            next_write = time.monotonic() + WRITE_INTERVAL_SECONDS
+            try:
+                return await self._record_clears(certificate, nonces)
+            finally:
+                await asyncio.sleep(next_write - time.monotonic())
+
+    async def prune(self) -> pb.PruneNamespacesResponse:
+        """Free all records. Only the namespaces that have clients keep their blocks."""
+        reports = await self._reports.summary()
+        if not reports.complete:
+            raise Unavailable("the leader has not heard from all gateways yet; try again in 20 s")
+        return await self._prune(reports, "were pruned by an administrator")
+
+    async def verify_restored(self, election_state: Callable[[], ElectionState]) -> None:
+        """On the leader, prune a restored or recovered cluster once the gateways have reported."""
+        election = election_state()
+        leadership = election.leadership
+        # Every restore starts a new term.
+        if leadership is None or not election.leads or leadership.term == self._verified_term:
+            return
+        if time.monotonic() < leadership.won_at + REPORT_WARMUP_SECONDS:
+            return
+        try:
+            if not (await self._snapshot()).generations_verified:
+                await self._prune(self._reports.local_summary(), "were pruned after a restore or recovery")
+            self._verified_term = leadership.term
+        except (RequestError, StoreError) as error:
+            if self._limiter.admit(None) is not None:
+                log.warning("generations not verified", error=str(error))
+
+    async def _record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
+        snapshot = await self._snapshot()
+        table, owners = snapshot.generations, {record.name: record.owner for record in snapshot.namespaces}
+        room = max(0, MAX_RECORDS_PER_CERTIFICATE - list(owners.values()).count(certificate))
+        # New names go first, so that namespaces that are cleared in a loop cannot hold them back.
+        names = [name for name in nonces if name not in owners][:room] + [n for n in nonces if n in owners]
+        del names[cache_records.MAX_CLEARS_PER_WRITE :]
+        if not names:
+            raise ResourceExhausted(
+                f"certificate {certificate} has cleared {MAX_RECORDS_PER_CERTIFICATE} different namespaces: "
+                "run clustercli namespace prune"
+            )
+        records = [
+            NamespaceRecord(
+                _checked(name),
+                next_generation(table.of(name), nonces[name]),
+                time.time(),
+                owners.get(name, certificate),
+            )
+            for name in names
+        ]
+        revision = await cache_records.write_clears(
+            self._connection.request_client, records, snapshot.revision
+        )
+        for name in names:
+            if self._limiter.admit(certificate) is not None:
+                self._events.record("namespace", name, f"was cleared by a client of {certificate}")
+        return pb.RecordClearsResponse(recorded=names, revision=revision)
+
+    async def _prune(self, reports: pb.ReportSummary, event: str) -> pb.PruneNamespacesResponse:
+        reported = {name: dict(summary.gateways) for name, summary in reports.namespaces.items()}
+        async for _ in Attempts(_PRUNE_ATTEMPTS):
+            snapshot = await self._snapshot()
+            known = self._connection.verified_generations or snapshot.generations
+            kept = generations_to_keep(snapshot.generations, reported, known, snapshot.etcd_cluster_id)
+            if await cache_records.prune_generations(self._connection.request_client, snapshot, kept):
+                self._events.record("namespace", "generations", f"{event}; {len(kept)} namespaces were kept")
+                return pb.PruneNamespacesResponse(freed=len(snapshot.namespaces), kept=len(kept))
+        raise Unavailable("a gateway keeps clearing namespaces; find it in the audit log, and try again")
+
+    async def _snapshot(self) -> ClusterSnapshot:
+        return await self._connection.snapshot(require_cluster(self._local.membership))
+
+
+def _message(record: NamespaceRecord, reports: pb.ReportSummary) -> pb.CacheNamespace:
+    namespace = pb.CacheNamespace(name=record.name, generation=record.generation, cleared=record.cleared)
+    if reports.complete:
+        gateways = reports.namespaces[record.name].gateways
+        namespace.gateways = sum(gateways.values())
+        namespace.gateways_behind = namespace.gateways - gateways.get(record.generation, 0)
+    return namespace
+
+
+def _checked(name: str) -> str:
+    try:
+        return check_namespace_name(name)
+    except ValueError as error:
+        raise InvalidRequest(f"the name {error}") from None

@@ -1,0 +1,60 @@
+"""Passes the clients' namespace clears from the dataplane to the cluster (docs/design/clears.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from functools import partial
+
+import grpc
+from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
+
+from controlplane.base.backoff import Backoff
+from controlplane.base.logging import LogRateLimiter, get_logger
+from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
+from controlplane.gateway.members import MembersError, MemberSource
+
+log = get_logger("clears")
+
+CALL_SECONDS = 5.0
+IDLE_SECONDS = 30.0
+# Bounds the etcd writes that a client can cause by clearing in a loop.
+MIN_INTERVAL_SECONDS = 0.5
+MAX_RETRY_SECONDS = 5.0
+# Keeps a request within the size that a gateway may send.
+MAX_CLEARS_PER_REQUEST = 1000
+
+
+async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
+    """Run until cancelled. Only the dataplane keeps state, so either process may restart at any time."""
+    backoff, limiter = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS), LogRateLimiter()
+    request = dataplane_pb2.SyncClearsRequest()
+    while True:
+        try:
+            nonces = await dataplane.sync_clears(request)
+        except DataplaneError:  # The plan pusher logs an unreachable dataplane.
+            request.wait_seconds = 0
+            await asyncio.sleep(backoff.next())
+            continue
+        if not nonces:
+            request = dataplane_pb2.SyncClearsRequest(wait_seconds=IDLE_SECONDS)
+            backoff.reset()
+            continue
+        try:
+            response = await hosts.call_current(partial(_record, nonces))
+        except MembersError as error:
+            if limiter.admit(None) is not None:
+                log.warning("Clear not recorded", error=str(error), namespaces=sorted(nonces)[:10])
+            request = dataplane_pb2.SyncClearsRequest(wait_seconds=backoff.next())
+        else:
+            recorded = {name: nonces[name] for name in nonces.keys() & response.recorded}
+            request = dataplane_pb2.SyncClearsRequest(recorded=recorded, revision=response.revision)
+            backoff.reset()
+        await asyncio.sleep(MIN_INTERVAL_SECONDS)
+
+
+async def _record(nonces: dict[str, str], channel: grpc.aio.Channel) -> cache_pb2.RecordClearsResponse:
+    stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
+    # A random choice, so that clears over the quota cannot hold back the others.
+    clears = dict(random.sample(list(nonces.items()), min(len(nonces), MAX_CLEARS_PER_REQUEST)))
+    return await stub.RecordClears(cache_pb2.RecordClearsRequest(clears=clears), timeout=CALL_SECONDS)

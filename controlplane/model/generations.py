@@ -1,0 +1,122 @@
+"""Namespace generations: their records in etcd, and the rules that keep an earlier one from returning.
+
+A generation is part of every card key of its namespace. The design is in docs/design/clears.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Annotated
+
+from pydantic import Field, FiniteFloat
+
+from controlplane.model.namespaces import Generation, NamespaceName
+
+# Every gateway reads all records after each change in the cluster.
+MAX_RECORDS_PER_CERTIFICATE = 2048
+# They share one etcd value.
+MAX_KEPT_NAMESPACES = 2048
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceRecord:
+    """A namespace that was cleared, stored at `/cluster/namespaces/<name>`.
+
+    Attributes:
+        cleared: Unix time of the latest clear, for display only.
+        owner: The gateway certificate whose quota the record uses. Empty after an administrator's clear.
+    """
+
+    name: NamespaceName
+    generation: Generation
+    cleared: FiniteFloat = 0.0
+    owner: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class DefaultGenerations:
+    """The generations of namespaces without a record, stored at `/cluster/generations`.
+
+    Attributes:
+        etcd_cluster_id: The etcd cluster that wrote this record, or 0. A restore or recovery changes the ID.
+        kept: Namespaces that were in use at the latest prune.
+    """
+
+    etcd_cluster_id: Annotated[int, Field(ge=0)] = 0
+    default: Generation = ""
+    kept: dict[NamespaceName, Generation] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class GenerationTable:
+    """The shared generation of every namespace. The fields are those of the message in plan.proto."""
+
+    default: str = ""
+    namespaces: Mapping[str, str] = field(default_factory=dict)
+    revision: int = 0
+
+    def of(self, name: str) -> str:
+        """Return the generation of a namespace."""
+        return self.namespaces.get(name, self.default)
+
+
+def next_generation(previous: str, nonce: str) -> str:
+    """Return the generation after a clear. No choice of `nonce` leads to an earlier one."""
+    message = len(previous).to_bytes(4, "little") + previous.encode() + nonce.encode()
+    return blake2b(message, digest_size=16).hexdigest()
+
+
+def provisional_table(
+    restored: GenerationTable, known: GenerationTable | None, etcd_cluster_id: int
+) -> GenerationTable:
+    """Return the generations for a gateway to use until the leader has verified a restored table.
+
+    Args:
+        restored: May lack clears.
+        known: The table that the gateway read last before the restore. It keeps the generations that match.
+        etcd_cluster_id: Makes the substitutes differ from those of any other restore.
+    """
+
+    def choose(generation: str, before: str | None) -> str:
+        if before is None:
+            return _unknown(generation, etcd_cluster_id)
+        disputed = next_generation(generation, f"disputed {etcd_cluster_id}")
+        return generation if generation == before else disputed
+
+    names = {*restored.namespaces, *(known.namespaces if known else ())}
+    return GenerationTable(
+        choose(restored.default, known.default if known else None),
+        {name: choose(restored.of(name), known.of(name) if known else None) for name in names},
+        restored.revision,
+    )
+
+
+def generations_to_keep(
+    table: GenerationTable,
+    reported: Mapping[str, Mapping[str, int]],
+    known: GenerationTable,
+    etcd_cluster_id: int,
+) -> dict[str, str]:
+    """Return the namespaces that keep their generation in a prune, preferring those with the most gateways.
+
+    A gateway must be using the generation, and nobody may know of another one.
+
+    Args:
+        table: The cluster's generations.
+        reported: The number of gateways with clients, by namespace and generation.
+        known: The table that this host read last before a restore, or else `table`.
+        etcd_cluster_id: As in `provisional_table`.
+    """
+    confirmed = []
+    for name, gateways in reported.items():
+        generation = table.of(name)
+        others = {*gateways, known.of(name)} - {generation}
+        if generation in gateways and others <= {_unknown(generation, etcd_cluster_id)}:
+            confirmed.append((-gateways[generation], name))
+    return {name: table.of(name) for _, name in sorted(confirmed)[:MAX_KEPT_NAMESPACES]}
+
+
+def _unknown(generation: str, etcd_cluster_id: int) -> str:
+    return next_generation(generation, f"unknown {etcd_cluster_id}")

@@ -1,0 +1,151 @@
+"""Saves the namespaces' generations and pending clears, and ends a clear once the cluster has recorded it.
+
+The design is in docs/design/clears.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from pathlib import Path
+
+from akv.v1 import plan_pb2
+from pydantic import BaseModel
+
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
+from controlplane.base.tasks import take_event
+from dataplane._native import NamespaceTable
+from dataplane.host import HostSetupError
+
+GENERATIONS_FILE = "namespace_generations"
+
+log = get_logger("dataplane")
+
+
+class _State(BaseModel, frozen=True):
+    """The file's content: a `GenerationTable`, its cluster, and the nonces of the pending clears."""
+
+    cluster_uuid: str = ""
+    revision: int = 0
+    default_generation: str = ""
+    namespaces: dict[str, str] = {}
+    clears: dict[str, str] = {}
+
+
+class GenerationStore:
+    """Loads the state from `state_dir` into the native table, and keeps the two in step.
+
+    Raises:
+        HostSetupError: The file exists but cannot be read.
+    """
+
+    def __init__(self, table: NamespaceTable, state_dir: Path) -> None:
+        self._table = table
+        self._path = state_dir / GENERATIONS_FILE
+        self._state = _load(self._path)
+        table.set_shared(self._state.default_generation, self._state.namespaces, {})
+        table.add_pending_clears(self._state.clears)
+        # Nonce and etcd revision of the pending clears that the cluster has recorded.
+        self._recorded: dict[str, tuple[str, int]] = {}
+        self._lock = asyncio.Lock()
+        self._unsaved = asyncio.Event()
+        self._unreported = asyncio.Event()
+        self._log_limiter = LogRateLimiter(burst=10)
+
+    async def run(self) -> None:
+        """Save the clients' clears until cancelled. A client gets its reply afterwards."""
+        loop = asyncio.get_running_loop()
+        loop.add_reader(self._table.clear_fd, self._on_clear)
+        try:
+            while True:
+                await take_event(self._unsaved, None)
+                async with self._lock:
+                    await self._save(self._state)
+        finally:
+            loop.remove_reader(self._table.clear_fd)
+
+    async def apply(self, cluster_uuid: str, shared: plan_pb2.GenerationTable) -> None:
+        """Switch to a cluster's generations, unless newer ones of that cluster are in use."""
+        async with self._lock:
+            old = self._state
+            if cluster_uuid == old.cluster_uuid and shared.revision <= old.revision:
+                if shared.revision < old.revision:
+                    log.warning("Older generations ignored", revision=shared.revision, in_use=old.revision)
+                return
+            new = _State(
+                cluster_uuid=cluster_uuid,
+                revision=shared.revision,
+                default_generation=shared.default_generation,
+                namespaces=dict(shared.namespaces),
+            )
+            if cluster_uuid != old.cluster_uuid:
+                self._recorded.clear()
+            if forgotten := _forgotten_clears(old, new):
+                self._table.add_pending_clears({name: secrets.token_hex(16) for name in forgotten})
+                self._unreported.set()
+            # Saved first, so that a crash cannot return to a generation that a client has seen end.
+            await self._save(new)
+            await self._update_table()
+
+    async def acknowledge(self, nonces: dict[str, str], revision: int) -> None:
+        """Note that the cluster's generations include these clears from `revision` on."""
+        async with self._lock:
+            self._recorded |= {name: (nonce, revision) for name, nonce in nonces.items()}
+            await self._update_table()
+
+    async def unrecorded_clears(self, wait_seconds: float) -> dict[str, str]:
+        """Wait up to `wait_seconds` for a new clear, and return the nonces that the cluster still needs."""
+        await take_event(self._unreported, wait_seconds)
+        recorded = {name: nonce for name, (nonce, _) in self._recorded.items()}
+        return dict(self._table.pending_clears()[1].items() - recorded.items())
+
+    def _on_clear(self) -> None:
+        os.eventfd_read(self._table.clear_fd)
+        self._unsaved.set()
+        self._unreported.set()
+
+    async def _update_table(self) -> None:
+        state = self._state
+        included = {name: nonce for name, (nonce, since) in self._recorded.items() if since <= state.revision}
+        self._table.set_shared(state.default_generation, state.namespaces, included)
+        pending = self._table.pending_clears()[1]
+        self._recorded = {name: entry for name, entry in self._recorded.items() if name in pending}
+        if pending != state.clears:
+            await self._save(state)
+
+    async def _save(self, state: _State) -> None:
+        number, clears = self._table.pending_clears()
+        for name, _ in clears.items() - self._state.clears.items():
+            if (suppressed := self._log_limiter.admit(name)) is not None:
+                log.info("namespace_cleared", namespace=name, **repeat_field(suppressed))
+        self._state = state.model_copy(update={"clears": clears})
+        try:
+            await asyncio.to_thread(write_atomically, self._path, self._state.model_dump_json(), 0o600)
+        except OSError as error:
+            if self._log_limiter.admit(self._path) is not None:
+                fields = {"file": str(self._path), "reason": error.strerror, "fix": "make state_dir writable"}
+                log.error("namespace_generations_not_saved", **fields)  # noqa: TRY400 - no traceback needed
+        self._table.set_saved(number)
+
+
+def _forgotten_clears(old: _State, new: _State) -> set[str]:
+    """Return the namespaces that would fall back to an earlier generation.
+
+    That happens in another cluster, or when a record is deleted by hand. A prune replaces the default.
+    """
+    if new.cluster_uuid == old.cluster_uuid and new.default_generation != old.default_generation:
+        return set()
+    return old.namespaces.keys() - new.namespaces.keys()
+
+
+def _load(path: Path) -> _State:
+    try:
+        return _State.model_validate_json(path.read_bytes())
+    except FileNotFoundError:
+        return _State()
+    except (OSError, ValueError) as error:
+        raise HostSetupError(
+            f"state_dir: cannot read {path}; remove it, then clear the namespaces that it listed again"
+        ) from error

@@ -1,0 +1,102 @@
+"""Clears, quotas and prunes against a real etcd."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from akv.v1 import cache_pb2 as pb
+
+from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.cluster.api.namespaces import NamespaceAdmin
+from controlplane.cluster.status.alarms import namespace_alarms
+from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE, NamespaceRecord, next_generation
+from controlplane.store import cache_records, kv, schema
+from controlplane.store.client import EtcdClient
+from controlplane.store.snapshot import read_snapshot
+from tests.support.etcd import EtcdCluster
+
+NONCE = "f" * 32
+
+
+@pytest.fixture
+async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
+    client = EtcdClient(etcd.endpoints, call_seconds=30)
+    yield client
+    await client.close()
+
+
+@pytest.fixture
+def admin(client: EtcdClient) -> NamespaceAdmin:
+    host: Any = SimpleNamespace(
+        membership=object(),
+        request_client=client,
+        verified_generations=None,
+        snapshot=lambda _: read_snapshot(client),
+        record=lambda *_: None,
+        summary=lambda: asyncio.sleep(0, pb.ReportSummary(complete=True)),
+    )
+    return NamespaceAdmin(host, host, host, host)
+
+
+async def generation(client: EtcdClient, name: str = "a") -> str:
+    return (await read_snapshot(client)).generations.of(name)
+
+
+async def test_no_nonce_prune_or_damaged_record_repeats_a_generation(
+    admin: NamespaceAdmin, client: EtcdClient
+) -> None:
+    seen = [await generation(client)]
+    for _ in range(2):
+        for step in (
+            admin.record_clears("pod", {"a": NONCE}),
+            admin.record_clears("pod", {"a": NONCE}),
+            admin.clear("a"),
+            client.txn([], [kv.put(schema.namespace_key("a"), b"damaged")]),
+            admin.prune(),
+            client.txn([], [kv.put(schema.GENERATIONS_KEY, b"damaged")]),
+        ):
+            await step
+            seen.append(await generation(client))
+    assert seen[1] == next_generation("", NONCE)
+    assert len(set(seen)) == len(seen)
+
+
+@pytest.mark.parametrize("clears", [{}, {"a": str(2**57 - 1)}, {"": NONCE}, {"a" * 129: NONCE}])
+async def test_malformed_clears_are_refused(admin: NamespaceAdmin, clears: dict[str, str]) -> None:
+    with pytest.raises(InvalidRequest):
+        await admin.record_clears("pod", clears)
+
+
+async def test_a_clear_that_loses_a_race_gets_a_random_generation_and_stops_a_prune(
+    admin: NamespaceAdmin, client: EtcdClient
+) -> None:
+    before = await read_snapshot(client)
+    winner = (await admin.clear("a")).namespace.generation
+    await cache_records.write_clears(client, [NamespaceRecord("a", NONCE)], before.revision)
+    assert not await cache_records.prune_generations(client, before, {"a": ""})
+    assert await generation(client) not in {"", winner, NONCE}
+
+
+async def test_a_full_quota_blocks_only_the_new_namespaces_of_its_certificate(
+    admin: NamespaceAdmin, client: EtcdClient
+) -> None:
+    pending = dict.fromkeys(map(str, range(MAX_RECORDS_PER_CERTIFICATE + 1)), NONCE)
+    while len(pending) > 1:
+        for name in (await admin.record_clears("greedy", pending)).recorded:
+            del pending[name]
+    with pytest.raises(ResourceExhausted):
+        await admin.record_clears("greedy", pending)
+    snapshot = await read_snapshot(client)
+    assert [(alarm.name, alarm.subject) for alarm in namespace_alarms(snapshot)] == [
+        ("clear-quota", "greedy")
+    ]
+
+    known = snapshot.namespaces[0].name
+    assert (await admin.record_clears("greedy", pending | {known: NONCE})).recorded == [known]
+    assert (await admin.record_clears("other", {"a": NONCE})).recorded == ["a"]
+    assert (await admin.prune()).freed == MAX_RECORDS_PER_CERTIFICATE + 1
+    assert (await admin.record_clears("greedy", pending)).recorded == list(pending)

@@ -1,0 +1,76 @@
+"""The life of a pending clear in the dataplane, on the native namespace table."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from akv.v1.plan_pb2 import GenerationTable
+
+from controlplane.model.generations import next_generation
+from dataplane._native import NamespaceTable
+from dataplane.generations import GenerationStore
+
+FIRST, SECOND, NONCE = "1" * 32, "2" * 32, "n" * 32
+
+
+class Gateway:
+    def __init__(self, state_dir: Path) -> None:
+        self.table = NamespaceTable()
+        self.store = GenerationStore(self.table, state_dir)
+
+    async def read(self, revision: int, default: str = "", cluster: str = "one", **namespaces: str) -> None:
+        table = GenerationTable(default_generation=default, namespaces=namespaces, revision=revision)
+        await self.store.apply(cluster, table)
+
+    @property
+    def pending(self) -> dict[str, str]:
+        return self.table.pending_clears()[1]
+
+
+@pytest.fixture
+async def gateway(tmp_path: Path) -> Gateway:
+    gateway = Gateway(tmp_path)
+    gateway.table.add_pending_clears({"a": NONCE})
+    await gateway.read(10, a=FIRST)
+    return gateway
+
+
+async def test_a_clear_ends_when_its_private_generation_becomes_the_shared_one(gateway: Gateway) -> None:
+    await gateway.read(11, a=next_generation(FIRST, NONCE))
+    assert gateway.pending == {}
+
+
+async def test_a_recorded_clear_stays_private_until_the_plan_includes_it(gateway: Gateway) -> None:
+    await gateway.store.acknowledge({"a": NONCE}, 12)
+    await gateway.read(11, a=SECOND)
+    assert (gateway.pending, await gateway.store.unrecorded_clears(0)) == ({"a": NONCE}, {})
+    await gateway.read(12, a="3" * 32)
+    assert gateway.pending == {}
+
+
+async def test_the_acknowledgement_of_an_earlier_clear_does_not_end_a_later_one(gateway: Gateway) -> None:
+    await gateway.store.acknowledge({"a": "earlier"}, 11)
+    await gateway.read(11, a=SECOND)
+    assert await gateway.store.unrecorded_clears(0) == {"a": NONCE}
+
+
+@pytest.mark.usefixtures("gateway")
+async def test_a_restart_keeps_pending_clears_and_ignores_an_older_plan(tmp_path: Path) -> None:
+    restarted = Gateway(tmp_path)
+    await restarted.read(9, a=SECOND)
+    assert restarted.pending == {"a": NONCE}
+    await restarted.read(11, a=next_generation(FIRST, NONCE))
+    assert Gateway(tmp_path).pending == {}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "default", "cleared_again"), [("one", "", True), ("two", "", True), ("one", SECOND, False)]
+)
+async def test_a_namespace_that_loses_its_record_is_cleared_again_unless_it_was_pruned(
+    tmp_path: Path, cluster: str, default: str, cleared_again: bool
+) -> None:
+    gateway = Gateway(tmp_path)
+    await gateway.read(10, a=FIRST)
+    await gateway.read(11, default, cluster)
+    assert ("a" in gateway.pending) == cleared_again
