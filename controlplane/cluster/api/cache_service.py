@@ -86,7 +86,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
 
     async def SummarizeReports(self, request: Any, context: Any) -> pb.SummarizeReportsResponse:
         async def operation(_: float) -> pb.SummarizeReportsResponse:
-            return pb.SummarizeReportsResponse(summary=self._reports.local_summary())
+            return pb.SummarizeReportsResponse(summary=self._reports.local_summary(request.cards_only))
 
         return await self._runner.run(context, READ_SECONDS, operation)
 

@@ -54,12 +54,12 @@ class GatewayReports:
         request = pb.ForwardReportRequest(report=report, certificate=certificate)
         await self._call_leader(lambda stub: stub.ForwardReport(request, timeout=FORWARD_SECONDS))
 
-    async def summary(self) -> pb.ReportSummary:
+    async def summary(self, *, cards_only: bool = False) -> pb.ReportSummary:
         """Return the leader's summary, or an empty and incomplete one if there is no leader to ask."""
-        request = pb.SummarizeReportsRequest()
+        request = pb.SummarizeReportsRequest(cards_only=cards_only)
         try:
             if self._election().leads:
-                return self.local_summary()
+                return self.local_summary(cards_only)
             response = await self._call_leader(
                 lambda stub: stub.SummarizeReports(request, timeout=FORWARD_SECONDS)
             )
@@ -71,9 +71,9 @@ class GatewayReports:
         """Store a report on this host. Raises Unavailable on a follower, or like `ReportTable.add`."""
         self._current_table().add(certificate, report, self._clock())
 
-    def local_summary(self) -> pb.ReportSummary:
+    def local_summary(self, cards_only: bool) -> pb.ReportSummary:
         """Sum up the reports on this host. Raises Unavailable on a follower."""
-        return self._current_table().summary(self._clock(), self._election().revoked)
+        return self._current_table().summary(self._clock(), self._election().revoked, cards_only=cards_only)
 
     async def close(self) -> None:
         """Close the channel to the leader. The next call opens a new one."""

@@ -111,7 +111,9 @@ class ClusterQueries:
     async def list_alarms(self) -> cluster_pb2.ListAlarmsResponse:
         """Return the standing alarms. Raises RequestError only if this host is not in a cluster."""
         membership = require_cluster(self._local.membership)
-        state, reports = await asyncio.gather(self._monitor.observe(membership), self._reports.summary())
+        state, reports = await asyncio.gather(
+            self._monitor.observe(membership), self._reports.summary(cards_only=True)
+        )
         alarms: list[Alarm] = []
         if state.snapshot is not None:
             faults = {serial: summary.gateways for serial, summary in reports.card_faults.items()}

@@ -84,7 +84,9 @@ class ReportTable:
         """
         self._certificates[certificate].add(request.gateway_id, _parse(request), now)
 
-    def summary(self, now: float, revoked: Container[str] = ()) -> pb.ReportSummary:
+    def summary(
+        self, now: float, revoked: Container[str] = (), *, cards_only: bool = False
+    ) -> pb.ReportSummary:
         """Sum up the reports that have not expired, and drop those of `revoked` names."""
         for name in [name for name in self._certificates if name in revoked]:
             del self._certificates[name]
@@ -93,7 +95,7 @@ class ReportTable:
         for sent in self._certificates.values():
             sent.expire(now)
             reports += (report for _, report in sent.reports.values())
-            users.update(sent.users)
+            users.update({} if cards_only else sent.users)
         summary = pb.ReportSummary(
             complete=now >= self._complete_at,
             over_quota=[name for name, sent in self._certificates.items() if now < sent.over_quota_until],

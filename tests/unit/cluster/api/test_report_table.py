@@ -99,6 +99,7 @@ def test_invented_names_and_serials_cannot_inflate_the_summary() -> None:
     summary = table.summary(0.0)
     assert len(summary.namespaces) + len(summary.drains) == report_table.MAX_SUBJECTS
     assert summary.ByteSize() < 1 << 20
+    assert not table.summary(0.0, cards_only=True).namespaces
 
 
 def test_two_thousand_gateways_can_share_a_certificate() -> None:
