@@ -74,6 +74,17 @@ _SERVICES: dict[str, frozenset[Role]] = {
     _FLEET: _HOSTS,
     "/grpc.health.v1.Health/": _EVERYONE,
 }
+# Calls per second. A status call reads all of etcd's records, and a renewal writes to etcd and the audit log.
+_DEFAULT_RATE, _STATUS_RATE = 100.0, 5.0
+_RATES = {
+    f"{_CLUSTER}GetMembers": 1000.0,
+    f"{_CACHE}ReportGateway": 1000.0,
+    f"{_CLUSTER}GetCluster": _STATUS_RATE,
+    f"{_OPERATOR}ListCards": _STATUS_RATE,
+    f"{_OPERATOR}ShowPlan": _STATUS_RATE,
+    f"{_OPERATOR}ListAlarms": _STATUS_RATE,
+    _RENEW: 1.0,
+}
 # Read-only and polled methods, which are audited only when denied.
 _NOT_AUDITED = frozenset(
     {
@@ -116,6 +127,13 @@ def allowed_roles(method: str) -> frozenset[Role]:
     """Return the roles that may call `/SERVICE/METHOD`."""
     service = method[: method.rfind("/") + 1]
     return _METHODS.get(method, _SERVICES.get(service, _ADMIN))
+
+
+def calls_per_second(method: str, request: Any) -> float:
+    """Return the rate at which one gateway or agent name may make this call on one host."""
+    if method == f"{_CLUSTER}GetMembers" and (request.probe or not request.cached):
+        return _STATUS_RATE
+    return _RATES.get(method, _DEFAULT_RATE)
 
 
 def is_audited(method: str) -> bool:
@@ -174,6 +192,7 @@ class _Call:
     identity: Identity | None = None
     expires: float = math.inf
     request: Any = None
+    request_bytes: int = 0
 
 
 class Authorizer(grpc.aio.ServerInterceptor):
@@ -183,7 +202,7 @@ class Authorizer(grpc.aio.ServerInterceptor):
         host: This host's name, reported in error metadata.
         revoked: Live view of the revoked names.
         secure: If False (insecure-loopback), every call is allowed but still audited.
-        clock: Monotonic clock for rate limits.
+        clock: Monotonic clock for log rate limiting.
         stream_seconds: Maximum duration of a stream other than an agent's.
     """
 
@@ -199,7 +218,6 @@ class Authorizer(grpc.aio.ServerInterceptor):
         self._host = host
         self._revoked = revoked
         self._secure = secure
-        self._clock = clock
         self._stream_seconds = stream_seconds
         self._denial_limiter = LogRateLimiter(clock)
         self._quotas: dict[Identity, CallQuota] = {}
@@ -273,8 +291,6 @@ class Authorizer(grpc.aio.ServerInterceptor):
         if identity not in self._quotas:
             self._quotas[identity] = CallQuota(identity)
         quota = self._quotas[identity]
-        if call.method == _RENEW:
-            quota.count_renewal(self._clock())
         quota.open_call()
         # The call stays open after its handler, for as long as the caller does not read the response.
         call.context.add_done_callback(lambda _: quota.close_call())
@@ -285,6 +301,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
             return
         if reason := denial_reason(call.method, call.identity, call.request):
             raise PermissionDenied(reason)
+        if (quota := self._quotas.get(call.identity)) is not None:
+            await quota.pace(call.method, calls_per_second(call.method, call.request), call.request_bytes)
         # Otherwise a revoked administrator could issue itself another name before this host notices.
         if is_audited(call.method) and call.identity != LOCAL_ADMIN:
             await self._revoked.confirm(call.identity.name)
@@ -356,6 +374,7 @@ async def _read(call: _Call, handler: Any) -> Any:
         raise ResourceExhausted(
             f"the request has {len(data)} bytes, but {call.identity} may send at most {MAX_REQUEST_BYTES}"
         )
+    call.request_bytes = len(data)
     try:
         return handler.request_deserializer(data)
     except DecodeError:

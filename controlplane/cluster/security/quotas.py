@@ -6,7 +6,7 @@ Administrators and hosts have no quota, because they can stop the cluster anyway
 from __future__ import annotations
 
 import asyncio
-import math
+import time
 from collections import defaultdict
 
 from controlplane.base.request_errors import ResourceExhausted
@@ -18,8 +18,10 @@ MAX_OPEN_CALLS = {Role.GATEWAY: 2048, Role.AGENT: 8}
 MAX_RUNNING_CALLS = 8
 # The messages of a stream have only the server's limit.
 MAX_REQUEST_BYTES = 256 << 10
-# Each renewal is written to etcd and to the audit log.
-RENEWALS_PER_MINUTE = 60
+# A larger request counts as several calls.
+BYTES_PER_CALL = 1024
+# A name that was idle may use this much of its rate at once.
+BURST_SECONDS = 2.0
 
 
 class CallQuota:
@@ -31,8 +33,7 @@ class CallQuota:
         self._turns: defaultdict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(MAX_RUNNING_CALLS)
         )
-        self._renewals = 0
-        self._minute_ends_at = -math.inf
+        self._ready_at: dict[str, float] = {}
 
     def open_call(self) -> None:
         """Count a call until `close_call`. Raises ResourceExhausted."""
@@ -49,12 +50,9 @@ class CallQuota:
         """Return the semaphore that a call of `method` holds while it runs."""
         return self._turns[method]
 
-    def count_renewal(self, now: float) -> None:
-        """Count a renewal at `now`, in monotonic seconds. Raises ResourceExhausted."""
-        if now >= self._minute_ends_at:
-            self._renewals, self._minute_ends_at = 0, now + 60
-        if self._renewals >= RENEWALS_PER_MINUTE:
-            raise ResourceExhausted(
-                f"{self._identity} may renew {RENEWALS_PER_MINUTE} times a minute: try again later"
-            )
-        self._renewals += 1
+    async def pace(self, method: str, calls_per_second: float, request_bytes: int) -> None:
+        """Wait until the rate allows another call of `method`. A call that is cancelled costs nothing."""
+        while (delay := self._ready_at.get(method, 0.0) - time.monotonic()) > 0:  # noqa: ASYNC110 - a timer
+            await asyncio.sleep(delay)
+        start = max(self._ready_at.get(method, 0.0), time.monotonic() - BURST_SECONDS)
+        self._ready_at[method] = start + (1 + request_bytes // BYTES_PER_CALL) / calls_per_second

@@ -83,11 +83,18 @@ async def api(
     await api.server.stop()
 
 
+@pytest.fixture
+def unpaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let GetCluster stand in for a call with a high rate."""
+    monkeypatch.setattr(authorization, "calls_per_second", lambda *_: 1e6)
+
+
 async def status(channel: Any, method: str, request: bytes = b"") -> StatusCode:
     code: StatusCode = await channel.unary_unary(method)(request, timeout=SECONDS).code()
     return code
 
 
+@pytest.mark.usefixtures("unpaced")
 async def test_excess_calls_wait_behind_their_own_certificate(api: Api) -> None:
     greedy, other = await api.connect(Role.GATEWAY, "greedy"), await api.connect(Role.GATEWAY, "other")
     calls = asyncio.gather(*(status(greedy, CLUSTER) for _ in range(40)))
@@ -100,6 +107,7 @@ async def test_excess_calls_wait_behind_their_own_certificate(api: Api) -> None:
     assert {*await calls, await others} == {StatusCode.OK}
 
 
+@pytest.mark.usefixtures("unpaced")
 async def test_a_thousand_gateways_can_call_at_once_with_one_certificate(api: Api) -> None:
     channels = [await api.connect(Role.GATEWAY, "shared") for _ in range(20)]
     calls = asyncio.gather(*(status(channel, CLUSTER) for channel in channels for _ in range(50)))
@@ -141,11 +149,20 @@ async def test_oversized_and_malformed_requests_are_refused(api: Api) -> None:
     assert await status(await api.connect(Role.ADMIN, "alice"), RENEW, large) is StatusCode.OK
 
 
-async def test_renewals_are_limited_per_certificate(api: Api) -> None:
+@pytest.mark.parametrize("method", [RENEW, CLUSTER, MEMBERS])
+async def test_costly_calls_are_paced_per_certificate(
+    api: Api, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setattr(quotas, "BURST_SECONDS", 0.0)
+    monkeypatch.setattr(quotas, "time", SimpleNamespace(monotonic=lambda: 1.0))
+    api.release.set()
     greedy, other = await api.connect(Role.GATEWAY, "greedy"), await api.connect(Role.GATEWAY, "other")
-    codes = await asyncio.gather(*(status(greedy, RENEW) for _ in range(quotas.RENEWALS_PER_MINUTE + 5)))
-    assert codes.count(StatusCode.RESOURCE_EXHAUSTED) == 5
-    assert await status(other, RENEW) is StatusCode.OK
+    assert await status(greedy, method) is StatusCode.OK
+    waiting = asyncio.create_task(status(greedy, method))
+    assert await status(other, method) is StatusCode.OK
+    assert not waiting.done()
+    monkeypatch.setattr(quotas, "time", SimpleNamespace(monotonic=lambda: 2.0))
+    assert await waiting is StatusCode.OK
 
 
 async def test_revocation_ends_open_calls_and_streams(api: Api) -> None:

@@ -9,6 +9,7 @@ from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.security.authorization import (
     JOIN,
     allowed_roles,
+    calls_per_second,
     denial_reason,
     is_audited,
     summarize_request,
@@ -129,3 +130,11 @@ def test_summary_hides_secrets_and_stays_short() -> None:
 def test_summary_omits_the_profiles_of_a_model() -> None:
     model = fleet_pb2.Model(name="chat", profiles=[fleet_pb2.Profile(environment={"HF_TOKEN": "SECRET"})])
     assert summarize_request(fleet_pb2.ApplyModelRequest(model=model)) == "model='chat'"
+
+
+def test_only_cached_member_discovery_has_a_rate_for_a_thousand_gateways() -> None:
+    method, request = "/akv.v1.ClusterService/GetMembers", cluster_pb2.GetMembersRequest
+    assert calls_per_second(method, request(cached=True)) == 1000
+    assert (
+        calls_per_second(method, request()) == calls_per_second(method, request(cached=True, probe=True)) == 5
+    )
