@@ -9,6 +9,7 @@ import asyncio
 import os
 import secrets
 from pathlib import Path
+from typing import NamedTuple
 
 from akv.v1 import plan_pb2
 from pydantic import BaseModel
@@ -20,6 +21,7 @@ from dataplane._native import NamespaceTable
 from dataplane.host import HostSetupError
 
 GENERATIONS_FILE = "namespace_generations"
+RETRY_SECONDS = 1.0
 
 log = get_logger("dataplane")
 
@@ -32,6 +34,17 @@ class _State(BaseModel, frozen=True):
     default_generation: str = ""
     namespaces: dict[str, str] = {}
     clears: dict[str, str] = {}
+
+    def shared_generation(self, name: str) -> str:
+        return self.namespaces.get(name, self.default_generation)
+
+
+class _RecordedClear(NamedTuple):
+    """A pending clear that the cluster has recorded at `revision`, which ends the generation `replaces`."""
+
+    nonce: str
+    revision: int
+    replaces: str | None
 
 
 class GenerationStore:
@@ -47,10 +60,10 @@ class GenerationStore:
         self._state = _load(self._path)
         table.set_shared(self._state.default_generation, self._state.namespaces, {})
         table.add_pending_clears(self._state.clears)
-        # Nonce and etcd revision of the pending clears that the cluster has recorded.
-        self._recorded: dict[str, tuple[str, int]] = {}
+        self._recorded: dict[str, _RecordedClear] = {}
         self._lock = asyncio.Lock()
         self._unsaved = asyncio.Event()
+        self._failing = False
         self._unreported = asyncio.Event()
         self._log_limiter = LogRateLimiter(burst=10)
 
@@ -63,6 +76,8 @@ class GenerationStore:
                 await take_event(self._unsaved, None)
                 async with self._lock:
                     await self._save(self._state)
+                if self._failing:
+                    await asyncio.sleep(RETRY_SECONDS)
         finally:
             loop.remove_reader(self._table.clear_fd)
 
@@ -92,13 +107,15 @@ class GenerationStore:
     async def acknowledge(self, nonces: dict[str, str], revision: int) -> None:
         """Note that the cluster's generations include these clears from `revision` on."""
         async with self._lock:
-            self._recorded |= {name: (nonce, revision) for name, nonce in nonces.items()}
+            for name, nonce in nonces.items():
+                replaces = self._state.shared_generation(name) if self._state.revision < revision else None
+                self._recorded[name] = _RecordedClear(nonce, revision, replaces)
             await self._update_table()
 
     async def unrecorded_clears(self, wait_seconds: float) -> dict[str, str]:
         """Wait up to `wait_seconds` for a new clear, and return the nonces that the cluster still needs."""
         await take_event(self._unreported, wait_seconds)
-        recorded = {name: nonce for name, (nonce, _) in self._recorded.items()}
+        recorded = {name: clear.nonce for name, clear in self._recorded.items()}
         return dict(self._table.pending_clears()[1].items() - recorded.items())
 
     def _on_clear(self) -> None:
@@ -107,11 +124,15 @@ class GenerationStore:
         self._unreported.set()
 
     async def _update_table(self) -> None:
-        state = self._state
-        included = {name: nonce for name, (nonce, since) in self._recorded.items() if since <= state.revision}
+        state, included = self._state, {}
+        for name in [name for name, clear in self._recorded.items() if clear.revision <= state.revision]:
+            clear = self._recorded.pop(name)
+            if state.shared_generation(name) == clear.replaces:  # A restore has lost the clear.
+                self._unreported.set()
+            else:
+                included[name] = clear.nonce
         self._table.set_shared(state.default_generation, state.namespaces, included)
         pending = self._table.pending_clears()[1]
-        self._recorded = {name: entry for name, entry in self._recorded.items() if name in pending}
         if pending != state.clears:
             await self._save(state)
 
@@ -121,13 +142,18 @@ class GenerationStore:
             if (suppressed := self._log_limiter.admit(name)) is not None:
                 log.info("namespace_cleared", namespace=name, **repeat_field(suppressed))
         self._state = state.model_copy(update={"clears": clears})
+        text = self._state.model_dump_json()
         try:
-            await asyncio.to_thread(write_atomically, self._path, self._state.model_dump_json(), 0o600)
+            await asyncio.to_thread(write_atomically, self._path, text, 0o600, durable=bool(clears))
         except OSError as error:
             if self._log_limiter.admit(self._path) is not None:
                 fields = {"file": str(self._path), "reason": error.strerror, "fix": "make state_dir writable"}
                 log.error("namespace_generations_not_saved", **fields)  # noqa: TRY400 - no traceback needed
-        self._table.set_saved(number)
+            self._failing = True
+            self._unsaved.set()
+        else:
+            self._failing = False
+            self._table.set_saved(number)
 
 
 def _forgotten_clears(old: _State, new: _State) -> set[str]:

@@ -13,6 +13,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.members import MembersError, MemberSource
+from controlplane.model.generations import MAX_NAMES_PER_WRITE
 
 log = get_logger("clears")
 
@@ -21,8 +22,6 @@ IDLE_SECONDS = 30.0
 # Bounds the etcd writes that a client can cause by clearing in a loop.
 MIN_INTERVAL_SECONDS = 0.5
 MAX_RETRY_SECONDS = 5.0
-# Keeps a request within the size that a gateway may send.
-MAX_CLEARS_PER_REQUEST = 1000
 
 
 async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
@@ -56,5 +55,5 @@ async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
 async def _record(nonces: dict[str, str], channel: grpc.aio.Channel) -> cache_pb2.RecordClearsResponse:
     stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
     # A random choice, so that clears over the quota cannot hold back the others.
-    clears = dict(random.sample(list(nonces.items()), min(len(nonces), MAX_CLEARS_PER_REQUEST)))
+    clears = dict(random.sample(list(nonces.items()), min(len(nonces), MAX_NAMES_PER_WRITE)))
     return await stub.RecordClears(cache_pb2.RecordClearsRequest(clears=clears), timeout=CALL_SECONDS)

@@ -18,6 +18,8 @@ from controlplane.model.namespaces import Generation, NamespaceName
 MAX_RECORDS_PER_CERTIFICATE = 2048
 # They share one etcd value.
 MAX_KEPT_NAMESPACES = 2048
+# etcd allows 128 operations or comparisons in a transaction.
+MAX_NAMES_PER_WRITE = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,7 @@ def provisional_table(
 
     Args:
         restored: May lack clears.
-        known: The table that the gateway read last before the restore. It keeps the generations that match.
+        known: The table that the gateway has used since before the restore. It keeps the generations that match.
         etcd_cluster_id: Makes the substitutes differ from those of any other restore.
     """
 

@@ -99,7 +99,7 @@ class GatewayView:
         self._cards: dict[str, _TrackedCard] = {}
         self._stale_since = 0.0
         # Not taken from a saved plan, which may be older than a clear.
-        self._verified_generations: GenerationTable | None = None
+        self._known_generations: GenerationTable | None = None
 
     @property
     def cluster_uuid(self) -> str | None:
@@ -193,10 +193,11 @@ class GatewayView:
 
     def _next_generations(self, snapshot: ClusterSnapshot) -> GenerationTable:
         table = snapshot.generations
-        if snapshot.generations_verified:
-            self._verified_generations = table
-        else:
-            table = provisional_table(table, self._verified_generations, snapshot.etcd_cluster_id)
+        if not snapshot.generations_verified:
+            table = provisional_table(table, self._known_generations, snapshot.etcd_cluster_id)
+        # Provisional generations count too, so that a second restore cannot undo a clear made meanwhile.
+        if snapshot.generations_verified or self._known_generations is not None:
+            self._known_generations = table
         # Any write to etcd advances the revision, and must not cause a new plan.
         current = self.plan.generations if self.plan is not None else None
         return current if current and current == replace(table, revision=current.revision) else table

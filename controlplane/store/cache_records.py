@@ -12,13 +12,10 @@ from dataclasses import replace
 from akv.etcd import etcd_pb2 as pb
 
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
-from controlplane.model.generations import DefaultGenerations, NamespaceRecord
+from controlplane.model.generations import MAX_NAMES_PER_WRITE, DefaultGenerations, NamespaceRecord
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import StoreUnavailable
-
-# etcd allows 128 operations in a transaction.
-MAX_CLEARS_PER_WRITE = 100
 
 
 def random_generation() -> str:
@@ -49,14 +46,14 @@ async def prune_generations(client: EtcdClient, snapshot: ClusterSnapshot, kept:
     """Delete all records, and give each namespace outside `kept` a new generation.
 
     Returns:
-        False if nothing was changed, because a generation is newer than `snapshot`.
+        False if nothing was changed, because a namespace in `kept` may have been cleared since `snapshot`.
     """
     defaults = DefaultGenerations(snapshot.etcd_cluster_id, random_generation(), kept)
+    not_cleared = [kv.not_newer(schema.namespace_key(name), snapshot.revision) for name in kept]
+    if len(kept) > MAX_NAMES_PER_WRITE:
+        not_cleared = [kv.prefix_not_newer(schema.NAMESPACES_PREFIX, snapshot.revision)]
     response = await client.txn(
-        [
-            kv.not_newer(schema.GENERATIONS_KEY, snapshot.revision),
-            kv.prefix_not_newer(schema.NAMESPACES_PREFIX, snapshot.revision),
-        ],
+        [kv.not_newer(schema.GENERATIONS_KEY, snapshot.revision), *not_cleared],
         [
             kv.delete_prefix(schema.NAMESPACES_PREFIX),
             kv.put(schema.GENERATIONS_KEY, codec.GENERATIONS.encode(defaults)),

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping
+from itertools import islice
 
 from akv.v1 import cache_pb2 as pb
 
@@ -20,6 +19,7 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.generations import (
+    MAX_NAMES_PER_WRITE,
     MAX_RECORDS_PER_CERTIFICATE,
     NamespaceRecord,
     generations_to_keep,
@@ -30,9 +30,7 @@ from controlplane.store import cache_records
 from controlplane.store.election import ElectionState
 from controlplane.store.errors import StoreError
 
-# Between two writes for one certificate. Each write makes every gateway read the cluster again.
-WRITE_INTERVAL_SECONDS = 0.1
-_PRUNE_ATTEMPTS = 6
+_PRUNE_ATTEMPTS = 8
 _is_nonce = re.compile("[0-9a-f]{32}").fullmatch
 
 log = get_logger("namespaces")
@@ -48,7 +46,6 @@ class NamespaceAdmin:
         self._connection = connection
         self._events = events
         self._reports = reports
-        self._queues: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._limiter = LogRateLimiter(burst=10)
         self._verified_term = 0
 
@@ -74,47 +71,13 @@ class NamespaceAdmin:
         return pb.ClearNamespaceResponse(namespace=_message(record, reports))
 
     async def record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
-        """Record some of a gateway's clears. Raises ResourceExhausted if its quota allows none of them."""
-        if not nonces or not all(map(_is_nonce, nonces.values())):
-            raise InvalidRequest("clears: expected at least one, each with a nonce of 32 hexadecimal digits")
-        async with self._queues[certificate]:
-            next_write = time.monotonic() + WRITE_INTERVAL_SECONDS
-            try:
-                return await self._record_clears(certificate, nonces)
-            finally:
-                await asyncio.sleep(next_write - time.monotonic())
-
-    async def prune(self) -> pb.PruneNamespacesResponse:
-        """Free all records. Only the namespaces that have clients keep their blocks."""
-        reports = await self._reports.summary()
-        if not reports.complete:
-            raise Unavailable("the leader has not heard from all gateways yet; try again in 20 s")
-        return await self._prune(reports, "were pruned by an administrator")
-
-    async def verify_restored(self, election_state: Callable[[], ElectionState]) -> None:
-        """On the leader, prune a restored or recovered cluster once the gateways have reported."""
-        election = election_state()
-        leadership = election.leadership
-        # Every restore starts a new term.
-        if leadership is None or not election.leads or leadership.term == self._verified_term:
-            return
-        if time.monotonic() < leadership.won_at + REPORT_WARMUP_SECONDS:
-            return
-        try:
-            if not (await self._snapshot()).generations_verified:
-                await self._prune(self._reports.local_summary(), "were pruned after a restore or recovery")
-            self._verified_term = leadership.term
-        except (RequestError, StoreError) as error:
-            if self._limiter.admit(None) is not None:
-                log.warning("generations not verified", error=str(error))
-
-    async def _record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
+        """Record the clears that the certificate's quota allows. Raises ResourceExhausted if that is none."""
+        if not 0 < len(nonces) <= MAX_NAMES_PER_WRITE or not all(map(_is_nonce, nonces.values())):
+            raise InvalidRequest(f"clears: expected 1 to {MAX_NAMES_PER_WRITE} nonces of 32 hex digits")
         snapshot = await self._snapshot()
         table, owners = snapshot.generations, {record.name: record.owner for record in snapshot.namespaces}
         room = max(0, MAX_RECORDS_PER_CERTIFICATE - list(owners.values()).count(certificate))
-        # New names go first, so that namespaces that are cleared in a loop cannot hold them back.
         names = [name for name in nonces if name not in owners][:room] + [n for n in nonces if n in owners]
-        del names[cache_records.MAX_CLEARS_PER_WRITE :]
         if not names:
             raise ResourceExhausted(
                 f"certificate {certificate} has cleared {MAX_RECORDS_PER_CERTIFICATE} different namespaces: "
@@ -137,12 +100,40 @@ class NamespaceAdmin:
                 self._events.record("namespace", name, f"was cleared by a client of {certificate}")
         return pb.RecordClearsResponse(recorded=names, revision=revision)
 
+    async def prune(self) -> pb.PruneNamespacesResponse:
+        """Free all records. Only the namespaces that have clients keep their blocks."""
+        reports = await self._reports.summary()
+        if not reports.complete:
+            raise Unavailable("the leader has not heard from all gateways yet; try again in 20 s")
+        return await self._prune(reports, "were pruned by an administrator")
+
+    async def verify_restored(self, election_state: Callable[[], ElectionState]) -> None:
+        """On the leader, prune a restored or recovered cluster once the gateways have reported."""
+        election = election_state()
+        leadership = election.leadership
+        # Every restore starts a new term.
+        if leadership is None or not election.leads or leadership.term == self._verified_term:
+            return
+        if time.monotonic() < leadership.won_at + REPORT_WARMUP_SECONDS:
+            return
+        try:
+            if not (await self._snapshot()).generations_verified:
+                reports = self._reports.local_summary(cards_only=False)
+                await self._prune(reports, "were pruned after a restore or recovery")
+            self._verified_term = leadership.term
+        except (RequestError, StoreError) as error:
+            if self._limiter.admit(None) is not None:
+                log.warning("generations not verified", error=str(error))
+
     async def _prune(self, reports: pb.ReportSummary, event: str) -> pb.PruneNamespacesResponse:
         reported = {name: dict(summary.gateways) for name, summary in reports.namespaces.items()}
-        async for _ in Attempts(_PRUNE_ATTEMPTS):
+        async for attempt in Attempts(_PRUNE_ATTEMPTS):
             snapshot = await self._snapshot()
             known = self._connection.verified_generations or snapshot.generations
             kept = generations_to_keep(snapshot.generations, reported, known, snapshot.etcd_cluster_id)
+            if attempt >= _PRUNE_ATTEMPTS // 2:
+                # Few enough that the clears of other namespaces no longer conflict with the prune.
+                kept = dict(islice(kept.items(), MAX_NAMES_PER_WRITE))
             if await cache_records.prune_generations(self._connection.request_client, snapshot, kept):
                 self._events.record("namespace", "generations", f"{event}; {len(kept)} namespaces were kept")
                 return pb.PruneNamespacesResponse(freed=len(snapshot.namespaces), kept=len(kept))

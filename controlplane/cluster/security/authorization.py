@@ -83,6 +83,7 @@ _RATES = {
     f"{_OPERATOR}ListCards": _STATUS_RATE,
     f"{_OPERATOR}ShowPlan": _STATUS_RATE,
     f"{_OPERATOR}ListAlarms": _STATUS_RATE,
+    f"{_CACHE}RecordClears": 30.0,  # Each makes every gateway read the cluster again.
     _RENEW: 1.0,
 }
 # Read-only and polled methods, which are audited only when denied.

@@ -110,7 +110,8 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             text = f"{check.host} {check.device}: {check.text}"
             yield Alarm("critical", IDENTITY_CONFLICT, check.xdp_serial, text, "see clustercli cards")
     for problem in snapshot.problems:
-        yield Alarm("warning", "invalid-record", "etcd", problem, "correct or delete it with etcdctl")
+        remedy = "correct or delete it with etcdctl; for a namespace or generations, run namespace prune"
+        yield Alarm("warning", "invalid-record", "etcd", problem, remedy)
     index = SnapshotIndex(snapshot)
     health = {(record.host, record.device, record.xdp_serial): record for record in snapshot.health}
     for entry in snapshot.registry:

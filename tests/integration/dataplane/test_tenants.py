@@ -96,6 +96,18 @@ def test_a_clear_survives_a_crash_before_during_or_after_it(cluster: LocalCluste
         assert kept.stats()["namespace_clears"] == 2
 
 
+def test_a_clear_that_cannot_be_saved_takes_effect_but_is_not_confirmed(cluster: LocalCluster) -> None:
+    file = cluster.gateway.directory / "namespace_generations"
+    with cluster.gateway.connect("unsaved", timeout=DEFAULT_TIMEOUT) as client:
+        blocks = store_blocks(client, 4)
+        file.unlink(missing_ok=True)
+        file.mkdir()
+        assert not client.clear_namespace(timeout=0.5)
+        assert count_hits(client, blocks) == 0
+        file.rmdir()
+        wait_until(lambda: file.is_file() and "unsaved" in file.read_text(), "the clear to be saved")
+
+
 def test_unreadable_generations_stop_the_start(tmp_path: Path) -> None:
     (tmp_path / "namespace_generations").write_text('"cut off')
     with Program(Dataplane(tmp_path).command(), name="akv-dataplane") as program:

@@ -74,3 +74,9 @@ async def test_a_namespace_that_loses_its_record_is_cleared_again_unless_it_was_
     await gateway.read(10, a=FIRST)
     await gateway.read(11, default, cluster)
     assert ("a" in gateway.pending) == cleared_again
+
+
+async def test_a_recorded_clear_that_a_restore_has_lost_is_sent_again(gateway: Gateway) -> None:
+    await gateway.store.acknowledge({"a": NONCE}, 11)
+    await gateway.read(1_000_000, a=FIRST)
+    assert await gateway.store.unrecorded_clears(0) == {"a": NONCE}

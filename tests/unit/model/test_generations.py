@@ -81,3 +81,13 @@ def test_a_gateway_does_not_vouch_for_the_generations_of_its_saved_plan() -> Non
         assert cluster.plan.generations is not None
         defaults.append(cluster.plan.generations.default)
     assert defaults[0] == "" != defaults[1]
+
+
+def test_a_second_restore_does_not_undo_a_clear_that_followed_the_first() -> None:
+    cluster, restored = SimulatedCluster.of(1), DefaultGenerations(etcd_cluster_id=1)
+    cluster.poll()
+    cluster.poll(default_generations=restored, etcd_cluster_id=2, namespaces=(NamespaceRecord("a", NEW),))
+    cluster.poll(default_generations=restored, etcd_cluster_id=3)
+    table = cluster.plan.generations
+    assert table is not None
+    assert table.of("never") == "" != table.of("a")

@@ -79,15 +79,15 @@ async def test_a_clear_that_loses_a_race_gets_a_random_generation_and_stops_a_pr
     await cache_records.write_clears(client, [NamespaceRecord("a", NONCE)], before.revision)
     assert not await cache_records.prune_generations(client, before, {"a": ""})
     assert await generation(client) not in {"", winner, NONCE}
+    assert await cache_records.prune_generations(client, before, {"untouched": ""})
 
 
 async def test_a_full_quota_blocks_only_the_new_namespaces_of_its_certificate(
     admin: NamespaceAdmin, client: EtcdClient
 ) -> None:
-    pending = dict.fromkeys(map(str, range(MAX_RECORDS_PER_CERTIFICATE + 1)), NONCE)
-    while len(pending) > 1:
-        for name in (await admin.record_clears("greedy", pending)).recorded:
-            del pending[name]
+    for start in range(0, MAX_RECORDS_PER_CERTIFICATE, 64):
+        await admin.record_clears("greedy", dict.fromkeys(map(str, range(start, start + 64)), NONCE))
+    pending = {"one more": NONCE}
     with pytest.raises(ResourceExhausted):
         await admin.record_clears("greedy", pending)
     snapshot = await read_snapshot(client)
