@@ -77,7 +77,7 @@ def provisional_table(
 
     Args:
         restored: May lack clears.
-        known: The table that the gateway has used since before the restore. It keeps the generations that match.
+        known: The table of a gateway that was running before the restore. It keeps matching generations.
         etcd_cluster_id: Makes the substitutes differ from those of any other restore.
     """
 
