@@ -59,6 +59,9 @@ class EngineTestbed:
             for card in self.cluster.cards:
                 if card.running:
                     card.control("fault clear")
+            # A fault that opened a circuit breaker lasts until the next probe.
+            if self.cluster.gateway.dataplane.running and " error" in fault:
+                self.cluster.wait_active()
 
     def wait_for_fault(self) -> LocalCard:
         """Wait until the injected fault affects a command, and return that command's card."""

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "card/card_status.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/rdma.hpp"
@@ -139,7 +140,7 @@ NextStep BringUp::on_error_status(nvme::Status status) {
   const std::string description = nvme::describe_status(status);
   switch (step_) {
     case Step::connect:
-      return fail(CardFault::refused,
+      return fail(connect_fault(status),
                   "Connect to " + identity_.subsystem_nqn + " was refused: " + description);
     case Step::capabilities:
     case Step::enable:

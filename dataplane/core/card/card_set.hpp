@@ -37,6 +37,7 @@ struct CardSpec {
   std::string nqn;
   std::string uuid;  // namespace UUID; empty selects the first usable KV namespace
   std::vector<CardPath> paths;
+  bool healthy{true};  // in the cluster's view
 
   bool operator==(const CardSpec&) const = default;
 };
@@ -44,6 +45,7 @@ struct CardSpec {
 enum class CardState : std::uint8_t {
   connecting,       // a connection attempt is in progress
   live,             // identified, at least one I/O queue is connected
+  circuit_open,     // connected, but out of service until a probe passes
   backoff,          // waiting to reconnect; see last_error
   wrong_serial,     // the path leads to a different subsystem (retried with backoff)
   no_kv_namespace,  // no KV namespace with the expected UUID (retried with backoff)
@@ -57,8 +59,8 @@ enum class CardState : std::uint8_t {
 // Cause of a card's degradation or outage. The names are stable because operators alert on them.
 enum class CardFault : std::uint8_t {
   none,
-  // Faults of a connected card. The last two can also cause a disconnect.
-  slow,            // a command took more than half of its timeout
+  // Faults of a connected card. All but `slow` can open its circuit breaker.
+  slow,            // judged slow, or a command took more than half of its timeout
   command_errors,  // unexpected NVMe error status
   corrupt_values,  // a value failed verification
   wrong_length,    // a transfer length disagrees with the command or completion
@@ -71,9 +73,10 @@ enum class CardFault : std::uint8_t {
   hung,         // connected but unresponsive
   reset,
   closed,
-  refused,      // Connect or an admin command failed
-  auth_failed,  // DH-HMAC-CHAP failed, or the card requires a secret and none is set
-  terminated,   // the card sent C2HTermReq
+  refused,           // Connect or an admin command failed
+  connection_limit,  // Connect failed with Controller Busy
+  auth_failed,       // DH-HMAC-CHAP failed, or the card requires a secret and none is set
+  terminated,        // the card sent C2HTermReq
   wrong_id,
   protocol_error,    // any other NVMe/TCP violation
   controller_fatal,  // CSTS.CFS is set or CSTS.RDY is clear
@@ -100,6 +103,18 @@ struct CardSnapshot : CardMetrics {
   std::uint32_t max_value_bytes{0};
 };
 
+struct Slowness {
+  bool any{false};                             // lookups, reads or writes are slow
+  bool lookups{false};                         // lookups are slow
+  std::chrono::nanoseconds lookup_latency{0};  // of the last answered lookup, if lookups are slow
+};
+
+// The properties of a card that placement depends on.
+struct CardCondition {
+  std::uint64_t capacity_bytes{0};  // of the KV namespace; 0 if unknown
+  Slowness slow{};
+};
+
 // Threading: one control thread calls apply() and stop(), each worker calls queue() and serving_worker() on
 // its own thread, and status() is thread-safe. The reactors must run until stop() returns true or the set is
 // destroyed.
@@ -110,7 +125,8 @@ class CardSet {
   // Reconciles the set with `cards` without waiting for connections.
   //
   // A card keeps its connection while its current path is listed, and is re-created if its NQN or UUID
-  // changes. A card with no usable path stays in the set and reports that in last_error.
+  // changes. A card with no usable path stays in the set and reports that in last_error. One that becomes
+  // healthy is reconnected and probed without waiting for its backoff.
   //
   // Serials must be distinct, and serials and NQNs well formed. The ApplyPlan handler checks that before a
   // plan reaches native code.
@@ -125,9 +141,8 @@ class CardSet {
   [[nodiscard]] virtual std::optional<std::size_t> serving_worker(std::size_t worker,
                                                                   std::string_view serial) noexcept = 0;
 
-  // Returns the size of the card's KV namespace, or 0 if it is unknown. Call it on the worker's thread.
-  [[nodiscard]] virtual std::uint64_t capacity_bytes(std::size_t worker,
-                                                     std::string_view serial) noexcept = 0;
+  // Call it on the worker's thread.
+  [[nodiscard]] virtual CardCondition condition(std::size_t worker, std::string_view serial) noexcept = 0;
 
   // Returns one snapshot per card, sorted by serial.
   [[nodiscard]] virtual std::vector<CardSnapshot> status() const = 0;
@@ -151,6 +166,12 @@ struct NvmeCardConfig {
   std::chrono::milliseconds keep_alive{5000};  // KATO; Keep Alive is sent every KATO / 2
   std::chrono::milliseconds backoff_first{100};
   std::chrono::milliseconds backoff_cap{5000};
+  std::chrono::milliseconds probe_backoff_first{500};  // while the circuit breaker is open
+  std::chrono::milliseconds probe_backoff_cap{30'000};
+  // A lookup is overdue after this long and a transfer after twice as long, plus the time that the bytes in
+  // flight take at min_transfer_rate.
+  std::chrono::milliseconds slow_threshold{100};
+  std::uint64_t min_transfer_rate{64U << 20U};          // bytes/s
   std::chrono::milliseconds failback_interval{10'000};  // between probes of an RDMA path while on TCP
   std::uint32_t queue_depth{512};                       // commands per worker and card, 1..1023
   std::uint64_t max_inflight_bytes{4U << 20U};          // per worker and card; further commands are queued

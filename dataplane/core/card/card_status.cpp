@@ -10,6 +10,8 @@ std::string_view to_string(CardState state) noexcept {
       return "connecting";
     case CardState::live:
       return "live";
+    case CardState::circuit_open:
+      return "circuit-open";
     case CardState::backoff:
       return "backoff";
     case CardState::wrong_serial:
@@ -52,6 +54,8 @@ std::string_view to_string(CardFault fault) noexcept {
       return "closed";
     case CardFault::refused:
       return "refused";
+    case CardFault::connection_limit:
+      return "connection-limit";
     case CardFault::auth_failed:
       return "auth-failed";
     case CardFault::terminated:
@@ -116,12 +120,19 @@ CardFault to_card_fault(transport::DisconnectReason cause) noexcept {
       return CardFault::terminated;
     case DisconnectReason::refused:
       return CardFault::refused;
+    case DisconnectReason::connection_limit:
+      return CardFault::connection_limit;
     case DisconnectReason::auth_failed:
       return CardFault::auth_failed;
     case DisconnectReason::local:
       return CardFault::local_error;
   }
   return CardFault::none;
+}
+
+CardFault connect_fault(nvme::Status status) noexcept {
+  return nvme::status_code(status) == nvme::kConnectControllerBusy ? CardFault::connection_limit
+                                                                   : CardFault::refused;
 }
 
 CardFault RecentFault::at(TimePoint now) const noexcept {

@@ -11,6 +11,7 @@
 
 #include "base/clock.hpp"
 #include "card/card_set.hpp"
+#include "nvme/status.hpp"
 #include "transport/transport_error.hpp"
 
 namespace akv::card {
@@ -18,6 +19,8 @@ namespace akv::card {
 // Returns the state of a card that is out of service because of `fault`.
 [[nodiscard]] CardState state_for(CardFault fault) noexcept;
 [[nodiscard]] CardFault to_card_fault(transport::DisconnectReason cause) noexcept;
+// Returns the fault of a card that failed a Connect with `status`.
+[[nodiscard]] CardFault connect_fault(nvme::Status status) noexcept;
 
 // A card's most recent fault. Thread-safe; the last writer wins.
 class RecentFault {

@@ -26,6 +26,14 @@ std::string format_path(const CardPath& path) {
   return path.transport + "://" + (v6 ? "[" + path.traddr + "]" : path.traddr) + ":" + path.trsvcid;
 }
 
+// Adds the cause and the fix to a reason that is only a status code.
+std::string explain(CardFault fault, const std::string& reason) {
+  if (fault != CardFault::connection_limit) return reason;
+  return reason +
+         "; the card is at its connection limit, and each gateway needs thread_pool_size + 1 connections: "
+         "raise the limit (akv-softcard serve --max-connections) or lower thread_pool_size";
+}
+
 }  // namespace
 
 Controller::Controller(NvmeCard& card, std::function<void()> on_stopped)
@@ -46,13 +54,23 @@ void Controller::set_paths(std::vector<CardPath> paths) {
   const bool in_use = phase_ == Phase::admin || phase_ == Phase::queues || phase_ == Phase::live;
   probe_.reset();
   if (paths_.set_paths(std::move(paths), in_use ? paths_.current() : std::nullopt)) return;
+  if (in_use) reconnect(CardFault::path_removed, "the path was removed from the plan");
+  retry_now();
+}
+
+void Controller::retry_now() {
+  card_.health.skip_backoff(reactor_.now());
   if (phase_ == Phase::waiting) {
     backoff_.reset();
     cancel_timers();
-    return connect();
+    connect();
+  } else if (phase_ == Phase::closing) {
+    skip_backoff_ = true;
+  } else if (phase_ == Phase::live) {
+    const auto worker = static_cast<std::size_t>(std::countr_zero(connected_mask_));
+    card_.post(card_.owner, worker,
+               [card = card_.shared_from_this(), worker] { card->queues[worker]->schedule_probe(); });
   }
-  if (phase_ == Phase::closing) skip_backoff_ = true;
-  if (in_use) reconnect(CardFault::path_removed, "the path was removed from the plan");
 }
 
 void Controller::stop() {
@@ -69,6 +87,7 @@ void Controller::connect() {
   phase_ = Phase::admin;
   queues_requested_ = queues_completed_ = 0;
   connected_mask_ = 0;
+  queue_connect_fault_ = CardFault::none;
   csts_pending_ = usage_pending_ = false;
   aborts_outstanding_ = 0;
   card_.status.count_attempt();
@@ -186,7 +205,8 @@ void Controller::on_queue_open(std::size_t worker, std::uint64_t generation) {
 void Controller::on_queue_lost(std::size_t worker, std::uint64_t generation, CardFault fault,
                                const std::string& reason) {
   if (generation != generation_) return;
-  if (phase_ == Phase::queues && fault == CardFault::refused) {
+  if (phase_ == Phase::queues && (fault == CardFault::refused || fault == CardFault::connection_limit)) {
+    queue_connect_fault_ = fault == CardFault::refused ? CardFault::too_few_queues : fault;
     queue_connect_error_ = reason;
     on_queue_connect_done();
   } else if (phase_ == Phase::queues || phase_ == Phase::live) {
@@ -196,7 +216,7 @@ void Controller::on_queue_lost(std::size_t worker, std::uint64_t generation, Car
 
 void Controller::on_queue_connect_done() {
   if (++queues_completed_ < queues_requested_) return;
-  if (connected_mask_ == 0) return fail(CardFault::too_few_queues, queue_connect_error_);
+  if (connected_mask_ == 0) return fail(queue_connect_fault_, queue_connect_error_);
   go_live();
 }
 
@@ -206,7 +226,9 @@ void Controller::go_live() {
   failback_timer_ = reactor_.call_after(config_.failback_interval, [this] { failback_tick(); });
   reactor_.cancel(std::exchange(attempt_timer_, 0));
   aer_due_ = admin_->attached() == nullptr;
-  card_.strikes.store(0);
+  card_.health.on_connected();
+  if (queue_connect_fault_ == CardFault::connection_limit)
+    card_.recent_fault.record(queue_connect_fault_, live_since_);
   logged_fault_ = card_.recent_fault.at(live_since_);
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
   card_.used_bytes.store(bring_up_->info().used_bytes);
@@ -215,10 +237,14 @@ void Controller::go_live() {
   card_.live_generation.store(generation_);
   if (std::exchange(was_live_, true)) card_.counters.reconnects.add();
   const auto connected = static_cast<std::size_t>(std::popcount(connected_mask_));
-  card_.status.set_live(connected < card_.workers.size()
-                            ? std::to_string(connected) + " I/O queues for " +
-                                  std::to_string(card_.workers.size()) + " workers"
-                            : "");
+  std::string detail;
+  if (card_.health.is_open()) {
+    detail = "out of service until a probe passes";
+  } else if (connected < card_.workers.size()) {
+    detail =
+        std::to_string(connected) + " I/O queues for " + std::to_string(card_.workers.size()) + " workers";
+  }
+  card_.status.set_live(explain(queue_connect_fault_, detail));
 }
 
 // Each probe has until the next tick to succeed.
@@ -339,7 +365,7 @@ void Controller::fail(CardFault fault, const std::string& reason) {
     paths_.on_connect_failed();
   }
   if (!stopping_) {
-    card_.status.set_fault(fault, reason);
+    card_.status.set_fault(fault, explain(fault, reason));
     card_.recent_fault.record(fault, reactor_.now());
   }
   close_all(reason);

@@ -32,6 +32,8 @@ class Controller final : private transport::QueuePairListener {
   void start(std::vector<CardPath> paths);
   // Reconnects immediately unless the current path is still listed.
   void set_paths(std::vector<CardPath> paths);
+  // Reconnects and probes without waiting for either backoff.
+  void retry_now();
   // Closes all of the card's sockets asynchronously, then calls on_stopped.
   void stop();
 
@@ -96,6 +98,7 @@ class Controller final : private transport::QueuePairListener {
   std::size_t queues_completed_{0};
   std::size_t queues_closing_{0};
   std::uint64_t connected_mask_{0};
+  CardFault queue_connect_fault_{CardFault::none};
   std::string queue_connect_error_;
 
   TimerId attempt_timer_{0};  // connect_timeout

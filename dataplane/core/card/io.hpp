@@ -80,7 +80,8 @@ class IoQueue {
   [[nodiscard]] virtual std::uint32_t inflight() const noexcept = 0;
   // Returns the shortest round trip seen on this connection, or zero if it is unknown.
   [[nodiscard]] virtual std::chrono::microseconds round_trip() const noexcept { return {}; }
-  // Records CardFault::corrupt_values after a retrieved value fails verification.
+  // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls lead to a
+  // probe of the card.
   virtual void report_corrupt() noexcept = 0;
 };
 

@@ -37,18 +37,27 @@ nvme::KvOpcode opcode_of(IoOp op) noexcept {
   return nvme::KvOpcode::exist;
 }
 
-IoResult from_status(IoOp op, nvme::Status status) noexcept {
+CommandKind kind_of(IoOp op) noexcept {
+  if (op == IoOp::retrieve) return CommandKind::read;
+  return op == IoOp::store || op == IoOp::remove ? CommandKind::write : CommandKind::lookup;
+}
+
+// A status that the command cannot have is an error. Otherwise "key exists" could repeat a PUT without end.
+IoStatus from_status(const IoRequest& request, nvme::Status status) noexcept {
+  const bool store = request.op == IoOp::store;
   switch (nvme::status_code(status)) {
     case nvme::kKvKeyDoesNotExist:
-      return {IoStatus::not_found, status, 0};
+      return !store || request.store_options == nvme::kStoreOnlyIfKeyExists ? IoStatus::not_found
+                                                                            : IoStatus::error;
     case nvme::kKvKeyExists:
-      return {IoStatus::key_exists, status, 0};
+      return store && request.store_options == nvme::kStoreOnlyIfKeyIsNew ? IoStatus::key_exists
+                                                                          : IoStatus::error;
     case nvme::kCapacityExceeded:
-      return {IoStatus::no_space, status, 0};
+      return kind_of(request.op) == CommandKind::write ? IoStatus::no_space : IoStatus::error;
     case nvme::kKvInvalidValueSize:
-      return {op == IoOp::store ? IoStatus::too_large : IoStatus::error, status, 0};
+      return store ? IoStatus::too_large : IoStatus::error;
     default:
-      return {IoStatus::error, status, 0};
+      return IoStatus::error;
   }
 }
 
@@ -67,17 +76,17 @@ transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const 
           .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
 }
 
-// `bytes` is the payload that the command transferred.
-void count_completion(CardCounters& counters, IoOp op, IoStatus status, std::uint64_t bytes) noexcept {
-  const bool ok = status == IoStatus::ok;
-  if (status == IoStatus::error) counters.errors.add();
+void count_completion(CardCounters& counters, const Tracker& tracker, const IoResult& result) noexcept {
+  const IoOp op = tracker.request->op;
+  const bool ok = result.status == IoStatus::ok;
+  if (result.status == IoStatus::error) counters.errors.add();
   if (op == IoOp::retrieve) {
     counters.retrieves.add();
     if (ok) counters.hits.add();
-    counters.bytes_in.add(bytes);
+    counters.bytes_in.add(std::min(result.value_size, tracker.bytes));
   } else if (op == IoOp::store && ok) {
     counters.stores.add();
-    counters.bytes_out.add(bytes);
+    counters.bytes_out.add(tracker.bytes);
   }
 }
 
@@ -88,10 +97,16 @@ NvmeIoQueue::NvmeIoQueue(NvmeCard& card, std::size_t worker)
       worker_(worker),
       reactor_(*card.workers[worker]),
       trackers_(card.config->queue_depth),
-      dispatch_(reactor_, [this] { dispatch(); }) {}
+      dispatch_(reactor_, [this] { dispatch(); }),
+      probe_([this](IoRequest& request) { return enqueue(request); },
+             [this](const ProbeResult& result) {
+               card_.health.end_probe(result, reactor_.now());
+               schedule_probe();
+             }) {}
 
 bool NvmeIoQueue::ready() const noexcept {
-  return state_ == State::open && card_.live_generation.load(std::memory_order_relaxed) == generation_;
+  return state_ == State::open && card_.live_generation.load(std::memory_order_relaxed) == generation_ &&
+         !card_.health.is_open();
 }
 
 std::chrono::microseconds NvmeIoQueue::round_trip() const noexcept {
@@ -99,7 +114,11 @@ std::chrono::microseconds NvmeIoQueue::round_trip() const noexcept {
 }
 
 bool NvmeIoQueue::submit(IoRequest& request) noexcept {
-  if (!ready() || trackers_.full() || inflight() >= info_.queue_depth) return false;
+  return ready() && enqueue(request);
+}
+
+bool NvmeIoQueue::enqueue(IoRequest& request) noexcept {
+  if (state_ != State::open || trackers_.full() || inflight() >= info_.queue_depth) return false;
   const auto bytes = static_cast<std::uint32_t>(
       std::min<std::uint64_t>(request.bytes(), std::numeric_limits<std::uint32_t>::max()));
   const std::uint32_t index = trackers_.accept(request, reactor_.now() + card_.config->io_timeout, bytes);
@@ -107,8 +126,20 @@ bool NvmeIoQueue::submit(IoRequest& request) noexcept {
   counters_.inflight.add();
   reactor_.add_inflight(1);
   arm_timer();
+  arm_sample_timer();
   dispatch_.request();
   return true;
+}
+
+void NvmeIoQueue::schedule_probe() noexcept {
+  reactor_.cancel(std::exchange(probe_timer_, 0));
+  const auto due = card_.health.probe_due();
+  if (!due || state_ != State::open) return;
+  probe_timer_ = reactor_.call_at(*due, [this] {
+    probe_timer_ = 0;
+    if (!card_.health.begin_probe(reactor_.now())) return schedule_probe();
+    probe_.start(info_.max_value_bytes);
+  });
 }
 
 void NvmeIoQueue::open(const QueueParams& params) {
@@ -149,7 +180,7 @@ void NvmeIoQueue::on_open() noexcept {
 void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) {
-    fault_ = CardFault::refused;
+    fault_ = connect_fault(status);
     return queue_pair_->close("Connect of I/O queue " + std::to_string(qid_) +
                               " was refused: " + nvme::describe_status(status));
   }
@@ -158,6 +189,7 @@ void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
 
 void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
+  schedule_probe();
   card_.post(worker_, card_.owner,
              [card = card_.shared_from_this(), worker = worker_, generation = generation_] {
                card->controller->on_queue_open(worker, generation);
@@ -206,6 +238,11 @@ bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
   }
   tracker.sent = true;
   bytes_on_wire_ += tracker.bytes;
+  tracker.sent_at = reactor_.now();
+  tracker.overdue_at =
+      tracker.sent_at +
+      card_.config->slow_threshold * (kind_of(tracker.request->op) == CommandKind::lookup ? 1 : 2) +
+      std::chrono::microseconds(1'000'000 * bytes_on_wire_ / card_.config->min_transfer_rate);
   next_to_send_ = tracker.next;
   if (store) prepared += tracker.bytes;
   return !uses_r2t || flush_then_prepare(tracker);
@@ -264,7 +301,6 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
   if (tracker.timed_out) {
     untrack(tag).released();
   } else {
-    if (card_.strikes.load(std::memory_order_relaxed) != 0) card_.strikes.store(0, std::memory_order_relaxed);
     in_grace_ = false;
     bytes_on_wire_ -= tracker.bytes;
     const IoResult result = to_result(tracker, response);
@@ -272,10 +308,8 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
       tracker.staged.copy_back(*tracker.request,
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
     }
-    record_fault(tracker, response, result);
-    count_completion(
-        counters_, tracker.request->op, result.status,
-        tracker.request->op == IoOp::retrieve ? std::min(result.value_size, tracker.bytes) : tracker.bytes);
+    record_health(tracker, response, result);
+    if (tracker.request != &probe_) count_completion(counters_, tracker, result);
     finish(tag, result);
   }
   if (next_to_send_ != kNoIndex) dispatch_.request();
@@ -284,7 +318,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
 IoResult NvmeIoQueue::to_result(const Tracker& tracker, const transport::Response& response) const noexcept {
   const IoOp op = tracker.request->op;
   const nvme::Status status = response.cqe.status();
-  if (status != nvme::kSuccess) return from_status(op, status);
+  if (status != nvme::kSuccess) return {from_status(*tracker.request, status), status, 0};
   if (op != IoOp::retrieve) return {IoStatus::ok, 0, 0};
   // The C2HData SUCCESS flag replaces the CQE, so the value size in DW0 is unavailable.
   const std::uint32_t size = response.synthetic ? response.received.value_or(0) : response.cqe.dw0;
@@ -295,23 +329,57 @@ IoResult NvmeIoQueue::to_result(const Tracker& tracker, const transport::Respons
   return {IoStatus::ok, 0, size};
 }
 
-// Records the card fault, if any, that a completion indicates.
-void NvmeIoQueue::record_fault(const Tracker& tracker, const transport::Response& response,
-                               const IoResult& result) noexcept {
+void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Response& response,
+                                const IoResult& result) noexcept {
   const TimePoint now = reactor_.now();
-  if (response.wrong_digest) {
-    // Do not disconnect: a client can cause this by writing to its buffer during the transfer.
-    card_.recent_fault.record(CardFault::wrong_digest, now);
-  } else if (result.status == IoStatus::error) {
-    const bool refused = response.cqe.status() != nvme::kSuccess;
-    card_.recent_fault.record(refused ? CardFault::command_errors : CardFault::wrong_length, now);
-  } else if (tracker.deadline - now < card_.config->io_timeout / 2) {
-    card_.recent_fault.record(CardFault::slow, now);
+  const IoOp op = tracker.request->op;
+  if (result.status != IoStatus::error) {
+    if (tracker.deadline - now < card_.config->io_timeout / 2)
+      card_.recent_fault.record(CardFault::slow, now);
+    const bool used_drive = result.status == IoStatus::ok || result.status == IoStatus::no_space;
+    return card_.health.on_success(used_drive ? kind_of(op) : CommandKind::lookup, now - tracker.sent_at,
+                                   now <= tracker.overdue_at);
   }
+  if (response.wrong_digest || nvme::status_code(result.nvme_status) == nvme::kTransientTransportError) {
+    // A client can cause a digest error at either end, by writing to its buffer during the transfer.
+    card_.recent_fault.record(CardFault::wrong_digest, now);
+    card_.health.on_suspect(now);
+  } else {
+    const CardFault fault =
+        response.cqe.status() != nvme::kSuccess ? CardFault::command_errors : CardFault::wrong_length;
+    card_.recent_fault.record(fault, now);
+    // A card is useful without List and Delete.
+    if (op != IoOp::list && op != IoOp::remove)
+      card_.health.on_error(kind_of(op), fault, nvme::describe_status(result.nvme_status), now);
+  }
+  schedule_probe();
+}
+
+void NvmeIoQueue::arm_sample_timer() noexcept {
+  if (sample_timer_ != 0 || trackers_.pending.head == kNoIndex) return;
+  const TimePoint due = reactor_.now() + SlownessDetector::kSampleInterval;
+  sample_timer_ = reactor_.call_at(due, [this, due] { sample_overdue(due); });
+}
+
+// A late timer takes no sample: this worker was stalled, and the answers may be waiting in the socket.
+void NvmeIoQueue::sample_overdue(TimePoint due) noexcept {
+  sample_timer_ = 0;
+  arm_sample_timer();
+  const TimePoint now = reactor_.now();
+  if (now - due >= SlownessDetector::kSampleInterval / 2) return;
+  PerKind<bool> reported;
+  for (std::uint32_t index = trackers_.pending.head; index != next_to_send_; index = trackers_[index].next) {
+    const CommandKind kind = kind_of(trackers_[index].request->op);
+    if (trackers_[index].overdue_at <= due && !std::exchange(reported[kind], true))
+      card_.health.on_overdue(kind, now);
+  }
+  if (card_.health.slowness().any) schedule_probe();
 }
 
 void NvmeIoQueue::report_corrupt() noexcept {
   card_.recent_fault.record(CardFault::corrupt_values, reactor_.now());
+  card_.health.on_suspect(reactor_.now());
+  schedule_probe();
 }
 
 IoRequest& NvmeIoQueue::untrack(std::uint32_t index) noexcept {
@@ -382,13 +450,15 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
     return finish(index, {IoStatus::timeout, 0, 0});
   }
   const std::uint32_t limit = card_.config->io_timeout_strikes;
-  const std::uint32_t strikes = card_.strikes.fetch_add(1, std::memory_order_relaxed) + 1;
+  const bool struck_out = card_.health.on_timeout(kind_of(tracker.request->op));
+  // The next probe has to wait for this one's buffers, and closing the connection frees them.
+  const bool failed_readmission = tracker.request == &probe_ && card_.health.is_open();
   bytes_on_wire_ -= tracker.bytes;
   trackers_.quarantine(index, now + card_.config->io_timeout * limit);
   tracker.request->completed({IoStatus::timeout, 0, 0});
-  if (strikes < limit) return request_abort(index);
-  take_out_of_service(std::to_string(strikes) + " consecutive commands timed out after " +
-                      std::to_string(card_.config->io_timeout.count()) + " ms");
+  if (!struck_out && !failed_readmission) return request_abort(index);
+  take_out_of_service((failed_readmission ? "a probe" : std::to_string(limit) + " consecutive commands") +
+                      " timed out after " + std::to_string(card_.config->io_timeout.count()) + " ms");
 }
 
 // A successful Abort ends the quarantine early.
@@ -406,6 +476,7 @@ void NvmeIoQueue::take_out_of_service(const std::string& reason) noexcept {
   std::uint64_t expected_generation = generation_;
   card_.live_generation.compare_exchange_strong(expected_generation, 0);
   fault_ = CardFault::hung;
+  card_.health.open(fault_, reason, reactor_.now());
   if (!queue_pair_) return;
   state_ = State::closing;
   queue_pair_->close(reason);
@@ -415,7 +486,13 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
   state_ = State::idle;
   if (cause != transport::DisconnectReason::requested) fault_ = to_card_fault(cause);
   std::uint64_t expected_generation = generation_;
-  if (fault_ != CardFault::refused) card_.live_generation.compare_exchange_strong(expected_generation, 0);
+  const bool first_to_notice =
+      fault_ != CardFault::refused && card_.live_generation.compare_exchange_strong(expected_generation, 0);
+  // A card that drops its connection instead of answering would otherwise return after every reconnect.
+  const bool dropped = fault_ != CardFault::none && fault_ != CardFault::local_error;
+  if (first_to_notice && dropped && trackers_.pending.head != kNoIndex)
+    card_.health.on_error(kind_of(trackers_[trackers_.pending.head].request->op), fault_, reason,
+                          reactor_.now());
   release_queue_pair();
   fail_all_requests();
   staging_ = {};
@@ -431,8 +508,8 @@ void NvmeIoQueue::release_queue_pair() noexcept {
 
 // Call only after the connection is closed, when no buffer is referenced.
 void NvmeIoQueue::fail_all_requests() noexcept {
-  reactor_.cancel(std::exchange(timer_, 0));
-  reactor_.cancel(std::exchange(dispatch_timer_, 0));
+  for (TimerId* const timer : {&timer_, &dispatch_timer_, &sample_timer_, &probe_timer_})
+    reactor_.cancel(std::exchange(*timer, 0));
   next_to_send_ = kNoIndex;
   bytes_on_wire_ = 0;
   while (trackers_.pending.head != kNoIndex)

@@ -11,6 +11,7 @@
 #include "card/bring_up.hpp"
 #include "card/card_status.hpp"
 #include "card/io.hpp"
+#include "card/io_probe.hpp"
 #include "card/request_table.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -46,6 +47,8 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void open(const QueueParams& params);
   // Closes the connection, completes and releases every request, and then calls `done`.
   void close(const std::string& reason, std::function<void()> done) noexcept;
+  // Arms a timer for the card's next probe, if one is wanted. The first queue whose timer fires runs it.
+  void schedule_probe() noexcept;
 
  private:
   enum class State : std::uint8_t { idle, connecting, open, closing };
@@ -55,6 +58,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void on_response(std::uint32_t tag, const transport::Response& response) noexcept override;
   void on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept override;
 
+  [[nodiscard]] bool enqueue(IoRequest& request) noexcept;
   void on_connected(const transport::Response& response) noexcept;
   void report_open() noexcept;
   void dispatch() noexcept;
@@ -74,8 +78,10 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void request_abort(std::uint32_t index) noexcept;
   void arm_timer() noexcept;
   void take_out_of_service(const std::string& reason) noexcept;
-  void record_fault(const Tracker& tracker, const transport::Response& response,
-                    const IoResult& result) noexcept;
+  void arm_sample_timer() noexcept;
+  void sample_overdue(TimePoint due) noexcept;
+  void record_health(const Tracker& tracker, const transport::Response& response,
+                     const IoResult& result) noexcept;
   void release_queue_pair() noexcept;
   void fail_all_requests() noexcept;
   void report_lost(const std::string& reason) noexcept;
@@ -103,6 +109,9 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   bool in_grace_{false};     // a stall grace period was granted and nothing has completed since
   DeferredTask dispatch_;
   TimerId dispatch_timer_{0};
+  TimerId sample_timer_{0};
+  TimerId probe_timer_{0};
+  IoProbe probe_;
 };
 
 }  // namespace akv::card

@@ -38,7 +38,8 @@ NvmeCard::NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> s
       workers(std::move(all_workers)),
       owner(owning_worker),
       identity(identity_of(spec, *config)),
-      status(spec.serial) {
+      status(spec.serial),
+      health(spec.serial, *config) {
   controller = std::make_unique<Controller>(*this, std::move(on_stopped));
   for (std::size_t worker = 0; worker < workers.size(); ++worker) {
     queues.push_back(std::make_unique<NvmeIoQueue>(*this, worker));
@@ -77,11 +78,11 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.serial = serial;
   snapshot.queues = static_cast<std::uint32_t>(std::popcount(serving.load(std::memory_order_relaxed)));
   snapshot.max_value_bytes = max_value_bytes.load(std::memory_order_relaxed);
-  snapshot.strikes = strikes.load(std::memory_order_relaxed);
   snapshot.capacity_bytes = capacity_bytes.load(std::memory_order_relaxed);
   snapshot.used_bytes = used_bytes.load(std::memory_order_relaxed);
   status.add_to(snapshot);
   if (snapshot.state == CardState::live) snapshot.fault = recent_fault.at(monotonic_now());
+  health.add_to(snapshot);
   accumulate(snapshot, counters);
   for (const auto& queue : queues)
     accumulate(snapshot, queue->counters());

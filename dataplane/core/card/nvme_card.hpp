@@ -11,6 +11,7 @@
 
 #include "base/reactor.hpp"
 #include "card/bring_up.hpp"
+#include "card/card_health.hpp"
 #include "card/card_set.hpp"
 #include "card/card_status.hpp"
 
@@ -50,7 +51,6 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
 
   // Generation of the live connection. Storing 0 makes every queue reject submissions immediately.
   std::atomic<std::uint64_t> live_generation{0};
-  std::atomic<std::uint32_t> strikes{0};  // consecutive timeouts across all queues
   std::atomic<std::uint64_t> serving{0};  // bit w: worker w's queue is connected
   std::atomic<std::uint32_t> max_value_bytes{0};
   std::atomic<std::uint64_t> capacity_bytes{0};
@@ -58,6 +58,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
   RecentFault recent_fault;
   CardStatus status;
+  CardHealth health;
   CardCounters counters;  // written only by the controller
 
   std::unique_ptr<Controller> controller;

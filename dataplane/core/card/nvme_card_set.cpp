@@ -116,9 +116,12 @@ class NvmeCardSet final : public CardSet {
       const auto found = cards_.find(serial);
       if (found == cards_.end()) {
         add_card(spec);
-      } else if (found->second.paths != spec.paths) {
-        change_paths(found->second, spec.paths);
+        continue;
       }
+      Member& member = found->second;
+      if (member.paths != spec.paths) change_paths(member, spec.paths);
+      if (!std::exchange(member.healthy, spec.healthy) && spec.healthy)
+        post_blocking(*workers_[member.card->owner], [card = member.card] { card->controller->retry_now(); });
     }
   }
 
@@ -130,7 +133,7 @@ class NvmeCardSet final : public CardSet {
   [[nodiscard]] std::optional<std::size_t> serving_worker(std::size_t worker,
                                                           std::string_view serial) noexcept override {
     const NvmeCard* const card = registry_->find(worker, serial);
-    if (card == nullptr) return std::nullopt;
+    if (card == nullptr || card->health.is_open()) return std::nullopt;
     std::uint64_t serving = card->serving.load(std::memory_order_relaxed);
     if (serving == 0) return std::nullopt;
     if ((serving >> worker & 1U) != 0) return worker;
@@ -141,9 +144,10 @@ class NvmeCardSet final : public CardSet {
     return static_cast<std::size_t>(std::countr_zero(serving));
   }
 
-  [[nodiscard]] std::uint64_t capacity_bytes(std::size_t worker, std::string_view serial) noexcept override {
+  [[nodiscard]] CardCondition condition(std::size_t worker, std::string_view serial) noexcept override {
     const NvmeCard* const card = registry_->find(worker, serial);
-    return card != nullptr ? card->capacity_bytes.load(std::memory_order_relaxed) : 0;
+    if (card == nullptr) return {};
+    return {card->capacity_bytes.load(std::memory_order_relaxed), card->health.slowness()};
   }
 
   [[nodiscard]] std::vector<CardSnapshot> status() const override {
@@ -163,6 +167,7 @@ class NvmeCardSet final : public CardSet {
   struct Member {
     std::shared_ptr<NvmeCard> card;
     std::vector<CardPath> paths;
+    bool healthy{true};
   };
 
   [[nodiscard]] static bool same_identity(const CardSpec& spec, const NvmeCard& card) {
@@ -178,7 +183,7 @@ class NvmeCardSet final : public CardSet {
                     [registry = registry_, worker, card] { registry->insert(worker, card->serial, card); });
     }
     post_blocking(*workers_[owner], [card, paths = spec.paths] { card->controller->start(paths); });
-    cards_.emplace(spec.serial, Member{card, spec.paths});
+    cards_.emplace(spec.serial, Member{card, spec.paths, spec.healthy});
   }
 
   void change_paths(Member& member, const std::vector<CardPath>& paths) {

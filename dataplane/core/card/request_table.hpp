@@ -16,6 +16,8 @@ inline constexpr std::uint32_t kNoIndex = std::numeric_limits<std::uint32_t>::ma
 struct Tracker {
   IoRequest* request{nullptr};
   TimePoint deadline;
+  TimePoint sent_at{};
+  TimePoint overdue_at{};
   std::uint32_t bytes{0};  // payload
   StagedData staged{};
   bool sent{false};

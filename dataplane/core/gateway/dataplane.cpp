@@ -51,7 +51,7 @@ std::vector<card::CardSpec> specs_of(const Plan& plan) {
   std::vector<card::CardSpec> specs;
   for (const SlotAssignment& entry : plan.slots) {
     // A card without paths keeps its slot but cannot be connected.
-    if (!entry.card.paths.empty()) specs.push_back(entry.card);
+    if (!entry.card.paths.empty()) specs.emplace_back(entry.card).healthy = entry.routable;
   }
   return specs;
 }
@@ -103,6 +103,8 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   cards.dhchap_ctrl_secret = config_.dhchap_ctrl_secret;
   cards.io_timeout = config_.limits.io_timeout;
   cards.io_timeout_strikes = config_.io_timeout_strikes;
+  cards.slow_threshold = config_.limits.lookup_timeout;
+  cards.min_transfer_rate = config_.limits.min_transfer_rate;
   // Channels already limit the bytes in flight, but may overshoot by one block. Leave room for that block.
   cards.max_inflight_bytes = config_.limits.max_card_bytes + config_.limits.card_bytes;
   cards.header_digest = config_.digests;

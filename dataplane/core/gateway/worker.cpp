@@ -23,7 +23,8 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .counters = counters_,
                          .hints = shared.hints,
                          .generations = shared.generations,
-                         .refresher = refresher_},
+                         .refresher = refresher_,
+                         .background_lookups = background_lookups_},
       copier_(operation_context_, *shared.inline_memory, shared.prefix_copies),
       router_(operation_context_, copier_),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
@@ -112,14 +113,18 @@ bool Worker::is_connected(std::string_view serial) noexcept {
   return queue != nullptr && queue->ready();
 }
 
-// A card that loses its connection or strikes out is skipped at once, before the plan reflects it.
+// A card that loses its connection, or whose circuit breaker opens, is skipped before the plan reflects it.
 UsableCards Worker::usable_cards() {
   UsableCards usable{.routing = routing_};
   for (Slot slot = 0; slot < kSlots; ++slot) {
     const auto& serial = routing_->routable[slot];
     if (!serial || !is_connected(*serial)) continue;
     usable.mask |= mask_of(slot);
-    usable.capacities[slot] = cards_->capacity_bytes(index_, *serial);
+    const card::CardCondition condition = cards_->condition(index_, *serial);
+    usable.capacities[slot] = condition.capacity_bytes;
+    if (condition.slow.any) usable.slow |= mask_of(slot);
+    if (condition.slow.lookups) usable.slow_lookups |= mask_of(slot);
+    usable.lookup_latencies[slot] = condition.slow.lookup_latency;
   }
   return usable;
 }

@@ -77,6 +77,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   std::vector<Worker*> workers_;
   std::vector<Outbox> outboxes_;
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
+  std::size_t background_lookups_{0};
   OperationContext operation_context_;
   PrefixRefresher refresher_{operation_context_};
   PrefixCopier copier_;

@@ -18,11 +18,12 @@ enum class DisconnectReason : std::uint8_t {
   wrong_id,           // a PDU refers to an unknown command ID
   wrong_length,       // invalid PDU or data length
   wrong_digest,
-  protocol,     // any other protocol violation
-  terminated,   // the target sent C2HTermReq
-  refused,      // the target rejected the connection
-  auth_failed,  // DH-HMAC-CHAP failed
-  local,        // a system call failed on this host
+  protocol,          // any other protocol violation
+  terminated,        // the target sent C2HTermReq
+  refused,           // the target rejected the connection
+  connection_limit,  // the target rejected it as Controller Busy
+  auth_failed,       // DH-HMAC-CHAP failed
+  local,             // a system call failed on this host
 };
 
 // An error that closes the connection.

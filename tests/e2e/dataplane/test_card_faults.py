@@ -98,14 +98,14 @@ def test_connection_fault_is_reported_and_recovers(
 @pytest.mark.parametrize(
     ("injected", "fault", "io_timeout_ms"),
     [
-        ("corrupt", "corrupt-values", LONG),
-        ("short", "wrong-length", LONG),
-        ("bad-digest", "wrong-digest", LONG),
-        ("error status=6", "command-errors", LONG),
+        ("corrupt count=2", "corrupt-values", LONG),
+        ("short count=2", "wrong-length", LONG),
+        ("bad-digest count=2", "wrong-digest", LONG),
+        ("error status=6 count=4", "command-errors", LONG),
         ("delay ms=1600 count=1", "slow", SHORT),
     ],
 )
-def test_command_fault_is_reported_and_keeps_the_card_live(
+def test_passing_command_fault_is_reported_and_keeps_the_card_live(
     cards: TwoCards, injected: str, fault: str
 ) -> None:
     cards.faulty.fault("retrieve", *injected.split())

@@ -195,7 +195,10 @@ def test_same_weights_share_pages(backend: Backend, keys: list[str], models: Pat
 def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
     backend.open()
     before = backend.rpc.counter("store_bytes")
-    with testbed.card_fault("store error after=2"):  # After the marker that places the prompt, and the K.
+    with testbed.card_fault("store error"):
+        # A failed PUT tries every card. This one takes the marker that places the prompt, and the K.
+        testbed.cluster.cards[0].control("fault clear")
+        testbed.cluster.cards[0].control("fault store error after=2")
         assert backend.rpc.store(keys[:1], [0]) == [False]
     assert backend.rpc.counter("store_bytes") > before
     assert backend.rpc.look_up(keys[:1]) == 0

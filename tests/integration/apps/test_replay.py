@@ -89,12 +89,17 @@ def test_wrong_block_fails_the_run(cluster: LocalCluster, replay: Replay, trace:
 
 
 def test_unreadable_blocks_fail_the_run_unless_allowed(cluster: LocalCluster, replay: Replay) -> None:
+    def fail_one_prompt() -> None:  # More errors would take both cards out of service.
+        for card in cluster.cards:
+            card.control("fault retrieve error count=4")
+
     replay("--requests", 1)
-    for card in cluster.cards:
-        card.control("fault retrieve error")
+    fail_one_prompt()
     code, totals = replay("--requests", 1)
     assert (code, totals["unread_blocks"], totals["wrong_blocks"], totals["client_errors"]) == (3, 4, 0, 0)
-    assert replay("--requests", 1, "--allow-evictions")[0] == 0
+    fail_one_prompt()
+    code, totals = replay("--requests", 1, "--allow-evictions")
+    assert (code, totals["unread_blocks"]) == (0, 4)
 
 
 def test_lost_writes_fail_the_run(cluster: LocalCluster, replay: Replay) -> None:

@@ -34,7 +34,7 @@ struct TargetBehavior {
   bool drop_keep_alives{false};
   bool success_flag{false};         // ends retrieves with C2HData's SUCCESS flag
   bool report_wrong_size{false};    // Retrieve overstates the value size
-  bool wrong_digest{false};         // corrupt the data digest of Retrieve
+  bool wrong_digest{false};         // corrupt the data digest of Retrieves that are larger than a probe
   std::size_t disconnect_after{0};  // close after this many C2HData bytes; 0: never
   bool stall_mid_transfer{false};   // withhold the second half of Retrieve data
   std::uint32_t value_max{1U << 20U};
@@ -303,7 +303,7 @@ class FakeCard {
 
   void send_value(Peer& peer, std::uint16_t cid, std::span<const std::byte> data, std::uint8_t flags) {
     auto bytes = peer.encode(data_pdu(cid, data, flags), data);
-    if (behavior().wrong_digest) bytes.back() ^= std::byte{1};
+    if (behavior().wrong_digest && data.size() > 4096) bytes.back() ^= std::byte{1};
     peer.send_bytes(std::span(bytes).first(bytes.size() / 2));
     {
       std::unique_lock lock(mutex_);

@@ -192,6 +192,9 @@ inline NvmeCardConfig test_config() {
   config.keep_alive = milliseconds(10000);
   config.backoff_first = milliseconds(5);
   config.backoff_cap = milliseconds(40);
+  config.probe_backoff_first = milliseconds(5);
+  config.probe_backoff_cap = milliseconds(40);
+  config.slow_threshold = std::chrono::hours(1);
   return config;
 }
 

@@ -1,5 +1,6 @@
 // Requests across four cards: finding blocks, placing them and copying prefixes.
 #include <gtest/gtest.h>
+#include <pthread.h>
 
 #include <bit>
 
@@ -452,6 +453,169 @@ TEST_F(GatewayHungCard, PartsAvoidIt) {
   EXPECT_EQ(holders({10, 100}), mask_of(2));
   EXPECT_EQ(gather(10, {101}), 0U);
   EXPECT_FALSE(harness.shared.hints.was_absent(hash_of(101))) << "the hung card may have it";
+}
+
+// Card 0 is known to be slow, and has the dialog.
+class GatewaySlowCard : public GatewayPlacement {
+ protected:
+  void SetUp() override {
+    GatewayPlacement::SetUp();
+    store_on(0, dialog);
+    queue(0).slow = {.any = true, .lookups = true};
+  }
+};
+
+TEST_F(GatewaySlowCard, OtherDialogsDoNotWaitForIt) {
+  queue(0).hold = true;
+  for (unsigned first = 100; first < 1100; first += 10) {
+    EXPECT_EQ(match_prefix(key_range(first, 10)), 0U);
+    store(key_range(first, 4));
+    store(key_range(first + 4, 2), key_range(first, 4));
+    EXPECT_EQ(match_prefix(key_range(first, 10)), 6U);
+  }
+  EXPECT_EQ(queue(0).submitted[card::IoOp::store], 10);
+  EXPECT_EQ(queue(0).held.size(), 64U) << "background lookups are bounded";
+}
+
+TEST_F(GatewaySlowCard, SharedPrefixIsFoundOnAnotherCard) {
+  store_on(2, dialog);
+  for (const unsigned key : dialog)
+    harness.shared.hints.remember(hash_of(key), 0);
+  queue(0).hold = true;
+  EXPECT_EQ(match_prefix(key_range(0, 20)), 10U);
+}
+
+TEST_F(GatewaySlowCard, ItsDialogsKeepTheirHits) {
+  EXPECT_EQ(match_prefix(key_range(0, 20)), 10U);
+  clear_hints(dialog);
+  EXPECT_TRUE(reads_back(dialog));
+}
+
+TEST_F(GatewaySlowCard, DialogOfAnotherGatewayIsFoundByTheSecondLookup) {
+  clear_hints(dialog);
+  EXPECT_EQ(match_prefix(dialog), 0U);
+  harness.run_loop();
+  EXPECT_EQ(match_prefix(dialog), 10U);
+}
+
+TEST_F(GatewaySlowCard, GrowingDialogMovesWhole) {
+  store({10}, dialog);
+  wait_for_copies();
+  EXPECT_NE(holders(key_range(0, 11)), 0U);
+  EXPECT_FALSE(contains(holders({10}), 0));
+}
+
+TEST_F(GatewaySlowCard, AllCardsAreUsedIfAllAreSlow) {
+  for (ScriptedQueue& card : harness.cards.queues)
+    card.slow = queue(0).slow;
+  clear_hints(dialog);
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  store({10}, dialog);
+  EXPECT_EQ(holders({10}), mask_of(0));
+}
+
+TEST_F(GatewayPlacement, LookupsOvertakeARestoreThatFillsTheQueue) {
+  harness.route({"C0"});
+  store(dialog);
+  queue(0).hold_op = card::IoOp::retrieve;
+  send_many(Opcode::get, 2 * Limits{}.card_commands, kBlockBytes);
+  harness.run_loop();
+  const auto reply = client.call(keys_frame(Opcode::exists, dialog, 2, wire::kPrefixOnly));
+  ASSERT_TRUE(reply);
+  EXPECT_EQ(reply->number<std::uint32_t>(0), 10U);
+}
+
+TEST_F(GatewayPlacement, FailedPutTriesTheOtherCards) {
+  queue(0).store_failure = card::IoStatus::error;
+  queue(1).store_failure = card::IoStatus::no_space;
+  queue(2).store_failure = card::IoStatus::disconnected;
+  for (unsigned first = 0; first < 200; first += 10) {
+    store(key_range(first, 3));
+    anchor(key_range(first + 3, 3));
+    store_at(first + 9, {first + 6});
+    EXPECT_EQ(holders(key_range(first, 7)), mask_of(3));
+  }
+  queue(3).store_failure = card::IoStatus::error;
+  const int before = commands(card::IoOp::store);
+  EXPECT_EQ(client.call(inline_put({999}, kBlockBytes, 1))->entry(0), EntryStatus::not_stored);
+  EXPECT_EQ(commands(card::IoOp::store) - before, 4);
+}
+
+TEST_F(GatewayPlacement, PartlyFailedPutMovesItsWholeDialog) {
+  store_on(0, dialog);
+  queue(0).hold_op = card::IoOp::store;
+  client.send(inline_put({10, 11}, kBlockBytes, 1, dialog));
+  wait_held(2);
+  queue(0).complete(0);
+  queue(0).fail(0, card::IoStatus::error);
+  EXPECT_EQ(client.reply()->entry(1), EntryStatus::ok);
+  wait_for_copies();
+  EXPECT_NE(holders(key_range(0, 12)), 0U);
+}
+
+TEST_F(GatewayPlacement, FailedPipelinedPutsMoveTogether) {
+  queue(0).store_failure = queue(1).store_failure = card::IoStatus::error;
+  for (unsigned first = 0; first < 200; first += 10) {
+    std::vector<Bytes> puts;
+    for (unsigned i = 0; i < 10; ++i)
+      puts.push_back(inline_put({first + i}, kBlockBytes, i, key_range(first, i)));
+    client.send(pipeline(puts));
+    for (std::size_t i = 0; i < puts.size(); ++i)
+      EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
+    EXPECT_NE(holders(key_range(first, 10)), 0U);
+  }
+}
+
+TEST_F(GatewayPlacement, RetriedPutKeepsItsBufferQuarantined) {
+  store_on(0, {1});
+  queue(0).hold_op = card::IoOp::store;
+  client.send(request(Opcode::put, 1, 0, kBlockBytes, 7));
+  wait_held(1);
+  queue(0).time_out(0);
+  EXPECT_EQ(client.reply()->entry(0), EntryStatus::late);
+  EXPECT_EQ(std::popcount(holders({1})), 2);
+  queue(0).drain();
+  expect_released(7);
+}
+
+class GatewayPutChain : public GatewayPlacement {
+ protected:
+  static constexpr unsigned kPuts = 10'000;
+
+  GatewayPutChain() : GatewayPlacement(many_credits()) {}
+  static Limits many_credits() {
+    Limits limits = test_limits();
+    limits.credits = kPuts;
+    return limits;
+  }
+};
+
+// A stack frame per PUT would overflow this stack.
+TEST_F(GatewayPutChain, ResumesInConstantStackSpace) {
+  for (ScriptedQueue& card : harness.cards.queues)
+    card.hold = true;
+  for (unsigned key = 1; key <= kPuts; ++key)
+    client.send(inline_put({key}, 1, key, {key - 1}));
+  harness.run_loop();
+  for (ScriptedQueue& card : harness.cards.queues)
+    card.hold = false;
+  pthread_attr_t attributes;
+  ::pthread_attr_init(&attributes);
+  ::pthread_attr_setstacksize(&attributes, 256U << 10U);
+  pthread_t thread{};
+  const auto resume = [](void* argument) -> void* {
+    auto& gateway = *static_cast<Harness*>(argument);
+    for (ScriptedQueue& card : gateway.cards.queues)
+      card.resume();
+    gateway.run_loop();
+    return nullptr;
+  };
+  ASSERT_EQ(::pthread_create(&thread, &attributes, resume, &harness), 0);
+  ::pthread_join(thread, nullptr);
+  ::pthread_attr_destroy(&attributes);
+  for (unsigned key = 1; key <= kPuts; ++key)
+    ASSERT_EQ(client.reply()->entry(0), EntryStatus::ok);
+  EXPECT_NE(holders(key_range(1, kPuts)), 0U);
 }
 
 // Keys 0 to 2 form a dialog. The copy of key 0 from card 0 to card 1 is waiting for its Retrieve.

@@ -122,7 +122,9 @@ class ScriptedQueue final : public card::IoQueue {
   std::optional<card::IoOp> hold_op;     // likewise, for one opcode only
   std::chrono::milliseconds latency{0};  // of commands that are not held
   std::uint64_t capacity{0};             // bytes
-  bool defer_send{false};                // only begin_send() calls IoRequest::sending()
+  card::Slowness slow;
+  std::optional<card::IoStatus> store_failure;  // of every Store
+  bool defer_send{false};                       // only begin_send() calls IoRequest::sending()
 
  private:
   void complete_unheld() {
@@ -151,6 +153,7 @@ class ScriptedQueue final : public card::IoQueue {
     switch (request.op) {
       case card::IoOp::store: {
         notify_sending(request);
+        if (store_failure) return {.status = *store_failure};
         if (present && request.store_options == nvme::kStoreOnlyIfKeyIsNew)
           return {.status = card::IoStatus::key_exists};
         Bytes value;
@@ -226,9 +229,9 @@ class ScriptedCards final : public card::CardSet {
                                                           std::string_view serial) noexcept override {
     return index_of(serial) % workers_;
   }
-  [[nodiscard]] std::uint64_t capacity_bytes(std::size_t /*worker*/,
-                                             std::string_view serial) noexcept override {
-    return queues[index_of(serial)].capacity;
+  [[nodiscard]] card::CardCondition condition(std::size_t /*worker*/,
+                                              std::string_view serial) noexcept override {
+    return {queues[index_of(serial)].capacity, queues[index_of(serial)].slow};
   }
   [[nodiscard]] std::vector<card::CardSnapshot> status() const override { return {}; }
   [[nodiscard]] bool stop(std::chrono::milliseconds /*deadline*/) override { return true; }

@@ -26,12 +26,13 @@ TEST_F(GatewayTransfer, ResizedOrSwappedValuesAreMisses) {
 TEST_F(GatewayTransfer, LimitsCommandsInFlight) {
   queue().hold = true;
   send_many(Opcode::get, 1000, 100);
-  wait_held(harness.shared.limits.card_commands);
+  const std::size_t limit = harness.shared.limits.card_commands - 32;  // the rest is reserved for lookups
+  wait_held(limit);
   harness.run_loop(5);
-  EXPECT_EQ(queue().held.size(), harness.shared.limits.card_commands);
+  EXPECT_EQ(queue().held.size(), limit);
   queue().resume();
   EXPECT_EQ(client.reply()->header.count, 1000U);
-  EXPECT_EQ(queue().peak_held, harness.shared.limits.card_commands);
+  EXPECT_EQ(queue().peak_held, limit);
 }
 
 class GatewayByteLimit : public GatewayTransfer {

@@ -36,6 +36,10 @@ thread_local std::optional<DisconnectReason> logged_cause;
 
 std::optional<DisconnectReason> cause_of(std::string_view file, std::string_view message) {
   if (file.ends_with("nvme_auth.c")) return DisconnectReason::auth_failed;
+  // EFAULT: a client truncated its memory during a transfer, which must not count against the card.
+  if (message.ends_with("Bad address")) return DisconnectReason::local;
+  if (message.ends_with("Connect command completed with error: sct 1, sc 129"))
+    return DisconnectReason::connection_limit;
   if (message.find("Connect command completed with error") != std::string_view::npos)
     return DisconnectReason::refused;
   return std::nullopt;

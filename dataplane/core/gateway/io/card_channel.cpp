@@ -10,6 +10,8 @@ namespace {
 // Scheduling costs, in addition to the bytes transferred.
 constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
+// One in this many of a card's commands in flight is reserved for lookups.
+constexpr std::uint32_t kLookupShare = 16;
 
 struct Work {
   std::uint32_t index{0};
@@ -100,10 +102,10 @@ bool uses_buffer(const Command& command) noexcept {
   return !command.entry().buffer.empty();
 }
 
-// No gateway of any version or namespace writes such a value, so the card is the likely cause.
-bool is_corruption(kv::Mismatch mismatch) noexcept {
-  return mismatch == kv::Mismatch::short_value || mismatch == kv::Mismatch::magic ||
-         mismatch == kv::Mismatch::envelope_crc || mismatch == kv::Mismatch::payload_crc;
+// No gateway of any version writes such a value under this key, so the card is the likely cause.
+bool is_corruption(const Entry& entry) noexcept {
+  return entry.outcome == Outcome::not_authentic ||
+         (entry.outcome == Outcome::invalid && entry.mismatch != kv::Mismatch::version);
 }
 
 }  // namespace
@@ -163,15 +165,20 @@ void CardChannel::submit_commands() {
   if (queue == nullptr || !queue->ready()) return fail_queued();
   if (Command* const command = std::exchange(blocked_, nullptr)) send(*queue, *command);
   const std::uint64_t window = card_window(context_.limits, queue->round_trip());
-  while (blocked_ == nullptr && !scheduler_.empty() && inflight_ < context_.limits.card_commands &&
-         inflight_bytes_ < window) {
-    serve_next(*queue);
+  const std::uint32_t commands = context_.limits.card_commands;
+  while (blocked_ == nullptr && !scheduler_.empty() && inflight_ < commands) {
+    // Lookups do not wait for transfers to complete, so a card that is busy with a restore keeps its hits.
+    const bool room_for_transfers =
+        inflight_bytes_ < window && transfers_ < commands - commands / kLookupShare;
+    auto batch = room_for_transfers ? scheduler_.current() : scheduler_.any_lookup();
+    if (batch == nullptr) break;
+    serve(*queue, std::move(batch));
   }
 }
 
-// Advances the current batch by one command.
-void CardChannel::serve_next(card::IoQueue& queue) {
-  EntryRef target{.batch = scheduler_.current()};
+// Advances a batch by one command.
+void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
+  EntryRef target{.batch = std::move(batch)};
   const auto work = next_work(*target.batch);
   if (!work) return scheduler_.remove(*target.batch);
   target.index = work->index;
@@ -182,8 +189,10 @@ void CardChannel::serve_next(card::IoQueue& queue) {
     completions_.resolve(command.target, outcome);
     return recycle(command);
   }
-  scheduler_.charge(static_cast<std::int64_t>(
-      command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.bytes()));
+  if (command.target.batch == scheduler_.current()) {
+    scheduler_.charge(static_cast<std::int64_t>(
+        command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.bytes()));
+  }
   send(queue, command);
 }
 
@@ -195,6 +204,7 @@ void CardChannel::send(card::IoQueue& queue, Command& command) {
     return;
   }
   ++inflight_;
+  if (command.target.batch->op != Op::exists) ++transfers_;
   inflight_bytes_ += command.bytes();
   if (is_write(command)) context_.generations.begin_write(context_.generations.hash(command.entry().key));
   if (!uses_buffer(command)) return;
@@ -209,7 +219,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
   if (!command.entry().resolved()) {
     const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
-    if (is_corruption(command.entry().mismatch) && card_queue() != nullptr) card_queue()->report_corrupt();
+    if (is_corruption(command.entry()) && card_queue() != nullptr) card_queue()->report_corrupt();
     if (!batch.segmented.empty() || !batch.retries.empty()) scheduler_.add(command.target.batch);
   }
   command.checksum.reset();
@@ -219,6 +229,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
 
 void CardChannel::on_released(Command& command) noexcept {
   --inflight_;
+  if (command.target.batch->op != Op::exists) --transfers_;
   inflight_bytes_ -= command.bytes();
   if (is_write(command)) context_.generations.end_write(context_.generations.hash(command.entry().key));
   if (uses_buffer(command)) {

@@ -62,7 +62,7 @@ class CardChannel {
   void on_released(Command& command) noexcept;
 
   void submit_commands();
-  void serve_next(card::IoQueue& queue);
+  void serve(card::IoQueue& queue, std::shared_ptr<Batch> batch);
   void send(card::IoQueue& queue, Command& command);
   void fail_unresolved(const std::shared_ptr<Batch>& batch, Outcome reason);
   void fail_queued();
@@ -79,8 +79,9 @@ class CardChannel {
   DrrScheduler scheduler_;
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
-  Command* blocked_{nullptr};  // prepared, but the card's queue was full
-  std::uint32_t inflight_{0};  // commands not yet released
+  Command* blocked_{nullptr};   // prepared, but the card's queue was full
+  std::uint32_t inflight_{0};   // commands not yet released
+  std::uint32_t transfers_{0};  // those that are not lookups
   std::uint64_t inflight_bytes_{0};
   DeferredTask poll_;
 };

@@ -54,6 +54,15 @@ void DrrScheduler::remove(Batch& batch) {
   if (group->flows.empty()) groups_.erase(group);
 }
 
+std::shared_ptr<Batch> DrrScheduler::any_lookup() const noexcept {
+  for (const Group& group : groups_) {
+    for (const Flow& flow : group.flows) {
+      if (flow.batches.front()->op == Op::exists) return flow.batches.front();
+    }
+  }
+  return nullptr;
+}
+
 void DrrScheduler::charge(std::int64_t cost) {
   auto& flows = groups_.front().flows;
   if (flows.front().batches.size() > 1) rotate(flows.front().batches);

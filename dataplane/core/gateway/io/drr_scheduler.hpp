@@ -25,6 +25,8 @@ class DrrScheduler {
   [[nodiscard]] const std::shared_ptr<Batch>& current() const noexcept {
     return groups_.front().flows.front().batches.front();
   }
+  // Returns a batch of lookups, whatever its turn, or null.
+  [[nodiscard]] std::shared_ptr<Batch> any_lookup() const noexcept;
   // Charges the current batch for one command and advances.
   void charge(std::int64_t cost);
 

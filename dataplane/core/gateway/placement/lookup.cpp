@@ -39,18 +39,36 @@ SlotMask Lookup::to_query(std::size_t index) const noexcept {
   return key.holders != 0 && goal_ != Goal::all_holders ? 0 : responsive_ & ~key.queried;
 }
 
+void Lookup::defer(Slot slot, std::size_t likely_keys) noexcept {
+  if (goal_ == Goal::all_holders) return;
+  deferred_ |= mask_of(slot);
+  likely_keys_[slot] = likely_keys;
+}
+
+SlotMask Lookup::likely_slow_holders(std::size_t index) const noexcept {
+  if (to_query(index) == 0) return 0;
+  SlotMask likely = index != 0 ? keys_[index - 1].holders : 0;
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (index < likely_keys_[slot]) likely |= mask_of(slot);
+  }
+  return likely & to_query(index);
+}
+
 std::vector<Lookup::Query> Lookup::next_round() {
-  for (; position_ < keys_.size() && to_query(position_) == 0; ++position_) {
+  for (; position_ < keys_.size() && (to_query(position_) & ~deferred_) == 0; ++position_) {
+    // Each round on a slow card is expensive, so its window starts wide.
+    if (const SlotMask slow = likely_slow_holders(position_)) return queries(slow, kMaxWindow);
     guess_ = holder(position_);
     if (!guess_ && goal_ == Goal::prefix) return {};
   }
   if (position_ == keys_.size()) return {};
-  if (guess_ && contains(to_query(position_), *guess_)) {
+  if (guess_ && contains(to_query(position_) & ~deferred_, *guess_)) {
     return queries(mask_of(*guess_), std::exchange(scan_window_, std::min(4 * scan_window_, kMaxWindow)));
   }
   // Probes widen so that a chain scattered over many cards does not cost a round trip per key.
   scan_window_ = kFirstScanWindow;
-  return queries(responsive_, std::exchange(probe_window_, std::min(2 * probe_window_, kMaxWindow)));
+  return queries(responsive_ & ~deferred_,
+                 std::exchange(probe_window_, std::min(2 * probe_window_, kMaxWindow)));
 }
 
 std::vector<Lookup::Query> Lookup::queries(SlotMask cards, std::size_t window) {

@@ -1,6 +1,7 @@
 // Plans the Exist commands that locate keys on several cards. A state machine without I/O.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <optional>
@@ -34,7 +35,10 @@ class Lookup {
   void record(Query query, bool present) noexcept;
   // Marks the key as absent from `cards` without a query.
   void skip(std::size_t index, SlotMask cards) noexcept { keys_[index].queried |= cards; }
-  // Continues without a card that failed or is slow.
+  // Queries a slow card only for keys that no other card has, and only where it is likely to have them: among
+  // the first `likely_keys`, and after a key that it has.
+  void defer(Slot slot, std::size_t likely_keys) noexcept;
+  // Continues without a card that failed or timed out.
   void exclude(Slot slot) noexcept { responsive_ &= ~mask_of(slot); }
   // True if the round's outstanding answers are no longer needed.
   [[nodiscard]] bool round_satisfied() const noexcept {
@@ -45,6 +49,7 @@ class Lookup {
   [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
   [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
   [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
+  [[nodiscard]] SlotMask answered(std::size_t index) const noexcept { return keys_[index].queried; }
   // True if every card, including excluded ones, has answered for the key.
   [[nodiscard]] bool all_answered(std::size_t index) const noexcept {
     return (cards_ & ~keys_[index].queried) == 0;
@@ -59,11 +64,14 @@ class Lookup {
   };
 
   [[nodiscard]] SlotMask to_query(std::size_t index) const noexcept;
+  [[nodiscard]] SlotMask likely_slow_holders(std::size_t index) const noexcept;
   [[nodiscard]] std::vector<Query> queries(SlotMask cards, std::size_t window);
 
   Goal goal_;
   SlotMask cards_;
   SlotMask responsive_;
+  SlotMask deferred_{0};
+  std::array<std::size_t, kSlots> likely_keys_{};  // of deferred cards
   std::optional<Slot> guess_;
   std::vector<KeyState> keys_;
   std::size_t position_{0};   // first key that needs more queries

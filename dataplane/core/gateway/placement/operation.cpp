@@ -11,6 +11,8 @@ namespace {
 
 // The lookup timeout elapses in several intervals, so that one stall of this worker is not blamed on a card.
 constexpr int kLookupIntervals = 4;
+// Per worker. Leaves most of a slow card's queue to the dialogs on it.
+constexpr std::size_t kMaxBackgroundLookups = 64;
 
 }  // namespace
 
@@ -99,22 +101,70 @@ void Operation::run_lookup(std::vector<kv::EngineKey> keys, Lookup plan, Step ne
   lookup_keys_ = std::move(keys);
   lookup_ = std::move(plan);
   after_lookup_ = std::move(next);
+  const SlotMask slow = cards_.slow_lookups & lookup_.cards();
+  for (Slot slot = 0; slot < kSlots && slow != lookup_.cards(); ++slot) {
+    if (contains(slow, slot)) lookup_.defer(slot, expects_keys() ? lookup_keys_.size() : hinted_keys(slot));
+  }
   continue_lookup();
+}
+
+// Returns the number of keys up to the last one whose hint names the card.
+std::size_t Operation::hinted_keys(Slot slot) const noexcept {
+  std::size_t count = lookup_keys_.size();
+  while (count != 0 && !context_.hints.find(hash_of(lookup_keys_[count - 1]), mask_of(slot)))
+    --count;
+  return count;
 }
 
 void Operation::continue_lookup() {
   const auto queries = lookup_.next_round();
-  if (queries.empty()) return std::exchange(after_lookup_, nullptr)();
-  for (const auto& [slot, index] : queries)
-    batch_for(slot, Op::exists).add(lookup_keys_[index], index);
-  // A slow card may use at most half of the remaining time, which leaves the rest for the other cards.
-  if (std::popcount(lookup_.cards()) > 1) {
-    const auto timeout = std::min<std::chrono::nanoseconds>(context_.limits.lookup_timeout,
-                                                            (deadline_ - context_.reactor.now()) / 2);
-    arm_lookup_timer(timeout / kLookupIntervals, kLookupIntervals);
+  if (queries.empty()) {
+    ask_slow_cards_in_background();
+    return std::exchange(after_lookup_, nullptr)();
   }
+  SlotMask queried = 0;
+  for (const auto& [slot, index] : queries) {
+    batch_for(slot, Op::exists).add(lookup_keys_[index], index);
+    queried |= mask_of(slot);
+  }
+  if (std::popcount(lookup_.cards()) > 1)
+    arm_lookup_timer(lookup_timeout(queried) / kLookupIntervals, kLookupIntervals);
   run_round([this](Slot slot, const Batch& batch) { record_lookup(slot, batch); },
             [this] { continue_lookup(); });
+}
+
+// A card that stops answering may use half of the remaining time, which leaves the rest for the other cards.
+// A slow card is asked after them, and gets the time that it has lately needed for a full window.
+std::chrono::nanoseconds Operation::lookup_timeout(SlotMask queried) const noexcept {
+  std::chrono::nanoseconds latency{0};
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (contains(queried, slot)) latency = std::max(latency, cards_.lookup_latencies[slot]);
+  }
+  const auto left = deadline_ - context_.reactor.now();
+  const bool only_slow = (queried & ~cards_.slow_lookups) == 0;
+  return std::min<std::chrono::nanoseconds>(context_.limits.lookup_timeout + 3 * latency,
+                                            only_slow ? left * 9 / 10 : left / 2);
+}
+
+// Another gateway may have stored the first missing key on a slow card. The answer becomes a hint, so that
+// the next lookup waits for that card.
+void Operation::ask_slow_cards_in_background() {
+  if (cards_.slow_lookups == 0) return;
+  const std::size_t missing = lookup_.prefix_length();
+  if (missing == lookup_keys_.size()) return;
+  const SlotMask unasked = cards_.slow_lookups & lookup_.responsive() & ~lookup_.answered(missing);
+  for (Slot slot = 0; slot < kSlots && context_.background_lookups < kMaxBackgroundLookups; ++slot) {
+    if (!contains(unasked, slot)) continue;
+    batch_for(slot, Op::exists).add(lookup_keys_[missing], 0);
+    const auto batch = std::exchange(next_round_[slot], nullptr);
+    batch->on_finished = [&context = context_, slot,
+                          hash = hash_of(lookup_keys_[missing])](const Batch& done) {
+      --context.background_lookups;
+      if (done.entries.front().outcome == Outcome::ok) context.hints.remember(hash, slot);
+    };
+    ++context_.background_lookups;
+    context_.dispatcher.submit(*cards_.routing->routable[slot], batch);
+  }
 }
 
 void Operation::record_lookup(Slot slot, const Batch& batch) {

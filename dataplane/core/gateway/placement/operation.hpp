@@ -28,8 +28,16 @@ struct UsableCards {
   std::shared_ptr<const Routing> routing;
   SlotMask mask{0};
   Capacities capacities{};
+  SlotMask slow{0};
+  SlotMask slow_lookups{0};
+  std::array<std::chrono::nanoseconds, kSlots> lookup_latencies{};  // of the cards in slow_lookups
+  SlotMask failed{0};                                               // did not store this operation's blocks
 
-  [[nodiscard]] SlotMask writable() const noexcept { return mask & ~routing->draining; }
+  // Includes slow cards only if there is no other.
+  [[nodiscard]] SlotMask writable() const noexcept {
+    const SlotMask accepting = mask & ~routing->draining & ~failed;
+    return (accepting & ~slow) != 0 ? accepting & ~slow : accepting;
+  }
   [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
 };
 
@@ -54,6 +62,7 @@ struct OperationContext {
   LocationHints& hints;
   Generations& generations;
   PrefixRefresher& refresher;
+  std::size_t& background_lookups;  // in flight
 };
 
 // Its outstanding batches keep an operation alive, so its steps may capture `this`. Not thread-safe.
@@ -80,7 +89,12 @@ class Operation : public std::enable_shared_from_this<Operation> {
   // Called for each key that a lookup finds.
   virtual void on_located(const BatchEntry& /*entry*/) {}
 
+  // True if lookups wait for a slow card even without a hint that it has the keys.
+  [[nodiscard]] virtual bool expects_keys() const noexcept { return false; }
+
   void finish();
+  // Removes a card from cards().writable().
+  void mark_failed(Slot slot) noexcept { cards_.failed |= mask_of(slot); }
   // Replaces the deadline, at which the operation aborts.
   void set_timeout(std::chrono::nanoseconds timeout);
 
@@ -106,7 +120,10 @@ class Operation : public std::enable_shared_from_this<Operation> {
   void batch_finished(Slot slot, const Batch& batch);
   void batch_released();
   void cancel_round(Outcome reason);
+  [[nodiscard]] std::size_t hinted_keys(Slot slot) const noexcept;
   void continue_lookup();
+  [[nodiscard]] std::chrono::nanoseconds lookup_timeout(SlotMask queried) const noexcept;
+  void ask_slow_cards_in_background();
   void record_lookup(Slot slot, const Batch& batch);
   void arm_lookup_timer(std::chrono::nanoseconds interval, int intervals_left);
 

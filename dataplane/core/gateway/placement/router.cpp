@@ -226,6 +226,9 @@ class GetOperation final : public RequestOperation {
     std::uint32_t index;
   };
 
+  // A GET usually follows a lookup that found its keys.
+  [[nodiscard]] bool expects_keys() const noexcept override { return true; }
+
   void run() override {
     responsive_ = cards().mask;
     tried_.resize(entries().size());
@@ -342,28 +345,37 @@ class DeleteOperation final : public RequestOperation {
 }  // namespace
 
 // Stores all entries on one card: that of the anchor, or else one that has the longest stored prefix of their
-// chain. An ANCHOR stores a marker for each key of its chain after that prefix.
+// chain. If that card fails, all of them go to another. An ANCHOR stores a marker for each key of its chain
+// after the stored prefix.
 class Router::PutOperation final : public RequestOperation {
  public:
   PutOperation(Router& router, const std::shared_ptr<Request>& request)
-      : RequestOperation(router.context_, router.copier_, request),
-        router_(router),
-        first_stored_(request->prefix.size()) {}
+      : RequestOperation(router.context_, router.copier_, request), router_(router) {}
 
  private:
   void run() override {
     if (cards().writable() == 0) return abort(Outcome::no_card);
+    for (std::uint32_t i = 0; i < entries().size(); ++i) {
+      if (!entries()[i].resolved()) to_store_.push_back(i);
+    }
+    place();
+  }
+
+  void place() {
+    first_stored_ = request().prefix.size();
     if (const auto slot = only_card()) return request().is_anchor() ? skip_markers() : store(*slot);
     if (const auto& anchor = request().anchor)
       return find_anchor(*anchor, [this](Slot slot) { store(slot); });
     // A lookup cannot see blocks that are still being written, so a PUT that continues a running one follows
     // it.
     const auto predecessor = request().prefix.empty() ? nullptr : running_put(request().prefix.back());
-    const auto self = std::static_pointer_cast<PutOperation>(shared_from_this());
-    router_.running_puts_[hash_of(entries().back().key)] = self;
-    if (predecessor == nullptr) return find_prefix();
-    if (predecessor->target_) return follow(*predecessor);
-    predecessor->successors_.push_back(self);
+    router_.running_puts_[hash_of(entries().back().key)] = self();
+    if (predecessor == nullptr || predecessor.get() == this) return find_prefix();
+    follow(*predecessor);
+  }
+
+  [[nodiscard]] std::shared_ptr<PutOperation> self() {
+    return std::static_pointer_cast<PutOperation>(shared_from_this());
   }
 
   void skip_markers() {
@@ -377,10 +389,13 @@ class Router::PutOperation final : public RequestOperation {
     return found != router_.running_puts_.end() ? found->second.lock() : nullptr;
   }
 
-  void follow(const PutOperation& predecessor) {
+  void follow(PutOperation& predecessor) {
     if (finished()) return;
     const auto target = predecessor.target_;
-    if (target && predecessor.cards().routing == cards().routing && contains(cards().mask, *target))
+    // A card that failed this PUT may yet fail its predecessor, which then chooses for both.
+    const bool placed = target && !contains(cards().failed, *target);
+    if (!placed && !predecessor.finished()) return predecessor.successors_.push_back(self());
+    if (placed && predecessor.cards().routing == cards().routing && contains(cards().mask, *target))
       return store(*target);
     find_prefix();
   }
@@ -415,7 +430,7 @@ class Router::PutOperation final : public RequestOperation {
     const kv::EngineKey& first_new = chain_key(found);
     if (lookup().holders(1) != 0) return choose(first_new, lookup().holders(1));
     const SlotMask holders = lookup().holders(0);
-    // The prefix is on a draining card. Its evacuation chooses a card by the same key.
+    // The prefix is on a card that is draining, slow or failing. An evacuation chooses by the same key.
     if (holders == 0) return choose(chain_key(found - 1), candidates());
 
     LocationHints& hints = context().hints;
@@ -441,19 +456,14 @@ class Router::PutOperation final : public RequestOperation {
       added.link = link_of(position);
     }
     std::size_t block_bytes = 0;
-    for (std::uint32_t i = 0; i < entries().size(); ++i) {
-      if (entries()[i].resolved()) continue;
+    for (const std::uint32_t i : to_store_) {
       if (request().is_anchor()) entries()[i].buffer = marker;
       send_to(target, i).link = link_of(prefix.size() + i);
       block_bytes = std::max(block_bytes, entries()[i].buffer.size());
     }
-    const auto record_writes = [this](Slot slot, const Batch& batch) {
-      for (const BatchEntry& result : batch.entries) {
-        if (result.tag != kPrefixTag) copy_result(result);
-        if (result.outcome == Outcome::ok) context().hints.remember(hash_of(result.key), slot);
-      }
-    };
-    run_round(record_writes, [this, block_bytes] {
+    const auto record = [this](Slot slot, const Batch& batch) { record_writes(slot, batch); };
+    run_round(record, [this, target, block_bytes] {
+      if (contains(cards().failed, target) && cards().writable() != 0) return try_another_card();
       // Any earlier, and the dialog's other writers might see the new holder but not yet these blocks.
       if (new_holder_) copy_to(*new_holder_, holders_, block_bytes);
       finish();
@@ -464,6 +474,31 @@ class Router::PutOperation final : public RequestOperation {
     resume_successors();
   }
 
+  void record_writes(Slot slot, const Batch& batch) {
+    for (const BatchEntry& result : batch.entries) {
+      if (result.outcome == Outcome::ok) context().hints.remember(hash_of(result.key), slot);
+      if (is_card_failure(result.outcome)) mark_failed(slot);
+      if (result.tag == kPrefixTag) continue;
+      // An earlier card may have stored the block, or may still be reading its buffer.
+      Entry& entry = entries()[result.tag];
+      const bool late = entry.late || result.late;
+      if (entry.outcome != Outcome::ok) copy_result(result);
+      entry.late = late;
+    }
+  }
+
+  [[nodiscard]] static bool is_card_failure(Outcome outcome) noexcept {
+    return outcome == Outcome::card_error || outcome == Outcome::no_space || outcome == Outcome::too_large ||
+           outcome == Outcome::disconnected || outcome == Outcome::timeout;
+  }
+
+  void try_another_card() {
+    target_.reset();
+    new_holder_.reset();
+    holders_.clear();
+    place();
+  }
+
   [[nodiscard]] kv::Link link_of(std::size_t position) const {
     if ((request().header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
     kv::Link link;
@@ -471,9 +506,14 @@ class Router::PutOperation final : public RequestOperation {
     return link;
   }
 
+  // Clients choose the length of a chain of PUTs, so the outermost call resumes all of them in a loop.
   void resume_successors() {
-    for (const auto& successor : std::exchange(successors_, {}))
-      successor->follow(*this);
+    auto& resumed = router_.resumed_puts_;
+    const bool nested = !resumed.empty();
+    for (auto& successor : std::exchange(successors_, {}))
+      resumed.emplace_back(std::move(successor), self());
+    for (; !nested && !resumed.empty(); resumed.pop_front())
+      resumed.front().first->follow(*resumed.front().second);
   }
 
   void on_finished(std::optional<Outcome> abort_reason) override {
@@ -487,7 +527,8 @@ class Router::PutOperation final : public RequestOperation {
   static inline std::array<std::byte, 1> marker{};                // the value of every marker; never written
 
   Router& router_;
-  std::size_t first_stored_;  // position in the chain
+  std::vector<std::uint32_t> to_store_;  // the entries that were not resolved from the start
+  std::size_t first_stored_{0};          // position in the chain
   std::optional<Slot> target_;
   std::optional<Slot> new_holder_;  // gets a copy of the prefix, because that is popular
   std::vector<SlotMask> holders_;   // of the chain's stored keys; empty if the prefix has a gap

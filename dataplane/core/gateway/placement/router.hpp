@@ -2,8 +2,10 @@
 #pragma once
 
 #include <cstdint>
+#include <deque>
 #include <memory>
 #include <unordered_map>
+#include <utility>
 
 #include "gateway/placement/operation.hpp"
 #include "gateway/placement/prefix_copier.hpp"
@@ -28,6 +30,8 @@ class Router {
   RecentLookups lookups_;
   std::unordered_map<std::uint64_t, std::weak_ptr<PutOperation>>
       running_puts_;  // by the hash of the last key
+  // PUTs that are about to follow their predecessor, which is the second of each pair.
+  std::deque<std::pair<std::shared_ptr<PutOperation>, std::shared_ptr<PutOperation>>> resumed_puts_;
 };
 
 }  // namespace akv::gateway

@@ -1,0 +1,121 @@
+#include "card/card_health.hpp"
+
+#include <utility>
+
+#include "base/events.hpp"
+
+namespace akv::card {
+
+CardHealth::CardHealth(std::string serial, const NvmeCardConfig& config)
+    : serial_(std::move(serial)),
+      breaker_(config.io_timeout_strikes,
+               Backoff(config.probe_backoff_first, config.probe_backoff_cap, make_uniform())) {}
+
+Slowness CardHealth::slowness() const noexcept {
+  if (!slow_lookups_.load(std::memory_order_relaxed)) return {.any = slow_.load(std::memory_order_relaxed)};
+  return {.any = true, .lookups = true, .lookup_latency = lookup_latency_.load(std::memory_order_relaxed)};
+}
+
+std::optional<TimePoint> CardHealth::probe_due() const {
+  const std::lock_guard lock(mutex_);
+  return breaker_.probe_due();
+}
+
+void CardHealth::add_to(CardSnapshot& snapshot) const {
+  const std::lock_guard lock(mutex_);
+  snapshot.strikes = breaker_.strikes();
+  if (snapshot.state != CardState::live) return;
+  if (breaker_.is_open()) {
+    snapshot.state = CardState::circuit_open;
+    snapshot.fault = breaker_.fault();
+    snapshot.last_error = reason_;
+  } else if (detector_.is_slow()) {
+    snapshot.fault = CardFault::slow;
+  }
+}
+
+void CardHealth::on_success(CommandKind kind, std::chrono::nanoseconds latency, bool timely) {
+  if (timely && !needs_success_[kind].load(std::memory_order_relaxed)) return;
+  const std::lock_guard lock(mutex_);
+  if (kind == CommandKind::lookup) lookup_latency_ = latency;
+  breaker_.on_success(kind);
+  if (timely) detector_.on_timely(kind);
+  publish();
+}
+
+void CardHealth::on_error(CommandKind kind, CardFault fault, const std::string& reason, TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  if (breaker_.on_error(kind)) open_locked(fault, "too many commands failed; the last one: " + reason, now);
+  publish();
+}
+
+bool CardHealth::on_timeout(CommandKind kind) {
+  const std::lock_guard lock(mutex_);
+  const bool struck_out = breaker_.on_timeout(kind);
+  publish();
+  return struck_out;
+}
+
+void CardHealth::on_overdue(CommandKind kind, TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  detector_.on_overdue(kind, now);
+  if (detector_.is_slow()) breaker_.request_probe(now);
+  publish();
+}
+
+void CardHealth::on_suspect(TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  breaker_.on_suspect(now);
+}
+
+void CardHealth::on_connected() {
+  const std::lock_guard lock(mutex_);
+  breaker_.on_connected();
+  publish();
+}
+
+void CardHealth::open(CardFault fault, const std::string& reason, TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  open_locked(fault, reason, now);
+  publish();
+}
+
+void CardHealth::skip_backoff(TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  breaker_.skip_backoff(now);
+}
+
+bool CardHealth::begin_probe(TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  return breaker_.begin_probe(now);
+}
+
+void CardHealth::end_probe(const ProbeResult& result, TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  if (breaker_.end_probe(result.passed, now))
+    log_event(Level::info, "card_circuit_closed", {{"serial", serial_}});
+  if (result.fault != CardFault::none) open_locked(result.fault, "a probe value could not be read back", now);
+  // A slow card gets little traffic, so only probes may show that it has recovered.
+  if (detector_.is_slow()) breaker_.request_probe(now);
+  publish();
+}
+
+void CardHealth::open_locked(CardFault fault, const std::string& reason, TimePoint now) {
+  if (!breaker_.open(fault, now)) return;
+  reason_ = reason;
+  log_event(Level::warning, "card_circuit_opened",
+            {{"serial", serial_}, {"fault", to_string(fault)}, {"reason", reason}});
+}
+
+void CardHealth::publish() {
+  open_ = breaker_.is_open();
+  slow_lookups_ = detector_.is_slow(CommandKind::lookup);
+  for (const CommandKind kind : {CommandKind::lookup, CommandKind::read, CommandKind::write})
+    needs_success_[kind] = !breaker_.is_clean(kind) || !detector_.is_clean(kind);
+  const bool slow = detector_.is_slow();
+  if (slow_.exchange(slow) == slow) return;
+  log_event(slow ? Level::warning : Level::info, slow ? "card_slow" : "card_no_longer_slow",
+            {{"serial", serial_}});
+}
+
+}  // namespace akv::card

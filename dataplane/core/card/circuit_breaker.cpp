@@ -1,0 +1,88 @@
+#include "card/circuit_breaker.hpp"
+
+#include <algorithm>
+#include <numeric>
+
+namespace akv::card {
+
+std::uint32_t CircuitBreaker::strikes() const noexcept {
+  return std::accumulate(strikes_.values.begin(), strikes_.values.end(), std::uint32_t{0});
+}
+
+bool CircuitBreaker::is_clean(CommandKind kind) const noexcept {
+  return strikes_[kind] == 0 && strikes_[CommandKind::lookup] == 0 && error_debt_[kind] == 0;
+}
+
+// Any answer shows that the card is not silent, but only a transfer shows that its drive works.
+void CircuitBreaker::on_success(CommandKind kind) noexcept {
+  strikes_[kind] = strikes_[CommandKind::lookup] = 0;
+  if (error_debt_[kind] != 0) --error_debt_[kind];
+}
+
+bool CircuitBreaker::on_error(CommandKind kind) noexcept {
+  if (is_open()) return false;
+  error_debt_[kind] += kSuccessesPerError;
+  return error_debt_[kind] > (kErrorLimit - 1) * kSuccessesPerError;
+}
+
+bool CircuitBreaker::on_timeout(CommandKind kind) noexcept {
+  ++strikes_[kind];
+  return strikes() >= strike_limit_;
+}
+
+void CircuitBreaker::on_suspect(TimePoint now) noexcept {
+  if (++suspects_ < kSuspectsPerProbe) return;
+  suspects_ = 0;
+  request_probe(now);
+}
+
+bool CircuitBreaker::open(CardFault fault, TimePoint now) {
+  if (is_open()) return false;
+  fault_ = fault;
+  if (now - closed_at_ >= kStableTime) backoff_.reset();
+  probe_due_ = now + backoff_.next();
+  return true;
+}
+
+void CircuitBreaker::request_probe(TimePoint now) noexcept {
+  if (!is_open() && !probe_due_ && probe_ == Probe::none)
+    probe_due_ = std::max(now, probe_ended_ + kProbeInterval);
+}
+
+void CircuitBreaker::skip_backoff(TimePoint now) noexcept {
+  if (is_open()) probe_due_ = now;
+}
+
+bool CircuitBreaker::begin_probe(TimePoint now) noexcept {
+  if (probe_due().value_or(TimePoint::max()) > now) return false;
+  probe_due_.reset();
+  probe_ = is_open() ? Probe::readmission : Probe::check;
+  return true;
+}
+
+bool CircuitBreaker::end_probe(bool passed, TimePoint now) {
+  probe_ended_ = now;
+  // A check that began before the breaker opened proves nothing.
+  if (std::exchange(probe_, Probe::none) != Probe::readmission) return false;
+  if (!passed) {
+    if (!probe_due_) probe_due_ = now + backoff_.next();
+    return false;
+  }
+  fault_ = CardFault::none;
+  strikes_ = error_debt_ = {};
+  probe_due_.reset();
+  closed_at_ = now;
+  return true;
+}
+
+bool SlownessDetector::is_slow() const noexcept {
+  return std::ranges::count(overdue_.values, kSamples) != 0;
+}
+
+void SlownessDetector::on_overdue(CommandKind kind, TimePoint now) noexcept {
+  if (is_slow(kind) || now - sampled_at_[kind] < kSampleInterval) return;
+  sampled_at_[kind] = now;
+  ++overdue_[kind];
+}
+
+}  // namespace akv::card
