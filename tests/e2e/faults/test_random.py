@@ -14,7 +14,8 @@ from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.random_run import RandomRun
 
 FAULTS = int(os.environ.get("AKV_FAULTS", "20"))
-SEED = int(os.environ.get("AKV_FAULT_SEED", "4"))
+# The first 20 faults of this seed include all three kinds of drive faults.
+SEED = int(os.environ.get("AKV_FAULT_SEED", "2902"))
 
 MONITORED = SECURE = os.environ.get("AKV_FAULT_FULL") == "1"
 

@@ -24,6 +24,7 @@ class Fault:
         restarted: Gateways whose dataplane restarts and so reconnects to every card.
         partly_cut: Gateways that may go stale if a second fault occurs.
         pings_lost: Ping exporters keep reporting loss for one window after the fault ends.
+        failed_drives: Cards that must not be shown as healthy, although they run.
     """
 
     name: str
@@ -33,6 +34,7 @@ class Fault:
     restarted: frozenset[str] = frozenset()
     partly_cut: frozenset[str] = frozenset()
     pings_lost: bool = False
+    failed_drives: frozenset[str] = frozenset()
 
     def combine(self, other: Fault) -> Fault:
         names = {*self.may_lose, *other.may_lose}
@@ -43,6 +45,7 @@ class Fault:
             self.stale | other.stale | self.partly_cut | other.partly_cut,
             self.restarted | other.restarted,
             pings_lost=self.pings_lost or other.pings_lost,
+            failed_drives=self.failed_drives | other.failed_drives,
         )
 
 
@@ -213,6 +216,29 @@ def card_slow(cluster: ClusterFixture, rng: random.Random) -> Fault:
     return Fault(f"card {serial} slow")
 
 
+def _break_drive(cluster: ClusterFixture, rng: random.Random, kind: str) -> tuple[StorageHost, str, str]:
+    host = _victim(cluster, rng)
+    serial, fault = rng.choice(sorted(host.cards)), f"{rng.choice(['file-read', 'file-write'])} {kind}"
+    host.inject(serial, fault)
+    return host, serial, f"drive of {serial}: {fault}"
+
+
+def drive_failing(cluster: ClusterFixture, rng: random.Random) -> Fault:
+    host, serial, name = _break_drive(cluster, rng, "error error=EIO")
+    return Fault(name, _lost_on_all_gateways(cluster, host), failed_drives=frozenset({serial}))
+
+
+def drive_hung(cluster: ClusterFixture, rng: random.Random) -> Fault:
+    host, serial, name = _break_drive(cluster, rng, "hang")
+    return Fault(name, _lost_on_all_gateways(cluster, host), failed_drives=frozenset({serial}))
+
+
+def drive_slow(cluster: ClusterFixture, rng: random.Random) -> Fault:
+    """Delay each I/O, by so little that even a queue of them stays within the I/O timeout."""
+    _, _, name = _break_drive(cluster, rng, "delay ms=50")
+    return Fault(name)
+
+
 def card_sick(cluster: ClusterFixture, rng: random.Random) -> Fault:
     host = _random_host(cluster, rng)
     serial = rng.choice(sorted(host.cards))
@@ -281,6 +307,9 @@ INJECTORS: tuple[Injector, ...] = (
     card_killed,
     card_suspended,
     card_slow,
+    drive_failing,
+    drive_hung,
+    drive_slow,
     card_sick,
     card_unlisted,
     host_lost,

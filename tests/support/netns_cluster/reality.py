@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from controlplane.cluster.health.verdict import DRIVE_FAILED
 from controlplane.local import WaitTimeoutError
 from controlplane.model.cards import Health
-from tests.support.netns_cluster.console import alarms_of, health_of
+from tests.support.netns_cluster.console import alarms_of, cards_of, health_of
 from tests.support.netns_cluster.faults import Fault
 from tests.support.netns_cluster.fixture import ClusterFixture
 from tests.support.netns_cluster.host import StorageHost, running
@@ -80,7 +81,17 @@ def _cluster_disagreements(
                 yield f"{gateway.name} cannot use {unused}: {status}"
     for serial, card in (pair for host in cluster.members for pair in host.cards.items()):
         shown_working = health.get(serial) == Health.HEALTHY or serial not in subjects
-        if not running(card) and shown_working and not status["stale"]:
-            yield f"card {serial} is dead: {document}"
+        broken = not running(card) or serial in fault.failed_drives
+        if broken and shown_working and not status["stale"]:
+            yield f"card {serial} is dead or its drive has failed: {document}"
         if serial not in affected and health.get(serial) in {None, Health.SICK}:
             yield f"card {serial} works: {document}"
+    yield from _drive_disagreements(document, fault)
+
+
+def _drive_disagreements(document: dict[str, Any], fault: Fault) -> Iterator[str]:
+    for serial, entry in cards_of(document).items():
+        if entry["reason"].startswith(DRIVE_FAILED) and not (
+            serial in fault.failed_drives and f"{serial}.card" in entry["reason"]
+        ):
+            yield f"the wrong drive is blamed: {document}"
