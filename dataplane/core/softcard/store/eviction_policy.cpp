@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <bit>
 #include <limits>
+#include <random>
 #include <utility>
 
 #include "base/bytes.hpp"
@@ -25,6 +26,12 @@ std::uint64_t short_key(const nvme::KvKey& key) noexcept {
 std::uint64_t mix(std::uint64_t word) noexcept {
   word = (word ^ (word >> 32U)) * 0x9E3779B97F4A7C15U;
   return word ^ (word >> 32U);
+}
+
+// Secret, so that no host can choose keys that share a bucket.
+std::uint64_t hash_seed() noexcept {
+  static const std::uint64_t seed = std::uint64_t{std::random_device{}()} << 32U | std::random_device{}();
+  return seed;
 }
 
 }  // namespace
@@ -226,7 +233,7 @@ void EvictionPolicy::enqueue(Handle handle) {
 }
 
 EvictionPolicy::Handle& EvictionPolicy::bucket(const nvme::KvKey& key) noexcept {
-  return buckets_[mix(short_key(key)) & (buckets_.size() - 1)];
+  return buckets_[mix(mix(short_key(key) ^ hash_seed())) & (buckets_.size() - 1)];
 }
 
 // Matches within one namespace, so that no namespace can pin another's values.
