@@ -264,6 +264,32 @@ def test_failed_drive_makes_an_idle_card_sick_and_is_named(cluster: ClusterFixtu
     cluster.wait_no_alarms()
 
 
+def wait_alarm(cluster: ClusterFixture, name: str, text: str) -> dict[str, str]:
+    """Wait for an alarm about the victim whose details contain `text`."""
+
+    def probe() -> dict[str, str] | None:
+        alarms = cluster.request(cluster.hosts["storage-1"], "cards")["status"]["alarms"]
+        return next(
+            (a for a in alarms if (a["name"], a["subject"]) == (name, VICTIM) and text in a["text"]), None
+        )
+
+    return cluster.wait(probe, f"the alarm {name}")
+
+
+def test_gateways_name_a_slow_or_full_card_but_cannot_make_it_sick(cluster: ClusterFixture) -> None:
+    host, started = cluster.hosts["storage-2"], time.time()
+    with cluster.traffic():
+        host.inject(VICTIM, "io delay ms=2500")
+        assert wait_alarm(cluster, "card-slow", "")["severity"] == "warning"
+        host.resume()
+        host.inject(VICTIM, "connect error status=0x181")
+        host.inject(VICTIM, "any drop")
+        assert "--max-connections" in wait_alarm(cluster, "card-unreachable", "connection-limit")["remedy"]
+        cluster.heal()
+        cluster.wait_no_alarms()
+    assert not marked_sick(cluster, started)
+
+
 def test_isolated_host_costs_only_its_own_card(cluster: ClusterFixture) -> None:
     started = time.time()
     with cluster.traffic() as traffic:
