@@ -15,8 +15,9 @@ HOST_UUID_FILE = "host_uuid"
 _PROBE_SECONDS = 1.0
 
 
-# Two for each of 1,024 sessions (socket, shared memory), and some for cards, logs and the control socket.
-REQUIRED_DESCRIPTORS = 4096
+# Six for each of 1,024 sessions (socket, arena, four passed ones), 1,024 sockets that are being closed, and
+# some for cards, logs and the control socket.
+REQUIRED_DESCRIPTORS = 8192
 
 
 class HostSetupError(Exception):

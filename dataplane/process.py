@@ -100,6 +100,12 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
     limit = raise_descriptor_limit()
     if 0 <= limit < REQUIRED_DESCRIPTORS:
         log.warning("Descriptor limit is low", limit=limit, required=REQUIRED_DESCRIPTORS)
+    if config.port is not None and config.namespace_secrets is None:
+        log.warning(
+            "Client port is open without authentication",
+            port=config.port,
+            fix="remove port, or set namespace_secrets; client_socket_mode does not protect the port",
+        )
     with _forward_native_log(loop):
         # Python's threads stay off the workers' cores; each worker pins itself.
         if cores := config.cores():

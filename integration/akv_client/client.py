@@ -223,7 +223,10 @@ class Client:
         return self._call(ClearNamespace(self._timeout(timeout)))
 
     def stats(self, *, timeout: float | None = None) -> dict[str, int]:
-        """Return the gateway's counters over all clients, or an empty dict if it is unavailable."""
+        """Return the gateway's counters over all clients, or an empty dict if it is unavailable.
+
+        A gateway with secrets for several namespaces returns only the counters of this client's namespace.
+        """
         return self._call(Stats(self._timeout(timeout)))
 
     def _timeout(self, timeout: float | None) -> float:

@@ -44,7 +44,7 @@ def run(options: argparse.Namespace) -> int:
             capacity=layout.capacity,
             persistent=True,
             hosts=1,
-            settings={"storage_backend": options.backend},
+            settings={"storage_backend": options.backend, "port": None},
             http=True,
         )
         with cluster, suppress(KeyboardInterrupt):

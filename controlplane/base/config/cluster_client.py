@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated
@@ -66,26 +67,29 @@ class ClusterClientSettings(Settings):
         return tuple(parse_host_port(entry, _API_PORT) for entry in entries)
 
     def cluster_credentials(self) -> CredentialFiles | None:
-        """Return the mTLS files, or None if mTLS is off or a file is not configured."""
+        """Return the mTLS files, or None if there is no cluster, mTLS is off or a file is not configured."""
         if self.cluster_security != "mtls" or not (
-            self.cluster_ca and self.cluster_cert and self.cluster_key
+            self.cluster_hostname and self.cluster_ca and self.cluster_cert and self.cluster_key
         ):
             return None
         return CredentialFiles(Path(self.cluster_ca), Path(self.cluster_cert), Path(self.cluster_key))
 
     def security_problems(self, role: Role, is_loopback: Callable[[str], bool]) -> Iterator[str]:
         """Yield the keys that contradict `cluster_security`. `is_loopback` admits hosts for plaintext."""
-        unset = [key for key in _TLS_KEYS if getattr(self, key) is None]
+        paths = {key: getattr(self, key) for key in _TLS_KEYS}
+        unset = [key for key, path in paths.items() if path == type(self).model_fields[key].default]
         if self.cluster_security == "mtls":
-            if unset:
+            if missing := [key for key in unset if paths[key] is None or not os.path.lexists(paths[key])]:
+                default = paths[missing[0]]
+                problem = f"is not set and its default {default} is missing" if default else "is missing"
                 yield (
-                    f"{unset[0]}: is missing, but the cluster requires a certificate; set "
+                    f"{missing[0]}: {problem}, but the cluster requires a certificate; set "
                     f"{', '.join(_TLS_KEYS)} to the files of `clustercli pki issue --role {role}`, or, for a "
                     "cluster on loopback addresses, cluster_security: insecure-loopback"
                 )
             return
-        for key in _TLS_KEYS:
-            if path := getattr(self, key):
+        for key, path in paths.items():
+            if key not in unset:
                 yield f"{key}: {path!r} is unused with cluster_security: insecure-loopback; remove one"
         if remote := [host.host for host in self.cluster_hosts() if not is_loopback(host.host)]:
             yield (

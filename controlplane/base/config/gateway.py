@@ -34,6 +34,7 @@ __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config
 
 MAX_CARDS = 8
 MAX_CPU = 4095
+CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
 
@@ -140,6 +141,17 @@ class GatewayConfig(ClusterClientSettings):
     # Kubernetes itself sets AKV_PORT or AKV_GATEWAY_PORT next to a Service named akv or akv-gateway.
     model_config = SettingsConfigDict(env_prefix="AKV_CONFIG_")
 
+    cluster_ca: AbsolutePath = Field(
+        default=f"{CERTIFICATE_DIRECTORY}/ca.pem", description="CA certificate of the cluster."
+    )
+    cluster_cert: AbsolutePath = Field(
+        default=f"{CERTIFICATE_DIRECTORY}/cert.pem",
+        description="Certificate from `clustercli pki issue`. Replacing it needs no restart.",
+    )
+    cluster_key: AbsolutePath = Field(
+        default=f"{CERTIFICATE_DIRECTORY}/key.pem",
+        description="Private key of `cluster_cert`, with mode 0640 or stricter.",
+    )
     storage_backend: Literal["kv-nvme", "kv-spdk"] = Field(
         default="kv-nvme",
         description="`kv-nvme` is the built-in NVMe-oF initiator. `kv-spdk` uses SPDK's initiator and "
@@ -210,7 +222,11 @@ class GatewayConfig(ClusterClientSettings):
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
         default=None, description="File with a second secret that every card must prove it has."
     )
-    port: Port = Field(default=5557, description="TCP port for clients.")
+    port: Port | None = Field(
+        default=None,
+        description="TCP port for clients, usually 5557. Unset, they can use only `client_socket`. Without "
+        "`namespace_secrets`, every local process can read and replace blocks through it.",
+    )
     bind_address: Address = Field(
         default="127.0.0.1",
         description="Listen address for `port`. A non-loopback address requires `namespace_secrets`.",

@@ -25,7 +25,7 @@ Check = Callable[[GatewayConfig], list[str]]
 def check_security(config: GatewayConfig) -> list[str]:
     """Require namespace secrets when the gateway listens beyond loopback."""
     loopback = config.bind_address.startswith("127.") or config.bind_address == "::1"
-    if loopback or config.namespace_secrets is not None:
+    if config.port is None or loopback or config.namespace_secrets is not None:
         return []
     return [
         f"bind_address: {config.bind_address!r} lets every host use the cache; set namespace_secrets, or "
@@ -39,7 +39,7 @@ def check_cluster(config: GatewayConfig) -> list[str]:
         return []
     problems = list(config.security_problems(Role.GATEWAY, _may_be_loopback))
     files = config.cluster_credentials()
-    return problems if files is None else _certificate_problems(files)
+    return problems if problems or files is None else _certificate_problems(files)
 
 
 def _certificate_problems(files: CredentialFiles) -> list[str]:
@@ -91,8 +91,8 @@ def check_cores(config: GatewayConfig) -> list[str]:
 
 
 def check_port(config: GatewayConfig) -> list[str]:
-    """Check that the client port can be bound."""
-    error = _listening_error(config.bind_address, config.port)
+    """Check that the client port, if there is one, can be bound."""
+    error = None if config.port is None else _listening_error(config.bind_address, config.port)
     return [] if error is None else [_port_problem(config, error)]
 
 

@@ -1,10 +1,11 @@
-// A thread-safe byte limit with RAII reservations.
+// A thread-safe limit on bytes or objects, with RAII reservations.
 #pragma once
 
 #include <algorithm>
 #include <atomic>
 #include <cstdint>
 #include <memory>
+#include <mutex>
 #include <utility>
 
 namespace akv::arena {
@@ -43,7 +44,12 @@ class Reservation {
 class Budget : public std::enable_shared_from_this<Budget> {
  public:
   [[nodiscard]] static std::shared_ptr<Budget> make(std::uint64_t limit) {
-    return std::shared_ptr<Budget>(new Budget(limit));
+    return std::shared_ptr<Budget>(new Budget(limit, nullptr));
+  }
+  // Returns one tenant's view of this budget, which grants at most three quarters of what the others leave.
+  // Unlike a fixed share, this takes nothing from a busy tenant for those that are absent.
+  [[nodiscard]] std::shared_ptr<Budget> make_share() {
+    return std::shared_ptr<Budget>(new Budget(limit_, shared_from_this()));
   }
 
   [[nodiscard]] std::uint64_t limit() const noexcept { return limit_; }
@@ -55,22 +61,38 @@ class Budget : public std::enable_shared_from_this<Budget> {
   // Reserves the largest available multiple of `unit` up to `requested`, which may be nothing.
   [[nodiscard]] Reservation reserve_up_to(std::uint64_t requested, std::uint64_t unit) {
     if (unit == 0) return {};
-    std::uint64_t used = used_.load(std::memory_order_relaxed);
-    while (true) {
-      const std::uint64_t granted = std::min(requested, limit_ - used) / unit * unit;
-      if (granted == 0) return {};
-      if (used_.compare_exchange_weak(used, used + granted, std::memory_order_relaxed)) {
-        return Reservation(shared_from_this(), granted);
-      }
-    }
+    const std::uint64_t granted = whole_ != nullptr ? take_share(requested, unit) : take(requested, unit);
+    return granted != 0 ? Reservation(shared_from_this(), granted) : Reservation();
   }
 
  private:
   friend class Reservation;
-  explicit Budget(std::uint64_t limit) noexcept : limit_(limit) {}
-  void release(std::uint64_t bytes) noexcept { used_.fetch_sub(bytes, std::memory_order_relaxed); }
+  Budget(std::uint64_t limit, std::shared_ptr<Budget> whole) noexcept
+      : limit_(limit), whole_(std::move(whole)) {}
+
+  std::uint64_t take(std::uint64_t requested, std::uint64_t unit) noexcept {
+    std::uint64_t before = used();
+    while (true) {
+      const std::uint64_t granted = std::min(requested, limit_ - before) / unit * unit;
+      if (used_.compare_exchange_weak(before, before + granted, std::memory_order_relaxed)) return granted;
+    }
+  }
+  std::uint64_t take_share(std::uint64_t requested, std::uint64_t unit) {
+    const std::lock_guard lock(share_mutex_);
+    const std::uint64_t free = limit_ - whole_->used();
+    const std::uint64_t for_others = std::min(free, (free + used()) / 4);
+    const std::uint64_t granted = whole_->take(std::min(requested, free - for_others), unit);
+    used_.fetch_add(granted, std::memory_order_relaxed);
+    return granted;
+  }
+  void release(std::uint64_t bytes) noexcept {
+    used_.fetch_sub(bytes, std::memory_order_relaxed);
+    if (whole_ != nullptr) whole_->used_.fetch_sub(bytes, std::memory_order_relaxed);
+  }
 
   std::uint64_t limit_;
+  std::shared_ptr<Budget> whole_;  // set in a share
+  std::mutex share_mutex_;
   std::atomic<std::uint64_t> used_{0};
 };
 

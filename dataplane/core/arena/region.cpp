@@ -12,20 +12,22 @@
 #include <system_error>
 #include <utility>
 
+#include "base/disposal.hpp"
+
 namespace akv::arena {
 namespace {
 
 // Checks the file and returns its page size. Only memory-backed files qualify, because a page fault on a
-// disk, network or FUSE file would block the worker.
+// disk, network or FUSE file would block the worker. So could fstat(), whereas F_GET_SEALS calls no
+// filesystem and succeeds only on tmpfs and hugetlbfs.
 std::uint64_t checked_page_size(int fd, std::uint64_t end) {
   struct stat file{};
   struct statfs filesystem{};
-  if (::fstat(fd, &file) != 0 || ::fstatfs(fd, &filesystem) != 0)
-    throw RegionError{"cannot stat the descriptor"};
-  const bool huge = filesystem.f_type == HUGETLBFS_MAGIC;
-  if (!S_ISREG(file.st_mode) || (!huge && filesystem.f_type != TMPFS_MAGIC)) {
+  if (::fcntl(fd, F_GET_SEALS) < 0 || ::fstat(fd, &file) != 0 || ::fstatfs(fd, &filesystem) != 0 ||
+      !S_ISREG(file.st_mode)) {
     throw RegionError{"the descriptor is neither a memfd nor a file in /dev/shm or hugetlbfs"};
   }
+  const bool huge = filesystem.f_type == HUGETLBFS_MAGIC;
   if (static_cast<std::uint64_t>(file.st_size) < end) {
     throw RegionError{"the file has " + std::to_string(file.st_size) + " bytes, but the region ends at " +
                       std::to_string(end)};
@@ -33,13 +35,27 @@ std::uint64_t checked_page_size(int fd, std::uint64_t end) {
   return huge ? static_cast<std::uint64_t>(file.st_blksize) : kPageBytes;
 }
 
-std::shared_ptr<GuardedMapping> map(int fd, std::uint64_t offset, std::uint64_t length) {
+struct CountedMapping {
+  CountedMapping(Reservation held, int fd, std::uint64_t offset, std::size_t bytes)
+      : slot(std::move(held)), mapping(fd, offset, bytes) {}
+
+  Reservation slot;
+  GuardedMapping mapping;
+};
+
+// The result is unmapped in the background, because that may free a file of any size.
+std::shared_ptr<GuardedMapping> map(int fd, std::uint64_t offset, std::uint64_t length, Reservation slot) {
+  if (!slot) throw RegionError{.text = "too many regions over all clients", .out_of_resources = true};
   if (length == 0 || offset > ~length) throw RegionError{"invalid region offset or length"};
   const std::uint64_t page = checked_page_size(fd, offset + length);
   if (offset % page != 0)
     throw RegionError{"the region's offset must be a multiple of " + std::to_string(page)};
   try {
-    return std::make_shared<GuardedMapping>(fd, offset, (length + page - 1) / page * page);
+    auto owner =
+        std::make_shared<CountedMapping>(std::move(slot), fd, offset, (length + page - 1) / page * page);
+    GuardedMapping* const mapping = &owner->mapping;
+    return {mapping,
+            [held = std::move(owner)](GuardedMapping*) mutable { destroy_in_background(std::move(held)); }};
   } catch (const std::system_error& error) {
     throw RegionError{.text = "cannot map the file for reading and writing: " + error.code().message(),
                       .out_of_resources = error.code().value() == ENOSPC || error.code().value() == ENOMEM};
@@ -72,12 +88,12 @@ UniqueFd make_hugepage_memfd(std::uint64_t bytes) {
   return fd;
 }
 
-Region::Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation,
+Region::Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation, Reservation slot,
                Reservation hugepages)
     : number_(number),
       reservation_(std::move(reservation)),
       hugepages_(std::move(hugepages)),
-      mapping_(map(fd, offset, reservation_.bytes())),
+      mapping_(map(fd, offset, reservation_.bytes(), std::move(slot))),
       dma_(mapping_->bytes(), mapping_) {}
 
 std::optional<std::span<std::byte>> Region::find(std::uint64_t offset, std::uint32_t length) const noexcept {

@@ -31,8 +31,9 @@ inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
 // time, after which the region is broken(). It is registered with the RDMA devices in use. Thread-safe.
 class Region {
  public:
-  // Maps reservation.bytes() bytes from `offset`. Keeps `hugepages` but not `fd`. Throws RegionError.
-  Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation,
+  // Maps reservation.bytes() bytes from `offset`. Keeps `hugepages` but not `fd`, and `slot` until the file
+  // is unmapped. Throws RegionError, also if `slot` is empty.
+  Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation, Reservation slot,
          Reservation hugepages = {});
 
   // The region's number in the wire protocol.

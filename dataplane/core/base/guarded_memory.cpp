@@ -4,6 +4,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
 #include <atomic>
 #include <cerrno>
@@ -14,7 +15,8 @@
 namespace akv {
 namespace {
 
-constexpr std::size_t kSlots = 4096;
+constexpr std::size_t kSlots = GuardedMapping::kMaxMappings;
+constexpr std::size_t kUnmapStep = std::size_t{256} << 20U;
 constexpr std::size_t kPage = 4096;
 
 // A mapping's address range, readable from the signal handler. `version` is a seqlock: odd during an update.
@@ -121,8 +123,12 @@ GuardedMapping::GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes) 
 
 GuardedMapping::~GuardedMapping() {
   // Clear the slot before unmapping, so that it never covers a reused address range.
-  const std::scoped_lock lock(slots_mutex);
+  std::unique_lock lock(slots_mutex);
   write_slot(slots[slot_], 0, 0);
+  lock.unlock();
+  // In steps, because other threads cannot map memory while the kernel removes pages.
+  for (std::size_t offset = 0; offset < bytes_.size(); offset += kUnmapStep)
+    ::madvise(bytes_.data() + offset, std::min(kUnmapStep, bytes_.size() - offset), MADV_DONTNEED);
   ::munmap(bytes_.data(), bytes_.size());
 }
 

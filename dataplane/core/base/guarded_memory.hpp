@@ -14,8 +14,10 @@ namespace akv {
 // true.
 class GuardedMapping {
  public:
+  static constexpr std::size_t kMaxMappings = 4096;
+
   // Maps `bytes` (at least 1) at `offset`, read-write. Throws std::system_error if mmap() fails, or with
-  // ENOSPC if 4,096 guarded mappings already exist.
+  // ENOSPC if kMaxMappings already exist.
   GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes);
   ~GuardedMapping();
   GuardedMapping(const GuardedMapping&) = delete;

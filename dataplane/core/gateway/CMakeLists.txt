@@ -4,7 +4,8 @@ add_library(akv_gateway STATIC
             io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/generations.cpp io/get_and_verify.cpp io/put.cpp
             placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
             placement/prefix_refresher.cpp placement/request.cpp placement/router.cpp
-            session/listener.cpp session/region_table.cpp session/replies.cpp session/session.cpp
+            session/client_socket.cpp session/listener.cpp session/region_table.cpp session/replies.cpp
+            session/session.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
             card_eraser.cpp dataplane.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena

@@ -69,7 +69,7 @@ std::vector<std::string> backends() {
 Dataplane::Dataplane(DataplaneConfig config)
     : config_(validated(std::move(config))),
       shared_(config_.limits, config_.secrets, config_.shared_memory_size, config_.workers),
-      tcp_socket_(listen_tcp(config_.bind_address, config_.port)),
+      tcp_socket_(config_.port ? listen_tcp(config_.bind_address, *config_.port) : UniqueFd()),
       unix_socket_(
           listen_unix(config_.client_socket, config_.client_socket_mode, config_.client_socket_group)) {
   std::vector<Worker*> peers;
@@ -117,13 +117,13 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
 }
 
 void Dataplane::start() {
-  Worker& acceptor = *workers_.front();
-  listeners_.push_back(
-      std::make_unique<Listener>(acceptor.reactor(), std::move(tcp_socket_),
-                                 [this](UniqueFd socket) { accept(std::move(socket), false); }));
-  listeners_.push_back(
-      std::make_unique<Listener>(acceptor.reactor(), std::move(unix_socket_),
-                                 [this](UniqueFd socket) { accept(std::move(socket), true); }));
+  const auto listen = [this](UniqueFd socket, bool local) {
+    listeners_.push_back(std::make_unique<Listener>(
+        workers_.front()->reactor(), ClientSocket(std::move(socket), local), *shared_.sockets,
+        [this](ClientSocket client) { accept(std::move(client)); }));
+  };
+  if (tcp_socket_) listen(std::move(tcp_socket_), false);
+  listen(std::move(unix_socket_), true);
   for (std::size_t i = 0; i < workers_.size(); ++i) {
     threads_.emplace_back([worker = workers_[i].get()] { worker->reactor().run(); });
     ::pthread_setname_np(threads_.back().native_handle(), ("akv-worker-" + std::to_string(i)).c_str());
@@ -132,16 +132,11 @@ void Dataplane::start() {
 }
 
 // Runs on worker 0 and assigns sessions round robin.
-void Dataplane::accept(UniqueFd socket, bool local) {
-  if (shared_.sessions.load(std::memory_order_relaxed) >= shared_.limits.max_sessions) {
-    shared_.counters.front().add(Counter::sessions_refused);
-    return;
-  }
+void Dataplane::accept(ClientSocket socket) {
   Worker* const worker = workers_[next_worker_++ % workers_.size()].get();
-  if (worker == workers_.front().get()) return worker->adopt(std::move(socket), local);
-  auto moved = std::make_shared<UniqueFd>(std::move(socket));
-  const bool posted =
-      worker->reactor().post([worker, moved, local] { worker->adopt(std::move(*moved), local); });
+  if (worker == workers_.front().get()) return worker->adopt(std::move(socket));
+  auto moved = std::make_shared<ClientSocket>(std::move(socket));
+  const bool posted = worker->reactor().post([worker, moved] { worker->adopt(std::move(*moved)); });
   if (!posted) shared_.counters.front().add(Counter::sessions_refused);
 }
 

@@ -31,7 +31,7 @@ namespace akv::gateway {
 struct DataplaneConfig {
   std::string backend{"kv-nvme"};  // one of backends()
   std::string bind_address{"127.0.0.1"};
-  std::uint16_t port{5557};
+  std::optional<std::uint16_t> port;  // without it, clients can use only client_socket
   std::string client_socket;
   mode_t client_socket_mode{0660};
   std::optional<gid_t> client_socket_group;
@@ -99,7 +99,7 @@ class Dataplane {
  private:
   [[nodiscard]] std::unique_ptr<card::CardSet> make_cards();
   [[nodiscard]] std::vector<Reactor*> reactors() const;
-  void accept(UniqueFd socket, bool local);
+  void accept(ClientSocket socket);
   void run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout);
   void wait_no_sessions(std::chrono::milliseconds timeout) const;
   void join();

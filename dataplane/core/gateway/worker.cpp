@@ -55,11 +55,17 @@ void Worker::flush_outbox(std::size_t worker) {
       outbox.tasks.empty() ? 0 : reactor_.call_after(kOutboxRetry, [this, worker] { flush_outbox(worker); });
 }
 
-void Worker::adopt(UniqueFd socket, bool local) {
+void Worker::adopt(ClientSocket socket) {
+  if (shared_.sessions.load(std::memory_order_relaxed) >= shared_.limits.max_sessions) {
+    counters_.add(Counter::sessions_refused);
+    const auto oldest = std::ranges::find_if_not(sessions_, &Session::established);
+    if (oldest == sessions_.end()) return;
+    (*oldest)->close();
+  }
   const SessionContext context{
       .reactor = reactor_, .shared = shared_, .counters = counters_, .host = *this, .router = router_};
   try {
-    sessions_.push_back(std::make_unique<Session>(context, std::move(socket), local));
+    sessions_.push_back(std::make_unique<Session>(context, std::move(socket)));
   } catch (const std::system_error& error) {
     counters_.add(Counter::sessions_refused);
     log_event(Level::warning, "session_refused", {{"reason", std::string_view(error.what())}});

@@ -12,7 +12,6 @@
 #include <vector>
 
 #include "base/reactor.hpp"
-#include "base/unique_fd.hpp"
 #include "card/card_set.hpp"
 #include "gateway/io/card_channel.hpp"
 #include "gateway/placement/prefix_refresher.hpp"
@@ -35,8 +34,9 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
 
   [[nodiscard]] Reactor& reactor() noexcept { return reactor_; }
 
-  // Starts a session on an accepted socket.
-  void adopt(UniqueFd socket, bool local);
+  // Starts a session on an accepted socket. At max_sessions it replaces the oldest connection that has not
+  // completed HELLO, so that peers without a secret cannot keep the others out.
+  void adopt(ClientSocket socket);
   void set_routing(std::shared_ptr<const Routing> routing);
   void check_session_secrets();
   void shut_down_sessions();

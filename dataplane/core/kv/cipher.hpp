@@ -1,35 +1,47 @@
-// Authenticated encryption of values with AES-256-GCM (docs/reference/protocol.md, "Encrypted values").
+// Authentication and encryption of values with AES-256-GCM (docs/reference/protocol.md, "Sealed values").
 #pragma once
 
+#include <array>
 #include <cstddef>
+#include <cstdint>
+#include <optional>
 #include <span>
 
 #include "kv/keys.hpp"
 
 namespace akv::kv {
 
+// A nonce, a tag and a check of key and length. It takes the engine key's place in the envelope.
+using Seal = std::array<std::byte, 32>;
+
 // Each block has its own AES key, so a value is valid under one engine key only, and random nonces stay far
-// from GCM's limit of 2^32 messages per key. Thread-safe.
+// from GCM's limit of 2^32 messages per key. Without encryption the value is GCM's associated data (GMAC).
+// Thread-safe.
 class ValueCipher {
  public:
-  static constexpr std::size_t kNonceBytes = 12;
-  static constexpr std::size_t kTagBytes = 16;
-  // An encrypted value is the ciphertext, the nonce and the tag.
-  static constexpr std::size_t kOverheadBytes = kNonceBytes + kTagBytes;
+  ValueCipher(const Secret& secret, bool encrypts) noexcept : secret_(secret), encrypts_(encrypts) {}
 
-  explicit ValueCipher(const Secret& secret) noexcept : secret_(secret) {}
-
-  // Returns the name under which a block is stored. An engine key is a hash of the prompt, so it would let a
-  // card confirm a guess.
-  [[nodiscard]] EngineKey conceal(const EngineKey& key) const;
-  // `encrypted` must be kOverheadBytes longer than `plaintext`. Returns false if OpenSSL fails.
-  [[nodiscard]] bool encrypt(const EngineKey& key, std::span<const std::byte> plaintext,
-                             std::span<std::byte> encrypted) const;
-  // Replaces the ciphertext at the front of `value` with its plaintext. Returns false if it is not authentic.
-  [[nodiscard]] bool decrypt_in_place(const EngineKey& key, std::span<std::byte> value) const;
+  [[nodiscard]] bool encrypts() const noexcept { return encrypts_; }
+  // Seals `value` under a new nonce. `ciphertext` has the same length, and is written only if encrypts().
+  // Returns nullopt if OpenSSL fails.
+  [[nodiscard]] std::optional<Seal> seal(const EngineKey& key, std::span<const std::byte> value,
+                                         std::span<std::byte> ciphertext) const;
+  // Returns true if `stored` is a seal of `value`. This reuses its nonce, so `ciphertext` must never be sent.
+  [[nodiscard]] bool is_seal_of(const Seal& stored, const EngineKey& key, std::span<const std::byte> value,
+                                std::span<std::byte> ciphertext) const;
+  // Returns true if `stored` was made for this key and length. Needs no payload.
+  [[nodiscard]] bool belongs_to(const Seal& stored, const EngineKey& key, std::size_t length) const;
+  // Verifies a value, and decrypts it in place if encrypts(). Returns false if it is not authentic.
+  [[nodiscard]] bool open(Seal stored, const EngineKey& key, std::span<std::byte> value) const;
 
  private:
+  enum class Direction : std::uint8_t { open = 0, seal = 1 };
+
+  [[nodiscard]] bool run_gcm(Direction direction, const EngineKey& key, std::span<const std::byte> input,
+                             std::span<std::byte> output, Seal& fields) const;
+
   Secret secret_;
+  bool encrypts_;
 };
 
 }  // namespace akv::kv

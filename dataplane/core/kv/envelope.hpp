@@ -30,7 +30,7 @@ struct Link {
 inline constexpr std::uint8_t kTrailingFlag = 0x80;
 
 struct Envelope {
-  EngineKey key{};
+  EngineKey key{};  // or, in a namespace with a secret, the value's Seal
   std::uint32_t namespace_id{0};
   std::uint16_t segment_index{0};
   std::uint16_t segment_count{1};

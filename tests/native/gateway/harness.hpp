@@ -305,7 +305,7 @@ class TestClient {
     socket_.reset(pair[0]);
     if (send_buffer_bytes != 0)
       ::setsockopt(pair[1], SOL_SOCKET, SO_SNDBUF, &send_buffer_bytes, sizeof send_buffer_bytes);
-    worker.adopt(UniqueFd(pair[1]), local);
+    worker.adopt(ClientSocket(UniqueFd(pair[1]), local));
   }
 
   void send(std::span<const std::byte> bytes) {

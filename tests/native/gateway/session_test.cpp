@@ -249,7 +249,7 @@ TEST(GatewaySession, ClientThatStopsReadingIsDisconnected) {
 TEST(GatewaySession, FailedAdoptionIsCounted) {
   Harness harness;
   UniqueFd file(::memfd_create("file", MFD_CLOEXEC));  // epoll rejects regular files
-  harness.worker.adopt(std::move(file), true);
+  harness.worker.adopt(ClientSocket(std::move(file), true));
   EXPECT_EQ(harness.counter(Counter::sessions_refused), 1U);
   EXPECT_EQ(harness.shared.sessions.load(), 0U);
 }

@@ -9,11 +9,18 @@ from typing import Any
 import pytest
 
 from controlplane.base.config.gateway import GatewayConfig
-from controlplane.base.config.gateway_checks import CONTROL_CHECKS, DATAPLANE_CHECKS, check_machine
+from controlplane.base.config.gateway_checks import (
+    CONTROL_CHECKS,
+    DATAPLANE_CHECKS,
+    check_cluster,
+    check_machine,
+    check_security,
+    check_validity,
+)
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.security.pki import Role
 from tests.support.addresses import LoopbackNet
-from tests.support.gateway_yaml import changed, load
+from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
 from tests.support.pki import TestAuthority
 
 
@@ -41,7 +48,10 @@ def test_valid_configuration_passes(tmp_path: Path, loopback_net: LoopbackNet) -
 
 MACHINE_PROBLEMS = [
     ({"client_socket_group": "no-such-group"}, "client_socket_group: 'no-such-group' does not exist"),
-    ({"cluster_security": "mtls"}, "cluster_ca: is missing, but the cluster requires a"),
+    (
+        {"cluster_security": "mtls"},
+        "cluster_ca: is not set and its default /etc/akv/gateway/ca.pem is missing, but the cluster requires",
+    ),
     (
         {"cluster_security": "mtls", "cluster_ca": "/none", "cluster_cert": "/none", "cluster_key": "/none"},
         "cluster_cert: /none can't be read: No such file or directory",
@@ -144,6 +154,29 @@ def test_certificate_must_have_the_gateway_role(tmp_path: Path, loopback_net: Lo
     assert check_machine(right) == []
     wrong = usable(tmp_path, **overrides, **credentials(authority, Role.ADMIN))
     assert "is the certificate of admin pod-1; a gateway needs its own" in "\n".join(check_machine(wrong))
+
+
+def test_the_manuals_file_needs_only_certificates_in_the_default_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = load(tmp_path, EXAMPLE_YAML.replace("kv-nvme", "kv-spdk"))
+    files = config.cluster_credentials()
+    assert files is not None
+    paths = {str(files.ca), str(files.certificate), str(files.key)}
+    assert paths == {f"/etc/akv/gateway/{name}.pem" for name in ("ca", "cert", "key")}
+    assert (config.storage_backend, config.port) == ("kv-spdk", 5557)
+    issued = TestAuthority(tmp_path / "pki").issue(Role.GATEWAY, "pod-1").load()
+    monkeypatch.setattr("os.path.lexists", paths.__contains__)
+    monkeypatch.setattr(type(files), "load", lambda *_, **__: issued)
+    assert check_machine(config, (check_security, check_cluster, check_validity)) == []
+
+
+def test_a_fixed_card_list_needs_no_certificate(tmp_path: Path) -> None:
+    config = usable(
+        tmp_path, cluster_hostname=None, cluster_security=None, storage_devices=[DEVICE], port=None
+    )
+    assert config.cluster_credentials() is None
+    assert check_machine(config) == []
 
 
 def test_the_dataplane_needs_no_certificate(tmp_path: Path, loopback_net: LoopbackNet) -> None:

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "arena/region.hpp"
+#include "gateway/protocol/heap_buffer.hpp"
 #include "kv/cipher.hpp"
 #include "kv/envelope.hpp"
 #include "kv/keys.hpp"
@@ -29,7 +30,7 @@ enum class Outcome : std::uint8_t {
   bad_buffer,  // the buffer is outside the session's memory
   not_found,
   invalid,        // the value failed verification
-  not_authentic,  // the value of an encrypted namespace failed authentication
+  not_authentic,  // the value of a namespace with a secret failed authentication
   incomplete,     // one of the value's segments is missing
   no_card,        // no card is usable
   too_large,      // above max_value, or more than the card accepts
@@ -52,12 +53,10 @@ struct Keyspace {
   kv::KeyDeriver keys;
   KeyspaceId id;
   std::uint32_t namespace_id;
-  std::optional<kv::ValueCipher> cipher{};
+  std::optional<kv::ValueCipher> cipher{};  // set if the namespace has a secret
+  std::shared_ptr<arena::Budget> heap{};    // for ciphertext
 
-  // Bytes that a value grows by on a card, not counting envelopes.
-  [[nodiscard]] std::uint32_t overhead() const noexcept {
-    return cipher ? kv::ValueCipher::kOverheadBytes : 0;
-  }
+  [[nodiscard]] bool encrypted() const noexcept { return cipher && cipher->encrypts(); }
 };
 
 // One key with its buffer and its result.
@@ -106,8 +105,8 @@ struct BatchEntry : Entry {
   PutStep put_step{PutStep::store_if_new};
   kv::Link link;  // PUT: set by the submitter; GET: from the envelope
   std::unique_ptr<Segments> segments;
-  // Transferred in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
-  std::shared_ptr<std::byte[]> ciphertext;
+  // PUT: sent in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
+  std::shared_ptr<HeapBuffer> ciphertext;
 };
 
 // A batch is created on its home worker and executed on a worker that has a queue to the card. The home

@@ -191,7 +191,7 @@ void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
   }
   if (command.target.batch == scheduler_.current()) {
     scheduler_.charge(static_cast<std::int64_t>(
-        command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.bytes()));
+        command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.weight()));
   }
   send(queue, command);
 }
@@ -205,7 +205,7 @@ void CardChannel::send(card::IoQueue& queue, Command& command) {
   }
   ++inflight_;
   if (command.target.batch->op != Op::exists) ++transfers_;
-  inflight_bytes_ += command.bytes();
+  inflight_bytes_ += command.weight();
   if (is_write(command)) context_.generations.begin_write(context_.generations.hash(command.entry().key));
   if (!uses_buffer(command)) return;
   ++command.target.batch->unanswered;
@@ -230,7 +230,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
 void CardChannel::on_released(Command& command) noexcept {
   --inflight_;
   if (command.target.batch->op != Op::exists) --transfers_;
-  inflight_bytes_ -= command.bytes();
+  inflight_bytes_ -= command.weight();
   if (is_write(command)) context_.generations.end_write(context_.generations.hash(command.entry().key));
   if (uses_buffer(command)) {
     Batch& batch = *command.target.batch;

@@ -8,7 +8,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <new>
 #include <optional>
 #include <span>
 
@@ -44,15 +43,13 @@ class Command : public card::IoRequest {
 
   // The whole value as the card sees it: the client's buffer, or the ciphertext once that is allocated.
   [[nodiscard]] std::span<std::byte> value() const noexcept {
-    return keyspace().cipher ? std::span(entry().ciphertext.get(), value_bytes()) : entry().buffer;
+    return entry().ciphertext != nullptr ? entry().ciphertext->bytes() : entry().buffer;
   }
-  [[nodiscard]] std::size_t value_bytes() const noexcept {
-    return entry().buffer.size() + keyspace().overhead();
-  }
-  // Returns false if the heap is exhausted.
-  [[nodiscard]] bool allocate_ciphertext() const {
-    entry().ciphertext.reset(new (std::nothrow) std::byte[value_bytes()]);
-    return entry().ciphertext != nullptr;
+  // The command's share of the card's window. A PUT's comparison transfers only an envelope but checksums the
+  // whole value, so without a weight hundreds of them could complete at once and stall the worker.
+  [[nodiscard]] std::uint64_t weight() const noexcept {
+    const bool compares = target.batch->op == Op::put && op == card::IoOp::retrieve;
+    return bytes() + (compares ? entry().buffer.size() / 4 : 0);
   }
 
   // Sets the opcode and the card key of `segment`, without data.
@@ -88,7 +85,7 @@ class Command : public card::IoRequest {
   EntryRef target;
   std::uint16_t segment{0};
   kv::EnvelopeBytes envelope{};
-  std::shared_ptr<std::byte[]> ciphertext;  // kept until the card releases the command
+  std::shared_ptr<HeapBuffer> ciphertext;   // kept until the card releases the command
   std::optional<RunningChecksum> checksum;  // GET: of the part of the value that has arrived
 
  protected:

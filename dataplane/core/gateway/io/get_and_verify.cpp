@@ -12,18 +12,27 @@ Outcome reject(Command& command, kv::Mismatch mismatch) {
   return Outcome::invalid;
 }
 
-// Decrypts in the gateway's own memory, so that the client sees only authentic bytes.
-Outcome decrypt_payload(Command& command, const kv::Envelope& first) {
-  BatchEntry& entry = command.entry();
-  if (!command.keyspace().cipher->decrypt_in_place(entry.key, command.value().first(first.total_length)))
-    return Outcome::not_authentic;
-  std::ranges::copy(command.value().first(entry.value_length), entry.buffer.begin());
-  return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
+Outcome reject_forgery(const Command& command, std::size_t received) {
+  const std::span<std::byte> buffer = command.entry().buffer;
+  std::ranges::fill(buffer.first(std::min(received, buffer.size())), std::byte{0});
+  return Outcome::not_authentic;
+}
+
+// Works in the client's buffer, which a card can no longer write once its commands have completed. The
+// checksum only tells damage from forgery.
+Outcome open_payload(Command& command, const kv::ValueCipher& cipher, const kv::Envelope& first) {
+  const BatchEntry& entry = command.entry();
+  const std::span<std::byte> value = entry.buffer.first(first.total_length);
+  const bool authentic = cipher.open(first.key, entry.key, value);
+  if (entry.memory_lost()) return Outcome::memory_lost;
+  if (authentic) return Outcome::ok;
+  const bool damaged = !cipher.encrypts() && crc32c(value) != first.value_crc;
+  return damaged ? reject(command, kv::Mismatch::payload_crc) : reject_forgery(command, value.size());
 }
 
 // Runs once the whole value has arrived.
 Outcome verify_payload(Command& command, const kv::Envelope& first) {
-  if (command.keyspace().cipher) return decrypt_payload(command, first);
+  if (const auto& cipher = command.keyspace().cipher) return open_payload(command, *cipher, first);
   BatchEntry& entry = command.entry();
   RunningChecksum checksum =
       command.checksum.value_or(RunningChecksum{entry.buffer.first(first.total_length)});
@@ -42,8 +51,12 @@ kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size, k
   if (value_size < kv::kEnvelopeBytes) return kv::Mismatch::short_value;
   if (const auto mismatch = kv::decode(command.envelope, envelope); mismatch != kv::Mismatch::none)
     return mismatch;
-  const kv::Expected expected{
-      .key = command.entry().key, .namespace_id = command.keyspace().namespace_id, .value_size = value_size};
+  const auto& cipher = command.keyspace().cipher;
+  if (cipher && !cipher->belongs_to(envelope.key, command.entry().key, envelope.total_length))
+    return kv::Mismatch::wrong_key;
+  const kv::Expected expected{.key = cipher ? envelope.key : command.entry().key,
+                              .namespace_id = command.keyspace().namespace_id,
+                              .value_size = value_size};
   if (command.segment == 0) return kv::verify_first(envelope, expected);
   return kv::verify_segment(envelope, expected, command.entry().segments->first, command.segment);
 }
@@ -51,8 +64,6 @@ kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size, k
 Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
   if (max_value_bytes <= kv::kEnvelopeBytes) return Outcome::too_large;
   command.set_op(card::IoOp::retrieve);
-  if (command.keyspace().cipher && command.segment == 0 && !command.allocate_ciphertext())
-    return Outcome::memory_lost;
   const auto buffer = command.value();
   command.set_payload(command.segment != 0
                           ? command.segment_payload()
@@ -60,7 +71,7 @@ Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
   return Outcome::pending;
 }
 
-// Segments arrive in any order, so segmented values are checksummed at the end, like encrypted ones.
+// Segments arrive in any order, so segmented values are checksummed at the end, like sealed ones.
 void checksum_received(Command& command, std::uint32_t received) {
   if (command.segment != 0 || received < kv::kEnvelopeBytes || command.keyspace().cipher) return;
   if (!command.checksum) {
@@ -79,6 +90,8 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size)
   if (result != Outcome::ok) return result;
   kv::Envelope envelope;
   const kv::Mismatch mismatch = verify_envelope(command, value_size, envelope);
+  if (mismatch == kv::Mismatch::wrong_key && command.keyspace().cipher && command.segment == 0)
+    return reject_forgery(command, std::min<std::uint64_t>(value_size, command.bytes()) - kv::kEnvelopeBytes);
   if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
 
   BatchEntry& entry = command.entry();
@@ -87,8 +100,7 @@ Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size)
   if (command.segment != 0) {
     return entry.segments->finish_one() ? verify_payload(command, entry.segments->first) : Outcome::pending;
   }
-  if (envelope.total_length < command.keyspace().overhead()) return Outcome::not_authentic;
-  entry.value_length = envelope.total_length - command.keyspace().overhead();
+  entry.value_length = envelope.total_length;
   if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
   // The writer's connection allowed larger transfers than this one does.
   if (!fits_command(command, envelope)) return Outcome::too_large;

@@ -3,6 +3,7 @@
 #include <sys/uio.h>
 
 #include <memory>
+#include <optional>
 #include <span>
 
 #include "base/crc32c.hpp"
@@ -13,14 +14,27 @@
 namespace akv::gateway {
 namespace {
 
-kv::Envelope first_envelope(const Command& command, const kv::Split& split) {
-  return {.key = command.entry().key,
-          .namespace_id = command.keyspace().namespace_id,
-          .segment_index = 0,
-          .segment_count = split.count(),
-          .total_length = split.total(),
-          .value_crc = crc32c(command.value()),
-          .link = command.entry().link};
+// Returns false if the namespace is encrypted and the heap is exhausted.
+bool allocate_ciphertext(const Command& command) {
+  if (!command.keyspace().encrypted()) return true;
+  BatchEntry& entry = command.entry();
+  entry.ciphertext = HeapBuffer::make(*command.keyspace().heap, entry.buffer.size());
+  return entry.ciphertext != nullptr;
+}
+
+// Also fills in the ciphertext, if there is one. Returns nullopt if the value cannot be sealed.
+std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t segment_count) {
+  const BatchEntry& entry = command.entry();
+  const auto& cipher = command.keyspace().cipher;
+  const auto key = cipher ? cipher->seal(entry.key, entry.buffer, command.value()) : entry.key;
+  if (!key) return std::nullopt;
+  return kv::Envelope{.key = *key,
+                      .namespace_id = command.keyspace().namespace_id,
+                      .segment_index = 0,
+                      .segment_count = segment_count,
+                      .total_length = static_cast<std::uint32_t>(entry.buffer.size()),
+                      .value_crc = crc32c(command.value()),
+                      .link = entry.link};
 }
 
 void prepare_segment(Command& command) {
@@ -43,10 +57,14 @@ bool is_mapped(const Entry& entry) {
   return !entry.memory_lost();
 }
 
-bool encrypt(const Command& command) {
-  const BatchEntry& entry = command.entry();
-  return command.allocate_ciphertext() &&
-         command.keyspace().cipher->encrypt(entry.key, entry.buffer, command.value());
+bool describes_value(const Command& command, const kv::Envelope& stored) {
+  BatchEntry& entry = command.entry();
+  const auto& cipher = command.keyspace().cipher;
+  const bool same = stored.total_length == entry.buffer.size() && allocate_ciphertext(command) &&
+                    (!cipher || cipher->is_seal_of(stored.key, entry.key, entry.buffer, command.value())) &&
+                    stored.value_crc == crc32c(command.value());
+  entry.ciphertext.reset();
+  return same;
 }
 
 Outcome continue_with(Command& command, PutStep step) {
@@ -62,16 +80,14 @@ Outcome accept_duplicate(BatchEntry& entry) {
   return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
 }
 
-// A stored value that is different, unreadable or gone by now is replaced. Ciphertexts always differ, so only
-// their lengths are compared.
+// A stored value that is different, unreadable or gone by now is replaced.
 Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_size) {
   if (result == Outcome::timeout || result == Outcome::disconnected) return result;
   BatchEntry& entry = command.entry();
   kv::Envelope stored;
   const bool same = result == Outcome::ok &&
                     verify_envelope(command, value_size, stored) == kv::Mismatch::none &&
-                    stored.total_length == command.value_bytes() &&
-                    (command.keyspace().cipher || stored.value_crc == crc32c(entry.buffer));
+                    describes_value(command, stored);
   if (!same) return continue_with(command, PutStep::store);
   if (stored.segment_count == 1) return accept_duplicate(entry);
   entry.put_step = PutStep::check_segments;
@@ -101,23 +117,28 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
     prepare_segment(command);
     return Outcome::pending;
   }
-  const auto split = kv::split_for(static_cast<std::uint32_t>(command.value_bytes()), max_value_bytes);
+  const auto split = kv::split_for(static_cast<std::uint32_t>(entry.buffer.size()), max_value_bytes);
   if (!split) return Outcome::too_large;
   // Segment 0 is stored last, so a condition on it would come too late.
   if (split->count() > 1 && entry.put_step == PutStep::store_if_new) entry.put_step = PutStep::compare;
   if (entry.put_step == PutStep::compare) {
     command.set_op(card::IoOp::retrieve);
     command.set_payload({});
-  } else if (command.keyspace().cipher && !encrypt(command)) {
+  } else if (!allocate_ciphertext(command)) {
     return Outcome::memory_lost;
   } else if (split->count() == 1) {
     command.set_op(card::IoOp::store);
     if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
     command.set_payload(command.value());
     // An entry that fails drops its ciphertext, possibly before the command is sent.
-    if (command.keyspace().cipher) seal_put(command);
+    if (command.keyspace().encrypted()) {
+      seal_put(command);
+      if (command.envelope == kv::EnvelopeBytes{}) return Outcome::memory_lost;
+    }
   } else {
-    entry.segments = std::make_unique<Segments>(first_envelope(command, *split));
+    const auto first = first_envelope(command, split->count());
+    if (!first) return Outcome::memory_lost;
+    entry.segments = std::make_unique<Segments>(*first);
     command.segment = entry.segments->next++;
     if (entry.segments->next < split->count()) command.queue_segments();
     prepare_segment(command);
@@ -130,9 +151,8 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
 void seal_put(Command& command) {
   const BatchEntry& entry = command.entry();
   if (command.op != card::IoOp::store || command.envelope != kv::EnvelopeBytes{}) return;
-  const kv::Envelope envelope =
-      first_envelope(command, kv::Split(static_cast<std::uint32_t>(command.value_bytes()), 1));
-  if (!entry.memory_lost()) command.envelope = kv::encode(envelope);
+  const auto envelope = first_envelope(command, 1);
+  if (envelope && !entry.memory_lost()) command.envelope = kv::encode(*envelope);
 }
 
 Outcome complete_put(Command& command, Outcome result, const card::IoResult& details) {

@@ -42,6 +42,7 @@ struct Request {
   std::vector<kv::EngineKey> prefix;    // PUT and ANCHOR: the keys before the first entry
   std::optional<kv::EngineKey> anchor;  // the entries belong on the card that has this key
   std::vector<Entry> entries;           // those with an unusable buffer are resolved from the start
+  arena::Reservation key_budget;        // for `prefix` and `entries`
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;

@@ -7,6 +7,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
 
 #include "gateway/protocol/heap_buffer.hpp"
 #include "gateway/protocol/wire.hpp"
@@ -33,6 +34,7 @@ class FrameReader {
   explicit FrameReader(std::shared_ptr<arena::Budget> budget);
 
   void set_max_body(std::uint32_t bytes) noexcept { max_body_ = bytes; }
+  void set_budget(std::shared_ptr<arena::Budget> budget) noexcept { budget_ = std::move(budget); }
   [[nodiscard]] std::span<std::byte> buffer() noexcept;
   void received(std::size_t count) noexcept;
   // The next complete frame. Throws BadStream.

@@ -10,7 +10,9 @@ namespace akv::gateway {
 struct Limits {
   std::uint32_t max_value{256U << 20U};  // bytes
   std::uint32_t max_sessions{1024};
-  std::uint64_t inline_bytes{1U << 30U};  // heap for large frames, inline values and prefix copies
+  std::uint32_t max_keys{1U << 22U};  // in all outstanding requests, including their prefixes
+  std::uint64_t inline_bytes{
+      1U << 30U};  // heap for large frames, inline values, ciphertext and prefix copies
   std::uint64_t region_bytes{std::uint64_t{32} << 40U};  // address space for all registered regions
   std::uint64_t hugepage_bytes{0};                       // total size of the arenas in hugepages
 

@@ -34,20 +34,16 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
 }
 
 std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
-                                              bool encrypt) {
+                                              bool authenticate, bool encrypt,
+                                              std::shared_ptr<arena::Budget> heap) {
   // With their own card keys, encrypted values never meet a gateway that would read them as plaintext.
   if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
   kv::KeyDeriver keys(name, secret, num_dbs);
   const KeyspaceId id = keys.value_key({});
-  const auto cipher = encrypt ? std::optional(kv::ValueCipher(secret)) : std::nullopt;
-  return std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(name), cipher});
-}
-
-void conceal_keys(Request& request, const kv::ValueCipher& cipher) {
-  for (kv::EngineKey& key : request.prefix)
-    key = cipher.conceal(key);
-  for (Entry& entry : request.entries)
-    entry.key = cipher.conceal(entry.key);
+  std::optional<kv::ValueCipher> cipher;
+  if (authenticate) cipher.emplace(kv::derive_secret(secret, "akv-seal-1", as_byte_span(name)), encrypt);
+  return std::make_shared<const Keyspace>(
+      Keyspace{std::move(keys), id, kv::namespace_id(name), cipher, std::move(heap)});
 }
 
 }  // namespace
@@ -58,6 +54,17 @@ void Session::abandon_requests() noexcept {
   for (Request* const request : std::exchange(outstanding_, {})) {
     request->sink = nullptr;
     cancel(*request);
+  }
+}
+
+// The requests are still answered, so the client gets its buffers back.
+void Session::cancel_requests() {
+  std::vector<std::weak_ptr<Operation>> operations;
+  operations.reserve(outstanding_.size());
+  for (const Request* const request : outstanding_)
+    operations.push_back(request->operation);
+  for (const auto& weak : operations) {
+    if (const auto operation = weak.lock()) operation->abort(Outcome::cancelled);
   }
 }
 
@@ -136,7 +143,15 @@ void Session::handle_hello(const Frame& frame) {
 
 void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome) {
   namespace_name_ = hello.namespace_name;
-  namespace_counters_ = &context_.shared.namespace_metrics.counters(namespace_name_);
+  choose_budgets();
+  auto slot = budgets_.session_slots->reserve(1);
+  if (!slot) {
+    context_.counters.add(Counter::sessions_refused);
+    refuse(frame.header, FrameStatus::busy, "too many sessions; close some of this namespace's clients");
+    return begin_closing();
+  }
+  socket_.admit(std::move(slot));
+  namespace_counters_ = &context_.shared.namespace_metrics.counters(namespace_name_, has_secret());
   secret_ = outcome.secret;
   namespace_ = context_.shared.namespaces.open(namespace_name_);
   wire::Welcome welcome{.max_regions = limits().max_regions,
@@ -146,7 +161,9 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
                         .max_entries = limits().max_session_entries,
                         .session_id = id_,
                         .server_mac = outcome.server_mac};
-  const auto requested = [&](std::uint32_t feature) { return local_ && (hello.features & feature) != 0; };
+  const auto requested = [&](std::uint32_t feature) {
+    return socket_.local() && (hello.features & feature) != 0;
+  };
   regions_granted_ = requested(wire::kFeatureRegions);
   if (regions_granted_) welcome.features |= wire::kFeatureRegions;
 
@@ -167,7 +184,7 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
 
 // Allocates an arena of up to `requested` bytes and records its size in `welcome`. Returns its memfd, if any.
 UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
-  arena::Budget& budget = *context_.shared.arena;
+  arena::Budget& budget = *budgets_.arena;
   auto reservation =
       budget.reserve_up_to(std::min(requested, budget.limit()) + arena::kPageBytes - 1, arena::kPageBytes);
   const std::uint64_t granted = reservation.bytes();
@@ -180,9 +197,9 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   }
   if (granted == 0) return {};
   try {
-    auto [file, hugepages] = make_arena_file(granted, *context_.shared.hugepages);
+    auto [file, hugepages] = make_arena_file(granted, *budgets_.hugepages);
     regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation),
-                                                 std::move(hugepages)));
+                                                 budgets_.mappings->reserve(1), std::move(hugepages)));
     welcome.features |= wire::kFeatureArena;
     welcome.arena_bytes = granted;
     return std::move(file);
@@ -236,7 +253,7 @@ std::span<std::byte> Session::inline_values(Request& request, const TransferBody
     request.inline_values = frame.owner;
     return frame.owner->bytes().subspan(body.values_offset);
   }
-  request.inline_values = HeapBuffer::make(*context_.shared.inline_memory, body.total_bytes);
+  request.inline_values = HeapBuffer::make(*budgets_.inline_memory, body.total_bytes);
   if (request.inline_values == nullptr) return {};
   std::ranges::copy(frame.body.subspan(body.values_offset), request.inline_values->bytes().begin());
   return request.inline_values->bytes();
@@ -259,9 +276,11 @@ void Session::handle_cancel(const Frame& frame) {
 
 void Session::handle_report(const Frame& frame) {
   const ReportBody report = decode_report(frame);
-  context_.counters.add(Counter::hits_discarded, report.hits_discarded);
-  context_.counters.add(Counter::puts, report.puts_too_large);
-  context_.counters.add(Counter::puts_too_large, report.puts_too_large);
+  // A report may not move a counter further than requests could, or it could wrap it around.
+  const std::uint64_t most = limits().max_session_entries;
+  context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
+  context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
+  context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
 }
 
 void Session::handle_clear(const Frame& frame) {
@@ -291,26 +310,42 @@ void Session::confirm_saved_clears() {
 
 void Session::handle_stats(const Frame& frame) {
   if (!frame.body.empty()) throw wire::BadBody{"STATS takes no body"};
-  const std::string text = stats_json(context_.shared);
+  const std::string text = stats_json(context_.shared, *namespace_counters_);
   std::ranges::copy(as_byte_span(text), reply(frame.header, text.size()).begin());
 }
 
 void Session::handle_register(const Frame& frame) {
-  if (descriptors_.empty()) throw wire::BadBody{"REGISTER without a descriptor"};
-  const UniqueFd file = std::move(descriptors_.front());
-  descriptors_.pop_front();
+  if (socket_.descriptor() < 0) throw wire::BadBody{"REGISTER without a descriptor"};
+  try {
+    if (add_region(frame)) return socket_.close_mapped_descriptor();
+  } catch (const wire::BadBody&) {
+    reject_descriptor();
+    throw;
+  }
+  reject_descriptor();
+}
+
+// Closing it may take for ever, so it counts as one of the namespace's sessions until then.
+void Session::reject_descriptor() {
+  if (auto slot = budgets_.session_slots->reserve(1)) return socket_.discard_descriptor(std::move(slot));
+  begin_closing();
+}
+
+// Replies to REGISTER. Returns false if a limit was reached. Throws BadBody.
+bool Session::add_region(const Frame& frame) {
   const RegisterBody body = decode_register(frame);
   const auto out_of_resources = [&](std::string_view message) {
     context_.counters.add(Counter::regions_refused);
     refuse(frame.header, FrameStatus::no_memory, message);
+    return false;
   };
-  if (!file) return out_of_resources("the gateway is out of file descriptors");
   const auto number = regions_.next_number(limits().max_regions);
   if (!number) return out_of_resources("too many regions in this session; register fewer, larger ones");
-  auto reservation = context_.shared.regions->reserve(body.length);
+  auto reservation = budgets_.regions->reserve(body.length);
   if (!reservation) return out_of_resources("too much registered memory over all clients");
   try {
-    regions_.add(std::make_shared<arena::Region>(*number, file.get(), body.offset, std::move(reservation)));
+    regions_.add(std::make_shared<arena::Region>(*number, socket_.descriptor(), body.offset,
+                                                 std::move(reservation), budgets_.mappings->reserve(1)));
   } catch (const arena::RegionError& error) {
     if (error.out_of_resources) return out_of_resources(error.text);
     context_.counters.add(Counter::regions_refused);
@@ -318,6 +353,7 @@ void Session::handle_register(const Frame& frame) {
   }
   context_.counters.add(Counter::regions_registered);
   store_le(reply(frame.header, wire::kRegionBytes).data(), *number);
+  return true;
 }
 
 Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
@@ -332,7 +368,8 @@ std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
   if (find_outstanding(frame.header.request_id) != nullptr) {
     throw wire::BadBody{"request id " + std::to_string(frame.header.request_id) + " is already in use"};
   }
-  if (outstanding_.size() >= limits().credits ||
+  auto keys = budgets_.request_keys->reserve(std::uint64_t{frame.header.count} + frame.header.prefix_count);
+  if (!keys || outstanding_.size() >= limits().credits ||
       outstanding_entries_ + frame.header.count > limits().max_session_entries) {
     refuse(frame.header, FrameStatus::busy, "too many outstanding requests");
     return nullptr;
@@ -344,6 +381,7 @@ std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
   request->session_id = id_;
   request->keyspace = keyspace();
   request->entries.resize(frame.header.count);
+  request->key_budget = std::move(keys);
   request->sink = this;
   return request;
 }
@@ -357,7 +395,7 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   std::string generation = context_.shared.namespaces.generation(namespace_name_);
   if (!reusable || keyspace_generation_ != generation) {
     keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
-                              namespace_->policy().encrypt);
+                              has_secret(), namespace_->policy().encrypt, budgets_.inline_memory);
     keyspace_dbs_ = num_dbs;
     keyspace_generation_ = std::move(generation);
   }
@@ -370,7 +408,6 @@ void Session::start(const std::shared_ptr<Request>& request, std::uint64_t bytes
   outstanding_.push_back(request.get());
   outstanding_entries_ += request->entries.size();
   outstanding_inline_bytes_ += request->inline_bytes();
-  if (const auto& cipher = request->keyspace->cipher) conceal_keys(*request, *cipher);
   context_.router.execute(request);
 }
 

@@ -133,39 +133,41 @@ UniqueFd listen_unix(const std::string& path, mode_t mode, std::optional<gid_t> 
   return socket;
 }
 
-Listener::Listener(Reactor& reactor, UniqueFd socket, Accepted accepted)
-    : reactor_(reactor), socket_(std::move(socket)), accepted_(std::move(accepted)) {
-  reactor_.add(socket_.get(), EPOLLIN, *this);
+Listener::Listener(Reactor& reactor, ClientSocket socket, arena::Budget& slots, Accepted accepted)
+    : reactor_(reactor), socket_(std::move(socket)), slots_(slots), accepted_(std::move(accepted)) {
+  reactor_.add(socket_.fd(), EPOLLIN, *this);
 }
 
 Listener::~Listener() {
-  reactor_.remove(socket_.get());
+  reactor_.remove(socket_.fd());
   reactor_.cancel(resume_);
 }
 
 void Listener::on_events(std::uint32_t /*events*/) noexcept {
   // A bounded number, so that a flood of connections does not starve the sessions.
   for (int i = 0; i < 64; ++i) {
-    UniqueFd connection(::accept4(socket_.get(), nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK));
+    auto slot = slots_.reserve(1);
+    if (!slot) return pause("too many connections are still being closed");
+    UniqueFd connection(::accept4(socket_.fd(), nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK));
     if (!connection) {
       const int error = errno;
       if (error == EAGAIN || error == EWOULDBLOCK) return;
       if (is_transient(error)) continue;
-      return pause(error);
+      return pause(describe(error));
     }
     pause_logged_ = false;
     prepare_connection(connection.get());
-    accepted_(std::move(connection));
+    accepted_(ClientSocket(std::move(connection), socket_.local(), std::move(slot)));
   }
 }
 
 // Out of descriptors or memory. The connection stays in the backlog, so retrying at once would spin.
-void Listener::pause(int error) {
+void Listener::pause(const std::string& reason) {
   if (!std::exchange(pause_logged_, true)) {
-    log_event(Level::warning, "accept_paused", {{"reason", describe(error)}});
+    log_event(Level::warning, "accept_paused", {{"reason", reason}});
   }
-  reactor_.modify(socket_.get(), 0);
-  resume_ = reactor_.call_after(kPause, [this] { reactor_.modify(socket_.get(), EPOLLIN); });
+  reactor_.modify(socket_.fd(), 0);
+  resume_ = reactor_.call_after(kPause, [this] { reactor_.modify(socket_.fd(), EPOLLIN); });
 }
 
 }  // namespace akv::gateway

@@ -9,8 +9,10 @@
 #include <stdexcept>
 #include <string>
 
+#include "arena/budget.hpp"
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
+#include "gateway/session/client_socket.hpp"
 
 namespace akv::gateway {
 
@@ -28,19 +30,22 @@ class ListenError : public std::runtime_error {
 
 class Listener final : private FdHandler {
  public:
-  using Accepted = std::function<void(UniqueFd)>;
+  using Accepted = std::function<void(ClientSocket)>;
 
-  Listener(Reactor& reactor, UniqueFd socket, Accepted accepted);
+  // `socket` is a ClientSocket too, because its backlog can hold passed descriptors. Each connection takes
+  // one of `slots`.
+  Listener(Reactor& reactor, ClientSocket socket, arena::Budget& slots, Accepted accepted);
   ~Listener();
   Listener(const Listener&) = delete;
   Listener& operator=(const Listener&) = delete;
 
  private:
   void on_events(std::uint32_t events) noexcept override;
-  void pause(int error);
+  void pause(const std::string& reason);
 
   Reactor& reactor_;
-  UniqueFd socket_;
+  ClientSocket socket_;
+  arena::Budget& slots_;
   Accepted accepted_;
   TimerId resume_{0};
   bool pause_logged_{false};  // limits logging to once per episode

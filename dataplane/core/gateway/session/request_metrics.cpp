@@ -53,9 +53,10 @@ CounterValues NamespaceCounters::snapshot() const {
           {"exists_keys", exists_.entries.load()}, {"exists_present", exists_.succeeded.load()}};
 }
 
-NamespaceCounters& NamespaceMetrics::counters(const std::string& name) {
+NamespaceCounters& NamespaceMetrics::counters(const std::string& name, bool has_secret) {
   const std::lock_guard lock(mutex_);
-  return entries_.size() < kLimit || entries_.contains(name) ? entries_[name] : entries_[kOverflowName];
+  const bool own_entry = has_secret || entries_.size() < kLimit || entries_.contains(name);
+  return entries_[own_entry ? name : kOverflowName];
 }
 
 std::map<std::string, CounterValues> NamespaceMetrics::snapshot() const {

@@ -62,14 +62,14 @@ class NamespaceCounters {
   Totals exists_;
 };
 
-// Thread-safe. Clients choose the names, so all namespaces after the first kLimit share one entry.
+// Thread-safe. Without secrets, clients choose the names, so all after the first kLimit share one entry.
 class NamespaceMetrics {
  public:
   static constexpr std::size_t kLimit = 64;
   static constexpr const char* kOverflowName = "__other__";
 
   // The reference stays valid as long as the table.
-  [[nodiscard]] NamespaceCounters& counters(const std::string& name);
+  [[nodiscard]] NamespaceCounters& counters(const std::string& name, bool has_secret);
   [[nodiscard]] std::map<std::string, CounterValues> snapshot() const;
 
  private:

@@ -2,11 +2,11 @@
 #include "gateway/session/session.hpp"
 
 #include <sys/epoll.h>
+#include <sys/socket.h>
 
 #include <algorithm>
 #include <array>
 #include <cerrno>
-#include <cstring>
 #include <utility>
 
 namespace akv::gateway {
@@ -17,15 +17,12 @@ using wire::FrameStatus;
 // Work per event, so that one session cannot starve the others.
 constexpr std::size_t kReadsPerEvent = 16;
 constexpr std::size_t kFramesPerEvent = 64;
-// A well-behaved client has at most two descriptors waiting for their REGISTER frames.
-constexpr std::size_t kMaxDescriptors = 4;
 
 }  // namespace
 
-Session::Session(const SessionContext& context, UniqueFd socket, bool local)
+Session::Session(const SessionContext& context, ClientSocket socket)
     : context_(context),
       socket_(std::move(socket)),
-      local_(local),
       id_(context.shared.next_session.fetch_add(1, std::memory_order_relaxed)),
       handshake_secrets_(context.shared.secrets.current()),
       handshake_(*handshake_secrets_),
@@ -33,7 +30,7 @@ Session::Session(const SessionContext& context, UniqueFd socket, bool local)
       interest_(EPOLLIN),
       state_since_(context.reactor.now()),
       flush_(context.reactor, [this] { flush(); }) {
-  context_.reactor.add(socket_.get(), interest_, *this);
+  context_.reactor.add(socket_.fd(), interest_, *this);
   context_.counters.add(Counter::sessions_opened);
   context_.shared.sessions.fetch_add(1, std::memory_order_relaxed);
 }
@@ -44,13 +41,12 @@ Session::~Session() {
 
 void Session::close() noexcept {
   if (std::exchange(state_, State::closed) == State::closed) return;
-  context_.reactor.remove(socket_.get());
+  context_.reactor.remove(socket_.fd());
   context_.reactor.cancel(backlog_timer_);
   context_.reactor.cancel(clear_timer_);
-  socket_.reset();
+  socket_.close();
   abandon_requests();
   regions_ = {};
-  descriptors_.clear();
   context_.counters.add(Counter::sessions_closed);
   context_.host.session_closed(*this);
 }
@@ -64,7 +60,16 @@ void Session::check_secret() {
   const auto secrets = context_.shared.secrets.current();
   if (*secrets == *handshake_secrets_) return;
   const auto entry = secrets->find(namespace_name_);
-  if (entry == secrets->end() || entry->second != secret_) shut_down();
+  if (entry != secrets->end() && entry->second == secret_) return choose_budgets();
+  if (!revoked_since_) revoked_since_ = context_.reactor.now();
+  shut_down();
+  cancel_requests();
+}
+
+void Session::choose_budgets() {
+  budgets_ = context_.shared.budgets_of(namespace_name_);
+  reader_.set_budget(budgets_.inline_memory);
+  keyspace_ = nullptr;
 }
 
 void Session::on_events(std::uint32_t events) noexcept {
@@ -82,44 +87,17 @@ void Session::read_some() {
     if (state_ == State::closing) return discard_input();
     if (!wants_input()) return flush_.request();
     const std::span<std::byte> buffer = reader_.buffer();
-    const long received = receive(buffer);
+    const long received = socket_.receive(buffer);
     if (received < 0 && errno == EINTR) continue;
     if (received < 0 && errno == EAGAIN) return;
+    if (received < 0 && errno == ETOOMANYREFS)
+      return fail_stream(
+          "received descriptors without a REGISTER, or the gateway is out of file descriptors");
     if (received <= 0) return close();
     reader_.received(static_cast<std::size_t>(received));
     process_frames(budget);
     if (static_cast<std::size_t>(received) < buffer.size()) return;
   }
-}
-
-// Without a control buffer the kernel closes any descriptors that the client sends.
-long Session::receive(std::span<std::byte> buffer) {
-  if (!regions_granted_) return ::recv(socket_.get(), buffer.data(), buffer.size(), MSG_DONTWAIT);
-  alignas(cmsghdr) std::array<char, CMSG_SPACE(kMaxDescriptors * sizeof(int))> control;
-  iovec vector{buffer.data(), buffer.size()};
-  msghdr message{};
-  message.msg_iov = &vector;
-  message.msg_iovlen = 1;
-  message.msg_control = control.data();
-  message.msg_controllen = control.size();
-  const ssize_t received = ::recvmsg(socket_.get(), &message, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
-  if (received > 0) collect_descriptors(message);
-  return received;
-}
-
-void Session::collect_descriptors(msghdr& message) {
-  for (cmsghdr* header = CMSG_FIRSTHDR(&message); header != nullptr; header = CMSG_NXTHDR(&message, header)) {
-    if (header->cmsg_level != SOL_SOCKET || header->cmsg_type != SCM_RIGHTS) continue;
-    const std::size_t count = (header->cmsg_len - CMSG_LEN(0)) / sizeof(int);
-    for (std::size_t i = 0; i < count; ++i) {
-      int fd = -1;
-      std::memcpy(&fd, CMSG_DATA(header) + i * sizeof fd, sizeof fd);
-      descriptors_.emplace_back(fd);
-    }
-    return;
-  }
-  // The kernel dropped a descriptor at RLIMIT_NOFILE. The placeholder makes its REGISTER fail.
-  if ((message.msg_flags & MSG_CTRUNC) != 0) descriptors_.emplace_back();
 }
 
 // One read can hold many small requests with large replies, so flow control applies to each frame.
@@ -138,8 +116,6 @@ void Session::process_frames(std::size_t& budget) {
   } catch (const BadStream& error) {
     return fail_stream(error.text, error.request_id);
   }
-  if (state_ == State::open && descriptors_.size() > kMaxDescriptors)
-    return fail_stream("received descriptors without a REGISTER");
   if (backlog_) flush_.request();
   if (backlog_ || !reader_.in_frame()) {
     frame_since_.reset();
@@ -163,7 +139,7 @@ void Session::resume_backlog() {
 void Session::discard_input() {
   std::array<std::byte, 16'384> scratch;
   for (std::size_t i = 0; i < kReadsPerEvent; ++i) {
-    const ssize_t received = ::recv(socket_.get(), scratch.data(), scratch.size(), MSG_DONTWAIT);
+    const long received = socket_.receive(scratch);
     if (received < 0 && errno == EINTR) continue;
     if (received < 0 && errno == EAGAIN) return;
     if (received <= 0) return close();
@@ -173,7 +149,7 @@ void Session::discard_input() {
 void Session::flush() {
   if (state_ == State::closed) return;
   const std::size_t before = output_.pending();
-  switch (output_.flush(socket_.get())) {
+  switch (output_.flush(socket_.fd())) {
     case SendQueue::Flush::broken:
       return close();
     case SendQueue::Flush::blocked:
@@ -181,7 +157,7 @@ void Session::flush() {
       break;
     case SendQueue::Flush::done:
       write_deadline_.reset();
-      if (state_ == State::closing) ::shutdown(socket_.get(), SHUT_WR);
+      if (state_ == State::closing) ::shutdown(socket_.fd(), SHUT_WR);
       if (shutting_down_ && outstanding_.empty()) return close();
       break;
   }
@@ -211,7 +187,7 @@ void Session::update_interest() {
   if (wants_input()) events |= EPOLLIN;
   // Time during which we did not read does not count against the client's frame.
   if ((events & ~interest_ & EPOLLIN) != 0 && frame_since_) frame_since_ = context_.reactor.now();
-  if (std::exchange(interest_, events) != events) context_.reactor.modify(socket_.get(), events);
+  if (std::exchange(interest_, events) != events) context_.reactor.modify(socket_.fd(), events);
 }
 
 void Session::check_timeouts() {
@@ -219,6 +195,8 @@ void Session::check_timeouts() {
   if (state_ == State::hello && now - state_since_ > limits().hello_timeout)
     return fail_stream("timed out waiting for HELLO");
   if (state_ == State::closing && now - state_since_ > limits().close_timeout) return close();
+  // Otherwise a client could stay for ever by never reading all of its replies.
+  if (revoked_since_ && now - *revoked_since_ > limits().write_timeout) return close();
   const bool reading = state_ == State::open && (interest_ & EPOLLIN) != 0;
   if (reading && frame_since_ && now - *frame_since_ > limits().frame_timeout) {
     return fail_stream("timed out waiting for the rest of a frame");

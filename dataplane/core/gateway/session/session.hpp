@@ -1,8 +1,6 @@
 // One client connection: its socket, shared memory and outstanding requests.
 #pragma once
 
-#include <sys/socket.h>
-
 #include <cstddef>
 #include <cstdint>
 #include <deque>
@@ -22,6 +20,7 @@
 #include "gateway/protocol/handshake.hpp"
 #include "gateway/protocol/requests.hpp"
 #include "gateway/protocol/send_queue.hpp"
+#include "gateway/session/client_socket.hpp"
 #include "gateway/session/region_table.hpp"
 #include "gateway/session/shared_state.hpp"
 
@@ -51,16 +50,17 @@ struct SessionContext {
 
 class Session final : private FdHandler, private RequestSink {
  public:
-  // `local`: the client is on the Unix socket and can share memory.
-  Session(const SessionContext& context, UniqueFd socket, bool local);
+  Session(const SessionContext& context, ClientSocket socket);
   ~Session();
   Session(const Session&) = delete;
   Session& operator=(const Session&) = delete;
 
+  // True once HELLO has succeeded.
+  [[nodiscard]] bool established() const noexcept { return namespace_counters_ != nullptr; }
   void check_timeouts();
   // Refuses new requests and closes once the outstanding ones are answered.
   void shut_down();
-  // Shuts down unless the session has authenticated with its namespace's current secret.
+  // Cancels all requests and shuts down, unless the session has proved its namespace's current secret.
   void check_secret();
   void close() noexcept;
 
@@ -75,8 +75,6 @@ class Session final : private FdHandler, private RequestSink {
   // Socket I/O and flow control.
   void on_events(std::uint32_t events) noexcept override;
   void read_some();
-  [[nodiscard]] long receive(std::span<std::byte> buffer);
-  void collect_descriptors(msghdr& message);
   void process_frames(std::size_t& budget);
   void resume_backlog();
   void discard_input();
@@ -89,6 +87,8 @@ class Session final : private FdHandler, private RequestSink {
                    wire::FrameStatus status = wire::FrameStatus::bad_request);
   void begin_closing();
   void abandon_requests() noexcept;
+  void cancel_requests();
+  void choose_budgets();
 
   // Request handling.
   void handle(const Frame& frame);
@@ -107,6 +107,8 @@ class Session final : private FdHandler, private RequestSink {
   void confirm_saved_clears();
   void handle_stats(const Frame& frame);
   void handle_register(const Frame& frame);
+  [[nodiscard]] bool add_region(const Frame& frame);
+  void reject_descriptor();
   [[nodiscard]] Request* find_outstanding(std::uint64_t request_id) const noexcept;
   [[nodiscard]] std::shared_ptr<Request> admit(const Frame& frame, Op op);
   [[nodiscard]] const std::shared_ptr<const Keyspace>& keyspace();
@@ -118,10 +120,10 @@ class Session final : private FdHandler, private RequestSink {
   void refuse(const wire::Header& request, wire::FrameStatus status, std::string_view message);
   void send_error(std::uint64_t request_id, wire::FrameStatus status, std::string_view message);
   [[nodiscard]] const Limits& limits() const noexcept { return context_.shared.limits; }
+  [[nodiscard]] bool has_secret() const noexcept { return !handshake_secrets_->empty(); }
 
   SessionContext context_;
-  UniqueFd socket_;
-  bool local_;
+  ClientSocket socket_;
   State state_{State::hello};
   bool shutting_down_{false};
   std::uint64_t id_;
@@ -136,6 +138,7 @@ class Session final : private FdHandler, private RequestSink {
   std::string namespace_name_;
   NamespaceCounters* namespace_counters_{nullptr};
   kv::Secret secret_{};
+  Budgets budgets_;
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint32_t keyspace_dbs_{0};
   std::string keyspace_generation_;
@@ -146,7 +149,6 @@ class Session final : private FdHandler, private RequestSink {
 
   bool regions_granted_{false};
   RegionTable regions_;
-  std::deque<UniqueFd> descriptors_;  // received ahead of their REGISTER frames
 
   // Owned by their operations, which keep them until request_released().
   std::vector<Request*> outstanding_;
@@ -157,6 +159,7 @@ class Session final : private FdHandler, private RequestSink {
   TimePoint state_since_;
   std::optional<TimePoint> frame_since_;     // arrival of an incomplete frame's first byte
   std::optional<TimePoint> write_deadline_;  // set while the socket is full
+  std::optional<TimePoint> revoked_since_;
   DeferredTask flush_;
 };
 

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include "base/events.hpp"
+#include "base/guarded_memory.hpp"
 
 namespace akv::gateway {
 
@@ -19,15 +20,35 @@ std::shared_ptr<const Secrets> SecretStore::current() const {
 
 SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
                          std::size_t workers)
-    : limits(initial_limits),
+    : Budgets{.arena = arena::Budget::make(memory_bytes),
+              .hugepages = arena::Budget::make(initial_limits.hugepage_bytes),
+              .inline_memory = arena::Budget::make(initial_limits.inline_bytes),
+              .regions = arena::Budget::make(initial_limits.region_bytes),
+              .mappings = arena::Budget::make(GuardedMapping::kMaxMappings),
+              .session_slots = arena::Budget::make(initial_limits.max_sessions),
+              .request_keys = arena::Budget::make(initial_limits.max_keys)},
+      limits(initial_limits),
       secrets(std::move(namespace_secrets)),
       pidfd(static_cast<int>(::syscall(SYS_pidfd_open, ::getpid(), 0))),
-      arena(arena::Budget::make(memory_bytes)),
-      inline_memory(arena::Budget::make(limits.inline_bytes)),
-      regions(arena::Budget::make(limits.region_bytes)),
       counters(workers) {
   if (!pidfd)
     log_event(Level::warning, "pidfd_unavailable", {{"fix", "use Linux 5.3 or newer and allow pidfd_open"}});
+}
+
+Budgets SharedState::budgets_of(const std::string& name) {
+  if (!has_tenants()) return static_cast<const Budgets&>(*this);
+  const std::lock_guard lock(shares_mutex_);
+  Budgets& shares = shares_[name];
+  if (shares.arena == nullptr) {
+    shares = {.arena = arena->make_share(),
+              .hugepages = hugepages->make_share(),
+              .inline_memory = inline_memory->make_share(),
+              .regions = regions->make_share(),
+              .mappings = mappings->make_share(),
+              .session_slots = session_slots->make_share(),
+              .request_keys = request_keys->make_share()};
+  }
+  return shares;
 }
 
 std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedState& state) {
@@ -48,10 +69,15 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
   return stats;
 }
 
-std::string stats_json(const SharedState& state) {
+std::string stats_json(const SharedState& state, const NamespaceCounters& own) {
+  auto stats = collect_stats(state);
+  if (state.has_tenants()) {
+    const CounterValues values = own.snapshot();
+    stats.assign(values.begin(), values.end());
+  }
   std::string text = "{";
   // Names are identifiers and values are numbers, so nothing needs escaping.
-  for (const auto& [name, value] : collect_stats(state)) {
+  for (const auto& [name, value] : stats) {
     text += text.size() > 1 ? ",\"" : "\"";
     text += name + "\":" + std::to_string(value);
   }

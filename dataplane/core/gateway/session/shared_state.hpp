@@ -3,6 +3,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -33,17 +34,33 @@ class SecretStore {
   std::shared_ptr<const Secrets> current_;
 };
 
-struct SharedState {
+// Everything that sessions can exhaust.
+struct Budgets {
+  // Bytes.
+  std::shared_ptr<arena::Budget> arena;
+  std::shared_ptr<arena::Budget> hugepages;
+  std::shared_ptr<arena::Budget> inline_memory;
+  std::shared_ptr<arena::Budget> regions;
+  // Counts.
+  std::shared_ptr<arena::Budget> mappings;       // arenas and regions, until they are unmapped
+  std::shared_ptr<arena::Budget> session_slots;  // sessions and rejected descriptors, until they are closed
+  std::shared_ptr<arena::Budget> request_keys;
+};
+
+struct SharedState : Budgets {
   SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
               std::size_t workers);
+
+  // True if several namespaces have secrets. Without secrets, a client can take any name.
+  [[nodiscard]] bool has_tenants() const { return secrets.current()->size() > 1; }
+  // Returns the namespace's shares if has_tenants(), and otherwise the whole budgets.
+  [[nodiscard]] Budgets budgets_of(const std::string& name);
 
   const Limits limits;
   SecretStore secrets;
   const UniqueFd pidfd;  // of this process; empty if the kernel refuses pidfd_open
-  const std::shared_ptr<arena::Budget> arena;
-  const std::shared_ptr<arena::Budget> inline_memory;
-  const std::shared_ptr<arena::Budget> regions;
-  const std::shared_ptr<arena::Budget> hugepages{arena::Budget::make(limits.hugepage_bytes)};
+  // Accepted sockets. It exceeds max_sessions by those that are on their way to a worker or being closed.
+  const std::shared_ptr<arena::Budget> sockets{arena::Budget::make(2 * std::uint64_t{limits.max_sessions})};
   Generations generations;
   LocationHints hints;
   NamespaceTable namespaces;
@@ -53,10 +70,15 @@ struct SharedState {
   std::atomic<std::uint64_t> prefix_copies{0};
   std::atomic<std::uint64_t> sessions{0};
   std::atomic<std::uint64_t> next_session{1};
+
+ private:
+  std::mutex shares_mutex_;
+  std::map<std::string, Budgets> shares_;
 };
 
 // The counters of kCounterNames, summed over the workers, followed by the gauges.
 [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedState& state);
-[[nodiscard]] std::string stats_json(const SharedState& state);
+// The reply to STATS. A tenant gets only `own`, because the totals would reveal the others' hits and misses.
+[[nodiscard]] std::string stats_json(const SharedState& state, const NamespaceCounters& own);
 
 }  // namespace akv::gateway

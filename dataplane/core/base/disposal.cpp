@@ -1,0 +1,89 @@
+#include "base/disposal.hpp"
+
+#include <unistd.h>
+
+#include <csignal>
+#include <ctime>
+#include <deque>
+#include <mutex>
+#include <string_view>
+#include <system_error>
+#include <utility>
+
+#include "base/events.hpp"
+#include "base/helper_thread.hpp"
+
+namespace akv {
+namespace {
+
+constexpr int kSignal = SIGURG;  // ignored by default, so nothing else relies on it
+constexpr timespec kPeriod{.tv_sec = 0, .tv_nsec = 1'000'000};
+
+// Signals the calling thread periodically, which ends its interruptible system calls.
+class Interrupter {
+ public:
+  Interrupter() noexcept {
+    struct sigaction action{};
+    action.sa_handler = [](int) {};
+    action.sa_flags = SA_RESTART;
+    ::sigaction(kSignal, &action, nullptr);
+    sigevent event{};
+    event.sigev_notify = SIGEV_THREAD_ID;
+    event.sigev_signo = kSignal;
+    event._sigev_un._tid = ::gettid();
+    created_ = ::timer_create(CLOCK_MONOTONIC, &event, &timer_) == 0;
+    const itimerspec schedule{.it_interval = kPeriod, .it_value = kPeriod};
+    if (created_) ::timer_settime(timer_, 0, &schedule, nullptr);
+  }
+  ~Interrupter() {
+    if (created_) ::timer_delete(timer_);
+  }
+  Interrupter(const Interrupter&) = delete;
+  Interrupter& operator=(const Interrupter&) = delete;
+
+ private:
+  timer_t timer_{};
+  bool created_{false};
+};
+
+// Garbage waits here only until its thread starts, or, if none could be started, until the next one does.
+struct Pending {
+  void add(std::shared_ptr<void> garbage) {
+    const std::lock_guard lock(mutex);
+    objects.push_back(std::move(garbage));
+  }
+  std::shared_ptr<void> take() {
+    const std::lock_guard lock(mutex);
+    if (objects.empty()) return nullptr;
+    auto garbage = std::move(objects.front());
+    objects.pop_front();
+    return garbage;
+  }
+
+  std::mutex mutex;
+  std::deque<std::shared_ptr<void>> objects;
+};
+
+// Never destroyed, because its threads may run until the process exits.
+Pending& pending() {
+  static auto* const instance = new Pending;
+  return *instance;
+}
+
+}  // namespace
+
+void destroy_in_background(std::shared_ptr<void> garbage) {
+  pending().add(std::move(garbage));
+  try {
+    start_helper_thread("akv-disposal", [] {
+      const Interrupter interrupter;
+      while (auto next = pending().take())
+        next.reset();
+    });
+  } catch (const std::system_error& error) {
+    log_event(Level::warning, "disposal_delayed",
+              {{"reason", std::string_view(error.what())}, {"fix", "raise the limit on threads"}});
+  }
+}
+
+}  // namespace akv

@@ -1,0 +1,56 @@
+// A client's socket and the descriptors that it has passed.
+#pragma once
+
+#include <cstddef>
+#include <deque>
+#include <memory>
+#include <span>
+
+#include "arena/budget.hpp"
+#include "base/unique_fd.hpp"
+
+namespace akv::gateway {
+
+// Closing a passed descriptor takes as long as the client likes, for example with SO_LINGER or a FUSE file.
+// The kernel also closes those that a read has no room for, and those that are unread when the socket closes.
+// This class lets none of that happen on the caller's thread.
+class ClientSocket {
+ public:
+  // A well-behaved client has at most two descriptors waiting for their REGISTER frames.
+  static constexpr std::size_t kMaxDescriptors = 4;
+
+  // `local`: it is a Unix socket. `slot` is held until the socket and its descriptors are closed.
+  ClientSocket(UniqueFd socket, bool local, arena::Reservation slot = {});
+  ClientSocket(ClientSocket&&) noexcept = default;
+  ClientSocket& operator=(ClientSocket&&) = delete;
+  ~ClientSocket() { close(); }
+
+  [[nodiscard]] int fd() const noexcept { return open_ != nullptr ? open_->socket.get() : -1; }
+  [[nodiscard]] bool local() const noexcept { return local_; }
+  // Accepts descriptors from now on. `session_slot` is held as long as `slot`.
+  void admit(arena::Reservation session_slot) noexcept { open_->session_slot = std::move(session_slot); }
+  // Like a non-blocking recv(). Fails with ETOOMANYREFS, and reads nothing, if the next bytes carry
+  // descriptors that cannot be accepted.
+  [[nodiscard]] long receive(std::span<std::byte> buffer);
+  // The oldest passed descriptor, or -1.
+  [[nodiscard]] int descriptor() const noexcept;
+  // Closes descriptor(), which must be a mapped memory file. Closing such a file does not block.
+  void close_mapped_descriptor() noexcept { open_->descriptors.pop_front(); }
+  // Closes descriptor() in the background, and holds `slot` until that is done.
+  void discard_descriptor(arena::Reservation slot);
+  void close() noexcept;
+
+ private:
+  // The slots come first, so that they are released last.
+  struct Resources {
+    arena::Reservation slot;
+    arena::Reservation session_slot;
+    UniqueFd socket;
+    std::deque<UniqueFd> descriptors;
+  };
+
+  std::shared_ptr<Resources> open_{std::make_shared<Resources>()};
+  bool local_;
+};
+
+}  // namespace akv::gateway

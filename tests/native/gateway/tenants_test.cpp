@@ -1,0 +1,99 @@
+// Limits on what one tenant can take from the others, and the end of a tenant's access.
+#include "gateway/fixtures.hpp"
+
+namespace akv::gateway::test {
+namespace {
+
+const Secrets kTenants{{"greedy", kv::Secret{std::byte{1}}}, {"modest", kv::Secret{std::byte{2}}}};
+
+Limits tenant_limits() {
+  Limits limits = test_limits();
+  limits.max_sessions = 8;
+  limits.max_keys = 400;
+  limits.inline_bytes = 400'000;
+  limits.tick = 1ms;
+  return limits;
+}
+
+class GatewayTenants : public testing::Test {
+ protected:
+  void TearDown() override {
+    harness.worker.close_sessions();
+    EXPECT_TRUE(harness.drain());
+  }
+
+  static Reply log_in(TestClient& client, const std::string& name, std::uint64_t arena_bytes = 0) {
+    Bytes hello = hello_body(arena_bytes, name);
+    wire::Nonce nonce{};
+    std::ranges::copy(client.call(frame(Opcode::hello, hello, 0, 1)).value().body, nonce.begin());
+    std::ranges::copy(session_mac(kClientLabel, kTenants.at(name), {}, nonce, name), hello.begin() + 48);
+    return client.call(frame(Opcode::hello, hello, 0, 1)).value();
+  }
+
+  Harness harness{tenant_limits(), kTenants, 16 * 4096};
+  TestClient greedy{harness};
+  TestClient modest{harness};
+};
+
+TEST_F(GatewayTenants, OneCannotTakeAllArenaMemory) {
+  EXPECT_EQ(log_in(greedy, "greedy", ~std::uint64_t{0}).number<std::uint64_t>(8), 12U * 4096);
+  TestClient again(harness);
+  EXPECT_EQ(log_in(again, "greedy", 4096).number<std::uint64_t>(8), 0U);
+  EXPECT_EQ(log_in(modest, "modest", 2 * 4096).number<std::uint64_t>(8), 2U * 4096);
+}
+
+TEST_F(GatewayTenants, OneCannotTakeAllOfTheHeap) {
+  log_in(greedy, "greedy");
+  log_in(modest, "modest");
+  EXPECT_EQ(greedy.call(inline_put({1}, 350'000, 1))->status(), FrameStatus::busy);
+  const Bytes unfinished = inline_put({1}, 290'000, 2);
+  greedy.send(std::span(unfinished).first(100));
+  ASSERT_TRUE(harness.run_until([&] { return harness.shared.inline_memory->used() != 0; }));
+  EXPECT_EQ(modest.call(inline_put({1}, 70'000, 1))->entry(0), EntryStatus::ok);
+}
+
+TEST_F(GatewayTenants, PrefixKeysCountAgainstABudget) {
+  log_in(greedy, "greedy");
+  log_in(modest, "modest");
+  harness.queue().hold = true;
+  greedy.send(inline_put({1000}, 1, 1, key_range(0, 299)));
+  EXPECT_EQ(greedy.call(inline_put({1001}, 1, 2))->status(), FrameStatus::busy);
+  harness.queue().hold = false;
+  EXPECT_EQ(modest.call(inline_put({1000}, 1, 1, key_range(0, 50)))->entry(0), EntryStatus::ok);
+}
+
+TEST_F(GatewayTenants, RevocationCancelsOutstandingRequests) {
+  log_in(greedy, "greedy");
+  log_in(modest, "modest");
+  harness.queue().hold = true;
+  greedy.send(with_timeout(inline_get({1}, 100, 7), 24h));
+  ASSERT_TRUE(harness.run_until([&] { return !harness.queue().held.empty(); }));
+  harness.shared.secrets.replace({{"modest", kTenants.at("modest")}});
+  harness.worker.check_session_secrets();
+  const auto reply = greedy.reply();
+  ASSERT_TRUE(reply);
+  EXPECT_EQ(reply->entry(0), EntryStatus::miss);
+  EXPECT_TRUE(greedy.closed());
+  EXPECT_EQ(modest.call(frame(Opcode::stats, {}, 0, 1))->status(), FrameStatus::ok);
+}
+
+TEST(GatewayComparisons, CountAgainstTheCardsWindow) {
+  Limits limits = test_limits();
+  limits.card_bytes = 100'000;
+  Harness harness(limits);
+  harness.queue().max_value = 4096 + 64;  // A segmented PUT begins with the comparison.
+  harness.queue().hold = true;
+  TestClient client(harness);
+  ASSERT_TRUE(client.hello(400'000));
+  Entries entries;
+  for (unsigned i = 0; i < 100; ++i)
+    entries.add(key_of(1), 0, 400'000);
+  client.send(frame(Opcode::put, entries.body, entries.count, 1));
+  harness.run_loop();
+  EXPECT_EQ(harness.queue().held.size(), 1U);
+  client.disconnect();
+  EXPECT_TRUE(harness.drain());
+}
+
+}  // namespace
+}  // namespace akv::gateway::test
