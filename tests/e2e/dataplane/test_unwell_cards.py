@@ -210,13 +210,15 @@ def test_connection_limit_is_named(
     tmp_path: Path, loopback_net: LoopbackNet, backend: str, accepted: int
 ) -> None:
     with (
-        Card(tmp_path / "card", loopback_net.host(11)) as card,
+        Card(tmp_path / "card", loopback_net.host(11), extra=("--max-connections", "4")) as card,
+        ExitStack() as other_hosts,
         Dataplane(tmp_path, loopback_net, storage_backend=backend) as dataplane,
     ):
-        card.fault("connect", "error", "status=0x181", f"after={accepted}")
+        for _ in range(4 - accepted):
+            other_hosts.enter_context(card.host())
         dataplane.apply([TestCard.of(card)], wait_active=False)
         event = dataplane.running.wait_event("card_state", where=lambda event: event["fault"])
         assert event["fault"] == dataplane.card(card.serial).fault == "connection-limit"
         assert "--max-connections" in event["reason"]
-        card.fault("clear")
+        other_hosts.close()
         dataplane.wait_active({card.serial})

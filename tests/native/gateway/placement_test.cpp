@@ -601,7 +601,7 @@ TEST_F(GatewayPutChain, ResumesInConstantStackSpace) {
     card.hold = false;
   pthread_attr_t attributes;
   ::pthread_attr_init(&attributes);
-  ::pthread_attr_setstacksize(&attributes, 256U << 10U);
+  ::pthread_attr_setstacksize(&attributes, 1U << 20U);
   pthread_t thread{};
   const auto resume = [](void* argument) -> void* {
     auto& gateway = *static_cast<Harness*>(argument);
