@@ -44,7 +44,8 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
-    ("grpc.max_receive_message_length", 64 << 20),
+    # The list of leases has no pages, and is about a quarter of the size of a database that they fill.
+    ("grpc.max_receive_message_length", 512 << 20),
 )
 
 

@@ -40,16 +40,23 @@ class TlsEtcd:
 
 
 @contextlib.contextmanager
-def run_tls_etcd(directory: Path) -> Iterator[TlsEtcd]:
+def run_tls_etcd(directory: Path, quota_bytes: int = 1 << 30) -> Iterator[TlsEtcd]:
     """Run a single member named storage-1. It may not be ready yet when yielded."""
     authority = TestAuthority(directory / "pki")
-    with run_tls_member(directory, authority, HOST, LoopbackNet.pick().host(1)) as member:
+    with run_tls_member(
+        directory, authority, HOST, LoopbackNet.pick().host(1), quota_bytes=quota_bytes
+    ) as member:
         yield member
 
 
 @contextlib.contextmanager
 def run_tls_member(
-    directory: Path, authority: TestAuthority, name: str, address: str, others: Sequence[str] = ()
+    directory: Path,
+    authority: TestAuthority,
+    name: str,
+    address: str,
+    others: Sequence[str] = (),
+    quota_bytes: int = 1 << 30,
 ) -> Iterator[TlsEtcd]:
     """Run a member. With `others` (NAME=URL), it must already have been added to their cluster."""
     files = authority.issue(Role.HOST, name, addresses=[address])
@@ -63,6 +70,7 @@ def run_tls_member(
         initial_cluster=",".join([*others, f"{name}={peer_url}"]),
         state="existing" if others else "new",
         token="test",
+        quota_bytes=quota_bytes,
         flags=etcd_tls_flags(files),
     )
     start.data_dir.mkdir(mode=0o700)
