@@ -15,10 +15,22 @@ REPORT_TTL_SECONDS = 75
 # A new leader has heard from every gateway by then, even from one that first had to find another host.
 REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 
+# The dataplane's `CardFault`. Other names count as "other", so that invented ones cannot fill an alarm.
+CARD_FAULTS = frozenset((
+    "slow", "command-errors", "corrupt-values", "wrong-length", "no-path", "path-removed", "failback",
+    "unreachable", "hung", "reset", "closed", "refused", "connection-limit", "auth-failed", "terminated",
+    "wrong-id", "wrong-digest", "protocol-error", "controller-fatal", "namespaces-changed", "wrong-serial",
+    "no-kv-namespace", "too-few-queues", "local-error",
+))  # fmt: skip
+
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
 Generation = Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
 _Serial = Annotated[str, Field(max_length=20)]
-_Fault = Annotated[str, Field(pattern="^[a-z-]{1,32}$")]
+_Fault = Annotated[
+    str,
+    Field(pattern="^[a-z-]{1,32}$"),
+    AfterValidator(lambda name: name if name in CARD_FAULTS else "other"),
+]
 _Serials = Annotated[tuple[_Serial, ...], Field(max_length=8)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
 

@@ -19,7 +19,6 @@ MAX_GATEWAYS = 5000
 MAX_NAMESPACE_ENTRIES = 100_000
 # Different namespace generations and card serials. It bounds the size of the summary.
 MAX_SUBJECTS = 4096
-MAX_FAULTS_PER_CARD = 8
 
 T = TypeVar("T")
 _REPORT = TypeAdapter(GatewayReport)
@@ -102,9 +101,8 @@ class ReportTable:
             gateways_with_clients=sum(bool(report.namespaces) for report in reports),
         )
         faults = Counter(entry for report in reports for entry in report.card_faults.items())
-        for (serial, fault), count in faults.most_common():
-            if len(summary.card_faults[serial].gateways) < MAX_FAULTS_PER_CARD:
-                summary.card_faults[serial].gateways[fault] = count
+        for (serial, fault), count in faults.items():
+            summary.card_faults[serial].gateways[fault] = count
         for (name, generation), count in users.items():
             summary.namespaces[name].gateways[generation] = count
         for report in reports:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
+from pathlib import Path
 from string import ascii_lowercase
 from typing import Any
 from uuid import UUID
@@ -14,7 +16,7 @@ from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.cluster.api import report_table
 from controlplane.cluster.api.report_table import ReportTable
 from controlplane.cluster.status.alarms import gateway_alarms
-from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS
+from controlplane.model.namespaces import CARD_FAULTS, REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS
 from tests.support.simulated_cluster import SimulatedCluster
 
 
@@ -44,13 +46,19 @@ def test_card_faults_are_warnings_about_registered_cards() -> None:
     table.add("pod", report(1, card_faults={"L0P0": "slow", "L0P1": "hung"}), 0.0)
     for number, letter in enumerate(ascii_lowercase):
         table.add("liar", report(number, card_faults={"L0P2": letter, f"X{number}": "hung"}), 0.0)
+    table.add("pod", report(2, card_faults={"L0P2": "hung"}), 0.0)
     faults = {serial: summary.gateways for serial, summary in table.summary(0.0).card_faults.items()}
     slow, limited, slandered = gateway_alarms(SimulatedCluster.of(3).snapshot(), faults)
     assert (slow.name, slow.subject, slow.text) == ("card-slow", "L0P0", "gateways that find it slow: 2")
     assert limited.text == "gateways that cannot use it: 1 (connection-limit), 1 (hung)"
     assert "--max-connections" in limited.remedy
-    assert slandered.text.count("(") == report_table.MAX_FAULTS_PER_CARD
+    assert slandered.text == "gateways that cannot use it: 1 (hung), 26 (other)"
     assert {alarm.severity for alarm in (slow, limited, slandered)} == {"warning"}
+
+
+def test_the_known_faults_are_those_of_the_dataplane() -> None:
+    source = (Path(__file__).parents[4] / "dataplane/core/card/card_status.cpp").read_text()
+    assert set(re.findall(r'case CardFault::\w+:\s+return "(.+)";', source)) == CARD_FAULTS
 
 
 def test_incomplete_until_every_gateway_had_time_to_report() -> None:
