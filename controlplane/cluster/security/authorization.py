@@ -303,7 +303,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
         if reason := denial_reason(call.method, call.identity, call.request):
             raise PermissionDenied(reason)
         if (quota := self._quotas.get(call.identity)) is not None:
-            await quota.pace(call.method, calls_per_second(call.method, call.request), call.request_bytes)
+            rate, left = calls_per_second(call.method, call.request), call.context.time_remaining()
+            await quota.pace(call.method, rate, call.request_bytes, math.inf if left is None else left)
         # Otherwise a revoked administrator could issue itself another name before this host notices.
         if is_audited(call.method) and call.identity != LOCAL_ADMIN:
             await self._revoked.confirm(call.identity.name)

@@ -22,6 +22,9 @@ MAX_REQUEST_BYTES = 256 << 10
 BYTES_PER_CALL = 1024
 # A name that was idle may use this much of its rate at once.
 BURST_SECONDS = 2.0
+# A call stops waiting this long before its deadline. In a long queue, the whole rate would otherwise go to
+# calls that have no time left to finish.
+FINISH_SECONDS = 1.0
 
 
 class CallQuota:
@@ -50,9 +53,18 @@ class CallQuota:
         """Return the semaphore that a call of `method` holds while it runs."""
         return self._turns[method]
 
-    async def pace(self, method: str, calls_per_second: float, request_bytes: int) -> None:
-        """Wait until the rate allows another call of `method`. A call that is cancelled costs nothing."""
-        while (delay := self._ready_at.get(method, 0.0) - time.monotonic()) > 0:  # noqa: ASYNC110 - a timer
+    async def pace(
+        self, method: str, calls_per_second: float, request_bytes: int, seconds_left: float
+    ) -> None:
+        """Wait until the rate allows another call of `method`. A call that is cancelled costs nothing.
+
+        Raises:
+            ResourceExhausted: The call would start too close to its deadline.
+        """
+        latest = time.monotonic() + seconds_left - FINISH_SECONDS
+        while (delay := self._ready_at.get(method, 0.0) - time.monotonic()) > 0:
+            if self._ready_at[method] > latest:
+                raise ResourceExhausted(f"{self._identity} calls this method too often: try again later")
             await asyncio.sleep(delay)
         start = max(self._ready_at.get(method, 0.0), time.monotonic() - BURST_SECONDS)
         self._ready_at[method] = start + (1 + request_bytes // BYTES_PER_CALL) / calls_per_second

@@ -165,6 +165,19 @@ async def test_costly_calls_are_paced_per_certificate(
     assert await waiting is StatusCode.OK
 
 
+async def test_the_rate_is_not_spent_on_calls_without_time_to_finish(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quotas, "BURST_SECONDS", 0.0)
+    monkeypatch.setattr(quotas, "FINISH_SECONDS", 2 * SECONDS)
+    monkeypatch.setattr(quotas, "time", SimpleNamespace(monotonic=lambda: 1.0))
+    gateway = await api.connect(Role.GATEWAY, "pod-1")
+    assert await status(gateway, RENEW) is StatusCode.OK
+    assert await status(gateway, RENEW) is StatusCode.RESOURCE_EXHAUSTED
+    monkeypatch.setattr(quotas, "time", SimpleNamespace(monotonic=lambda: 2.0))
+    assert await status(gateway, RENEW) is StatusCode.OK
+
+
 async def test_revocation_ends_open_calls_and_streams(api: Api) -> None:
     revoked, other = await api.connect(Role.ADMIN, "mallory"), await api.connect(Role.ADMIN, "alice")
     stream = revoked.unary_stream(WATCH)(b"", timeout=SECONDS)
