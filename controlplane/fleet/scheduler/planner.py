@@ -118,7 +118,9 @@ def plan(snapshot: PlannerInput) -> Plan:
             result.evict.append(replace(assignment, eviction_reason=reason))
         if reason and _plan_eviction(snapshot, assignment, result):
             result.remove.append(assignment)
-            continue
+            # An overdue replica keeps its GPUs in this plan. Later ones see its shards as unclaimed.
+            if not _is_overdue(snapshot, assignment):
+                continue
         kept[replica] = assignment
         if not reason:
             _plan_restarts(snapshot, assignment, result)
@@ -215,11 +217,15 @@ def _reserve_alternative(
     return isinstance(candidate, Assignment)
 
 
-def _plan_eviction(snapshot: PlannerInput, assignment: Assignment, result: Plan) -> bool:
-    """Plan the shutdown of a replica's shards. Return True once none is running, or at the deadline."""
+def _is_overdue(snapshot: PlannerInput, assignment: Assignment) -> bool:
     profile = assignment.profile
     waited = snapshot.now - snapshot.evicted_at.get(assignment.replica_id, snapshot.now)
-    if waited >= profile.drain_seconds + profile.stop_grace_seconds + EVICTION_MARGIN_SECONDS:
+    return waited >= profile.drain_seconds + profile.stop_grace_seconds + EVICTION_MARGIN_SECONDS
+
+
+def _plan_eviction(snapshot: PlannerInput, assignment: Assignment, result: Plan) -> bool:
+    """Plan the shutdown of a replica's shards. Return True once none is running, or at the deadline."""
+    if _is_overdue(snapshot, assignment):
         return True  # otherwise a node could hold a replica for ever
     all_exited = True
     for placement in assignment.placements:
@@ -325,12 +331,15 @@ def _is_running(snapshot: PlannerInput, assignment: Assignment) -> bool:
 
 def _plan_placements(snapshot: PlannerInput, kept: Mapping[str, Assignment], result: Plan) -> None:
     capacity = CapacityTracker(snapshot.nodes.values(), kept.values())
+    # A shard cannot start on a node while an unclaimed one has its ID there.
+    stopping = {name for name, node in snapshot.nodes.items() if node.unclaimed_shards}
     for _, model in sorted(snapshot.models.items()):
         for replica in model.replica_ids():
             if replica in snapshot.assignments:
                 continue
-            candidate = capacity.find_assignment(model, replica, result.node_exclusions.get(replica, ()))
-            if isinstance(candidate, str) and replica in result.node_exclusions:
+            excluded = stopping.union(result.node_exclusions.get(replica, ()))
+            candidate = capacity.find_assignment(model, replica, excluded)
+            if isinstance(candidate, str) and excluded:
                 # Excluded nodes are the last resort.
                 candidate = capacity.find_assignment(model, replica)
             if isinstance(candidate, str):

@@ -309,3 +309,23 @@ def test_random_failures_keep_invariants_and_converge(steps: list[tuple[Any, ...
         sim.now += 1000
         assert sim.step().empty
     assert len(sim.started) == start_count
+
+
+def test_an_overdue_eviction_does_not_hand_its_gpu_to_a_waiting_replica() -> None:
+    """That replica would wait for the stuck engine, even after another node has joined."""
+    sim = simulator(1)
+    sim.models["m"] = model(2)
+    sim.settle()
+    sim.assignments["m/0"] = replace(sim.assignments["m/0"], eviction_reason="its profile has changed")
+    actions = plan(replace(sim.snapshot(), evicted_at={"m/0": sim.now - 1e6}))
+    assert [assignment.replica_id for assignment in actions.remove] == ["m/0"]
+    assert not actions.assign
+
+
+def test_a_replica_avoids_the_node_where_its_old_shard_has_not_stopped() -> None:
+    sim = simulator(2, 2)
+    sim.models["m"] = model()
+    (first,) = plan(sim.snapshot()).assign
+    sim.shards.disown(first.placements[0])
+    (second,) = plan(sim.snapshot()).assign
+    assert second.placements[0].node_id != first.placements[0].node_id
