@@ -32,7 +32,8 @@ class Revocations:
         with suppress(FileNotFoundError):
             self.names = frozenset(file.read_text(encoding="utf-8", errors="replace").split())
         self._logged = self._saved = self.names
-        self._listed: frozenset[str] | None = None
+        # The names and the content of the last revocation list written.
+        self._listed: tuple[frozenset[str], bytes] | None = None
 
     def __contains__(self, name: object) -> bool:
         return name in self.names
@@ -56,9 +57,11 @@ class Revocations:
             if self.names != self._saved:
                 write_atomically(self._file, "\n".join(sorted(self.names)), 0o600, durable=True)
                 self._saved = self.names
-            current = self.names == self._listed and self._credentials.ca.with_name(CRL_FILE).exists()
+            # etcd refuses every client while the list is missing or damaged.
+            crl = self._credentials.ca.with_name(CRL_FILE)
+            current = crl.exists() and self._listed == (self.names, crl.read_bytes())
             if not current and self._credentials.exist():
                 write_revocation_list(self._credentials, self.names)
-                self._listed = self.names
+                self._listed = self.names, crl.read_bytes()
         except OSError as error:
             log.warning("cannot save the revoked names", file=error.filename, reason=error.strerror)

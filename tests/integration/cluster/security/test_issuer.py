@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -211,12 +211,13 @@ async def test_revoked_gateway_keeps_only_leases_and_only_on_open_connections(
         await read_snapshot(other)
 
 
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["lost", "empty"])
 async def test_a_lost_revocation_list_is_written_again(
-    signer: SigningHost, etcd: TlsEtcd, tmp_path: Path
+    signer: SigningHost, etcd: TlsEtcd, tmp_path: Path, damage: Callable[[Path], object]
 ) -> None:
     revocations = Revocations(signer.connection, tmp_path / "revoked", etcd.host_files)
     await revocations.cycle()
-    etcd.host_files.ca.with_name(CRL_FILE).unlink()
+    damage(etcd.host_files.ca.with_name(CRL_FILE))
     await revocations.cycle()
     async with etcd.client(etcd.host_files, 15.0) as client:
         await read_snapshot(client)
