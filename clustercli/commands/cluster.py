@@ -66,10 +66,13 @@ def remove_node(
     forget_cards: Annotated[
         bool, typer.Option("--forget-cards", help="Also free the slots of its cards; others may move.")
     ] = False,
+    revoke: Annotated[
+        bool, typer.Option("--revoke", help="Also revoke its name, which is permanent.")
+    ] = False,
 ) -> None:
     """Remove a host from the cluster. Can be run against any host."""
     session = session_of(context)
-    request = cluster_pb2.RemoveNodeRequest(host=node, forget_cards=forget_cards)
+    request = cluster_pb2.RemoveNodeRequest(host=node, forget_cards=forget_cards, revoke=revoke)
     response = session.call("remove_node", request, WRITE_SECONDS)
     document = {"host": node, "forgotten_serials": list(response.forgotten_serials)}
     session.show(document, _remove_summary)

@@ -112,6 +112,15 @@ async def revoke_name(client: EtcdClient, name: str) -> NameRecord | None:
     return revoked
 
 
+async def unless_revoked(client: EtcdClient, name: str) -> pb.Compare | None:
+    """Return a condition that fails once `name` is revoked, or None if it already is."""
+    key = _name_key(name)
+    pair = await client.get(key)
+    if pair is not None and _decode_name(pair).revoked:
+        return None
+    return kv.unchanged(key, pair.mod_revision if pair is not None else 0)
+
+
 async def read_tokens(client: EtcdClient) -> tuple[TokenRecord, ...]:
     """Return all unused tokens, including expired ones."""
     response = await client.range(TOKENS_PREFIX, kv.prefix_end(TOKENS_PREFIX))
@@ -150,8 +159,7 @@ async def take_token(client: EtcdClient, token: TokenRecord) -> bool:
 
 async def delete_tokens(client: EtcdClient) -> None:
     """Delete all unused tokens."""
-    everything = pb.DeleteRangeRequest(key=TOKENS_PREFIX, range_end=kv.prefix_end(TOKENS_PREFIX))
-    await client.txn([], [pb.RequestOp(request_delete_range=everything)])
+    await client.txn([], [kv.delete_prefix(TOKENS_PREFIX)])
 
 
 def _name_key(name: str) -> bytes:

@@ -92,7 +92,7 @@ class Operations(Protocol):
         """Handle another host's join request."""
 
     async def remove_node(
-        self, host: str, forget_cards: bool, seconds: float
+        self, host: str, forget_cards: bool, seconds: float, revoke: bool
     ) -> cluster_pb2.RemoveNodeResponse:
         """Remove a host from the cluster."""
 
@@ -131,7 +131,9 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         return await self._run(
             context,
             CHANGE_SECONDS,
-            lambda remaining: self._operations.remove_node(request.host, request.forget_cards, remaining),
+            lambda remaining: self._operations.remove_node(
+                request.host, request.forget_cards, remaining, request.revoke
+            ),
         )
 
 

@@ -19,6 +19,7 @@ from controlplane.base.request_errors import (
     DeadlineExceeded,
     InvalidRequest,
     NotFound,
+    PermissionDenied,
     RequestError,
     Unavailable,
 )
@@ -34,9 +35,11 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.membership.monitor import QuorumMonitor
 from controlplane.cluster.membership.planner import removal_keeps_quorum
 from controlplane.cluster.membership.view import member_views
+from controlplane.cluster.security.issuer import revoke_access
 from controlplane.cluster.settings import HOST_NAME
 from controlplane.model.alarms import Alarm, RejectedIdentities
 from controlplane.model.cards import ClusterSnapshot, HostRecord
+from controlplane.store import pki_records
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import disable_host, forget_card, update_host
 from controlplane.store.codec import RecordError
@@ -94,7 +97,7 @@ class HostsAdmin:
             raise Unavailable(f"{request.host} cannot join now: etcd: {error}") from error
 
     async def remove_node(
-        self, host: str, forget_cards: bool, seconds: float
+        self, host: str, forget_cards: bool, seconds: float, revoke: bool = False
     ) -> cluster_pb2.RemoveNodeResponse:
         """Disable a host and wait until the leader has removed its etcd member.
 
@@ -102,6 +105,7 @@ class HostsAdmin:
             host: Name of the host to remove.
             forget_cards: Also remove its cards from the registry.
             seconds: Maximum time to wait. The removal continues afterwards.
+            revoke: Also revoke its name, even if it joins again meanwhile.
 
         Raises:
             RequestError: The host is unknown, is the last one or is needed for quorum, or the wait timed out.
@@ -109,10 +113,14 @@ class HostsAdmin:
         if not HOST_NAME.fullmatch(host):
             raise InvalidRequest(f"{host[:80]!r} is not a host name")
         membership = require_cluster(self._local.membership)
+        if revoke and (not self._secure or host == membership.host):
+            raise InvalidRequest("--revoke needs mutual TLS, and must be run against a host that stays")
         forgotten: list[str] = []
         deadline = Deadline(seconds)
         client = self._connection.client  # fetched early: a host that removes itself loses its client
         record = await self._disable(membership, host, forgotten if forget_cards else None, seconds)
+        if revoke:
+            await revoke_access(self._connection.request_client, host)
         await self._wait_removed(client, record, deadline)
         return cluster_pb2.RemoveNodeResponse(forgotten_serials=forgotten)
 
@@ -130,10 +138,15 @@ class HostsAdmin:
         snapshot = await self._connection.snapshot(membership)
         members = await list_members(client)
         await self._check_identity(request, snapshot, members)
+        # The authorizer learns of a revocation only in its next cycle.
+        if (not_revoked := await pki_records.unless_revoked(client, request.host)) is None:
+            raise PermissionDenied(f"the name {request.host} was revoked: choose another AWC_HOST")
         own = next((m for m in members if request.peer_url in m.peer_urls), None)
         for former in _hosts_at_peer_url(request, snapshot):
             await update_host(client, former.host, _without_peer_url)
-        await update_host(client, request.host, lambda current: _joined_record(request, current))
+        await update_host(
+            client, request.host, lambda current: _joined_record(request, current), [not_revoked]
+        )
         response = cluster_pb2.JoinClusterResponse(
             cluster_uuid=membership.cluster_uuid,
             cluster_name=membership.cluster_name,

@@ -122,28 +122,16 @@ class Issuer:
         )
 
     async def revoke(self, name: str) -> pki_pb2.RevokeNameResponse:
-        """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError.
-
-        Revoking an administrator or a host also deletes all join tokens, because it may have created them.
-        """
+        """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError."""
         self._require_mtls()
         client = self._connection.request_client
         try:
-            holder = await pki_records.read_name(client, name)
-            if holder is None:
-                raise NotFound(f"no certificate was issued to {name[:80]!r}: see clustercli pki show")
-            if holder.role == Role.HOST:
-                await _require_removed(client, name)
-            revoked = await pki_records.revoke_name(client, name) or holder
-            await remove_user(client, name)
-            if revoked.role in {Role.ADMIN, Role.HOST}:
-                await pki_records.delete_tokens(client)
-            if revoked.role == Role.HOST:  # it may have joined again since the check
-                await update_host(client, name, lambda record: record and replace(record, enabled=False))
+            record = await read_host(client, name) if name else None
         except StoreError as error:
-            raise Unavailable(f"cannot revoke {name[:80]}: etcd: {error}; try again") from error
-        log.info("name revoked", name=name, role=revoked.role)
-        return pki_pb2.RevokeNameResponse(role=revoked.role)
+            raise _cannot_revoke(name, error) from error
+        if record is not None and record.enabled:
+            raise InvalidRequest(f"{name} is still in the cluster: run remove_node -n {name} --revoke")
+        return pki_pb2.RevokeNameResponse(role=await revoke_access(client, name))
 
     async def create_token(self, ttl_seconds: int) -> pki_pb2.CreateTokenResponse:
         """Create a join token and delete expired ones. A TTL of 0 means one day. Raises RequestError."""
@@ -331,11 +319,28 @@ class Issuer:
         )
 
 
-async def _require_removed(client: EtcdClient, host: str) -> None:
-    """Raise InvalidRequest if the host is still enabled."""
-    record = await read_host(client, host)
-    if record is not None and record.enabled:
-        raise InvalidRequest(f"{host} is still in the cluster: run remove_node -n {host} first")
+async def revoke_access(client: EtcdClient, name: str) -> str:
+    """Revoke a name and return its role. Raises RequestError.
+
+    Revoking an administrator or a host also deletes all join tokens, because it may have created them.
+    """
+    try:
+        revoked = await pki_records.revoke_name(client, name)
+        if revoked is None:
+            raise NotFound(f"no certificate was issued to {name[:80]!r}: see clustercli pki show")
+        await remove_user(client, name)
+        if revoked.role in {Role.ADMIN, Role.HOST}:
+            await pki_records.delete_tokens(client)
+        if revoked.role == Role.HOST:  # it may have joined again since its removal
+            await update_host(client, name, lambda record: record and replace(record, enabled=False))
+    except StoreError as error:
+        raise _cannot_revoke(name, error) from error
+    log.info("name revoked", name=name, role=revoked.role)
+    return revoked.role
+
+
+def _cannot_revoke(name: str, error: StoreError) -> Unavailable:
+    return Unavailable(f"cannot revoke {name[:80]}: etcd: {error}; try again")
 
 
 def _cannot_issue(identity: Identity, error: StoreError) -> Unavailable:

@@ -1,4 +1,4 @@
-"""Concurrent remove_node calls must leave one host enabled."""
+"""remove_node against concurrent removals and joins."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from akv.v1 import cluster_pb2
 
-from controlplane.base.request_errors import RequestError
+from controlplane.base.request_errors import InvalidRequest, PermissionDenied, RequestError, Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.monitor import QuorumMonitor
 from controlplane.model.cards import ClusterConfig, HostRecord
+from controlplane.store import pki_records
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_host, update_host
 from controlplane.store.writes import create_cluster
@@ -71,3 +73,47 @@ async def test_concurrent_removals_keep_the_last_host(etcd: EtcdCluster, order: 
         assert len(await enabled(client)) == 1
     for connection in links:
         await connection.close()
+
+
+@pytest.mark.parametrize("slow_step", ["revoke_name", "unless_revoked"])
+async def test_a_host_cannot_outrun_its_revocation_by_joining_again(
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, slow_step: str
+) -> None:
+    connection = EtcdConnection(etcd.endpoints[0])
+    await connection.sync_membership(MEMBER)
+    client = connection.client
+    client.call_seconds = 15.0
+    await fill(client)
+    await write(client, HostRecord("h3", slow_step == "revoke_name", False, {}))
+    await pki_records.claim_name(client, pki_records.NameRecord("h3", "host", "1", 1.0, "h1"))
+    local: Any = SimpleNamespace(membership=MEMBER)
+    admin = HostsAdmin(local, connection, QuorumMonitor(connection), Events(), secure=True)
+    url = "https://192.0.2.3:2380"
+    join = cluster_pb2.JoinClusterRequest(
+        host="h3", client_url=url, peer_url=url, addresses={"etcd_peer": url}
+    )
+    step = getattr(pki_records, slow_step)
+
+    async def join_before_the_revocation(*arguments: Any) -> Any:
+        await admin.join_cluster(join)
+        return await step(*arguments)
+
+    async def revoke_during_the_join(*arguments: Any) -> Any:
+        condition = await step(*arguments)
+        await admin.remove_node("h3", False, 30.0, revoke=True)
+        return condition
+
+    with monkeypatch.context() as patch:
+        if slow_step == "revoke_name":
+            patch.setattr(pki_records, slow_step, join_before_the_revocation)
+            await admin.remove_node("h3", False, 30.0, revoke=True)
+        else:
+            patch.setattr(pki_records, slow_step, revoke_during_the_join)
+            with pytest.raises(Unavailable):
+                await admin.join_cluster(join)
+    with pytest.raises(PermissionDenied):
+        await admin.join_cluster(join)
+    with pytest.raises(InvalidRequest):
+        await admin.remove_node("h1", False, 30.0, revoke=True)
+    assert await enabled(client) == ["h1", "h2"]
+    await connection.close()
