@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+from collections.abc import Sequence
+from itertools import islice
 
 from akv.etcd import etcd_pb2 as pb
 
@@ -12,7 +14,10 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.store.client import EtcdClient
 from controlplane.store.endpoints import HAS_LEADER, CallFailed, Endpoint, await_rpc
-from controlplane.store.errors import Action, StoreError, classify_error
+from controlplane.store.errors import Action, Refusal, RequestRefused, StoreError, classify_error
+
+BULK_CALL_SECONDS = 60.0
+PARALLEL_REVOCATIONS = 64
 
 log = get_logger("etcd-lease")
 
@@ -121,3 +126,17 @@ class Lease:
         if not self._lost:
             log.warning("etcd lease lost", lease=f"{self.id:x}", reason=reason)
             self._lost = True
+
+
+async def revoke_other_leases(client: EtcdClient, keys: Sequence[bytes]) -> None:
+    """Revoke every lease that holds none of `keys`. Raises StoreError."""
+    listed = await client.read(lambda e: e.lease.LeaseLeases, pb.LeaseLeasesRequest(), BULK_CALL_SECONDS)
+    own = {pair.lease for key in keys if (pair := await client.get(key)) is not None}
+    foreign = (pb.LeaseRevokeRequest(id=lease.id) for lease in listed.leases if lease.id not in own)
+    log.info("revoking foreign etcd leases", leases=len(listed.leases) - len(own))
+    while batch := list(islice(foreign, PARALLEL_REVOCATIONS)):
+        calls = (client.read(lambda e: e.lease.LeaseRevoke, request, BULK_CALL_SECONDS) for request in batch)
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            expired = isinstance(error, RequestRefused) and error.refusal is Refusal.LEASE_NOT_FOUND
+            if isinstance(error, Exception) and not expired:
+                raise error

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import islice
-
-from akv.etcd import etcd_pb2 as pb
 
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.store.access import GUARD_KEY
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import Refusal, RequestRefused, StoreUnavailable
+from controlplane.store.lease import revoke_other_leases
 from controlplane.store.membership import Member, compact, defragment, disarm, list_alarms, member_status
 from controlplane.store.schema import LEADER_KEY
 
 COMPACT_SECONDS = 10.0
-LEASE_CALL_SECONDS = 60.0
-PARALLEL_REVOCATIONS = 64
 RESUME_SECONDS = 10.0
 RESUME_POLL_SECONDS = 0.1
 
@@ -33,25 +29,9 @@ async def compact_history(client: EtcdClient) -> None:
         if error.refusal is not Refusal.COMPACTED:
             raise
     log.info("etcd history compacted", revision=revision)
+    # Any gateway can fill the database with leases. During the alarm, no candidate needs one for an election.
     if any(alarm.kind == "NOSPACE" for alarm in await list_alarms(client)):
-        await _revoke_foreign_leases(client)
-
-
-async def _revoke_foreign_leases(client: EtcdClient) -> None:
-    """Revoke all leases but the guard's and the leader's. Any gateway can fill the database with them.
-
-    No candidate can be harmed, because nobody wins an election during the alarm.
-    """
-    listed = await client.read(lambda e: e.lease.LeaseLeases, pb.LeaseLeasesRequest(), LEASE_CALL_SECONDS)
-    own = {pair.lease for key in (GUARD_KEY, LEADER_KEY) if (pair := await client.get(key)) is not None}
-    foreign = (pb.LeaseRevokeRequest(id=lease.id) for lease in listed.leases if lease.id not in own)
-    log.info("revoking foreign etcd leases", leases=len(listed.leases) - len(own))
-    while batch := list(islice(foreign, PARALLEL_REVOCATIONS)):
-        calls = (client.read(lambda e: e.lease.LeaseRevoke, request, LEASE_CALL_SECONDS) for request in batch)
-        for error in await asyncio.gather(*calls, return_exceptions=True):
-            expired = isinstance(error, RequestRefused) and error.refusal is Refusal.LEASE_NOT_FOUND
-            if isinstance(error, Exception) and not expired:
-                raise error
+        await revoke_other_leases(client, (GUARD_KEY, LEADER_KEY))
 
 
 async def defragment_member(client: EtcdClient, member: Member) -> int:
