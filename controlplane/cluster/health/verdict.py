@@ -13,10 +13,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from controlplane.cluster.monitoring.metric_sources import HostSample, PathLoss
+from controlplane.model.alarms import DRIVE_FAILED
 from controlplane.model.cards import CardRecord, Health, HealthRecord
 
 LOSS = "packet loss"
-DRIVE_FAILED = "drive failed"
 NOT_REACHED_SINCE = "storage service is running, but no host has reached the card since the packet loss"
 
 # A path is down at LOST_PERCENT packet loss or more, and up below REACHED_PERCENT.

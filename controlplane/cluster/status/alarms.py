@@ -9,11 +9,10 @@ from itertools import permutations
 
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
-from controlplane.cluster.health.verdict import DRIVE_FAILED
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
 from controlplane.cluster.membership.monitor import QuorumState
 from controlplane.cluster.membership.view import MemberState
-from controlplane.model.alarms import CONNECTION_LIMIT, IDENTITY_CONFLICT, SLOW, Alarm
+from controlplane.model.alarms import CONNECTION_LIMIT, DRIVE_FAILED, IDENTITY_CONFLICT, SLOW, Alarm
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE

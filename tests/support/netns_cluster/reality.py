@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from controlplane.cluster.health.verdict import DRIVE_FAILED
 from controlplane.local import WaitTimeoutError
+from controlplane.model.alarms import DRIVE_FAILED
 from controlplane.model.cards import Health
 from tests.support.netns_cluster.console import alarms_of, cards_of, health_of
 from tests.support.netns_cluster.faults import Fault
