@@ -1,4 +1,5 @@
 // Limits on what one tenant can take from the others, and the end of a tenant's access.
+#include "base/crc32c.hpp"
 #include "gateway/fixtures.hpp"
 
 namespace akv::gateway::test {
@@ -75,6 +76,27 @@ TEST_F(GatewayTenants, RevocationCancelsOutstandingRequests) {
   EXPECT_EQ(reply->entry(0), EntryStatus::miss);
   EXPECT_TRUE(greedy.closed());
   EXPECT_EQ(modest.call(frame(Opcode::stats, {}, 0, 1))->status(), FrameStatus::ok);
+}
+
+TEST_F(GatewayTenants, ADrainCopiesOnlyAuthenticValues) {
+  log_in(modest, "modest");
+  ASSERT_EQ(modest.call(inline_put({1, 2}, 100, 1))->entry(1), EntryStatus::ok);
+  Bytes& forged = harness.queue().values.begin()->second;
+  kv::Envelope envelope;
+  ASSERT_EQ(kv::decode(std::span(forged).first<kv::kEnvelopeBytes>(), envelope), kv::Mismatch::none);
+  forged.back() ^= std::byte{1};
+  envelope.value_crc = crc32c(std::span(forged).subspan(kv::kEnvelopeBytes));
+  std::ranges::copy(kv::encode(envelope), forged.begin());
+
+  const auto routing = make_routing({"C0", "C1"});
+  routing->draining = mask_of(0);
+  harness.worker.set_routing(routing);
+  ASSERT_TRUE(modest.call(keys_frame(Opcode::exists, {1, 2}, 1)));
+  ASSERT_TRUE(harness.run_until([&] { return harness.shared.prefix_copies.load() == 0; }));
+  EXPECT_EQ(harness.queue(1).values.size(), 1U);
+  harness.queue(0).values.clear();
+  const auto reply = modest.call(inline_get({1, 2}, 100, 1));
+  EXPECT_EQ(reply->values(), payload_of(100, reply->entry(0) == EntryStatus::ok ? 1 : 2));
 }
 
 TEST(GatewayComparisons, CountAgainstTheCardsWindow) {
