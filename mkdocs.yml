@@ -30,6 +30,7 @@ nav:
       - deploy/kubernetes.md
       - deploy/install.md
       - deploy/security.md
+      - deploy/threat-model.md
       - deploy/rdma.md
       - reference/softcard.md
   - Operate:

@@ -1,4 +1,4 @@
-"""The generated reference pages, and the source paths in CONTRIBUTING.md."""
+"""The generated reference pages, the source paths in CONTRIBUTING.md, and the threat model's tests."""
 
 import re
 
@@ -55,3 +55,13 @@ def test_code_map_paths_exist() -> None:
             ]
     assert code_map
     assert missing == []
+
+
+def test_threat_model_names_existing_tests() -> None:
+    rows = re.findall(r"^\| .* \| (`.*`) \|$", (REPO_ROOT / "docs/deploy/threat-model.md").read_text(), re.M)
+    existing = set()
+    for path in (REPO_ROOT / "tests").rglob("*"):
+        if path.suffix in {".py", ".cpp"}:
+            existing |= {path.stem, *re.findall(r"(?:def |TEST\w*\(\w+,\s)(\w+)", path.read_text())}
+    assert rows
+    assert set(re.findall(r"\w+", " ".join(rows))) - existing == set()
