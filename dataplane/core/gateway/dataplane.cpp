@@ -1,5 +1,6 @@
 #include "gateway/dataplane.hpp"
 
+#include <malloc.h>
 #include <pthread.h>
 #include <sched.h>
 #include <unistd.h>
@@ -34,6 +35,14 @@ DataplaneConfig validated(DataplaneConfig config) {
     throw std::invalid_argument("storage_backend " + config.backend + " is not in this build");
   }
   return config;
+}
+
+// Makes malloc reuse the memory of ciphertext and inline values. By default it returns that to the kernel
+// after each window of PUTs, and the page faults cost more than the encryption.
+void tune_malloc() {
+  constexpr int kRetainedBytes = 32 << 20;  // per thread
+  ::mallopt(M_MMAP_THRESHOLD, kRetainedBytes);
+  ::mallopt(M_TRIM_THRESHOLD, kRetainedBytes);
 }
 
 void pin(std::thread& thread, int core) {
@@ -117,6 +126,7 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
 }
 
 void Dataplane::start() {
+  tune_malloc();
   const auto listen = [this](UniqueFd socket, bool local) {
     listeners_.push_back(std::make_unique<Listener>(
         workers_.front()->reactor(), ClientSocket(std::move(socket), local), *shared_.sockets,
