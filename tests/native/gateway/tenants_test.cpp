@@ -99,6 +99,54 @@ TEST_F(GatewayTenants, ADrainCopiesOnlyAuthenticValues) {
   EXPECT_EQ(reply->values(), payload_of(100, reply->entry(0) == EntryStatus::ok ? 1 : 2));
 }
 
+// Values in the arena whose ciphertext does not all fit the heap at once.
+class GatewayCiphertext : public GatewayTenants {
+ protected:
+  static constexpr std::uint32_t kValueBytes = 12 * 4096;
+  static constexpr unsigned kRequests = 8;
+
+  void send_puts() {
+    harness.shared.namespaces.configure({{"modest", {.encrypt = true}}});
+    log_in(modest, "modest", kValueBytes);
+    harness.queue().hold = true;
+    std::vector<Bytes> frames;
+    for (unsigned id = 1; id <= kRequests; ++id)
+      frames.push_back(frame(Opcode::put, Entries().add(key_of(id), 0, kValueBytes).body, 1, id));
+    modest.send(pipeline(frames));
+    ASSERT_TRUE(harness.run_until([&] { return !harness.queue().held.empty(); }));
+    harness.run_loop();
+  }
+
+  void expect_all_stored() {
+    harness.queue().resume();
+    for (unsigned i = 0; i < kRequests; ++i)
+      EXPECT_EQ(modest.reply().value().entry(0), EntryStatus::ok);
+  }
+};
+
+TEST_F(GatewayCiphertext, PutsWaitForTheHeap) {
+  send_puts();
+  EXPECT_LT(harness.queue().held.size(), kRequests);
+  expect_all_stored();
+}
+
+TEST_F(GatewayCiphertext, AWaitingPutCanBeCancelled) {
+  send_puts();
+  const Reply reply = modest.call(cancel_frame(kRequests)).value();
+  EXPECT_EQ(reply.header.request_id, kRequests);
+  EXPECT_EQ(reply.entry(0), EntryStatus::not_stored);
+}
+
+TEST_F(GatewayCiphertext, SegmentedValuesAreEncryptedOneAtATime) {
+  harness.queue().max_value = 4096 + 64;
+  send_puts();
+  harness.queue().depth = 5;
+  harness.queue().complete_all();  // the comparisons
+  harness.run_loop();
+  EXPECT_EQ(harness.shared.inline_memory->used(), kValueBytes);
+  expect_all_stored();
+}
+
 TEST(GatewayComparisons, CountAgainstTheCardsWindow) {
   Limits limits = test_limits();
   limits.card_bytes = 100'000;

@@ -102,6 +102,14 @@ bool uses_buffer(const Command& command) noexcept {
   return !command.entry().buffer.empty();
 }
 
+// True if an entry that could not be prepared only lacks room for its ciphertext. A value that is on the heap
+// itself must not wait, because such values could fill it and wait for each other.
+bool can_wait_for_heap(const Command& command, Outcome outcome) noexcept {
+  const Entry& entry = command.entry();
+  return outcome == Outcome::memory_lost && command.keyspace().encrypted() && entry.region != nullptr &&
+         !entry.memory_lost() && entry.buffer.size() <= command.keyspace().heap->limit();
+}
+
 // No gateway of any version writes such a value under this key, so the card is the likely cause.
 bool is_corruption(const Entry& entry) noexcept {
   return entry.outcome == Outcome::not_authentic ||
@@ -131,13 +139,19 @@ CardChannel::CardChannel(const ChannelContext& context, std::string serial)
 CardChannel::~CardChannel() = default;
 
 bool CardChannel::idle() const noexcept {
-  return scheduler_.empty() && blocked_ == nullptr && inflight_ == 0 && completions_.batches.empty();
+  return scheduler_.empty() && waiting_for_heap_.empty() && blocked_ == nullptr && inflight_ == 0 &&
+         completions_.batches.empty();
 }
 
 void CardChannel::submit(std::shared_ptr<Batch> batch) {
   batch->channel = this;
   batch->unresolved = static_cast<std::uint32_t>(batch->entries.size());
-  scheduler_.add(std::move(batch));
+  // New batches must not keep overtaking those that wait.
+  if (waiting_for_heap_.empty()) {
+    scheduler_.add(std::move(batch));
+  } else {
+    waiting_for_heap_.push_back(std::move(batch));
+  }
   poll_.request();
 }
 
@@ -161,6 +175,8 @@ void CardChannel::poll() {
 }
 
 void CardChannel::submit_commands() {
+  for (auto& batch : std::exchange(waiting_for_heap_, {}))
+    scheduler_.add(std::move(batch));
   card::IoQueue* const queue = card_queue();
   if (queue == nullptr || !queue->ready()) return fail_queued();
   if (Command* const command = std::exchange(blocked_, nullptr)) send(*queue, *command);
@@ -186,7 +202,11 @@ void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
   command.target = std::move(target);
   command.segment = work->segment;
   if (const Outcome outcome = prepare(command, queue.max_value_bytes()); outcome != Outcome::pending) {
-    completions_.resolve(command.target, outcome);
+    if (can_wait_for_heap(command, outcome)) {
+      wait_for_heap(command.target);
+    } else {
+      completions_.resolve(command.target, outcome);
+    }
     return recycle(command);
   }
   if (command.target.batch == scheduler_.current()) {
@@ -194,6 +214,12 @@ void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
         command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.weight()));
   }
   send(queue, command);
+}
+
+void CardChannel::wait_for_heap(const EntryRef& target) {
+  target.batch->retries.push_front(target.index);
+  scheduler_.remove(*target.batch);
+  waiting_for_heap_.push_back(target.batch);
 }
 
 void CardChannel::send(card::IoQueue& queue, Command& command) {

@@ -50,7 +50,7 @@ class CardChannel {
   // Finishes a batch without waiting for the card. Unresolved entries fail with `reason`.
   void cancel(const std::shared_ptr<Batch>& batch, Outcome reason);
   // Submits commands and reports finished batches. Call it periodically while !idle(), because a change of
-  // the card's queue raises no event here.
+  // the card's queue or of the free heap raises no event here.
   void poll();
   // True if nothing is queued or in flight. Only then may the channel be destroyed while the card is in use.
   [[nodiscard]] bool idle() const noexcept;
@@ -63,6 +63,7 @@ class CardChannel {
 
   void submit_commands();
   void serve(card::IoQueue& queue, std::shared_ptr<Batch> batch);
+  void wait_for_heap(const EntryRef& target);
   void send(card::IoQueue& queue, Command& command);
   void fail_unresolved(const std::shared_ptr<Batch>& batch, Outcome reason);
   void fail_queued();
@@ -77,6 +78,7 @@ class CardChannel {
   std::string serial_;
   Completions completions_;
   DrrScheduler scheduler_;
+  std::vector<std::shared_ptr<Batch>> waiting_for_heap_;  // scheduled again at each poll
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
   Command* blocked_{nullptr};   // prepared, but the card's queue was full

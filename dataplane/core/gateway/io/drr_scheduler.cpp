@@ -65,7 +65,11 @@ std::shared_ptr<Batch> DrrScheduler::any_lookup() const noexcept {
 
 void DrrScheduler::charge(std::int64_t cost) {
   auto& flows = groups_.front().flows;
-  if (flows.front().batches.size() > 1) rotate(flows.front().batches);
+  // Ciphertext is held until its last segment is stored, so interleaving such values would fill the heap.
+  const Batch& batch = *current();
+  const bool holds_ciphertext =
+      batch.op == Op::put && batch.keyspace->encrypted() && !batch.segmented.empty();
+  if (flows.front().batches.size() > 1 && !holds_ciphertext) rotate(flows.front().batches);
   charge_front(flows, cost);
   charge_front(groups_, cost);
 }
