@@ -20,7 +20,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
 from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.probes import serve_probes
-from controlplane.base.tasks import run_until
+from controlplane.base.tasks import until_first
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
 from dataplane.generations import GenerationStore
 from dataplane.host import (
@@ -128,7 +128,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
             work = [generations.run(), source.watch(partial(_reload_secrets, dataplane))]
             if config.start_clean:
                 work.append(erase_cards(dataplane, {card.serial for card in config.storage_devices or ()}))
-            await run_until(stop, work)
+            await until_first(*work, stop.wait())
             log.info("Dataplane stopping")
 
 

@@ -20,6 +20,7 @@ from controlplane.agent.shards.spec import SpecError
 from controlplane.agent.shards.supervisor import StartRejectedError, Supervisor
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait
 
 FEATURES = ("logs", "logs-follow", "fabric-scan", "fabric-test", "remove-weights", "drain", "doctor")
 AGENT_LOG = "agent"
@@ -89,10 +90,7 @@ class CommandDispatcher:
 
     async def close(self) -> None:
         """Cancel all commands in progress. Shards keep running."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _spawn(self, kind: str, request: Any) -> None:
         if len(self._tasks) >= MAX_TASKS:

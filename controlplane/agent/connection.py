@@ -11,12 +11,12 @@ from typing import Any, Protocol
 import grpc
 from akv.v1 import agent_pb2, agent_pb2_grpc
 
-from controlplane.agent.tasks import until_first
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
 from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.tasks import until_first
 
 MAX_QUEUED = 512
 ACK_SECONDS = 15.0

@@ -30,6 +30,7 @@ from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.roots import read_weights
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait, wait_for_event
 from controlplane.base.verbs import adapter_problems, load_pyverbs
 from controlplane.base.version import DISTRIBUTION, program_version
 
@@ -70,9 +71,7 @@ class Sampler:
         """Wait up to `seconds` for every collector to finish its first sample."""
         waits = [asyncio.create_task(collector.sampled.wait()) for collector in self._collectors.values()]
         await asyncio.wait(waits, timeout=seconds)
-        for wait in waits:
-            wait.cancel()
-        await asyncio.gather(*waits, return_exceptions=True)
+        await cancel_and_wait(*waits)
 
     def refresh(self, name: str) -> None:
         """Run a collector now, ahead of its interval."""
@@ -83,11 +82,7 @@ class Sampler:
             collector.wake.clear()
             await self._read(collector)
             collector.sampled.set()
-            try:
-                async with asyncio.timeout(collector.interval_seconds):
-                    await collector.wake.wait()
-            except TimeoutError:
-                continue
+            await wait_for_event(collector.wake, collector.interval_seconds)
 
     async def _read(self, collector: Collector) -> None:
         future = in_thread(collector.read)

@@ -27,6 +27,7 @@ from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.fetch import FetchError, Source
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait
 
 _SUFFIX = ".json"
 
@@ -213,9 +214,7 @@ class ShardLauncher:
     async def close(self) -> None:
         """Cancel downloads, keeping their records for `resume`."""
         tasks = [waiting.task for waiting in self._waiting.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     def _spawn(self, start: WaitingStart, work: Coroutine[Any, Any, None]) -> None:
         spec = start.spec

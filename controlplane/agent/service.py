@@ -24,9 +24,10 @@ from controlplane.agent.shards.shard import Shard, running_shard, shard_event
 from controlplane.agent.shards.spec_builder import NodeResources
 from controlplane.agent.shards.supervisor import Supervisor
 from controlplane.agent.state import AgentState
-from controlplane.agent.tasks import in_thread, until_first
+from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import until_first
 from controlplane.renewal import CertificateRenewer
 
 FIRST_SAMPLE_SECONDS = 10.0

@@ -1,13 +1,13 @@
-"""Helpers for running coroutines, blocking calls and installation commands."""
+"""Helpers for running blocking calls and installation commands."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from controlplane.base.bounded_command import CommandError, bounded_process, last_lines
 
@@ -15,22 +15,6 @@ T = TypeVar("T")
 
 KEPT_LINES = 15
 _INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE")
-
-
-async def until_first(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Run coroutines until one finishes, cancel the rest, and return its result or raise its exception.
-
-    TaskGroup is avoided because in Python 3.11 it loses a cancellation that coincides with a task's error.
-    """
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    results = [task.result() for task in tasks if task in done]
-    return results[0]
 
 
 def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:

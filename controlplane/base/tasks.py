@@ -1,32 +1,47 @@
-"""Supervision of a program's long-running tasks."""
+"""Helpers for running, waking and cancelling asyncio tasks."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
-async def run_until(stop: asyncio.Event, work: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run the coroutines until `stop` is set or one of them exits, propagating its exception."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in work]
-    stopped = asyncio.create_task(stop.wait())
+async def cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
+    """Cancel the tasks and wait until they have ended, discarding their results and exceptions."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def until_first(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Run coroutines until one finishes, cancel the rest, and return its result or raise its exception.
+
+    TaskGroup is avoided because in Python 3.11 it loses a cancellation that coincides with a task's error.
+    """
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
-        done, _ = await asyncio.wait({stopped, *tasks}, return_when=asyncio.FIRST_COMPLETED)
-        for task in done - {stopped}:
-            task.result()
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in (stopped, *tasks):
-            task.cancel()
-        await asyncio.gather(stopped, *tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
+    results = [task.result() for task in tasks if task in done]
+    return results[0]
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
+    """Wait up to `seconds` (None: no limit) for the event. Returns False after a timeout."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            return await event.wait()
+    return False
 
 
 async def take_event(event: asyncio.Event, seconds: float | None) -> bool:
     """Wait up to `seconds` (None: no limit) for the event, and clear it. Returns True if it was set."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
+    await wait_for_event(event, seconds)
     was_set = event.is_set()
     event.clear()
     return was_set

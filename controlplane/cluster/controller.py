@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from controlplane.base.logging import get_logger
-from controlplane.base.tasks import take_event
+from controlplane.base.tasks import cancel_and_wait, take_event
 from controlplane.cluster.decision.actions import MEMBER_TASK, Action, Note
 from controlplane.cluster.decision.decide import decide
 from controlplane.cluster.decision.observation import Disk, Failed, Observation, Outcome
@@ -71,9 +71,7 @@ class Controller:
                 wake_at = self._cycle()
                 await take_event(self._local.changed, max(0.0, wake_at - time.monotonic()))
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_and_wait(*self._tasks)
             await self._executor.close()
 
     def _cycle(self) -> float:

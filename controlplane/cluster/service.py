@@ -20,7 +20,7 @@ from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.http_tls import HttpTls
-from controlplane.base.tasks import run_until
+from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
@@ -221,7 +221,7 @@ class ClusterService:
                 work.append(run_periodically(self._revocations.cycle, cycle))
                 work.append(run_periodically(self._authorizer.end_unauthorized_calls, RECHECK_SECONDS))
                 work.append(run_periodically(self._listeners.cycle, cycle, self._credentials.changed))
-            await run_until(stop, work)
+            await until_first(*work, stop.wait())
 
     def _make_server(self, endpoint: str, credentials: grpc.ServerCredentials | None) -> ClusterServer:
         host = self._settings.host

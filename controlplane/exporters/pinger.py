@@ -25,6 +25,7 @@ from controlplane.base.backoff import Clock
 from controlplane.base.files import NotReadableError, read_bounded
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import MAX_BYTES, PingTarget, PingTargets, PingTargetsError, parse_targets
+from controlplane.base.tasks import wait_for_event
 
 NO_SOCKET = (
     "this process may open neither raw nor datagram ICMP sockets: give it the capability CAP_NET_RAW "
@@ -201,11 +202,7 @@ class Pinger:
         while not stop.is_set():
             started = self.clock()
             await self.round()
-            try:
-                async with asyncio.timeout(max(0.0, self._options.interval - (self.clock() - started))):
-                    await stop.wait()
-            except TimeoutError:
-                continue
+            await wait_for_event(stop, max(0.0, self._options.interval - (self.clock() - started)))
 
     async def round(self) -> None:
         """Ping all targets concurrently."""

@@ -21,6 +21,7 @@ from controlplane.base.addresses import AddressError, HostPort, is_loopback, par
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
 from controlplane.base.security.http_tls import HttpTls
+from controlplane.base.tasks import wait_for_event
 from controlplane.base.version import program_version
 
 Render = Callable[[], Awaitable[bytes]]
@@ -156,7 +157,7 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
             accepting = tasks.create_task(_accept(listener, runner.server, context))
             port = listener.getsockname()[1]
             log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
-            while not await _wait_for_stop(stop, TLS_POLL_SECONDS):
+            while not await wait_for_event(stop, TLS_POLL_SECONDS):
                 if tls is not None and context is not None:
                     _reload_certificate(tls, context)
             accepting.cancel()
@@ -173,7 +174,7 @@ async def _wait_for_certificate(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLCon
             if str(error) != last_error:
                 last_error = str(error)
                 log.warning("no certificate yet", reason=last_error)
-        await _wait_for_stop(stop, TLS_POLL_SECONDS)
+        await wait_for_event(stop, TLS_POLL_SECONDS)
     return None
 
 
@@ -187,15 +188,6 @@ def _reload_certificate(tls: HttpTls, context: ssl.SSLContext) -> None:
         log.info("certificate reloaded", path=str(tls.files.certificate))
     except OSError as error:
         log.warning("certificate reload failed", reason=str(error))
-
-
-async def _wait_for_stop(stop: asyncio.Event, seconds: float) -> bool:
-    """Return True if `stop` is set within `seconds`."""
-    try:
-        async with asyncio.timeout(seconds):
-            return await stop.wait()
-    except TimeoutError:
-        return False
 
 
 async def serve_until_signal(

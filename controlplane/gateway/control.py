@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import Watchdog, serve_probes
 from controlplane.base.security.tls import ReloadingCredentials
-from controlplane.base.tasks import run_until
+from controlplane.base.tasks import until_first, wait_for_event
 from controlplane.gateway.clears import relay_clears
 from controlplane.gateway.dataplane import CALL_SECONDS, DataplaneClient, DataplaneError
 from controlplane.gateway.fixed_list import FixedList
@@ -114,7 +114,7 @@ class ControlProcess:
             else:
                 self._resume(served)
                 work += self._cluster_work(stack)
-            await run_until(self.stop, work)
+            await until_first(*work, self.stop.wait())
 
     async def _served_plan(self) -> GatewayPlan | None:
         try:
@@ -178,9 +178,7 @@ class ControlProcess:
             self._wake.clear()
             self._apply_decision(await reader.read(start, is_poll))
             await asyncio.sleep(MIN_READ_INTERVAL)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, next_poll - self.clock())):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, max(0.0, next_poll - self.clock()))
 
     def _apply_decision(self, decision: Decision) -> None:
         for event in decision.events:

@@ -9,6 +9,7 @@ from akv.v1 import dataplane_pb2
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError, ServedPlan
 from controlplane.model.plan import FIXED_LIST, GatewayPlan
 
@@ -97,8 +98,7 @@ class PlanPusher:
         finally:
             self._served = None
             self._notify()
-            lost.cancel()
-            await asyncio.gather(lost, return_exceptions=True)
+            await cancel_and_wait(lost)
         log.warning("Dataplane connection lost")
 
     def _serves_desired(self, served: ServedPlan) -> bool:

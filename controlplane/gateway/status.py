@@ -10,6 +10,7 @@ from akv.v1 import dataplane_pb2
 
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import wait_for_event
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.metrics import GatewayStatus, render
 
@@ -82,12 +83,8 @@ class StatusWriter:
             response = await self._fetch_status()
             await self._write(response)
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
-            try:
-                async with asyncio.timeout(self._interval.after(response)):
-                    await self._changed.wait()
+            if await wait_for_event(self._changed, self._interval.after(response)):
                 self._interval = PollInterval()
-            except TimeoutError:
-                pass
 
     async def _write(self, response: dataplane_pb2.GetStatusResponse | None) -> None:
         self.text = render(self._build_status(response))

@@ -15,6 +15,7 @@ from controlplane.base.backoff import Backoff, Random
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialsValidityError
 from controlplane.base.security.tls import TLS_OPTIONS
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.store.errors import Refusal, classify_error
 
 if TYPE_CHECKING:
@@ -218,10 +219,7 @@ class EndpointPool:
 
     async def close(self) -> None:
         """Stop probing and close all channels, cancelling pending calls."""
-        self._prober.cancel()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(self._prober, *self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._prober, *self._tasks)
         await asyncio.gather(*(endpoint.close() for endpoint in self._endpoints.values()))
 
     def _release(self, endpoint: Endpoint) -> None:

@@ -12,6 +12,7 @@ from akv.etcd import etcd_pb2 as pb
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.store.client import EtcdClient
 from controlplane.store.endpoints import HAS_LEADER, CallFailed, Endpoint, await_rpc
 from controlplane.store.errors import Action, Refusal, RequestRefused, StoreError, classify_error
@@ -65,8 +66,7 @@ class Lease:
 
     async def close(self, *, revoke: bool = True) -> None:
         """Stop renewing. With `revoke`, also delete the lease and its keys immediately."""
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
         await self._client.close_pool(self._pool)
         if revoke and not self._lost:
             # When etcd does not answer, the lease expires by itself.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 
 from akv.etcd import etcd_pb2 as pb
 
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.store.endpoints import HAS_LEADER, CallFailed, Endpoint, await_rpc
 from controlplane.store.kv import prefix_end
 
@@ -42,8 +43,7 @@ class Watch:
         return self._task.result() if self._task.done() else None
 
     async def close(self) -> None:
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
 
     async def _run(self, prefixes: Sequence[bytes]) -> str:
         if self.endpoint.closed:

@@ -14,7 +14,6 @@ import time
 import zipfile
 import zlib
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -35,6 +34,7 @@ from controlplane.agent.tasks import StepError, run_step
 from controlplane.base.backoff import Backoff
 from controlplane.base.files import try_lock
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import wait_for_event
 
 STEP_SECONDS = 4 * 3600.0
 PROBE_SECONDS = 600.0
@@ -125,9 +125,7 @@ class Provisioner:
                 for desired in list(self._desired.values())
                 if not await self._ensure_installed(desired)
             ]
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._retry.next() if failed else None):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, self._retry.next() if failed else None)
 
     async def _ensure_installed(self, desired: DesiredEngine) -> bool:
         """Install one engine if needed. Return False if it should be retried."""

@@ -16,10 +16,11 @@ from akv.v1 import agent_pb2
 
 from controlplane.agent.discovery.infiniband import ETHERNET, port_state, read_ports, roce_v2_gid
 from controlplane.agent.procfs import is_listening
-from controlplane.agent.tasks import StepError, run_step, until_first
+from controlplane.agent.tasks import StepError, run_step
 from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.bounded_command import CommandError, bounded_process, last_output
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import until_first
 
 PROGRAM = "ib_write_bw"
 IPERF = "iperf3"

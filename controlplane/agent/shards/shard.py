@@ -32,6 +32,7 @@ from controlplane.agent.shards.state import (
     derive_status,
 )
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait
 
 RECORD_POLL = 0.05
 DRAIN_POLL = 0.5
@@ -145,8 +146,7 @@ class Shard:
             self._update_status(shim_alive=True)
             await exited
         finally:
-            exited.cancel()
-            await asyncio.gather(exited, return_exceptions=True)
+            await cancel_and_wait(exited)
 
     async def _wait_engine_started(self, exited: asyncio.Task[None]) -> None:
         """Wait until the shim has started the engine or exited, or its state file is corrupt."""
@@ -285,10 +285,7 @@ class Shard:
         self._tasks[name] = asyncio.create_task(work, name=f"{name}-{self.spec.shard_id}")
 
     async def _cancel_tasks(self) -> None:
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks.values())
         self._tasks.clear()
 
 

@@ -18,6 +18,7 @@ from controlplane.agent.shards.shard import Shard, find_shim, kill_by_token, wai
 from controlplane.agent.shards.spec import SHARD_ID, ShardSpec
 from controlplane.agent.shards.state import ShardDir, ShimState
 from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait
 
 MAX_EXITED_SHARDS = 32
 QUARANTINE_PREFIX = ".unreadable-"
@@ -108,10 +109,7 @@ class Supervisor:
 
     async def close(self) -> None:
         """Stop supervising. The shards keep running."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks.values())
 
     async def _find_running(self, shard_id: str, generation: int) -> Shard | None:
         async with self._start_lock:  # wait for any start in progress

@@ -14,6 +14,7 @@ from typing import Protocol
 from controlplane.base.backoff import Backoff, Clock
 from controlplane.base.identify import IdentifyError, SubsystemIdentity
 from controlplane.base.nvme import CardPath
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.model.card_check import IdentifyResult
 from controlplane.model.cards import CardRecord
 
@@ -86,9 +87,7 @@ class SerialChecker:
         """Cancel all running checks."""
         tasks = [state.task for state in self._states.values() if state.task is not None]
         self._states.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     async def _check(self, key: Key, state: _CheckState) -> None:
         nqn, paths = key

@@ -14,6 +14,7 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership import peer_client
@@ -128,8 +129,7 @@ class ClusterJoiner:
     async def close(self) -> None:
         """Cancel a join in progress."""
         if self._joining is not None:
-            self._joining.cancel()
-            await asyncio.gather(self._joining, return_exceptions=True)
+            await cancel_and_wait(self._joining)
 
     async def _require_quorum(self, membership: Membership) -> None:
         try:

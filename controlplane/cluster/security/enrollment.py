@@ -29,6 +29,7 @@ from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
 from controlplane.base.security import pki
 from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken
@@ -133,8 +134,7 @@ class EnrollServer:
 
     async def stop(self) -> None:
         if self._listener is not None:
-            self._listener.cancel()
-            await asyncio.gather(self._listener, return_exceptions=True)
+            await cancel_and_wait(self._listener)
             self._listener = None
         if self._runner is not None:
             await self._runner.cleanup()

@@ -24,6 +24,7 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
+from controlplane.base.tasks import cancel_and_wait
 from controlplane.fleet.agents.connections import Connection, Connections
 
 LOGS_SECONDS = 10.0
@@ -253,9 +254,7 @@ async def _measurement(
         errors = [str(side.exception()) for side in sides if side.done() and side.exception()]
         raise type(first)("; ".join(errors)) from None
     finally:
-        for side in sides:
-            side.cancel()
-        await asyncio.gather(*sides, return_exceptions=True)
+        await cancel_and_wait(*sides)
 
 
 async def _test_result(side: PendingRequest, seconds: float) -> pb.FabricTestResponse:

@@ -6,7 +6,6 @@ A fabric looks the same from every port, so a port is scanned only if no earlier
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import NotFound, RequestError
+from controlplane.base.tasks import wait_for_event
 from controlplane.fleet.agents.connections import Connections
 from controlplane.fleet.agents.limits import Budgets, truncate
 from controlplane.fleet.agents.requests import SCAN_SECONDS, AgentRequests
@@ -126,9 +126,7 @@ class FabricScanner:
             await asyncio.sleep(SETTLE_SECONDS)
             self._changed.clear()
             await self.scan_all()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(INTERVAL_SECONDS - SETTLE_SECONDS):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, INTERVAL_SECONDS - SETTLE_SECONDS)
 
     def on_node_event(self, node_id: str, change: FactChange) -> None:
         """Report a port's change, and bring the next scan forward if a fabric may have changed."""

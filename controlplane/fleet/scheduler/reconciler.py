@@ -6,7 +6,6 @@ Assignments are written to etcd before any command is sent, so that a new leader
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -16,6 +15,7 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
+from controlplane.base.tasks import wait_for_event
 from controlplane.fleet.agents import commands
 from controlplane.fleet.agents.commands import PendingCommands
 from controlplane.fleet.agents.connections import Connections, DisconnectReason
@@ -98,9 +98,7 @@ class Reconciler:
             elapsed = self._clock() - started
             await asyncio.sleep(min(max(DEBOUNCE_SECONDS, DEBOUNCE_FACTOR * elapsed), TICK_SECONDS))
             if not acted:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(TICK_SECONDS):
-                        await self._wake.wait()
+                await wait_for_event(self._wake, TICK_SECONDS)
 
     async def step(self) -> bool:
         """Handle timeouts, then compute and apply a plan if one is due.
