@@ -8,13 +8,11 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated
 
 import typer
-import uvloop
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
@@ -24,9 +22,7 @@ from controlplane.exporters.serving import (
     InsecureOption,
     TlsOption,
     listen_address,
-    no_background,
     run_exporter,
-    serve_until_signal,
     version_option,
 )
 
@@ -48,10 +44,9 @@ class Reading:
 class CardReader:
     """Caches the card CLI's result for `max_age` seconds."""
 
-    def __init__(self, cli: CardCli, max_age: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, cli: CardCli, max_age: float) -> None:
         self._cli = cli
         self._max_age = max_age
-        self._clock = clock
         self._lock = asyncio.Lock()
         self._last: Reading | None = None
         self.failures = 0
@@ -59,7 +54,7 @@ class CardReader:
     async def read(self) -> Reading:
         """Return the cached reading or refresh it. Concurrent scrapes share one CLI call."""
         async with self._lock:
-            if self._last is None or self._clock() - self._last.read_at >= self._max_age:
+            if self._last is None or time.monotonic() - self._last.read_at >= self._max_age:
                 self._last = await self._run_cli(self._last)
             return self._last
 
@@ -75,15 +70,15 @@ class CardReader:
                 log.warning("card CLI failed", reason=error)
             else:
                 log.info("card CLI recovered")
-        return Reading(cards, error, self._clock())
+        return Reading(cards, error, time.monotonic())
 
 
+@dataclass(frozen=True, slots=True)
 class CardCollector:
     """Turns one reading into metric families."""
 
-    def __init__(self) -> None:
-        self.reading = Reading((), "not read yet", 0.0)
-        self.failures = 0
+    reading: Reading
+    failures: int
 
     def collect(self) -> Iterator[Metric]:
         labels = ("xdp", "serial")
@@ -104,20 +99,6 @@ class CardCollector:
             float(not self.reading.error),
         )
         yield CounterMetricFamily("card_cli_failures", "Failed calls of the card CLI", self.failures)
-
-
-class CardExporter:
-    def __init__(self, reader: CardReader) -> None:
-        self._reader = reader
-        self._collector = CardCollector()
-        self._registry = CollectorRegistry()
-        self._registry.register(self._collector)
-
-    async def render(self) -> bytes:
-        """Return the metrics in Prometheus text format."""
-        self._collector.reading = await self._reader.read()
-        self._collector.failures = self._reader.failures
-        return generate_latest(self._registry)
 
 
 def _split_command(text: str) -> list[str]:
@@ -151,10 +132,13 @@ def command(
     argv = _split_command(card_cli)
     configure_logging(PROGRAM)
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
-    exporter = CardExporter(CardReader(CardCli(argv, timeout), max_age))
-    run_exporter(
-        address, lambda: uvloop.run(serve_until_signal(address, exporter.render, no_background, tls_dir))
-    )
+    reader = CardReader(CardCli(argv, timeout), max_age)
+
+    async def render() -> bytes:
+        reading = await reader.read()
+        return generate_latest(CardCollector(reading, reader.failures))
+
+    run_exporter(address, render, tls_dir)
 
 
 def main() -> None:

@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-import uvloop
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
@@ -24,7 +22,6 @@ from controlplane.exporters.serving import (
     TlsOption,
     listen_address,
     run_exporter,
-    serve_until_signal,
     version_option,
 )
 
@@ -94,13 +91,12 @@ def command(
         )
     configure_logging(PROGRAM)
     pinger = Pinger(TargetsFile(targets), IcmpProbe(_parse_source(source)), options)
-    registry = CollectorRegistry()
-    registry.register(PingCollector(pinger))
+    collector = PingCollector(pinger)
 
     async def render() -> bytes:
-        return generate_latest(registry)
+        return generate_latest(collector)
 
-    run_exporter(address, lambda: uvloop.run(serve_until_signal(address, render, pinger.run, tls_dir)))
+    run_exporter(address, render, tls_dir, pinger.run)
 
 
 def main() -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+import uvloop
 from aiohttp import web
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
@@ -26,7 +27,7 @@ from controlplane.base.version import program_version
 
 Render = Callable[[], Awaitable[bytes]]
 # A task that runs alongside the server and returns once the event is set.
-Background = Callable[[asyncio.Event], Awaitable[None]]
+Background = Callable[[asyncio.Event], Awaitable[object]]
 
 InsecureOption = Annotated[bool, typer.Option("--insecure", help="Allow a non-loopback --listen.")]
 TlsOption = Annotated[
@@ -190,7 +191,7 @@ def _reload_certificate(tls: HttpTls, context: ssl.SSLContext) -> None:
         log.warning("certificate reload failed", reason=str(error))
 
 
-async def serve_until_signal(
+async def _serve_until_signal(
     listen: HostPort, render: Render, background: Background, tls_dir: Path | None
 ) -> None:
     """Run the server and `background` until SIGTERM or SIGINT."""
@@ -214,14 +215,15 @@ async def _run_background(background: Background, stop: asyncio.Event) -> None:
         stop.set()
 
 
-async def no_background(stop: asyncio.Event) -> None:
-    """Background task for exporters that measure on each scrape."""
-    await stop.wait()
+def run_exporter(
+    listen: HostPort, render: Render, tls_dir: Path | None, background: Background = asyncio.Event.wait
+) -> None:
+    """Serve /metrics until SIGTERM or SIGINT. Exporters that measure on each scrape need no `background`.
 
-
-def run_exporter(listen: HostPort, run: Callable[[], None]) -> None:
-    """Call `run`, reporting a bind failure as a usage error."""
+    Raises:
+        typer.BadParameter: The address cannot be bound.
+    """
     try:
-        run()
+        uvloop.run(_serve_until_signal(listen, render, background, tls_dir))
     except OSError as error:
         raise typer.BadParameter(f"cannot listen on {listen}: {error}", param_hint="--listen") from None

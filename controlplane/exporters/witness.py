@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from typing import Annotated
 
 import typer
-import uvloop
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
@@ -19,9 +17,7 @@ from controlplane.exporters.serving import (
     InsecureOption,
     TlsOption,
     listen_address,
-    no_background,
     run_exporter,
-    serve_until_signal,
     version_option,
 )
 
@@ -55,13 +51,12 @@ def command(
     """Serve a witness host's presence to Prometheus."""
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
     configure_logging(PROGRAM)
-    registry = CollectorRegistry()
-    registry.register(WitnessCollector(name or socket.gethostname(), time.time()))
+    collector = WitnessCollector(name or socket.gethostname(), time.time())
 
     async def render() -> bytes:
-        return generate_latest(registry)
+        return generate_latest(collector)
 
-    run_exporter(address, lambda: uvloop.run(serve_until_signal(address, render, no_background, tls_dir)))
+    run_exporter(address, render, tls_dir)
 
 
 def main() -> None:
