@@ -23,7 +23,7 @@ from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
-from controlplane.cluster.api.handlers import OperatorServicer, PkiServicer
+from controlplane.cluster.api.handlers import ClusterServicer, OperatorServicer, PkiServicer
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.recovery_service import RecoveryServicer
@@ -110,18 +110,6 @@ def lock_state_dir(state_dir: Path) -> Iterator[None]:
         os.close(lock)
 
 
-class HostOperations:
-    """Implements `api.handlers.Operations` by delegation."""
-
-    def __init__(self, queries: ClusterQueries, joiner: ClusterJoiner, hosts: HostsAdmin) -> None:
-        self.get_members = queries.get_members
-        self.get_cluster = queries.get_cluster
-        self.create_cluster = joiner.create_cluster
-        self.add_node = joiner.add_node
-        self.join_cluster = hosts.join_cluster
-        self.remove_node = hosts.remove_node
-
-
 class ClusterService:
     """The cluster service of one host.
 
@@ -179,7 +167,6 @@ class ClusterService:
         self._reports = GatewayReports(self._election_state, credentials.channel)
         self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
         queries = ClusterQueries(local, connection, monitor, credentials, self._reports)
-        self._operations = HostOperations(queries, self._joiner, hosts)
         operator = OperatorServicer(
             settings.host,
             CardsAdmin(local, connection, events),
@@ -189,6 +176,7 @@ class ClusterService:
         )
         recovery = RecoveryAdmin(settings, local, credentials, monitor, events)
         self._registrations = (
+            ClusterServicer(settings.host, queries, self._joiner, hosts).register,
             RecoveryServicer(settings.host, recovery).register,
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
@@ -224,10 +212,7 @@ class ClusterService:
             await until_first(*work, stop.wait())
 
     def _make_server(self, endpoint: str, credentials: grpc.ServerCredentials | None) -> ClusterServer:
-        host = self._settings.host
-        return ClusterServer(
-            endpoint, host, self._operations, self._authorizer, self._registrations, credentials
-        )
+        return ClusterServer(endpoint, self._authorizer, self._registrations, credentials)
 
     @contextlib.asynccontextmanager
     async def _serving(self) -> AsyncIterator[None]:

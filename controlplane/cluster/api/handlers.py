@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 from akv.v1 import cluster_pb2, cluster_pb2_grpc, pki_pb2, pki_pb2_grpc
@@ -18,6 +18,8 @@ from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.usage import CardUsageReader
 from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import check_peer
+from controlplane.cluster.membership.admin import HostsAdmin
+from controlplane.cluster.membership.bootstrap import ClusterJoiner
 from controlplane.cluster.security.authorization import HOST_METADATA
 from controlplane.cluster.security.issuer import Issuer
 
@@ -30,6 +32,7 @@ CHANGE_SECONDS = 300.0
 
 T = TypeVar("T")
 
+CLUSTER_SERVICE = "akv.v1.ClusterService"
 OPERATOR_SERVICE = "akv.v1.OperatorService"
 CHECK_SECONDS = 60.0
 
@@ -73,65 +76,48 @@ def _truncate(message: str) -> str:
     return f"{message[:half]} … {message[-half:]}"
 
 
-class Operations(Protocol):
-    """Implementation of ClusterService. Every method raises RequestError on failure."""
-
-    async def get_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
-        """List the etcd members and, with `request.probe`, their live state."""
-
-    async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
-        """Return hosts, cards, health and quorum size."""
-
-    async def create_cluster(self, name: str, seconds: float) -> cluster_pb2.CreateClusterResponse:
-        """Create a cluster with this host as its first member."""
-
-    async def add_node(self, via_host: str, token: str, seconds: float) -> cluster_pb2.AddNodeResponse:
-        """Join this host to the cluster of `via_host`."""
-
-    async def join_cluster(self, request: cluster_pb2.JoinClusterRequest) -> cluster_pb2.JoinClusterResponse:
-        """Handle another host's join request."""
-
-    async def remove_node(
-        self, host: str, forget_cards: bool, seconds: float, revoke: bool
-    ) -> cluster_pb2.RemoveNodeResponse:
-        """Remove a host from the cluster."""
-
-
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     """Handlers for cluster membership and status."""
 
-    def __init__(self, host: str, operations: Operations) -> None:
+    def __init__(self, host: str, queries: ClusterQueries, joiner: ClusterJoiner, hosts: HostsAdmin) -> None:
         self._run = RpcRunner(host).run
-        self._operations = operations
+        self._queries = queries
+        self._joiner = joiner
+        self._hosts = hosts
+
+    def register(self, server: grpc.aio.Server) -> str:
+        """Add the service to `server` and return its full name."""
+        cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self, server)
+        return CLUSTER_SERVICE
 
     async def GetMembers(self, request: Any, context: Any) -> cluster_pb2.GetMembersResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._operations.get_members(request))
+        return await self._run(context, READ_SECONDS, lambda _: self._queries.get_members(request))
 
     async def GetCluster(self, request: Any, context: Any) -> cluster_pb2.GetClusterResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._operations.get_cluster())
+        return await self._run(context, READ_SECONDS, lambda _: self._queries.get_cluster())
 
     async def CreateCluster(self, request: Any, context: Any) -> cluster_pb2.CreateClusterResponse:
         return await self._run(
             context,
             CHANGE_SECONDS,
-            lambda remaining: self._operations.create_cluster(request.name, remaining),
+            lambda remaining: self._joiner.create_cluster(request.name, remaining),
         )
 
     async def AddNode(self, request: Any, context: Any) -> cluster_pb2.AddNodeResponse:
         return await self._run(
             context,
             CHANGE_SECONDS,
-            lambda remaining: self._operations.add_node(request.via_host, request.token, remaining),
+            lambda remaining: self._joiner.add_node(request.via_host, request.token, remaining),
         )
 
     async def JoinCluster(self, request: Any, context: Any) -> cluster_pb2.JoinClusterResponse:
-        return await self._run(context, JOIN_SECONDS, lambda _: self._operations.join_cluster(request))
+        return await self._run(context, JOIN_SECONDS, lambda _: self._hosts.join_cluster(request))
 
     async def RemoveNode(self, request: Any, context: Any) -> cluster_pb2.RemoveNodeResponse:
         return await self._run(
             context,
             CHANGE_SECONDS,
-            lambda remaining: self._operations.remove_node(
+            lambda remaining: self._hosts.remove_node(
                 request.host, request.forget_cards, remaining, request.revoke
             ),
         )

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import grpc
-from akv.v1 import cluster_pb2_grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
@@ -20,7 +19,6 @@ from controlplane.base.addresses import unix_target
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialsError, CredentialsValidityError
 from controlplane.base.security.tls import server_credentials
-from controlplane.cluster.api.handlers import ClusterServicer, Operations
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer
@@ -28,7 +26,6 @@ from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
 
 STOP_GRACE_SECONDS = 1.0
-SERVICE = "akv.v1.ClusterService"
 
 # Resource limits for untrusted clients. The largest legitimate messages are node inventories and fabric
 # maps.
@@ -50,7 +47,7 @@ _OPTIONS: list[tuple[str, int]] = [
 # Every connected node agent holds one call open.
 _MAX_CALLS = 8192
 
-# Adds one more service to the server and returns its full name.
+# Adds a service to the server and returns its full name.
 Registration = Callable[[grpc.aio.Server], str]
 
 log = get_logger("cluster-api")
@@ -61,20 +58,16 @@ class ClusterServer:
 
     Args:
         endpoint: ADDRESS:PORT or unix:PATH.
-        host: This host's name, reported in error metadata.
-        operations: Implementation of ClusterService.
         authorizer: Intercepts every call.
-        registrations: Additional services.
+        registrations: The services to offer.
         credentials: Server credentials, or None for plaintext.
     """
 
     def __init__(
         self,
         endpoint: str,
-        host: str,
-        operations: Operations,
         authorizer: Authorizer,
-        registrations: Sequence[Registration] = (),
+        registrations: Sequence[Registration],
         credentials: grpc.ServerCredentials | None = None,
     ) -> None:
         self._endpoint = endpoint
@@ -83,9 +76,8 @@ class ClusterServer:
             options=_OPTIONS, maximum_concurrent_rpcs=_MAX_CALLS, interceptors=(authorizer,)
         )
         self._health = health.aio.HealthServicer()
-        cluster_pb2_grpc.add_ClusterServiceServicer_to_server(ClusterServicer(host, operations), self._server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        self._names = (SERVICE, *(register(self._server) for register in registrations))
+        self._names = [register(self._server) for register in registrations]
         names = (*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, self._server)
 

@@ -37,7 +37,9 @@ class HangingOperations:
 async def serving(net: LoopbackNet) -> AsyncIterator[grpc.aio.Channel]:
     endpoint = f"{net.host(1)}:{free_port(net.host(1))}"
     authorizer = Authorizer("host-1", RevokedSet(), secure=False, stream_seconds=LIMIT)
-    server = ClusterServer(endpoint, "host-1", HangingOperations(), authorizer)
+    hanging: Any = HangingOperations()
+    servicer = handlers.ClusterServicer("host-1", hanging, hanging, hanging)
+    server = ClusterServer(endpoint, authorizer, [servicer.register])
     await server.start()
     try:
         async with asyncio.timeout(TIMEOUT), grpc.aio.insecure_channel(endpoint) as channel:

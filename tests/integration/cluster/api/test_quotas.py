@@ -17,7 +17,7 @@ from grpc import StatusCode
 
 from controlplane.base.security.pki import Role
 from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials, server_credentials
-from controlplane.cluster.api.handlers import PkiServicer
+from controlplane.cluster.api.handlers import ClusterServicer, PkiServicer
 from controlplane.cluster.api.server import ClusterServer
 from controlplane.cluster.security import authorization, quotas
 from controlplane.cluster.security.authorization import Authorizer
@@ -42,10 +42,11 @@ class Api:
         handlers: Any = self
         self.server = ClusterServer(
             self.endpoint,
-            "host-1",
-            handlers,
             self.authorizer,
-            [PkiServicer("host-1", handlers).register],
+            [
+                ClusterServicer("host-1", handlers, handlers, handlers).register,
+                PkiServicer("host-1", handlers).register,
+            ],
             server_credentials(self.authority.issue(Role.HOST, "host-1")),
         )
 
