@@ -228,14 +228,12 @@ class LeaderConnection:
         credentials: CredentialFiles | None,
         handler: StreamHandler,
         heartbeat: float,
-        *,
-        backoff: Backoff | None = None,
     ) -> None:
         self._hosts = hosts
         self._credentials = credentials
         self._handler = handler
         self._heartbeat = heartbeat
-        self._backoff = backoff or Backoff(FIRST_RETRY, LONGEST_RETRY)
+        self._backoff = Backoff(FIRST_RETRY, LONGEST_RETRY)
         self._sequence = itertools.count(1)
         self._session: Session | None = None
         self._last_errors: dict[HostPort, str] = {}

@@ -32,7 +32,7 @@ from controlplane.agent.weights.roots import read_weights
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, wait_for_event
 from controlplane.base.verbs import adapter_problems, load_pyverbs
-from controlplane.base.version import DISTRIBUTION, program_version
+from controlplane.base.version import package_version
 
 STUCK_SECONDS = 30.0
 
@@ -116,7 +116,7 @@ class Inventory:
         self.facts = agent_pb2.Register(
             node_id=config.node_id,
             incarnation=incarnation,
-            agent_version=program_version(DISTRIBUTION).split()[-1],
+            agent_version=package_version(),
             features=FEATURES,
             hostname=platform.node(),
             boot_id=boot_id(),

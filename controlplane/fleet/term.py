@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import random
 import time
 from collections.abc import Callable
 from typing import Any
 
 from akv.v1 import agent_pb2 as pb
 
-from controlplane.base.backoff import Clock, Random
+from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.fleet.agents import limits
@@ -31,7 +30,7 @@ log = get_logger("fleet")
 class LeaderTerm:
     """Owns the inventory, connections and scheduler. Discarded when leadership is lost.
 
-    `clock` is monotonic, `wall` is Unix time, and `uniform` supplies restart jitter.
+    `clock` is monotonic and `wall` is Unix time.
     """
 
     def __init__(
@@ -42,7 +41,6 @@ class LeaderTerm:
         record_event: RecordEvent = lambda kind, subject, text: None,
         clock: Clock = time.monotonic,
         wall: Clock = time.time,
-        uniform: Random = random.random,
     ) -> None:
         self.store = store
         self.timeouts = timeouts
@@ -60,7 +58,7 @@ class LeaderTerm:
         self.scanner = FabricScanner(
             self.inventory, self.connections, self.requests, store, record_event, clock
         )
-        self.shards = ShardTracker(clock, self.wake.set, uniform)
+        self.shards = ShardTracker(clock, self.wake.set)
         self.reconciler = Reconciler(
             store, self.inventory, self.connections, self.shards, self.wake, clock, wall
         )

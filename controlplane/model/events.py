@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import Literal
 
 from pydantic import FiniteFloat
 
 EventKind = Literal["leader", "health", "membership", "host", "card", "namespace", "fabric", "alarm"]
-KINDS: tuple[EventKind, ...] = get_args(EventKind)
 # Takes an event's kind, subject and text. Never blocks or raises.
 RecordEvent = Callable[[EventKind, str, str], None]
 # Older events are deleted.

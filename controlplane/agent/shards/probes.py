@@ -13,7 +13,6 @@ import aiohttp
 
 from controlplane.agent.shards.spec import ShardSpec
 from controlplane.base.addresses import bracketed
-from controlplane.base.backoff import Clock, Random
 from controlplane.base.logging import get_logger
 
 REQUEST_SECONDS = 3.0
@@ -75,16 +74,14 @@ async def wait_ready(spec: ShardSpec) -> None:
         await asyncio.sleep(READY_POLL)
 
 
-async def wait_unresponsive(
-    spec: ShardSpec, probe_config: ProbeConfig, clock: Clock = time.monotonic, uniform: Random = random.random
-) -> str:
+async def wait_unresponsive(spec: ShardSpec, probe_config: ProbeConfig) -> str:
     """Probe until the engine reaches the failure limit, and return the reason."""
-    probe = LivenessProbe(probe_config, clock())
+    probe = LivenessProbe(probe_config, time.monotonic())
     while True:
-        await asyncio.sleep(probe.next_delay(uniform()))
+        await asyncio.sleep(probe.next_delay(random.random()))
         error = await _probe(spec, probe_config.deadline)
         previous_misses = probe.missed
-        if reason := probe.record(error, clock()):
+        if reason := probe.record(error, time.monotonic()):
             return reason
         if error and not previous_misses:
             log.warning("Shard liveness probe failed", shard=spec.shard_id, reason=error)

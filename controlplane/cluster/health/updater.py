@@ -7,7 +7,7 @@ plan and logs alerts.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from controlplane.base.logging import get_logger
@@ -170,17 +170,11 @@ class AlertTracker:
 
 
 class HealthUpdater:
-    """Runs the leader's health cycle. `wall_clock` returns Unix seconds."""
+    """Runs the leader's health cycle."""
 
-    def __init__(
-        self,
-        metrics: MetricSource,
-        events: EventSink,
-        wall_clock: Callable[[], float] = time.time,
-    ) -> None:
+    def __init__(self, metrics: MetricSource, events: EventSink) -> None:
         self._metrics = metrics
         self._events = events
-        self._wall_clock = wall_clock
         self._state: Mapping[CardKey, DampedHealth] = {}
         self._alerts = AlertTracker()
         self._alarms: dict[AlertKey, Alarm] = {}
@@ -201,7 +195,7 @@ class HealthUpdater:
             cards=snapshot.cards,
             stored=snapshot.health,
             metrics=metrics,
-            now=self._wall_clock(),
+            now=time.time(),
             warming_up=warming_up,
             unreadable=frozenset((r.host, r.name) for r in snapshot.unreadable if r.kind == "card"),
             pinging=frozenset(host for host, endpoints in hosts.items() if endpoints.ping),

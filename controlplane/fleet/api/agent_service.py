@@ -16,7 +16,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.base.security.pki import Identity, Role
 from controlplane.base.security.tls import NoPeerError, peer_identity
-from controlplane.base.version import DISTRIBUTION, program_version
+from controlplane.base.version import package_version
 from controlplane.fleet.agents.connections import Connection, DisconnectReason
 from controlplane.fleet.agents.limits import NAME_BYTES
 from controlplane.fleet.agents.peer_connection import close_connection
@@ -72,7 +72,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         # The streams of one name open in turn, so that they cannot all spend the same budget.
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.rejected = RejectedIdentities()
-        self._version = program_version(DISTRIBUTION).split()[-1]
+        self._version = package_version()
 
     # The generated stubs do not cover handlers that read and write through the context.
     async def Connect(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
