@@ -73,18 +73,17 @@ class Alarm:
     kind: str
 
 
-async def list_members(
-    client: EtcdClient, *, linearizable: bool = True, seconds: float | None = None
-) -> list[Member]:
+async def list_members(client: EtcdClient, *, linearizable: bool = True) -> list[Member]:
     """List the members. A non-linearizable call does not go through the quorum."""
+    _, members = await read_members(client, linearizable=linearizable)
+    return members
+
+
+async def read_members(
+    client: EtcdClient, *, linearizable: bool = True, seconds: float | None = None
+) -> tuple[int, list[Member]]:
+    """Like `list_members`, but first return the ID of the etcd cluster that responded."""
     request = pb.MemberListRequest(linearizable=linearizable)
-    response = await client.read(lambda e: e.cluster.MemberList, request, seconds)
-    return _members(response.members)
-
-
-async def read_members(client: EtcdClient, *, seconds: float | None = None) -> tuple[int, list[Member]]:
-    """List the members through the quorum, after the ID of the etcd cluster that responded."""
-    request = pb.MemberListRequest(linearizable=True)
     response = await client.read(lambda e: e.cluster.MemberList, request, seconds)
     return response.header.cluster_id, _members(response.members)
 
