@@ -7,11 +7,11 @@ import sys
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
 
+from bench.chats import generate_chats
 from bench.measure import LruCache
 from bench.options import Options
 from bench.results import Result, require
 from controlplane.local import LocalCluster
-from controlplane.replay.chats import generate_chats
 from controlplane.replay.replayer import Prompt, Replayer
 from controlplane.replay.trace import locate_trace, read_trace
 

@@ -16,8 +16,8 @@ from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.store import BlockStore
 
+from bench.chats import BLOCK_TOKENS, generate_chats
 from controlplane.local import LocalCluster
-from controlplane.replay.chats import BLOCK_TOKENS, generate_chats
 
 Prompt = list[bytes]
 

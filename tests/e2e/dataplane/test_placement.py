@@ -9,8 +9,8 @@ from contextlib import contextmanager
 import pytest
 from akv_client import Client, Status
 
+from bench.chats import generate_chats
 from controlplane.local import LocalCluster
-from controlplane.replay.chats import generate_chats
 from controlplane.replay.trace import read_trace
 from tests.support.paths import REPO_ROOT
 
