@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -15,6 +16,7 @@ from controlplane.replay.replayer import Replayer, block_value
 KIB, MIB = 1 << 10, 1 << 20
 BLOCK = 64 * KIB
 SEGMENTED = ("--max-value", "36K")  # Two segments per block.
+SELF_TEST_BYTES = 8 * KIB  # The end of a card's file, which the card rewrites every second.
 
 both_stores = pytest.mark.parametrize("store", ["memory", "file"])
 
@@ -162,8 +164,9 @@ def test_repeated_puts_cost_no_capacity_and_no_write(
     with new_cards(cluster, store, capacity, options) as (card,):
         chains = fill(client, capacity * 5 // 8)
 
-        def writes() -> tuple[int, int]:
-            return card.stats()["bytes_in"], card.file.stat().st_mtime_ns if card.file else 0
+        def writes() -> tuple[int, int, int]:
+            content = memoryview(card.file.read_bytes() if card.file else b"")[:-SELF_TEST_BYTES]
+            return card.stats()["bytes_in"], card.stats()["file_bytes_written"], zlib.crc32(content)
 
         before = writes()
         for writer in [client, observer] * 16:
