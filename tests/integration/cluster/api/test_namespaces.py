@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from akv.v1 import cache_pb2 as pb
@@ -37,7 +37,7 @@ def admin(client: EtcdClient) -> NamespaceAdmin:
         verified_generations=None,
         snapshot=lambda _: read_snapshot(client),
         record=lambda *_: None,
-        summary=lambda: asyncio.sleep(0, pb.ReportSummary(complete=True)),
+        summary=AsyncMock(return_value=pb.ReportSummary(complete=True)),
     )
     return NamespaceAdmin(host, host, host, host)
 
