@@ -1,7 +1,7 @@
 """The rule for names of cache namespaces, as HELLO enforces it."""
 
 MAX_NAME_BYTES = 128
-# A plan lists every namespace that was cleared. This is also the limit of one response from etcd.
+# A plan lists every namespace that was cleared.
 MAX_PLAN_BYTES = 64 << 20
 
 
