@@ -9,6 +9,7 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +20,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port, parse_port
+from controlplane.base.listener import Peers, accept_connections
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
 from controlplane.base.security.http_tls import HttpTls
@@ -106,36 +108,15 @@ def application(render: Render, tls: HttpTls | None = None) -> web.Application:
     return app
 
 
-async def _accept(listener: socket.socket, server: web.Server, context: ssl.SSLContext | None) -> None:
-    """Accept connections. At the limit, end the oldest one of the address that has the most.
-
-    Connections count from before their TLS handshake, so that strangers cannot use up the descriptors.
-    """
-    loop = asyncio.get_running_loop()
-    peers: dict[socket.socket, str] = {}
-
-    async def start(connection: socket.socket) -> None:
+def _make_room(peers: Peers, _: str) -> bool:
+    """Admit every connection. At the limit, end the oldest one of the address that has the most."""
+    if len(peers) >= MAX_CONNECTIONS:
+        [(busiest, _count)] = Counter(peers.values()).most_common(1)
+        oldest = next(other for other, peer in peers.items() if peer == busiest)
+        del peers[oldest]
         with contextlib.suppress(OSError):
-            timeout = HANDSHAKE_SECONDS if context is not None else None
-            await loop.connect_accepted_socket(server, connection, ssl=context, ssl_handshake_timeout=timeout)
-
-    async with asyncio.TaskGroup() as handshakes:
-        while True:
-            try:
-                connection, address = await loop.sock_accept(listener)
-            except OSError:  # out of descriptors or memory, or already reset
-                await asyncio.sleep(0.1)
-                continue
-            peers = {other: peer for other, peer in peers.items() if other.fileno() >= 0}
-            if len(peers) >= MAX_CONNECTIONS:
-                [(busiest, _)] = Counter(peers.values()).most_common(1)
-                oldest = next(other for other, peer in peers.items() if peer == busiest)
-                del peers[oldest]
-                with contextlib.suppress(OSError):
-                    oldest.shutdown(socket.SHUT_RDWR)
-            peers[connection] = address[0]
-            handshakes.create_task(start(connection))
-            await asyncio.sleep(0)
+            oldest.shutdown(socket.SHUT_RDWR)
+    return True
 
 
 async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: Path | None = None) -> None:
@@ -154,8 +135,14 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
         runner = web.AppRunner(application(render, tls), access_log=None)
         await runner.setup()
         assert runner.server is not None, "set by setup()"
+        start = partial(
+            asyncio.get_running_loop().connect_accepted_socket,
+            runner.server,
+            ssl=context,
+            ssl_handshake_timeout=HANDSHAKE_SECONDS if context is not None else None,
+        )
         async with asyncio.TaskGroup() as tasks:
-            accepting = tasks.create_task(_accept(listener, runner.server, context))
+            accepting = tasks.create_task(accept_connections(listener, _make_room, start))
             port = listener.getsockname()[1]
             log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
             while not await wait_for_event(stop, TLS_POLL_SECONDS):

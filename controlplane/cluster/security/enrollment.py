@@ -14,7 +14,6 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +24,7 @@ from akv.v1 import cluster_pb2
 from google.protobuf.message import DecodeError
 
 from controlplane.base.addresses import HostPort
+from controlplane.base.listener import Peers, accept_connections
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
 from controlplane.base.security import pki
@@ -40,7 +40,6 @@ HANDSHAKE_SECONDS = 10.0
 # The port needs no client certificate, so connections are limited in number and duration.
 MAX_CONNECTIONS, CONNECTION_SECONDS = 64, 30.0
 MAX_CONNECTIONS_PER_ADDRESS = 16
-ACCEPT_RETRY_SECONDS = 0.1
 MAX_BYTES, MAX_REPORT_BYTES = 16 << 10, 1 << 20
 _FIELDS = ("token_id", "secret", "host", "address", "request_pem")
 _PREFLIGHT_FIELDS = ("token_id", "secret", "host", "endpoints")
@@ -58,6 +57,10 @@ Preflight = Callable[[cluster_pb2.CheckPeerRequest], Awaitable[cluster_pb2.Prefl
 log = get_logger("enrollment")
 
 
+def _has_room(peers: Peers, peer: str) -> bool:
+    return len(peers) < MAX_CONNECTIONS and list(peers.values()).count(peer) < MAX_CONNECTIONS_PER_ADDRESS
+
+
 class EnrollServer:
     """The enrollment listener. Token secrets are 32 random bytes, so guessing is not a concern."""
 
@@ -71,8 +74,6 @@ class EnrollServer:
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Task[None] | None = None
         self._context: ssl.SSLContext | None = None
-        # The peer's address by socket. A closed socket stays until the next connection arrives.
-        self._connections: dict[socket.socket, str] = {}
         self._rejection_limiter = LogRateLimiter()
 
     async def start(self) -> None:
@@ -95,37 +96,20 @@ class EnrollServer:
             await self.stop()
             raise
         listener.setblocking(False)
-        self._listener = asyncio.create_task(self._accept(listener), name="enrollment")
+        self._listener = asyncio.create_task(
+            accept_connections(listener, _has_room, self._start_tls), name="enrollment"
+        )
         self._listener.add_done_callback(lambda _: listener.close())
         log.info("enrollment server listening", listen=str(self._endpoint))
-
-    async def _accept(self, listener: socket.socket) -> None:
-        """Accept connections. Those over a limit are closed before they cost a TLS handshake."""
-        async with asyncio.TaskGroup() as handshakes:
-            while True:
-                await asyncio.sleep(0)  # `sock_accept` does not yield while connections are waiting
-                try:
-                    connection, (peer, *_) = await asyncio.get_running_loop().sock_accept(listener)
-                except OSError:
-                    await asyncio.sleep(ACCEPT_RETRY_SECONDS)
-                    continue
-                self._connections = {s: a for s, a in self._connections.items() if s.fileno() >= 0}
-                peers = list(self._connections.values())
-                if len(peers) >= MAX_CONNECTIONS or peers.count(peer) >= MAX_CONNECTIONS_PER_ADDRESS:
-                    connection.close()
-                    continue
-                self._connections[connection] = peer
-                handshakes.create_task(self._start_tls(connection))
 
     async def _start_tls(self, connection: socket.socket) -> None:
         assert self._runner is not None, "set by start()"
         assert self._runner.server is not None, "set by AppRunner.setup()"
         loop = asyncio.get_running_loop()
-        with suppress(OSError):  # a failed handshake closes the socket
-            transport, _ = await loop.connect_accepted_socket(
-                self._runner.server, connection, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_SECONDS
-            )
-            loop.call_later(CONNECTION_SECONDS, transport.abort)
+        transport, _ = await loop.connect_accepted_socket(
+            self._runner.server, connection, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_SECONDS
+        )
+        loop.call_later(CONNECTION_SECONDS, transport.abort)
 
     def renew(self) -> None:
         """Reload the certificate from disk. Raises OSError, including ssl.SSLError."""
