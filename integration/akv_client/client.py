@@ -100,9 +100,15 @@ class Client:
         """Start `match_prefix` without blocking."""
         return self._submit(MatchPrefix(keys, self._timeout(timeout)))
 
-    def submit_exists(self, keys: Sequence[Key], *, timeout: float | None = None) -> Request[list[bool]]:
+    def submit_exists(
+        self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
+    ) -> Request[list[bool]]:
         """Start `exists` without blocking."""
-        return self._submit(Exists(keys, self._timeout(timeout)))
+        return self._submit(Exists(keys, self._timeout(timeout), anchor))
+
+    def submit_anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> Request[bool]:
+        """Start `anchor` without blocking."""
+        return self._submit(Anchor(hashes, self._timeout(timeout)))
 
     def submit_get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
@@ -116,10 +122,14 @@ class Client:
         buffers: Sequence[Value],
         prefix: Sequence[Key] = (),
         *,
+        anchor: Key | None = None,
+        trailing: bool = False,
         timeout: float | None = None,
     ) -> Request[list[Status]]:
         """Start `put` without blocking. Do not modify the buffers until the request is released."""
-        return self._submit(Put(keys, buffers, prefix, self._timeout(timeout)))
+        return self._submit(
+            Put(keys, buffers, prefix, self._timeout(timeout), anchor=anchor, trailing=trailing)
+        )
 
     def fileno(self) -> int:
         """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""
@@ -154,7 +164,7 @@ class Client:
 
     def anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> bool:
         """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success."""
-        return False not in self._call(Anchor(hashes, self._timeout(timeout)))
+        return self._call(Anchor(hashes, self._timeout(timeout)))
 
     def get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None

@@ -183,12 +183,18 @@ class Delete(Operation[list[bool]]):
             ]
 
 
-class Anchor(Delete):  # The replies have the same form.
+class Anchor(Operation[bool]):
     opcode = wire.ANCHOR
 
     def __init__(self, hashes: Sequence[Key], timeout: float) -> None:
         super().__init__(hashes[-1:], timeout)
         self.prefix = wire.encode_keys(hashes[-wire.MAX_PREFIX_KEYS - 1 : -1])
+        self.result = not hashes
+
+    def decode(self, context: SessionContext, frame: Frame, body: memoryview) -> None:
+        wire.check_length(body, 4)
+        if not self.done:
+            self.result = int.from_bytes(body, "little") == Status.OK
 
 
 class ClearNamespace(Operation[bool]):
