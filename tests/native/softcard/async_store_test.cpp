@@ -12,7 +12,7 @@ namespace {
 
 class ThreadedStoreTest : public FileModes {
  protected:
-  ThreadedStoreTest() : store_(file_spec()), access_(reactor_, store_, 2) {}
+  ThreadedStoreTest() : store_(file_spec()), workers_(store_, 2), access_(reactor_, workers_) {}
 
   void run_until(const std::function<bool()>& condition) {
     const auto end = monotonic_now() + std::chrono::seconds(30);
@@ -29,6 +29,7 @@ class ThreadedStoreTest : public FileModes {
 
   Reactor reactor_;
   FileStore store_;
+  FileWorkers workers_;
   ThreadedStore access_;
 };
 INSTANTIATE_TEST_SUITE_P(PageCacheAndDirect, ThreadedStoreTest, ::testing::Bool());

@@ -88,6 +88,7 @@ class StopSignals final : private FdHandler {
 
 struct Storage {
   std::unique_ptr<Store> store;
+  std::unique_ptr<FileWorkers> workers;  // null for a card in memory
   std::unique_ptr<AsyncStore> access;
   const CardFile* file{nullptr};
 };
@@ -96,7 +97,7 @@ Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& fa
   if (!card.file) {
     auto store = std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes, card.share_timeout);
     auto access = std::make_unique<InlineStore>(*store);
-    return {std::move(store), std::move(access)};
+    return {std::move(store), nullptr, std::move(access)};
   }
   auto store = std::make_unique<FileStore>(CardFileSpec{.path = *card.file,
                                                         .serial = card.serial,
@@ -106,9 +107,10 @@ Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& fa
                                                         .direct = card.direct,
                                                         .faults = &faults},
                                            card.share_timeout);
-  auto access = std::make_unique<ThreadedStore>(reactor, *store, card.file_readers);
+  auto workers = std::make_unique<FileWorkers>(*store, card.file_readers);
+  auto access = std::make_unique<ThreadedStore>(reactor, *workers);
   const auto* const file = &store->file();
-  return {std::move(store), std::move(access), file};
+  return {std::move(store), std::move(workers), std::move(access), file};
 }
 
 // `endpoints` is empty while the card is starting.

@@ -40,60 +40,43 @@ void InlineStore::remove(const nvme::KvKey& key, Done done) {
   done(store_.remove(key));
 }
 
-ThreadedStore::ThreadedStore(Reactor& reactor, FileStore& store, std::size_t readers)
-    : reactor_(reactor), store_(store), ready_(::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)) {
-  if (!ready_) throw std::system_error(errno, std::generic_category(), "eventfd");
-  reactor_.add(ready_.get(), EPOLLIN, *this);
+FileWorkers::FileWorkers(FileStore& store, std::size_t readers) : store_(store) {
   threads_.emplace_back([this] { run_worker(writes_); });
   for (std::size_t i = 0; i < readers; ++i)
     threads_.emplace_back([this] { run_worker(reads_); });
 }
 
-ThreadedStore::~ThreadedStore() {
-  reactor_.remove(ready_.get());
+FileWorkers::~FileWorkers() {
+  const std::lock_guard lock(mutex_);
+  stopping_ = true;
+  reads_.not_empty.notify_all();
+  writes_.not_empty.notify_all();
+}
+
+void FileWorkers::enqueue(WorkQueue& queue, Work work) {
+  const std::lock_guard lock(mutex_);
+  if (const auto& added = queue.work.emplace_back(std::move(work)); added.origin) ++added.origin->waiting_;
+  queue.not_empty.notify_one();
+}
+
+void FileWorkers::enqueue(PutCall call) {
   {
     const std::lock_guard lock(mutex_);
-    stopping_ = true;
-    reads_.work.clear();
-    reads_.not_empty.notify_all();
-    writes_.not_empty.notify_all();
+    ++puts_.emplace_back(std::move(call)).origin->waiting_;
   }
-  threads_.clear();
+  enqueue(writes_, {.run = [this] {
+            write_puts();
+            return Completion{};
+          }});
 }
 
-// Misses are served from the index without a thread switch.
-void ThreadedStore::get(const nvme::KvKey& key, GetDone done) {
-  if (!store_.contains(key)) return done(nvme::kKvKeyDoesNotExist, {});
-  enqueue(reads_, [this, key, done = std::move(done)]() mutable -> Completion {
-    Value value;
-    const auto status = or_internal_error([&] { return store_.get(key, value); });
-    if (status == nvme::kKvUnrecoveredError) enqueue(writes_, [this] { return invalidate_corrupt(); });
-    return [done = std::move(done), status, value = std::move(value)]() mutable {
-      done(status, std::move(value));
-    };
-  });
-}
-
-// On failure, the remaining records are marked before the next write.
-ThreadedStore::Completion ThreadedStore::invalidate_corrupt() {
-  static_cast<void>(or_internal_error([this] {
-    store_.invalidate_corrupt();
-    return nvme::kSuccess;
-  }));
-  return [] {};
-}
-
-void ThreadedStore::put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) {
-  {
-    const std::lock_guard lock(mutex_);
-    puts_.push_back(
-        {.request = {.key = key, .value = std::move(value), .options = options}, .done = std::move(done)});
-  }
-  enqueue(writes_, [this] { return write_puts(); });
+std::size_t FileWorkers::cancel_reads(const ThreadedStore& origin) {
+  const std::lock_guard lock(mutex_);
+  return std::erase_if(reads_.work, [&](const Work& work) { return work.origin == &origin; });
 }
 
 // Dequeues the next batch.
-std::vector<ThreadedStore::PutCall> ThreadedStore::take_puts() {
+std::vector<FileWorkers::PutCall> FileWorkers::take_puts() {
   std::vector<PutCall> batch;
   std::uint64_t bytes = 0;
   const std::lock_guard lock(mutex_);
@@ -107,8 +90,9 @@ std::vector<ThreadedStore::PutCall> ThreadedStore::take_puts() {
 }
 
 // The batch is empty if an earlier call already wrote this put.
-ThreadedStore::Completion ThreadedStore::write_puts() {
+void FileWorkers::write_puts() {
   auto calls = take_puts();
+  if (calls.empty()) return;
   std::vector<PutRequest> requests;
   requests.reserve(calls.size());
   for (PutCall& call : calls)
@@ -119,49 +103,82 @@ ThreadedStore::Completion ThreadedStore::write_puts() {
     // Unprocessed requests keep their default status, kInternalError.
   }
   for (std::size_t i = 0; i < calls.size(); ++i)
-    calls[i].request.status = requests[i].status;
-  return [calls = std::move(calls)] {
-    for (const PutCall& call : calls)
-      call.done(call.request.status);
+    calls[i].origin->complete(
+        [done = std::move(calls[i].done), status = requests[i].status] { done(status); });
+}
+
+void FileWorkers::run_worker(WorkQueue& queue) {
+  while (true) {
+    std::unique_lock lock(mutex_);
+    queue.not_empty.wait(lock, [&] { return stopping_ || !queue.work.empty(); });
+    if (queue.work.empty()) return;
+    const auto work = std::move(queue.work.front());
+    queue.work.pop_front();
+    lock.unlock();
+    auto completion = work.run();
+    if (work.origin != nullptr) work.origin->complete(std::move(completion));
+  }
+}
+
+ThreadedStore::ThreadedStore(Reactor& reactor, FileWorkers& workers)
+    : reactor_(reactor),
+      workers_(workers),
+      store_(workers.store_),
+      ready_(::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)) {
+  if (!ready_) throw std::system_error(errno, std::generic_category(), "eventfd");
+  reactor_.add(ready_.get(), EPOLLIN, *this);
+}
+
+ThreadedStore::~ThreadedStore() {
+  reactor_.remove(ready_.get());
+  waiting_ -= workers_.cancel_reads(*this);
+  std::unique_lock lock(mutex_);
+  idle_.wait(lock, [this] { return waiting_ == 0; });
+}
+
+// Misses are served from the index without a thread switch.
+void ThreadedStore::get(const nvme::KvKey& key, GetDone done) {
+  if (!store_.contains(key)) return done(nvme::kKvKeyDoesNotExist, {});
+  auto read = [this, key, done = std::move(done)]() mutable -> Completion {
+    Value value;
+    const auto status = or_internal_error([&] { return store_.get(key, value); });
+    if (status == nvme::kKvUnrecoveredError)
+      workers_.enqueue(workers_.writes_, {this, [this] { return invalidate_corrupt(); }});
+    return [done = std::move(done), status, value = std::move(value)]() mutable {
+      done(status, std::move(value));
+    };
   };
+  workers_.enqueue(workers_.reads_, {this, std::move(read)});
+}
+
+// On failure, the remaining records are marked before the next write.
+ThreadedStore::Completion ThreadedStore::invalidate_corrupt() {
+  static_cast<void>(or_internal_error([this] {
+    store_.invalidate_corrupt();
+    return nvme::kSuccess;
+  }));
+  return [] {};
+}
+
+void ThreadedStore::put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) {
+  workers_.enqueue({this, {.key = key, .value = std::move(value), .options = options}, std::move(done)});
 }
 
 void ThreadedStore::remove(const nvme::KvKey& key, Done done) {
-  enqueue(writes_, [this, key, done = std::move(done)]() mutable -> Completion {
+  auto write = [this, key, done = std::move(done)]() mutable -> Completion {
     const auto status = or_internal_error([&] { return store_.remove(key); });
     return [done = std::move(done), status] { done(status); };
-  });
+  };
+  workers_.enqueue(workers_.writes_, {this, std::move(write)});
 }
 
-std::size_t ThreadedStore::waiting() const noexcept {
+void ThreadedStore::complete(Completion completion) {
   const std::lock_guard lock(mutex_);
-  return waiting_;
-}
-
-void ThreadedStore::enqueue(WorkQueue& queue, Work work) {
-  const std::lock_guard lock(mutex_);
-  queue.work.push_back(std::move(work));
-  ++waiting_;
-  queue.not_empty.notify_one();
-}
-
-void ThreadedStore::run_worker(WorkQueue& queue) {
-  std::unique_lock lock(mutex_);
-  while (true) {
-    queue.not_empty.wait(lock, [&] { return stopping_ || !queue.work.empty(); });
-    if (queue.work.empty()) return;
-    auto work = std::move(queue.work.front());
-    queue.work.pop_front();
-    lock.unlock();
-    auto completion = work();
-    work = nullptr;
-    lock.lock();
-    completions_.push_back(std::move(completion));
-    --waiting_;
-    if (completions_.size() > 1) continue;  // already signalled
-    const std::uint64_t one = 1;
-    [[maybe_unused]] const auto written = ::write(ready_.get(), &one, sizeof one);  // cannot overflow
-  }
+  completions_.push_back(std::move(completion));
+  if (--waiting_ == 0) idle_.notify_one();
+  if (completions_.size() > 1) return;  // already signalled
+  const std::uint64_t one = 1;
+  [[maybe_unused]] const auto written = ::write(ready_.get(), &one, sizeof one);  // cannot overflow
 }
 
 void ThreadedStore::on_events(std::uint32_t) noexcept {

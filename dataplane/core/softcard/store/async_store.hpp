@@ -1,6 +1,7 @@
 // Callback-based adapters for Store that keep file I/O off the reactor thread.
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <cstdint>
 #include <deque>
@@ -51,51 +52,85 @@ class InlineStore final : public AsyncStore {
   Store& store_;
 };
 
-// Runs a FileStore on `readers` reader threads and one writer, which batches up to 256 puts or 4 MiB. The
-// work queues are bounded by each host's memory quota.
+class ThreadedStore;
+
+// The threads that block on a FileStore: `readers` readers and one writer, which batches up to 256 puts or
+// 4 MiB. All ThreadedStores of a card share them. The work queues are bounded by each host's memory quota.
+class FileWorkers {
+ public:
+  FileWorkers(FileStore& store, std::size_t readers);
+  // Requires that every ThreadedStore has been destroyed.
+  ~FileWorkers();
+  FileWorkers(const FileWorkers&) = delete;
+  FileWorkers& operator=(const FileWorkers&) = delete;
+
+ private:
+  friend class ThreadedStore;
+
+  using Completion = std::function<void()>;
+  struct Work {
+    ThreadedStore* origin{nullptr};
+    std::function<Completion()> run;  // on a worker thread; its result runs on the origin's reactor
+  };
+  struct WorkQueue {
+    std::condition_variable not_empty;
+    std::deque<Work> work;
+  };
+  struct PutCall {
+    ThreadedStore* origin{nullptr};
+    PutRequest request;
+    AsyncStore::Done done;
+  };
+
+  void enqueue(WorkQueue& queue, Work work);
+  void enqueue(PutCall call);
+  // Drops the reads that `origin` has queued, and returns their number.
+  [[nodiscard]] std::size_t cancel_reads(const ThreadedStore& origin);
+  [[nodiscard]] std::vector<PutCall> take_puts();
+  void write_puts();
+  void run_worker(WorkQueue& queue);
+
+  FileStore& store_;
+  std::mutex mutex_;
+  WorkQueue reads_;
+  WorkQueue writes_;
+  std::deque<PutCall> puts_;  // each put also queues one write_puts() call
+  bool stopping_{false};
+  std::vector<std::jthread> threads_;
+};
+
+// One reactor's access to a FileStore. Construct and destroy it on the reactor's thread, or while the reactor
+// is not running.
 class ThreadedStore final : public AsyncStore, private FdHandler {
  public:
-  ThreadedStore(Reactor& reactor, FileStore& store, std::size_t readers);
-  // Finishes queued writes and drops queued reads. No further callbacks run.
+  ThreadedStore(Reactor& reactor, FileWorkers& workers);
+  // Drops its queued reads and waits for its other operations. No further callbacks run.
   ~ThreadedStore() override;
 
   [[nodiscard]] Store& store() noexcept override { return store_; }
   void get(const nvme::KvKey& key, GetDone done) override;
   void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) override;
   void remove(const nvme::KvKey& key, Done done) override;
-  [[nodiscard]] std::size_t waiting() const noexcept override;
+  // Thread-safe.
+  [[nodiscard]] std::size_t waiting() const noexcept override { return waiting_; }
 
  private:
-  using Completion = std::function<void()>;
-  using Work = std::function<Completion()>;  // runs on a worker thread; its result runs on the reactor
-  struct WorkQueue {
-    std::condition_variable not_empty;
-    std::deque<Work> work;
-  };
-
-  struct PutCall {
-    PutRequest request;
-    Done done;
-  };
+  friend class FileWorkers;
+  using Completion = FileWorkers::Completion;
 
   void on_events(std::uint32_t events) noexcept override;
-  [[nodiscard]] std::vector<PutCall> take_puts();
-  [[nodiscard]] Completion write_puts();
   [[nodiscard]] Completion invalidate_corrupt();
-  void enqueue(WorkQueue& queue, Work work);
-  void run_worker(WorkQueue& queue);
+  // Ends an operation, from a worker thread.
+  void complete(Completion completion);
 
   Reactor& reactor_;
+  FileWorkers& workers_;
   FileStore& store_;
   UniqueFd ready_;  // eventfd that signals completions_
-  mutable std::mutex mutex_;
-  WorkQueue reads_;
-  WorkQueue writes_;
-  std::deque<PutCall> puts_;  // each put also queues one write_puts() call
-  std::vector<Completion> completions_;
-  std::size_t waiting_{0};
-  bool stopping_{false};
-  std::vector<std::jthread> threads_;
+  std::atomic<std::size_t> waiting_{0};
+  std::mutex mutex_;
+  std::condition_variable idle_;
+  std::vector<Completion> completions_;  // guarded by mutex_
 };
 
 }  // namespace akv::softcard
