@@ -113,6 +113,7 @@ struct Slowness {
 struct CardCondition {
   std::uint64_t capacity_bytes{0};  // of the KV namespace; 0 if unknown
   Slowness slow{};
+  std::uint64_t serving_workers{0};  // bit i is set if worker i has a connected queue
 };
 
 // Threading: one control thread calls apply() and stop(), each worker calls queue() and serving_worker() on

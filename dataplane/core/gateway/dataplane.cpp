@@ -84,13 +84,11 @@ Dataplane::Dataplane(DataplaneConfig config)
   std::vector<Worker*> peers;
   for (std::size_t i = 0; i < config_.workers; ++i) {
     workers_.push_back(std::make_unique<Worker>(i, shared_));
-    Reactor& reactor = workers_.back()->reactor();
-    reactor.set_poll_mode(config_.busy_poll ? PollMode::poll : PollMode::adaptive);
     peers.push_back(workers_.back().get());
   }
   cards_ = make_cards();
   for (Worker* const worker : peers)
-    worker->connect(*cards_, peers);
+    worker->connect(*cards_, peers, config_.busy_poll ? PollMode::poll : PollMode::adaptive);
 }
 
 Dataplane::~Dataplane() {

@@ -1,10 +1,12 @@
 #include "gateway/worker.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <system_error>
 #include <utility>
 
 #include "base/events.hpp"
+#include "gateway/io/striped_batch.hpp"
 
 namespace akv::gateway {
 namespace {
@@ -34,10 +36,12 @@ Worker::Worker(std::size_t index, SharedState& shared)
 // Sessions are dropped without close(), which would call into cards and workers that may be gone.
 Worker::~Worker() = default;
 
-void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers) {
+void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMode poll_mode) {
   cards_ = &cards;
   workers_ = std::move(workers);
   outboxes_.resize(workers_.size());
+  poll_mode_ = poll_mode;
+  reactor_.set_poll_mode(poll_mode);
 }
 
 template <typename Task>
@@ -138,10 +142,32 @@ UsableCards Worker::usable_cards() {
 // A card may grant fewer queues than there are workers. If no worker has one, the local channel fails the
 // batch.
 void Worker::submit(const std::string& serial, const std::shared_ptr<Batch>& batch) {
+  const auto worker = cards_->serving_worker(index_, serial);
+  if (worker && StripedBatch::is_large(*batch) && spread(serial, batch)) return;
+  submit_to(worker.value_or(index_), serial, batch);
+}
+
+// The rotation continues across batches, because a client may send a large call as frames of one block each.
+bool Worker::spread(const std::string& serial, const std::shared_ptr<Batch>& batch) {
+  const card::CardCondition condition = cards_->condition(index_, serial);
+  const card::IoQueue* const queue = cards_->queue(index_, serial);
+  const auto round_trip = queue != nullptr ? queue->round_trip() : std::chrono::microseconds(0);
+  const StripeLimits limits{.workers = static_cast<std::uint32_t>(std::popcount(condition.serving_workers)),
+                            .window = card_window(shared_.limits, round_trip),
+                            .card_size = condition.capacity_bytes};
+  const auto submit_stripe = [this, serial, serving = condition.serving_workers](const auto& stripe) {
+    do {
+      stripe_worker_ = (stripe_worker_ + 1) % workers_.size();
+    } while ((serving >> stripe_worker_ & 1U) == 0);
+    submit_to(stripe_worker_, serial, stripe);
+  };
+  return StripedBatch::start(batch, limits, submit_stripe);
+}
+
+void Worker::submit_to(std::size_t worker, const std::string& serial, const std::shared_ptr<Batch>& batch) {
   batch->home_worker = index_;
-  batch->executing_worker = cards_->serving_worker(index_, serial).value_or(index_);
-  Worker* const executor = workers_[batch->executing_worker];
-  run_on(batch->executing_worker, [executor, serial, batch] { executor->execute(serial, batch); });
+  batch->executing_worker = worker;
+  run_on(worker, [executor = workers_[worker], serial, batch] { executor->execute(serial, batch); });
 }
 
 void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& batch) {
@@ -155,26 +181,28 @@ void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& ba
                                  .generations = shared_.generations};
     channel = std::make_unique<CardChannel>(context, serial);
   }
+  // Polling shortens no pipelined transfer, and would cost a whole core on every worker.
+  if (batch->is_stripe() && ++executing_stripes_ == 1 && poll_mode_ == PollMode::adaptive)
+    reactor_.set_poll_mode(PollMode::sleep);
   channel->submit(batch);
   arm_tick();
 }
 
 void Worker::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
+  if (const auto striped = batch->striped.lock())
+    return striped->cancel(reason, [this, reason](const auto& stripe) { cancel(stripe, reason); });
   run_on(batch->executing_worker, [batch, reason] {
     if (batch->channel != nullptr) batch->channel->cancel(batch, reason);
   });
 }
 
-// The callbacks are cleared here so that what they own is destroyed on the home worker.
 void Worker::batch_finished(const std::shared_ptr<Batch>& batch) noexcept {
-  run_on(batch->home_worker, [batch] {
-    if (!batch->late) batch->on_released = nullptr;
-    std::exchange(batch->on_finished, nullptr)(*batch);
-  });
+  if (batch->is_stripe() && --executing_stripes_ == 0) reactor_.set_poll_mode(poll_mode_);
+  run_on(batch->home_worker, [batch] { batch->report_finished(); });
 }
 
 void Worker::batch_released(const std::shared_ptr<Batch>& batch) noexcept {
-  run_on(batch->home_worker, [batch] { std::exchange(batch->on_released, nullptr)(); });
+  run_on(batch->home_worker, [batch] { batch->report_released(); });
 }
 
 void Worker::tick() {

@@ -30,7 +30,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   Worker& operator=(const Worker&) = delete;
 
   // Call before the reactor runs. `workers` lists all workers by index, including this one.
-  void connect(card::CardSet& cards, std::vector<Worker*> workers);
+  void connect(card::CardSet& cards, std::vector<Worker*> workers, PollMode poll_mode = PollMode::sleep);
 
   [[nodiscard]] Reactor& reactor() noexcept { return reactor_; }
 
@@ -64,6 +64,8 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   void run_on(std::size_t worker, Task task);
   void flush_outbox(std::size_t worker);
   [[nodiscard]] bool is_connected(std::string_view serial) noexcept;
+  [[nodiscard]] bool spread(const std::string& serial, const std::shared_ptr<Batch>& batch);
+  void submit_to(std::size_t worker, const std::string& serial, const std::shared_ptr<Batch>& batch);
   void execute(const std::string& serial, const std::shared_ptr<Batch>& batch);
   void remove_unused_channels();
   void tick();
@@ -76,6 +78,9 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   card::CardSet* cards_{nullptr};
   std::vector<Worker*> workers_;
   std::vector<Outbox> outboxes_;
+  PollMode poll_mode_{PollMode::sleep};
+  std::size_t stripe_worker_{index_};  // got this worker's latest stripe
+  std::size_t executing_stripes_{0};
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
   std::size_t background_lookups_{0};
   OperationContext operation_context_;

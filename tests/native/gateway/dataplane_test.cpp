@@ -157,6 +157,44 @@ TEST_F(GatewayDataplane, ServesConcurrentClientsOnTwoWorkers) {
   EXPECT_FALSE(std::filesystem::exists(directory.path("gateway.sock")));
 }
 
+TEST_F(GatewayDataplane, StripesSurviveDeadlinesAndCardRemoval) {
+  constexpr std::uint32_t kBlockBytes = 1U << 20U;
+  const Keys keys = key_range(0, 6);
+  const Bytes put = inline_put(keys, kBlockBytes, 2);
+  const Bytes get = inline_get(keys, kBlockBytes, 3);
+  DataplaneConfig settings = config();
+  settings.workers = 4;
+  Dataplane dataplane(std::move(settings));
+  dataplane.start();
+  const card::CardSpec card = add_card("A");
+  const auto connect_card = [&](std::uint64_t sequence) {
+    dataplane.apply_plan(plan_of({card}, sequence));
+    const Deadline deadline(monotonic_now(), 20s);
+    while (!dataplane.status().front().active && !deadline.passed(monotonic_now()))
+      std::this_thread::sleep_for(1ms);
+  };
+  connect_card(1);
+  BlockingClient client(address, 5557);
+  ASSERT_EQ(client.call(frame(Opcode::hello, hello_body(0), 0, 1)).status(), FrameStatus::ok);
+  client.call(put);
+  EXPECT_TRUE(client.call(get).values() == values_of(keys, kBlockBytes));
+
+  for (const auto timeout : {1ms, 2ms, 4ms}) {
+    client.call(with_timeout(get, timeout));
+    client.call(with_timeout(put, timeout));
+  }
+  std::thread removal([&] { dataplane.apply_plan(plan_of({}, 2)); });
+  client.call(get);
+  removal.join();
+  connect_card(3);
+  EXPECT_TRUE(client.call(get).values() == values_of(keys, kBlockBytes));
+
+  cards.front().suspend();
+  client.call(with_timeout(get, 20ms));
+  EXPECT_TRUE(dataplane.stop(0ms));
+  EXPECT_EQ(counter(dataplane, "hits") + counter(dataplane, "misses"), 7 * keys.size());
+}
+
 TEST_F(GatewayDataplane, PlansChangeUnderTraffic) {
   Dataplane dataplane(config());
   dataplane.start();

@@ -94,5 +94,20 @@ TEST(GatewayScheduler, BatchesOfASessionAlternate) {
   EXPECT_TRUE(scheduler.empty());
 }
 
+TEST(GatewayScheduler, StripesKeepTheirOrder) {
+  DrrScheduler scheduler;
+  const auto first = batch_of(1);
+  const auto second = batch_of(1);
+  for (const auto& stripe : {first, second}) {
+    stripe->stripe_workers = 2;
+    scheduler.add(stripe);
+  }
+  scheduler.charge(1 << 20U);
+  EXPECT_EQ(scheduler.current(), first);
+  scheduler.remove(*first);
+  scheduler.add(first);
+  EXPECT_EQ(scheduler.current(), first);
+}
+
 }  // namespace
 }  // namespace akv::gateway::test

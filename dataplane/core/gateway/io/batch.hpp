@@ -8,6 +8,7 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "arena/region.hpp"
@@ -20,6 +21,7 @@
 namespace akv::gateway {
 
 class CardChannel;
+class StripedBatch;
 
 enum class Op : std::uint8_t { put, get, exists, remove };
 
@@ -118,6 +120,14 @@ struct Batch : std::enable_shared_from_this<Batch> {
     entry.tag = tag;
     return entry;
   }
+  // These clear the callbacks, so that what they own is destroyed on the home worker.
+  void report_finished() {
+    if (!late) on_released = nullptr;
+    std::exchange(on_finished, nullptr)(*this);
+  }
+  void report_released() { std::exchange(on_released, nullptr)(); }
+
+  [[nodiscard]] bool is_stripe() const noexcept { return stripe_workers > 1; }
 
   Op op{Op::get};
   std::shared_ptr<const Keyspace> keyspace;
@@ -125,9 +135,11 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::vector<BatchEntry> entries;
   bool late{false};  // finished while a card may still access an entry's buffer
   std::size_t home_worker{0};
+  std::uint32_t stripe_workers{1};  // in a stripe, the number of workers that share the whole batch
 
   // Used only on the home worker. The callbacks keep the entries' buffers alive.
   std::size_t executing_worker{0};
+  std::weak_ptr<StripedBatch> striped;            // set if several workers execute it instead
   std::function<void(const Batch&)> on_finished;  // every entry has its outcome
   std::function<void()> on_released;              // follows on_finished if `late`, once the buffers are free
 
@@ -139,6 +151,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::uint32_t unresolved{0};           // entries without an outcome
   std::uint32_t unanswered{0};           // commands with buffers that have not completed
   std::uint32_t unreleased{0};           // commands that may still access buffers
+  std::uint64_t arrival{0};              // number in the order of first scheduling
   bool scheduled{false};
   bool cancelled{false};
   bool done{false};

@@ -12,6 +12,8 @@ constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
 // One in this many of a card's commands in flight is reserved for lookups.
 constexpr std::uint32_t kLookupShare = 16;
+// More workers than this may keep more in flight, because each needs enough to stay busy.
+constexpr std::uint32_t kMaxWindowSharers = 4;
 
 struct Work {
   std::uint32_t index{0};
@@ -100,6 +102,14 @@ bool is_write(const Command& command) noexcept {
 
 bool uses_buffer(const Command& command) noexcept {
   return !command.entry().buffer.empty();
+}
+
+// Lookups wait behind the bytes in flight on all connections, so the workers of a striped batch share one
+// window. Each may still have two commands in flight.
+std::uint64_t window_share(const Command& command, const Limits& limits) noexcept {
+  const std::uint64_t weight = command.weight();
+  const std::uint32_t sharers = std::min(command.target.batch->stripe_workers, kMaxWindowSharers);
+  return std::max(weight, std::min(weight * sharers, limits.card_bytes / 2));
 }
 
 // True if an entry that could not be prepared only lacks room for its ciphertext. A value that is on the heap
@@ -231,7 +241,7 @@ void CardChannel::send(card::IoQueue& queue, Command& command) {
   }
   ++inflight_;
   if (command.target.batch->op != Op::exists) ++transfers_;
-  inflight_bytes_ += command.weight();
+  inflight_bytes_ += window_share(command, context_.limits);
   if (is_write(command)) context_.generations.begin_write(context_.generations.hash(command.entry().key));
   if (!uses_buffer(command)) return;
   ++command.target.batch->unanswered;
@@ -256,7 +266,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
 void CardChannel::on_released(Command& command) noexcept {
   --inflight_;
   if (command.target.batch->op != Op::exists) --transfers_;
-  inflight_bytes_ -= command.weight();
+  inflight_bytes_ -= window_share(command, context_.limits);
   if (is_write(command)) context_.generations.end_write(context_.generations.hash(command.entry().key));
   if (uses_buffer(command)) {
     Batch& batch = *command.target.batch;

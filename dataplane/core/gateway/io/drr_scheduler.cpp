@@ -7,7 +7,8 @@ namespace akv::gateway {
 namespace {
 
 std::uint64_t flow_id(const Batch& batch) noexcept {
-  return 2 * batch.session_id + (batch.op == Op::exists ? 1 : 0);
+  if (batch.is_stripe()) return 3 * batch.session_id + 2;
+  return 3 * batch.session_id + (batch.op == Op::exists ? 1 : 0);
 }
 
 template <typename Item, typename Id>
@@ -42,7 +43,12 @@ void charge_front(std::deque<Item>& ring, std::int64_t cost) {
 void DrrScheduler::add(std::shared_ptr<Batch> batch) {
   if (std::exchange(batch->scheduled, true)) return;
   Flow& flow = find_or_append(find_or_append(groups_, batch->keyspace->id).flows, flow_id(*batch));
-  flow.batches.push_back(std::move(batch));
+  if (batch->arrival == 0) batch->arrival = ++arrivals_;
+  // A stripe that returns with more commands, such as a value's other segments, keeps its place.
+  const auto position = batch->is_stripe()
+                            ? std::ranges::upper_bound(flow.batches, batch->arrival, {}, &Batch::arrival)
+                            : flow.batches.end();
+  flow.batches.insert(position, std::move(batch));
 }
 
 void DrrScheduler::remove(Batch& batch) {
@@ -69,7 +75,8 @@ void DrrScheduler::charge(std::int64_t cost) {
   const Batch& batch = *current();
   const bool holds_ciphertext =
       batch.op == Op::put && batch.keyspace->encrypted() && !batch.segmented.empty();
-  if (flows.front().batches.size() > 1 && !holds_ciphertext) rotate(flows.front().batches);
+  if (flows.front().batches.size() > 1 && !holds_ciphertext && !batch.is_stripe())
+    rotate(flows.front().batches);
   charge_front(flows, cost);
   charge_front(groups_, cost);
 }

@@ -10,8 +10,9 @@
 namespace akv::gateway {
 
 // Two-level deficit round robin (Shreedhar and Varghese, 1995): namespaces share the card equally, and so do
-// the flows of a namespace. Each session has one flow for lookups and one for everything else, so that a
-// lookup is not paced by the session's own transfers. The batches of a flow alternate. Not thread-safe.
+// the flows of a namespace. Each session has one flow for lookups, one for stripes and one for everything
+// else, so that neither a lookup nor a small transfer is paced by the session's own large ones. Stripes are
+// served in order, and the batches of other flows alternate. Not thread-safe.
 class DrrScheduler {
  public:
   static constexpr std::int64_t kQuantum = 64 << 10U;  // costs are roughly bytes
@@ -43,6 +44,7 @@ class DrrScheduler {
   };
 
   std::deque<Group> groups_;
+  std::uint64_t arrivals_{0};
 };
 
 }  // namespace akv::gateway
