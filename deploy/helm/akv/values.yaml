@@ -43,6 +43,7 @@ dhchap:
 gateway:
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
+    thread_pool_size: 4  # one large transfer uses all of them
     core_list: auto
     shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`

@@ -11,7 +11,6 @@ cluster:
 gateway:
   config:
     shared_memory_size: 10737418240
-    thread_pool_size: 4
   dataplane:
     resources:
       requests: {cpu: "5"}
