@@ -29,6 +29,9 @@ settings.load_profile("repeatable")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# Software cards use several threads, and no more, whatever the machine's core count.
+os.environ.setdefault("AKV_SOFTCARD_THREADS", "3")
+
 # Background shell jobs ignore SIGINT. Child processes would inherit that and break the interrupt tests.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

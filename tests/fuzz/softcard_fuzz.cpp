@@ -22,6 +22,7 @@ softcard::CardConfig config(std::uint8_t flags) {
   config.nqn = kNqn;
   config.capacity = 1U << 20U;
   config.max_value_bytes = 64U << 10U;
+  config.threads = 1;  // keeps a run deterministic
   config.max_queues = 2;
   config.max_connections = 4;
   config.in_capsule_bytes = (flags & 8U) != 0 ? 4096U : 128U << 10U;
@@ -118,8 +119,9 @@ class Run {
   explicit Run(std::uint8_t flags)
       : config_(config(flags)),
         store_(config_.capacity, config_.max_value_bytes),
-        access_(store_),
-        target_(reactor_, config_, access_, faults_) {
+        target_(
+            reactor_, config_, store_,
+            [this](Reactor&) { return std::make_unique<softcard::InlineStore>(store_); }, faults_) {
     port_ = target_.listen(softcard::parse_endpoint("127.0.0.1:0")).port;
     if ((flags & 2U) != 0) return;
     for (std::uint16_t qid = 0; qid < 2; ++qid)
@@ -198,7 +200,6 @@ class Run {
   softcard::CardConfig config_;
   softcard::MemoryStore store_;
   softcard::FaultInjector faults_;
-  softcard::InlineStore access_;
   softcard::Target target_;
   std::uint16_t port_{0};
   std::array<std::optional<Host>, 3> hosts_;

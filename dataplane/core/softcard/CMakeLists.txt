@@ -4,7 +4,7 @@ add_library(akv_softcard STATIC cli/control.cpp cli/options.cpp cli/serve.cpp cl
             store/file_store.cpp store/key_index.cpp store/memory_store.cpp target/admin_commands.cpp
             target/connection.cpp target/controller.cpp target/fabrics_commands.cpp target/identify.cpp
             target/kv_commands.cpp target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp
-            target/rdma_connection.cpp target/rdma_listener.cpp
+            target/rdma_connection.cpp target/rdma_listener.cpp target/worker.cpp
             transport/address.cpp transport/receiver.cpp
             transport/transfers.cpp transport/tx_queue.cpp)
 target_link_libraries(akv_softcard PUBLIC akv_nvme akv_verbs nlohmann_json::nlohmann_json PRIVATE PkgConfig::SODIUM)

@@ -57,7 +57,7 @@ void Connection::open(CmId request) {
   events_ = create_event_channel();
   if (request) check(::rdma_migrate_id(request.get(), events_.get()), "rdma_migrate_id");
   id_ = request ? std::move(request) : create_id(events_);
-  reactor_.add(events_->fd, EPOLLIN, cm_handler_);
+  reactor_->add(events_->fd, EPOLLIN, cm_handler_);
 }
 
 void Connection::create_queue_pair(std::uint32_t sends, std::uint32_t receives) {
@@ -70,7 +70,7 @@ void Connection::create_queue_pair(std::uint32_t sends, std::uint32_t receives) 
       checked(::ibv_create_cq(context, entries, nullptr, notifications_.get(), next_vector(*context)),
               "ibv_create_cq"));
   check(::ibv_req_notify_cq(completions_.get(), 0), "ibv_req_notify_cq");
-  reactor_.add(notifications_->fd, EPOLLIN, *this);
+  reactor_->add(notifications_->fd, EPOLLIN, *this);
 
   ibv_qp_init_attr attributes{};
   attributes.qp_type = IBV_QPT_RC;
@@ -141,6 +141,17 @@ void Connection::poll() {
   }
 }
 
+void Connection::leave_reactor() noexcept {
+  if (notifications_) reactor_->remove(notifications_->fd);
+  if (events_) reactor_->remove(events_->fd);
+}
+
+void Connection::join_reactor(Reactor& reactor) {
+  reactor_ = &reactor;
+  reactor.add(events_->fd, EPOLLIN, cm_handler_);
+  reactor.add(notifications_->fd, EPOLLIN, *this);
+}
+
 void Connection::disconnect() noexcept {
   if (id_ && id_->qp != nullptr) ::rdma_disconnect(id());
 }
@@ -148,8 +159,7 @@ void Connection::disconnect() noexcept {
 void Connection::close() noexcept {
   disconnect();
   if (id_ && id_->qp != nullptr) ::rdma_destroy_qp(id());
-  if (notifications_) reactor_.remove(notifications_->fd);
-  if (events_) reactor_.remove(events_->fd);
+  leave_reactor();
   completions_.reset();
   notifications_.reset();
   id_.reset();

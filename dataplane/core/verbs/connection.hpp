@@ -47,7 +47,7 @@ class ConnectionHandler {
 // One queue pair with its own completion queue and event channel.
 class Connection final : private FdHandler {
  public:
-  Connection(Reactor& reactor, ConnectionHandler& handler) : reactor_(reactor), handler_(handler) {}
+  Connection(Reactor& reactor, ConnectionHandler& handler) : reactor_(&reactor), handler_(handler) {}
   ~Connection() { close(); }
   Connection(const Connection&) = delete;
   Connection& operator=(const Connection&) = delete;
@@ -65,6 +65,10 @@ class Connection final : private FdHandler {
   void post_send(ibv_send_wr request);
   void post_send(ibv_send_wr request, ibv_sge buffer);
 
+  // Move the connection to another thread after create_queue_pair(). Events in between are kept.
+  void leave_reactor() noexcept;
+  void join_reactor(Reactor& reactor);
+
   // Moves the queue pair to the error state, in which it executes nothing, and tells the peer.
   void disconnect() noexcept;
   // Disconnects and destroys the queue pair. Afterwards there is no memory access and no callback.
@@ -81,7 +85,7 @@ class Connection final : private FdHandler {
   void on_events(std::uint32_t events) noexcept override;
   void poll();
 
-  Reactor& reactor_;
+  Reactor* reactor_;
   ConnectionHandler& handler_;
   CmHandler cm_handler_{*this};
   Device* device_{nullptr};

@@ -84,10 +84,10 @@ def test_limit_shrinks_to_the_open_file_limit(
     tmp_path: Path, loopback_net: LoopbackNet, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wrapper = tmp_path / "limited"
-    wrapper.write_text(f'#!/bin/sh\nulimit -n 138\nexec {softcard_program()} "$@"\n')
+    wrapper.write_text(f'#!/bin/sh\nulimit -n 150\nexec {softcard_program()} "$@"\n')
     wrapper.chmod(0o755)
     monkeypatch.setenv("AKV_SOFTCARD", str(wrapper))
-    card = stack.enter_context(Card(tmp_path, loopback_net.host(1), extra=NO_TIMEOUTS))
+    card = stack.enter_context(Card(tmp_path, loopback_net.host(1), extra=("--threads", "3", *NO_TIMEOUTS)))
     assert card.wait_event("descriptor_limit_low")["max_connections"] == 10
     for _ in range(10):
         stack.enter_context(card.host())

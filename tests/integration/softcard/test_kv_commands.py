@@ -339,3 +339,22 @@ def test_stalled_host_does_not_starve_others(tmp_path: Path, loopback_net: Loopb
         wait_until(lambda: card.stats()["commands"]["store"] == 6 * 4 + 5 + 1, "the card has the last store")
         assert host.admin.command(sqe(0x08, cdw=(1 | waiting << 16,))).result == 0, "no R2T was sent yet"
         assert silent[0].complete(waiting)[1].code == nvme.ABORTED
+
+
+def test_queues_of_each_controller_are_spread_over_the_threads(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    with Card(tmp_path, loopback_net.host(1), extra=("--threads", "4")) as card, card.host() as host:
+        queues = [host.queue()]
+        with card.host() as other:
+            # Connecting in turn would give each controller half of the threads under round robin.
+            for _ in range(3):
+                other.queue()
+                queues.append(host.queue())
+            assert queues[0].store(b"key", payload(MIB)).status == 0
+            assert all(queue.retrieve(b"key", MIB).data == payload(MIB) for queue in queues)
+            threads = card.stats()["threads"]
+            assert [thread["bytes_out"] for thread in threads] == [MIB] * 4
+            assert sorted(thread["queues"] for thread in threads) == [1, 2, 2, 2]
+        card.wait_connections(5)
+        assert [thread["queues"] for thread in card.stats()["threads"]] == [1] * 4

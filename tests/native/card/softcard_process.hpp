@@ -48,10 +48,10 @@ class SoftcardProcess {
   SoftcardProcess(const ScratchDirectory& directory, const std::string& serial,
                   const std::string& id = "xdp0", std::vector<std::string> extra_args = {})
       : serial_(serial), host_(transport::test::random_loopback()) {
-    std::vector<std::string> command{akv::test::kSoftcard, "serve",         "--id",       id,
-                                     "--serial",           serial,          "--nqn",      nqn(),
-                                     "--listen",           host_ + ":0",    "--capacity", "64M",
-                                     "--state-dir",        directory.path()};
+    std::vector<std::string> command{akv::test::kSoftcard, "serve",          "--id",       id,
+                                     "--serial",           serial,           "--nqn",      nqn(),
+                                     "--listen",           host_ + ":0",     "--capacity", "64M",
+                                     "--state-dir",        directory.path(), "--threads",  "3"};
     command.insert(command.end(), extra_args.begin(), extra_args.end());
     start(command);
     read_port();

@@ -1,6 +1,8 @@
 #include <gtest/gtest.h>
+#include <sched.h>
 
 #include "softcard/cli/options.hpp"
+#include "softcard/fixtures.hpp"
 #include "softcard/transport/address.hpp"
 
 namespace akv::softcard {
@@ -26,6 +28,25 @@ TEST(Options, Uuids) {
   EXPECT_NE(derive_uuid("nqn.a", "L0P0"), derive_uuid("nqn.a", "L0P1"));
   EXPECT_NE(derive_uuid("nqn.aL", "0P0"), derive_uuid("nqn.a", "L0P0"));
   EXPECT_EQ(nvme::format_uuid(derive_uuid("nqn.a", "L0P0"))[14], '8');
+}
+
+TEST(Options, DefaultThreadsFollowAffinityAndQuota) {
+  const test::Directory directory;
+  const auto root = directory.file();
+  cpu_set_t cpus;
+  ASSERT_EQ(::sched_getaffinity(0, sizeof cpus, &cpus), 0);
+  const int available = std::min(CPU_COUNT(&cpus), 32);
+  EXPECT_EQ(default_threads(root), available);
+
+  std::filesystem::create_directories(root / "proc/self");
+  std::filesystem::create_directories(root / "sys/fs/cgroup/slice/card");
+  std::ofstream(root / "proc/self/cgroup") << "1:cpu:/other\n0::/slice/card\n";
+  std::ofstream(root / "sys/fs/cgroup/slice/card/cpu.max") << "max 100000\n";
+  EXPECT_EQ(default_threads(root), available);
+  std::ofstream(root / "sys/fs/cgroup/slice/cpu.max") << "150000 100000\n";
+  EXPECT_EQ(default_threads(root), std::min(available, 2));
+  std::ofstream(root / "sys/fs/cgroup/cpu.max") << "50000 100000\n";
+  EXPECT_EQ(default_threads(root), 1) << "a container's own group is the root";
 }
 
 TEST(Options, Endpoints) {

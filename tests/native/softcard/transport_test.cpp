@@ -1,5 +1,6 @@
 #include <gtest/gtest.h>
 
+#include "softcard/target/peer.hpp"
 #include "softcard/transport/transfers.hpp"
 #include "softcard/transport/tx_queue.hpp"
 
@@ -18,17 +19,13 @@ TEST(TxQueue, CountsPinnedMemory) {
   EXPECT_GE(queue.held(), before + 4096);
 }
 
-struct Waiter final : BudgetWaiter {
-  bool on_budget_available() override {
-    ++calls;
-    return done;
-  }
+struct CountingWaiter final : Waiter {
+  void wake() override { ++calls; }
   int calls{0};
-  bool done{true};
 };
 
 TEST(ReceiveBudget, AlwaysAdmitsOneTransferPerConnection) {
-  ReceiveBudget budget(1000, [] {});
+  ReceiveBudget budget(1000);
   EXPECT_TRUE(budget.take(1000, 0));
   EXPECT_TRUE(budget.take(500, 0)) << "first transfer of another connection";
   EXPECT_FALSE(budget.take(1, 500));
@@ -39,21 +36,37 @@ TEST(ReceiveBudget, AlwaysAdmitsOneTransferPerConnection) {
   EXPECT_EQ(budget.used(), 250U);
 }
 
-TEST(ReceiveBudget, ServesAllWaiters) {
-  int freed = 0;
-  ReceiveBudget budget(1000, [&] { ++freed; });
-  Waiter first;
-  Waiter second;
-  first.done = false;
-  budget.add_waiter(first);
-  budget.add_waiter(second);
-  ASSERT_TRUE(budget.take(10, 0));
+TEST(ReceiveBudget, WakesEachWaiterOnce) {
+  ReceiveBudget budget(1000);
+  CountingWaiter first;
+  CountingWaiter second;
+  CountingWaiter cancelled;
+  for (auto* const waiter : {&first, &second, &second, &cancelled})
+    budget.wait(*waiter);
+  budget.cancel(cancelled);
+  ASSERT_TRUE(budget.take(20, 0));
   budget.release(10);
-  EXPECT_EQ(freed, 1);
-  budget.serve();
-  budget.serve();
+  budget.wait(first);
+  budget.release(10);
   EXPECT_EQ(first.calls, 2);
-  EXPECT_EQ(second.calls, 1) << "removed once satisfied";
+  EXPECT_EQ(second.calls, 1);
+  EXPECT_EQ(cancelled.calls, 0);
+}
+
+TEST(Quota, WakesWaitersWhenHalfIsFree) {
+  Quota quota(100);
+  CountingWaiter waiter;
+  quota.charge(100);
+  EXPECT_FALSE(quota.wait(waiter));
+  quota.charge(1);
+  quota.release(50);
+  EXPECT_TRUE(quota.wait(waiter));
+  EXPECT_EQ(waiter.calls, 0);
+  quota.release(1);
+  EXPECT_EQ(waiter.calls, 1);
+  EXPECT_FALSE(quota.wait(waiter));
+  quota.release(1000);
+  EXPECT_EQ(quota.used(), 0U);
 }
 
 nvme::KvCommand store_of(std::uint32_t size) {
@@ -64,8 +77,8 @@ nvme::KvCommand store_of(std::uint32_t size) {
 }
 
 TEST(Transfers, StartInOrderAndReleaseBudget) {
-  ReceiveBudget budget(400, [] {});
-  std::uint64_t host_bytes = 0;
+  ReceiveBudget budget(400);
+  std::atomic<std::uint64_t> host_bytes{0};
   {
     TransferTable transfers(budget, host_bytes);
     const auto first = transfers.start(1, store_of(100));
@@ -90,8 +103,8 @@ TEST(Transfers, StartInOrderAndReleaseBudget) {
 }
 
 TEST(Transfers, ExpireAfterDeadline) {
-  ReceiveBudget budget(400, [] {});
-  std::uint64_t host_bytes = 0;
+  ReceiveBudget budget(400);
+  std::atomic<std::uint64_t> host_bytes{0};
   TransferTable transfers(budget, host_bytes);
   const auto tag = transfers.start(1, store_of(10));
   const TimePoint now{std::chrono::hours(1)};

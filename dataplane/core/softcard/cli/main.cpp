@@ -48,6 +48,7 @@ struct ServeArguments {
   std::string in_capsule{"260K"};
   std::string receive_memory{"128M"};
   unsigned rdma_descriptors{akv::nvme::KeyedSgl::kMaxBlocks};
+  std::uint16_t threads{0};
   std::uint16_t max_queues{64};
   std::uint32_t max_connections{kDefaultMaxConnections};
   std::string digests{"allow"};
@@ -103,6 +104,11 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--rdma-descriptors", arguments.rdma_descriptors, "Host buffers per RDMA command (MSDBD)")
       ->check(CLI::Range(1, int{akv::nvme::KeyedSgl::kMaxBlocks}))
       ->capture_default_str();
+  serve
+      .add_option("--threads", arguments.threads,
+                  "Threads that serve connections (default: the CPUs that the card may use, at most 32)")
+      ->envname("AKV_SOFTCARD_THREADS")
+      ->check(CLI::Range(1, 256));
   serve.add_option("--max-queues", arguments.max_queues, "Maximum I/O queues per controller")
       ->check(CLI::Range(1, 1024))
       ->capture_default_str();
@@ -192,6 +198,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
       size_between("max-value", arguments.max_value, kMinValueBytes, kMaxValueBytes, "4K to 1G"));
   card.in_capsule_bytes = capsule_size(arguments.in_capsule);
   card.rdma_descriptors = static_cast<std::uint8_t>(arguments.rdma_descriptors);
+  card.threads = arguments.threads != 0 ? arguments.threads : default_threads();
   card.max_queues = arguments.max_queues;
   card.max_connections = arguments.max_connections;
   card.receive_bytes = parse_bytes("receive-memory", arguments.receive_memory);

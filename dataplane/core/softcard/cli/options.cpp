@@ -1,15 +1,20 @@
 #include "softcard/cli/options.hpp"
 
+#include <sched.h>
 #include <sodium.h>
 
 #include <algorithm>
 #include <cctype>
 #include <charconv>
+#include <fstream>
 #include <limits>
 #include <stdexcept>
 
 namespace akv::softcard {
 namespace {
+
+// Enough for a 400 Gbit/s link.
+constexpr std::uint64_t kMaxDefaultThreads = 32;
 
 [[noreturn]] void reject(std::string_view option, std::string_view text, std::string_view rule) {
   throw std::invalid_argument(std::string(option) + " '" + std::string(text) + "' must be " +
@@ -89,6 +94,24 @@ void check_nqn(std::string_view nqn) {
     reject("nqn", nqn,
            "'nqn.' and a name, at most 223 printable characters, such as nqn.2024-01.io.example:card0");
   }
+}
+
+std::uint16_t default_threads(const std::filesystem::path& root) {
+  auto threads = kMaxDefaultThreads;
+  if (cpu_set_t cpus; ::sched_getaffinity(0, sizeof cpus, &cpus) == 0)
+    threads = std::min(threads, static_cast<std::uint64_t>(CPU_COUNT(&cpus)));
+  std::ifstream groups(root / "proc/self/cgroup");
+  for (std::string line; std::getline(groups, line);) {
+    if (!line.starts_with("0::/")) continue;
+    auto directory = root / "sys/fs/cgroup";
+    for (const auto& name : "." / std::filesystem::path(line.substr(4))) {
+      directory /= name;
+      std::ifstream limit(directory / "cpu.max");  // "max 100000" without a quota
+      if (std::uint64_t quota = 0, period = 0; limit >> quota >> period && quota > 0 && period > 0)
+        threads = std::min(threads, (quota + period - 1) / period);
+    }
+  }
+  return static_cast<std::uint16_t>(threads);
 }
 
 }  // namespace akv::softcard

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <filesystem>
 #include <string>
 #include <string_view>
 
@@ -20,5 +21,9 @@ namespace akv::softcard {
 void check_card_id(std::string_view id);     // 1 to 32 characters
 void check_serial(std::string_view serial);  // 1 to 20 characters (NVMe Base 2.0, 5.17.2.1, SN)
 void check_nqn(std::string_view nqn);        // "nqn." and at most 223 bytes
+
+// Returns the number of CPUs that this process may use, at most 32. The CPU quotas of its cgroup (version 2)
+// and of that group's ancestors count too, rounded up. `root` is the directory that has proc/ and sys/.
+[[nodiscard]] std::uint16_t default_threads(const std::filesystem::path& root = "/");
 
 }  // namespace akv::softcard

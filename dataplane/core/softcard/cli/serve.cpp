@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <cerrno>
 #include <csignal>
+#include <functional>
 #include <memory>
 #include <nlohmann/json.hpp>
 #include <optional>
@@ -32,6 +33,8 @@ namespace {
 
 // Reserved for the listener, control socket, backing file, epoll and logs.
 constexpr rlim_t kSpareDescriptors = 64;
+// Reserved for each further thread's reactor, mailbox and channel to the store.
+constexpr rlim_t kDescriptorsPerThread = 6;
 
 // Makes malloc reuse large buffers. Otherwise every value is mmap()ed, and the page faults cost as much as
 // the copy. All threads share one arena, because each further arena would keep its own peak for good.
@@ -49,7 +52,8 @@ std::uint32_t fit_connection_limit(const ServeOptions& options) {
   const bool rdma =
       std::ranges::find(options.listen, Transport::rdma, &Endpoint::transport) != options.listen.end();
   const rlim_t each = rdma ? 2 : 1;
-  const rlim_t reserved = each * kReservedConnections + kSpareDescriptors;
+  const rlim_t reserved =
+      each * kReservedConnections + kSpareDescriptors + kDescriptorsPerThread * (options.card.threads - 1U);
   const rlim_t wanted = each * options.card.max_connections + reserved;
   rlimit limit{};
   if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return options.card.max_connections;
@@ -89,15 +93,18 @@ class StopSignals final : private FdHandler {
 struct Storage {
   std::unique_ptr<Store> store;
   std::unique_ptr<FileWorkers> workers;  // null for a card in memory
-  std::unique_ptr<AsyncStore> access;
   const CardFile* file{nullptr};
+
+  [[nodiscard]] std::unique_ptr<AsyncStore> open(Reactor& reactor) const {
+    if (!workers) return std::make_unique<InlineStore>(*store);
+    return std::make_unique<ThreadedStore>(reactor, *workers);
+  }
 };
 
-Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& faults) {
+Storage open_storage(const CardConfig& card, FaultInjector& faults) {
   if (!card.file) {
     auto store = std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes, card.share_timeout);
-    auto access = std::make_unique<InlineStore>(*store);
-    return {std::move(store), nullptr, std::move(access)};
+    return {std::move(store), nullptr};
   }
   auto store = std::make_unique<FileStore>(CardFileSpec{.path = *card.file,
                                                         .serial = card.serial,
@@ -108,9 +115,8 @@ Storage open_storage(Reactor& reactor, const CardConfig& card, FaultInjector& fa
                                                         .faults = &faults},
                                            card.share_timeout);
   auto workers = std::make_unique<FileWorkers>(*store, card.file_readers);
-  auto access = std::make_unique<ThreadedStore>(reactor, *workers);
   const auto* const file = &store->file();
-  return {std::move(store), std::move(workers), std::move(access), file};
+  return {std::move(store), std::move(workers), file};
 }
 
 // `endpoints` is empty while the card is starting.
@@ -156,8 +162,8 @@ void serve_card(const ServeOptions& options) {
   Reactor reactor;
   const StopSignals signals(reactor);
   FaultInjector faults;
-  auto storage = open_storage(reactor, card, faults);
-  Target target(reactor, card, *storage.access, faults);
+  auto storage = open_storage(card, faults);
+  Target target(reactor, card, *storage.store, std::bind_front(&Storage::open, &storage), faults);
   std::vector<Endpoint> endpoints;
   for (const auto& endpoint : options.listen)
     endpoints.push_back(target.listen(endpoint));
@@ -184,13 +190,13 @@ void serve_card(const ServeOptions& options) {
              {"trsvcid", std::to_string(endpoints.front().port)},
              {"address", endpoints.front().text()},
              {"port", endpoints.front().port},
+             {"threads", card.threads},
              {"keys", storage.store->stats().keys}});
   reactor.run();
-  target.shut_down();
   faults.clear();
   faults.release();
+  target.shut_down();  // waits for pending writes, which a fault could block
   monitor.reset();
-  storage.access.reset();  // waits for pending writes
   storage.store->flush();
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});
 }

@@ -19,11 +19,13 @@ MemoryStore::MemoryStore(std::uint64_t capacity, std::uint32_t max_value_bytes,
       policy_(std::min(capacity / kSmallValueBytes, kMaxExpectedKeys), share_timeout) {}
 
 std::optional<std::uint32_t> MemoryStore::find(const nvme::KvKey& key) const {
+  const std::lock_guard lock(mutex_);
   const auto found = entries_.find(key);
   return found == entries_.end() ? std::nullopt : std::optional(found->second.value.size);
 }
 
 bool MemoryStore::touch(const nvme::KvKey& key) {
+  const std::lock_guard lock(mutex_);
   const auto found = entries_.find(key);
   if (found == entries_.end()) return false;
   policy_.touch(found->second.handle, EvictionPolicy::Use::lookup, std::chrono::steady_clock::now());
@@ -32,6 +34,8 @@ bool MemoryStore::touch(const nvme::KvKey& key) {
 
 nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t options) {
   if (value.size > max_value_bytes_) return nvme::kCapacityExceeded;
+  Entries evicted;  // outlives the lock, as does the old value in `value`
+  const std::lock_guard lock(mutex_);
   const auto old = entries_.find(key);
   const auto status = check_store_options(old != entries_.end(), options);
   if (status != nvme::kSuccess) return status;
@@ -42,13 +46,14 @@ nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t 
   const auto now = std::chrono::steady_clock::now();
   entry.handle = policy_.insert(key, read_lineage(value.view()),
                                 static_cast<std::uint32_t>(value.size + kEntryOverheadBytes), now);
-  entry.value = std::move(value);
+  std::swap(entry.value, value);
   for (; used() > capacity_; ++evictions_)
-    erase(entries_.find(policy_.evict(now)));
+    evicted.insert(extract(entries_.find(policy_.evict(now))));
   return nvme::kSuccess;
 }
 
 nvme::Status MemoryStore::get(const nvme::KvKey& key, Value& value) {
+  const std::lock_guard lock(mutex_);
   const auto found = entries_.find(key);
   if (found == entries_.end()) return nvme::kKvKeyDoesNotExist;
   policy_.touch(found->second.handle, EvictionPolicy::Use::read, std::chrono::steady_clock::now());
@@ -57,19 +62,23 @@ nvme::Status MemoryStore::get(const nvme::KvKey& key, Value& value) {
 }
 
 nvme::Status MemoryStore::remove(const nvme::KvKey& key) {
+  Entries::node_type removed;  // outlives the lock
+  const std::lock_guard lock(mutex_);
   const auto found = entries_.find(key);
   if (found == entries_.end()) return nvme::kKvKeyDoesNotExist;
   policy_.erase(found->second.handle);
-  erase(found);
+  removed = extract(found);
   return nvme::kSuccess;
 }
 
 void MemoryStore::walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const {
+  const std::lock_guard lock(mutex_);
   for (auto entry = entries_.lower_bound(start); entry != entries_.end() && visit(entry->first); ++entry) {
   }
 }
 
 StoreStats MemoryStore::stats() const noexcept {
+  const std::lock_guard lock(mutex_);
   return {.keys = entries_.size(),
           .bytes = bytes_,
           .capacity = capacity_,
@@ -77,9 +86,9 @@ StoreStats MemoryStore::stats() const noexcept {
           .index_bytes = policy_.memory_bytes()};
 }
 
-void MemoryStore::erase(Entries::iterator entry) {
+MemoryStore::Entries::node_type MemoryStore::extract(Entries::iterator entry) {
   bytes_ -= entry->second.value.size;
-  entries_.erase(entry);
+  return entries_.extract(entry);
 }
 
 }  // namespace akv::softcard

@@ -1,8 +1,9 @@
-// Volatile in-memory store.
+// Volatile in-memory store. Thread-safe: one lock guards the index, and values are freed outside it.
 #pragma once
 
 #include <chrono>
 #include <map>
+#include <mutex>
 
 #include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/store.hpp"
@@ -35,10 +36,11 @@ class MemoryStore final : public Store {
   using Entries = std::map<nvme::KvKey, Entry, KeyOrder>;
 
   [[nodiscard]] std::uint64_t used() const noexcept { return bytes_ + entries_.size() * kEntryOverheadBytes; }
-  void erase(Entries::iterator entry);
+  [[nodiscard]] Entries::node_type extract(Entries::iterator entry);
 
   std::uint64_t capacity_;
   std::uint32_t max_value_bytes_;
+  mutable std::mutex mutex_;
   Entries entries_;
   EvictionPolicy policy_;
   std::uint64_t bytes_{0};

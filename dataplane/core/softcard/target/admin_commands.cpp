@@ -17,6 +17,8 @@ using nvme::Feature;
 
 constexpr std::uint32_t kMaxLogBytes = 4096;
 constexpr std::uint32_t kCommandsLog = 5;
+// Charged for each pending Abort, so that backpressure on the admin queue bounds them.
+constexpr std::uint64_t kAbortBytes = 1024;
 
 void reject(Connection& connection, const Request& request, nvme::Status status) {
   connection.respond(request.sqe.cid, nvme::dnr(status));
@@ -71,17 +73,30 @@ void get_features(Connection& connection, const Request& request) {
   reject(connection, request, nvme::kInvalidField);
 }
 
+// Asks the thread of the I/O queue, which returns the outcome to the main thread.
+void abort_store(const PendingCommand& abort, const Connection& queue, std::uint16_t cid) {
+  queue.worker().post([abort, worker = &queue.worker(), id = queue.id(), cid] {
+    auto* const found = worker->find(id);
+    const bool aborted = found != nullptr && found->abort_waiting_store(cid);
+    abort.worker->post([abort, aborted] {
+      if (auto* const admin = abort.finish()) admin->respond(abort.cid, nvme::kSuccess, aborted ? 0 : 1);
+    });
+  });
+}
+
 // Abort (5.1). Only pending AERs and stores still waiting for their R2T can be aborted. DW0 bit 0 set means
 // not aborted.
 void abort_command(Connection& connection, const Request& request) {
   const auto sqid = static_cast<std::uint16_t>(request.sqe.cdw10);
   const auto cid = static_cast<std::uint16_t>(request.sqe.cdw10 >> 16U);
   auto& controller = *connection.controller();
-  auto* const queue = controller.queue(sqid);
-  const bool aborted =
-      queue != nullptr && (sqid == 0 ? controller.abort_aer(cid) : queue->abort_waiting_store(cid));
-  if (aborted) queue->respond(cid, nvme::kAbortRequested);
-  if (aborted && queue != &connection) queue->flush();
+  if (const auto* const queue = controller.queue(sqid); queue != nullptr) {
+    if (const auto pending = connection.begin_pending(request.sqe.cid, kAbortBytes))
+      abort_store(*pending, *queue, cid);
+    return;
+  }
+  const bool aborted = sqid == 0 && controller.abort_aer(cid);
+  if (aborted) connection.respond(cid, nvme::kAbortRequested);
   connection.respond(request.sqe.cid, nvme::kSuccess, aborted ? 0 : 1);
 }
 
@@ -140,7 +155,7 @@ void get_log_page(Connection& connection, const Request& request) {
 
 void execute_admin(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
-  ++connection.target().counters().admin;
+  ++connection.worker().counters().admin;
   if ((sqe.flags & nvme::kFlagPsdtMask) != nvme::kFlagSgl)
     return reject(connection, request, nvme::kInvalidField);
   if (sqe.opcode == nvme::kFabricsOpcode) return execute_fabrics(connection, request);

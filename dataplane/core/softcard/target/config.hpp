@@ -36,6 +36,7 @@ struct CardConfig {
   std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
+  std::uint16_t threads{1};                               // that serve connections, including the main thread
   std::uint16_t max_queues{64};                           // I/O queues per controller
   std::uint32_t max_connections{kDefaultMaxConnections};  // established ones
   // In-capsule data limit for I/O queues (IOCCSZ), a multiple of 16. The default fits a 256 KiB block and its

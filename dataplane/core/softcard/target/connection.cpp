@@ -1,6 +1,7 @@
 #include "softcard/target/connection.hpp"
 
 #include <cstring>
+#include <exception>
 #include <new>
 #include <utility>
 
@@ -32,11 +33,34 @@ Payload corrupted_copy(const Payload& data) {
 
 Connection::Connection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer)
     : target_(target),
+      worker_(&target.main_worker()),
       id_(id),
       peer_(std::move(peer)),
       transfers_(target.budget(), peer_->transfer_bytes),
-      flush_task_(target.reactor(), [this] { flush_responses(); }),
+      resume_task_(std::make_unique<DeferredTask>(reactor(), [this] { resume(); })),
       phase_deadline_(Clock::now() + target.config().handshake_timeout) {}
+
+Reactor& Connection::reactor() const noexcept {
+  return worker_->reactor();
+}
+
+void Connection::move_to(Worker& worker) {
+  leave_reactor();
+  stop_waiting();
+  resume_task_.reset();
+  worker_->remove(id_);
+  worker_ = &worker;
+  worker.post([this] {
+    try {
+      join_reactor();  // first, so that a close() below uses this thread's reactor
+      resume_task_ = std::make_unique<DeferredTask>(reactor(), [this] { resume(); });
+      worker_->add(*this);
+    } catch (const std::exception& error) {  // out of memory or epoll watches
+      return close(error.what());
+    }
+    resume();
+  });
+}
 
 bool Connection::may_connect() {
   refused_ = refused_ || !target_.has_slot_for(*this);
@@ -67,13 +91,13 @@ bool Connection::must_wait(bool resuming) {
   const bool io = established_ && qid_ != 0;
   const auto limit = (io ? kMaxIoBytes : kMaxAdminBytes) / (resuming ? 2 : 1);
   if (transport_bytes_ + pending_bytes_ + delayed_bytes_ > limit) return true;
-  if (io) return peer_->memory.wait(flush_task_) || peer_->list_time.wait(flush_task_);
-  return !established_ && handshake_nanoseconds_ == 0 && peer_->handshake_time.wait(flush_task_);
+  if (io) return peer_->memory.wait(*this) || peer_->list_time.wait(*this);
+  return !established_ && handshake_nanoseconds_ == 0 && peer_->handshake_time.wait(*this);
 }
 
-void Connection::attach(Controller& controller, std::uint16_t qid, std::uint16_t entries,
+void Connection::attach(std::shared_ptr<Controller> controller, std::uint16_t qid, std::uint16_t entries,
                         bool sq_flow_control) {
-  controller_ = &controller;
+  controller_ = std::move(controller);
   qid_ = qid;
   entries_ = entries;
   sqhd_ = static_cast<std::uint16_t>(1U % entries_);
@@ -97,27 +121,40 @@ void Connection::check_deadlines(TimePoint now) {
 
 void Connection::close(std::string_view reason) noexcept {
   if (std::exchange(phase_, Phase::closed) == Phase::closed) return;
+  // First, so that the queue ID is free by the time the host notices.
+  target_.connection_closed(*this, reason);
   close_transport();
   for (const auto timer : delayed_)
-    target_.reactor().cancel(timer);
+    reactor().cancel(timer);
   delayed_.clear();
-  target_.budget().remove_waiter(*this);
+  stop_waiting();
   transfers_.clear();
-  for (auto* const quota : {&peer_->memory, &peer_->handshake_time, &peer_->list_time})
-    quota->cancel(flush_task_);
   peer_->memory.release(std::exchange(transport_bytes_, 0));
-  target_.connection_closed(*this, std::exchange(controller_, nullptr), reason);
+  // Deferred because the connection is on the call stack.
+  reactor().defer([this] {
+    resume_task_.reset();
+    worker_->remove(id_);
+    target_.destroy(id_);
+  });
+}
+
+void Connection::request_close() {
+  close_requested_ = true;
+  worker_->post([worker = worker_, id = id_] {
+    if (auto* const connection = worker->find(id)) connection->close("closed by the card");
+  });
 }
 
 void Connection::execute(const Request& request) {
-  if (established_ && controller_ != nullptr) controller_->last_command = target_.reactor().now();
+  if (close_requested_) return close("closed by the card");
+  if (established_) controller_->last_command.store(reactor().now(), std::memory_order_relaxed);
   const auto op = fault_op_of(request.sqe, qid_ == 0);
   if (const auto fault = op ? target_.faults().take(*op) : std::nullopt) return inject_fault(*fault, request);
   dispatch(request);
 }
 
 void Connection::inject_fault(const Fault& fault, const Request& request) {
-  ++target_.counters().faults;
+  ++worker_->counters().faults;
   switch (fault.kind) {
     case FaultKind::delay:
       return dispatch_after(fault.delay, request);
@@ -142,7 +179,7 @@ void Connection::inject_fault(const Fault& fault, const Request& request) {
 void Connection::dispatch_after(std::chrono::milliseconds delay, const Request& request) {
   const auto timer = std::make_shared<TimerId>(0);
   delayed_bytes_ += request.view().size();
-  *timer = target_.reactor().call_after(delay, [this, timer, request] {
+  *timer = reactor().call_after(delay, [this, timer, request] {
     delayed_.erase(*timer);
     delayed_bytes_ -= request.view().size();
     try {
@@ -157,7 +194,7 @@ void Connection::dispatch_after(std::chrono::milliseconds delay, const Request& 
 
 void Connection::begin_termination(std::chrono::milliseconds timeout) {
   phase_ = Phase::terminating;
-  phase_deadline_ = target_.reactor().now() + timeout;
+  phase_deadline_ = reactor().now() + timeout;
 }
 
 void Connection::dispatch(const Request& request) {
@@ -204,12 +241,15 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
 void Connection::begin_store(std::uint16_t cid, const nvme::KvCommand& command) {
   // The host may not have more commands outstanding than its queue has entries.
   if (transfers_.size() + pending_.size() >= entries_) return on_queue_overrun();
-  const bool already_waiting = transfers_.any_waiting();
-  if (const auto tag = transfers_.start(cid, command)) {
-    start_transfer(*tag);
-  } else if (!already_waiting) {
-    target_.budget().add_waiter(*this);
-  }
+  if (const auto tag = transfers_.start(cid, command)) return start_transfer(*tag);
+  start_waiting_transfers();
+}
+
+bool Connection::abort_waiting_store(std::uint16_t cid) {
+  if (!transfers_.cancel_waiting(cid)) return false;
+  respond(cid, nvme::kAbortRequested);
+  resume_task_->request();
+  return true;
 }
 
 std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes,
@@ -222,36 +262,49 @@ std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::
   pending_bytes_ += bytes - budgeted;
   peer_->memory.charge(bytes + kCommandBytes);
   return PendingCommand{
-      .target = &target_, .peer = peer_, .connection = id_, .charged = bytes + kCommandBytes, .cid = cid};
+      .worker = worker_, .peer = peer_, .connection = id_, .charged = bytes + kCommandBytes, .cid = cid};
 }
 
 Connection* PendingCommand::finish() const {
   peer->memory.release(charged);
-  auto* const origin = target->find_connection(connection);
+  auto* const origin = worker->find(connection);
   if (origin == nullptr) return nullptr;
   origin->pending_bytes_ -= origin->pending_.extract(cid).mapped();
-  origin->flush_task_.request();
+  origin->resume_task_->request();
   return origin;
 }
 
-void Connection::flush_responses() noexcept {
+void Connection::wake() {
+  worker_->post([worker = worker_, id = id_] {
+    if (auto* const connection = worker->find(id)) connection->resume_task_->request();
+  });
+}
+
+void Connection::stop_waiting() noexcept {
+  target_.budget().cancel(*this);
+  for (auto* const quota : {&peer_->memory, &peer_->handshake_time, &peer_->list_time})
+    quota->cancel(*this);
+}
+
+void Connection::resume() noexcept {
   try {
+    start_waiting_transfers();
     flush();
   } catch (const std::bad_alloc&) {
     close("out of memory");
   }
 }
 
-bool Connection::on_budget_available() {
+void Connection::start_waiting_transfers() {
+  if (!transfers_.any_waiting()) return;
+  target_.budget().wait(*this);
   while (const auto tag = transfers_.start_waiting())
     start_transfer(*tag);
-  flush();
-  return !transfers_.any_waiting();
 }
 
 void Connection::start_transfer(std::uint16_t tag) {
   auto& transfer = *transfers_.find(tag);
-  transfer.deadline = target_.reactor().now() + transfer_timeout(transfer.command.size);
+  transfer.deadline = reactor().now() + transfer_timeout(transfer.command.size);
   fetch_value(tag, transfer);
 }
 

@@ -1,6 +1,7 @@
 // Target-side queue pair: the commands in progress on one connection, whatever its transport.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <map>
 #include <memory>
@@ -21,6 +22,7 @@ namespace akv::softcard {
 class Connection;
 class Controller;
 class Target;
+class Worker;
 
 // A received command capsule.
 struct Request {
@@ -49,21 +51,25 @@ struct TransportLimits {
   std::uint8_t msdbd{1};
 };
 
-// A command in the store. Its memory stays charged to its host even if the connection closes meanwhile.
+// A command in the store or on another thread. Its memory stays charged to its host even if the connection
+// closes meanwhile.
 struct PendingCommand {
-  Target* target{nullptr};
+  Worker* worker{nullptr};
   std::shared_ptr<Peer> peer;
   std::uint64_t connection{0};
   std::uint64_t charged{0};  // bytes
   std::uint16_t cid{0};
 
-  // Ends the command and schedules a flush. Returns its connection, or null if that is gone.
+  // Ends the command on `worker` and schedules a flush. Returns its connection, or null if that is gone.
   [[nodiscard]] Connection* finish() const;
 };
 
 // Subclasses move capsules and data. They present every host buffer to the command handlers as a transport
 // SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
-class Connection : public BudgetWaiter {
+//
+// A connection belongs to its worker's thread. The main thread may also call request_close() and the
+// accessors up to established(), whose values only it sets.
+class Connection : private Waiter {
  public:
   virtual ~Connection() = default;
   Connection(const Connection&) = delete;
@@ -71,14 +77,19 @@ class Connection : public BudgetWaiter {
 
   [[nodiscard]] std::uint64_t id() const noexcept { return id_; }
   [[nodiscard]] Target& target() const noexcept { return target_; }
-  [[nodiscard]] Controller* controller() const noexcept { return controller_; }
+  [[nodiscard]] Worker& worker() const noexcept { return *worker_; }
+  [[nodiscard]] Controller* controller() const noexcept { return controller_.get(); }
   [[nodiscard]] std::uint16_t qid() const noexcept { return qid_; }
   [[nodiscard]] Peer& peer() const noexcept { return *peer_; }
   // Returns true once the host has connected and authenticated, and so holds one of the card's slots.
   [[nodiscard]] bool established() const noexcept { return established_; }
   [[nodiscard]] virtual TransportLimits limits() const noexcept = 0;
 
-  bool on_budget_available() override;
+  // Returns false if the connection has ended, or if a host that did not wait for the end of its handshake
+  // has commands in progress.
+  [[nodiscard]] bool can_move() const noexcept { return is_open() && pending_.empty() && delayed_.empty(); }
+  // Hands the connection from the main thread to `worker`. It must not be on the call stack.
+  void move_to(Worker& worker);
   // Closes the connection if a handshake or transfer has timed out. Called periodically.
   void check_deadlines(TimePoint now);
 
@@ -104,7 +115,8 @@ class Connection : public BudgetWaiter {
   // Charges the host for a step of the key exchange. establish() refunds it.
   void charge_handshake(std::chrono::nanoseconds time) noexcept;
   // Binds the connection to a controller after Connect. `entries` is SQSIZE + 1.
-  void attach(Controller& controller, std::uint16_t qid, std::uint16_t entries, bool sq_flow_control);
+  void attach(std::shared_ptr<Controller> controller, std::uint16_t qid, std::uint16_t entries,
+              bool sq_flow_control);
   // Refuses everything but Authentication Send and Receive until `handshake` has succeeded.
   void require_authentication(const nvme::dhchap::ControllerHandshake& handshake) {
     handshake_.emplace(handshake);
@@ -116,16 +128,20 @@ class Connection : public BudgetWaiter {
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
   // Starts a Store whose value is fetched from the host as soon as the receive budget allows.
   void begin_store(std::uint16_t cid, const nvme::KvCommand& command);
-  [[nodiscard]] bool abort_waiting_store(std::uint16_t cid) { return transfers_.cancel_waiting(cid); }
+  // Fails the Store and returns true if it still waits for the receive budget.
+  [[nodiscard]] bool abort_waiting_store(std::uint16_t cid);
 
   // Disconnects. The target destroys this object after the current callback.
   void close(std::string_view reason) noexcept;
+  // Makes the worker close the connection, which starts no further command meanwhile.
+  void request_close();
 
  protected:
   enum class Phase : std::uint8_t { connect, live, terminating, closed };
 
   Connection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer);
 
+  [[nodiscard]] Reactor& reactor() const noexcept;
   [[nodiscard]] Phase phase() const noexcept { return phase_; }
   [[nodiscard]] bool is_open() const noexcept { return phase_ == Phase::connect || phase_ == Phase::live; }
   // The memory that the transport holds for responses and partly received capsules.
@@ -158,21 +174,29 @@ class Connection : public BudgetWaiter {
   // Ends the connection of a host that has more commands outstanding than its queue has entries.
   virtual void on_queue_overrun() = 0;
   virtual void check_transport_deadlines(TimePoint now) = 0;
+  // Remove the transport's descriptors from reactor(), or add them. The latter throws std::system_error.
+  virtual void leave_reactor() noexcept = 0;
+  virtual void join_reactor() = 0;
   // Afterwards the transport accesses no buffer.
   virtual void close_transport() noexcept = 0;
 
   void dispatch(const Request& request);
   void inject_fault(const Fault& fault, const Request& request);
   void dispatch_after(std::chrono::milliseconds delay, const Request& request);
-  void flush_responses() noexcept;
+  void wake() override;
+  void stop_waiting() noexcept;
+  void resume() noexcept;
+  void start_waiting_transfers();
   [[nodiscard]] std::optional<FaultKind> take_response_fault(std::uint16_t cid);
   void complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data);
   void start_transfer(std::uint16_t tag);
 
   Target& target_;
+  Worker* worker_;
   std::uint64_t id_;
   std::shared_ptr<Peer> peer_;
   Phase phase_{Phase::connect};
+  std::atomic<bool> close_requested_{false};
   bool established_{false};
   bool refused_{false};
   std::uint64_t handshake_nanoseconds_{0};
@@ -181,9 +205,9 @@ class Connection : public BudgetWaiter {
 
   std::map<std::uint16_t, std::uint64_t> pending_;  // CID -> bytes held, for commands in the store
   std::uint64_t pending_bytes_{0};
-  DeferredTask flush_task_;
+  std::unique_ptr<DeferredTask> resume_task_;  // set while a worker has the connection
 
-  Controller* controller_{nullptr};
+  std::shared_ptr<Controller> controller_;
   std::optional<nvme::dhchap::ControllerHandshake> handshake_;
   std::uint16_t qid_{0};
   std::uint32_t entries_{1};  // submission queue size

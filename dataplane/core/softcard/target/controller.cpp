@@ -58,7 +58,6 @@ std::uint16_t Controller::grant_queues(std::uint32_t wanted) noexcept {
 }
 
 Connection* Controller::queue(std::uint16_t qid) const {
-  if (qid == 0) return admin_;
   const auto found = queues_.find(qid);
   return found == queues_.end() ? nullptr : found->second;
 }

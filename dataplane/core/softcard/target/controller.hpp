@@ -1,6 +1,8 @@
-// A dynamic NVMe controller, created by Connect on an admin queue.
+// A dynamic NVMe controller, created by Connect on an admin queue. Threads other than the main one use
+// only cntlid() and `last_command`.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <deque>
 #include <map>
@@ -49,6 +51,7 @@ class Controller {
   [[nodiscard]] bool has_queue(std::uint16_t qid) const { return queues_.contains(qid); }
   void add_queue(std::uint16_t qid, Connection& connection) { queues_[qid] = &connection; }
   void remove_queue(std::uint16_t qid) { queues_.erase(qid); }
+  [[nodiscard]] const std::map<std::uint16_t, Connection*>& queues() const noexcept { return queues_; }
   [[nodiscard]] std::map<std::uint16_t, Connection*> take_queues() { return std::exchange(queues_, {}); }
   [[nodiscard]] Connection* queue(std::uint16_t qid) const;
 
@@ -56,7 +59,7 @@ class Controller {
   [[nodiscard]] bool queue_aer(std::uint16_t cid);
   [[nodiscard]] bool abort_aer(std::uint16_t cid);
 
-  TimePoint last_command{};  // on any queue, including Keep Alive
+  std::atomic<TimePoint> last_command{TimePoint{}};  // on any queue, including Keep Alive
   std::uint32_t async_event_config{0};
   std::uint16_t command_set_profile{0};
 

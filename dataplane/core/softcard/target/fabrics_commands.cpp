@@ -47,24 +47,23 @@ std::optional<ConnectError> check_connect(const CardConfig& config, const nvme::
 std::optional<ConnectError> connect_admin(Connection& connection, const nvme::ConnectCommand& command,
                                           const nvme::ConnectData& data, bool sq_flow_control) {
   if (data.cntlid != nvme::kDynamicController) return bad_data(offsetof(nvme::ConnectData, cntlid));
-  auto* const controller = connection.target().create_controller(data, connection);
+  const auto controller = connection.target().create_controller(data, connection);
   if (controller == nullptr) return ConnectError{nvme::kConnectControllerBusy};
   controller->set_keep_alive(command.kato_ms, connection.target().reactor().now());
-  connection.attach(*controller, 0, static_cast<std::uint16_t>(command.sqsize + 1), sq_flow_control);
+  connection.attach(controller, 0, static_cast<std::uint16_t>(command.sqsize + 1), sq_flow_control);
   return std::nullopt;
 }
 
 std::optional<ConnectError> connect_io(Connection& connection, const nvme::ConnectCommand& command,
                                        const nvme::ConnectData& data, bool sq_flow_control) {
-  auto* const controller = connection.target().find_controller(data.cntlid);
+  const auto controller = connection.target().find_controller(data.cntlid);
   if (controller == nullptr) return bad_data(offsetof(nvme::ConnectData, cntlid));
   if (!controller->same_host(data)) return bad_data(offsetof(nvme::ConnectData, hostnqn));
   if (!controller->csts().ready()) return ConnectError{nvme::dnr(nvme::kCommandSequenceError)};
   if (command.qid > controller->granted_queues()) return bad_command(nvme::kConnectQidOffset);
   if (controller->has_queue(command.qid)) return ConnectError{nvme::dnr(nvme::kCommandSequenceError)};
   controller->add_queue(command.qid, connection);
-  connection.attach(*controller, command.qid, static_cast<std::uint16_t>(command.sqsize + 1),
-                    sq_flow_control);
+  connection.attach(controller, command.qid, static_cast<std::uint16_t>(command.sqsize + 1), sq_flow_control);
   return std::nullopt;
 }
 
@@ -169,8 +168,7 @@ void property_set(Connection& connection, const Request& request) {
   }
   auto& controller = *connection.controller();
   const auto change = controller.write_cc(static_cast<std::uint32_t>(command.value));
-  if (change == Controller::CcChange::reset)
-    connection.target().close_io_queues(controller, "controller reset");
+  if (change == Controller::CcChange::reset) connection.target().close_io_queues(controller);
   connection.respond(request.sqe.cid, nvme::kSuccess);
 }
 

@@ -7,7 +7,6 @@
 #include "base/bytes.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/connection.hpp"
-#include "softcard/target/controller.hpp"
 #include "softcard/target/target.hpp"
 
 namespace akv::softcard {
@@ -72,13 +71,13 @@ Payload make_payload(const Value& value, std::uint32_t size) {
 
 // `size` is the Host Buffer Size.
 void finish_retrieve(const PendingCommand& pending, std::uint32_t size, Status status, const Value& value) {
-  auto& target = *pending.target;
-  if (status != nvme::kSuccess) ++target.counters().retrieve_misses;
+  auto& counters = pending.worker->counters();
+  if (status != nvme::kSuccess) ++counters.retrieve_misses;
   auto* const connection = pending.finish();
   if (connection == nullptr) return;
   if (status != nvme::kSuccess) return connection->respond(pending.cid, status);
   auto data = make_payload(value, size);
-  target.counters().bytes_out += data.bytes.size();
+  counters.bytes_out += data.bytes.size();
   connection->respond_data(pending.cid, std::move(data), value.size);
 }
 
@@ -90,7 +89,7 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
   }
   auto pending = connection.begin_pending(cid, target.store().find(command.key).value_or(0));
   if (!pending) return;
-  target.access().get(
+  connection.worker().access().get(
       command.key, [pending = std::move(*pending), size = command.size](Status status, const Value& value) {
         finish_retrieve(pending, size, status, value);
       });
@@ -99,7 +98,7 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
 void remove(Connection& connection, std::uint16_t cid, const KvCommand& command) {
   auto pending = connection.begin_pending(cid, 0);
   if (!pending) return;
-  connection.target().access().remove(command.key, [pending = std::move(*pending)](Status status) {
+  connection.worker().access().remove(command.key, [pending = std::move(*pending)](Status status) {
     if (auto* const origin = pending.finish()) origin->respond(pending.cid, status);
   });
 }
@@ -134,8 +133,7 @@ void list(Connection& connection, const Request& request, const KvCommand& comma
 }
 
 void dispatch(Connection& connection, const Request& request, const KvCommand& command) {
-  auto& target = connection.target();
-  auto& counters = target.counters();
+  auto& counters = connection.worker().counters();
   const auto cid = request.sqe.cid;
   if (command.key.length == 0 && command.opcode != KvOpcode::list) {
     return connection.respond(cid, nvme::dnr(nvme::kKvInvalidKeySize));
@@ -156,7 +154,7 @@ void dispatch(Connection& connection, const Request& request, const KvCommand& c
     case KvOpcode::exist:
       ++counters.exist;
       return connection.respond(
-          cid, target.access().store().touch(command.key) ? nvme::kSuccess : nvme::kKvKeyDoesNotExist);
+          cid, connection.target().store().touch(command.key) ? nvme::kSuccess : nvme::kKvKeyDoesNotExist);
   }
 }
 
@@ -167,7 +165,6 @@ void execute_io(Connection& connection, const Request& request) {
   const auto fail = [&](Status status) { connection.respond(sqe.cid, nvme::dnr(status)); };
   if ((sqe.flags & nvme::kFlagPsdtMask) != nvme::kFlagSgl) return fail(nvme::kInvalidField);
   if (sqe.opcode == nvme::kFabricsOpcode) return execute_fabrics(connection, request);
-  if (!connection.controller()->csts().ready()) return fail(nvme::kCommandSequenceError);
   if (!is_kv_opcode(sqe.opcode)) return fail(nvme::kInvalidOpcode);
   if (sqe.nsid != kNamespaceId) return fail(nvme::kInvalidNamespace);
   const auto command = nvme::parse_kv(sqe);
@@ -189,14 +186,15 @@ void finish_store(Connection& connection, std::uint16_t cid, const KvCommand& co
   const auto bytes = value.size;
   auto pending = connection.begin_pending(cid, bytes, budgeted);
   if (!pending) return target.budget().release(budgeted);
-  target.access().put(command.key, std::move(value), command.options,
-                      [&target, pending = std::move(*pending), bytes, budgeted](Status status) {
-                        if (status == nvme::kSuccess) target.counters().bytes_in += bytes;
-                        auto* const origin = pending.finish();
-                        if (origin == nullptr) return target.budget().release(budgeted);
-                        origin->release(budgeted);
-                        origin->respond(pending.cid, status);
-                      });
+  connection.worker().access().put(command.key, std::move(value), command.options,
+                                   [&target, pending = std::move(*pending), bytes, budgeted](Status status) {
+                                     if (status == nvme::kSuccess)
+                                       pending.worker->counters().bytes_in += bytes;
+                                     auto* const origin = pending.finish();
+                                     if (origin == nullptr) return target.budget().release(budgeted);
+                                     origin->release(budgeted);
+                                     origin->respond(pending.cid, status);
+                                   });
 }
 
 }  // namespace akv::softcard

@@ -2,46 +2,56 @@
 #pragma once
 
 #include <algorithm>
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
-#include <utility>
-#include <vector>
+#include <mutex>
 
-#include "base/reactor.hpp"
+#include "softcard/common/wait_list.hpp"
 
 namespace akv::softcard {
 
-// Exhausted from the moment its use exceeds the limit until half of the limit is free again.
+// Exhausted from the moment its use exceeds the limit until half of the limit is free again. Thread-safe, and
+// free of locks unless it is exhausted.
 class Quota {
  public:
   explicit Quota(std::uint64_t limit) noexcept : limit_(limit) {}
 
   void charge(std::uint64_t amount) noexcept {
-    used_ += amount;
-    exhausted_ |= used_ > limit_;
+    if ((used_ += amount) > limit_) exhausted_ = true;
   }
   void release(std::uint64_t amount) {
-    used_ -= std::min(amount, used_);
+    auto before = used_.load();
+    while (!used_.compare_exchange_weak(before, before - std::min(amount, before))) {
+    }
     if (!exhausted_ || used_ > limit_ / 2) return;
+    const std::lock_guard lock(mutex_);
     exhausted_ = false;
-    for (auto* const task : std::exchange(waiting_, {}))
-      task->request();
+    waiters_.wake_all();
   }
-  // Returns true if the quota is exhausted, and then requests `resume` once it no longer is.
-  [[nodiscard]] bool wait(DeferredTask& resume) {
-    if (exhausted_ && std::ranges::find(waiting_, &resume) == waiting_.end()) waiting_.push_back(&resume);
-    return exhausted_;
+  // Returns true if the quota is exhausted, and then wakes `waiter` once it no longer is.
+  [[nodiscard]] bool wait(Waiter& waiter) {
+    if (!exhausted_) return false;
+    const std::lock_guard lock(mutex_);
+    if (!exhausted_) return false;
+    waiters_.add(waiter);
+    return true;
   }
-  void cancel(DeferredTask& resume) noexcept { std::erase(waiting_, &resume); }
+  void cancel(Waiter& waiter) noexcept {
+    const std::lock_guard lock(mutex_);
+    waiters_.remove(waiter);
+  }
   [[nodiscard]] std::uint64_t used() const noexcept { return used_; }
 
  private:
   std::uint64_t limit_;
-  std::uint64_t used_{0};
-  bool exhausted_{false};
-  std::vector<DeferredTask*> waiting_;
+  std::atomic<std::uint64_t> used_{0};
+  std::atomic<bool> exhausted_{false};
+  std::mutex mutex_;
+  WaitList waiters_;
 };
 
+// Only the main thread uses `handshakes` and `established`.
 struct Peer {
   static constexpr std::uint64_t kMaxBytes = std::uint64_t{256} << 20U;
   static constexpr std::uint64_t kMaxBusyNanoseconds = 40'000'000;
@@ -49,10 +59,10 @@ struct Peer {
   std::size_t handshakes{0};   // connections that are not established yet
   std::size_t established{0};  // connections that hold a slot
   Quota memory{kMaxBytes};     // pending commands and unsent responses
-  // Time on the card's thread, which the target releases at a fixed rate.
+  // Time on the card's threads, which the target releases at a fixed rate.
   Quota handshake_time{kMaxBusyNanoseconds};  // of key exchanges that have not succeeded
   Quota list_time{kMaxBusyNanoseconds};
-  std::uint64_t transfer_bytes{0};  // values being fetched
+  std::atomic<std::uint64_t> transfer_bytes{0};  // values being fetched
 };
 
 }  // namespace akv::softcard

@@ -23,7 +23,7 @@ bool is_fabrics_write(const nvme::Sqe& sqe) noexcept {
 
 RdmaConnection::RdmaConnection(Target& target, std::uint64_t id, std::shared_ptr<Peer> peer,
                                verbs::CmId request, std::uint16_t entries, std::uint8_t max_reads)
-    : Connection(target, id, std::move(peer)), capsules_(entries), connection_(target.reactor(), *this) {
+    : Connection(target, id, std::move(peer)), capsules_(entries), connection_(reactor(), *this) {
   connection_.open(std::move(request));
   connection_.create_queue_pair(kMaxPosted * (nvme::KeyedSgl::kMaxBlocks + 1), entries);
   const auto& device = connection_.device();

@@ -55,6 +55,8 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   void fetch_value(std::uint16_t tag, const Transfer& transfer) override;
   void on_queue_overrun() override { fail("the host overran its queue"); }
   void check_transport_deadlines(TimePoint now) override;
+  void leave_reactor() noexcept override { connection_.leave_reactor(); }
+  void join_reactor() override { connection_.join_reactor(reactor()); }
   void close_transport() noexcept override;
 
   void post_receive(std::size_t index);

@@ -10,13 +10,12 @@
 namespace akv::softcard {
 namespace {
 
-constexpr auto kDeadlineCheckInterval = std::chrono::milliseconds(100);
 constexpr std::uint16_t kMaxCntlid = 0xFFEF;  // NVMe Base 2.0, 3.1.2
 constexpr std::uint32_t kPageBytes = 4096;
 constexpr auto kLimitLogInterval = std::chrono::seconds(10);
 constexpr std::size_t kMaxHandshakes = 2048;
 constexpr std::size_t kGuaranteedSlots = 256;  // an active host keeps these, or half of all if that is more
-// Refills a host's time quotas at a tenth of the thread's time.
+// Refills a host's time quotas at a tenth of one thread's time.
 constexpr std::uint64_t kBusyNanosecondsPerCheck =
     std::chrono::nanoseconds(kDeadlineCheckInterval).count() / 10;
 
@@ -27,15 +26,18 @@ std::uint8_t mdts_for(std::uint32_t value_bytes) {
 
 }  // namespace
 
-Target::Target(Reactor& reactor, const CardConfig& config, AsyncStore& access, FaultInjector& faults)
+Target::Target(Reactor& reactor, const CardConfig& config, Store& store, const AsyncStoreFactory& open,
+               FaultInjector& faults)
     : reactor_(reactor),
       config_(config),
-      access_(access),
+      store_(store),
       faults_(faults),
-      mdts_(mdts_for(access.store().max_value_bytes())),
-      serve_budget_(reactor, [this] { budget_.serve(); }),
-      budget_(config.receive_bytes, [this] { serve_budget_.request(); }) {
-  deadline_timer_ = reactor_.call_after(kDeadlineCheckInterval, [this] { check_deadlines(); });
+      mdts_(mdts_for(store.max_value_bytes())),
+      budget_(config.receive_bytes) {
+  workers_.push_back(std::make_unique<Worker>(reactor, open));
+  while (workers_.size() < config.threads)
+    workers_.push_back(std::make_unique<Worker>(open));
+  deadline_timer_ = reactor_.call_at(next_deadline_check(), [this] { check_deadlines(); });
 }
 
 Target::~Target() {
@@ -52,8 +54,8 @@ Endpoint Target::listen(const Endpoint& endpoint) {
 
 void Target::shut_down() noexcept {
   listeners_.clear();
-  for (const auto& [id, connection] : connections_)
-    connection->close("shutting down");
+  for (const auto& worker : workers_)
+    worker->stop();
 }
 
 // Accepts even at the connection limit. Leaving a host in the backlog would make the card look hung, and
@@ -66,19 +68,20 @@ void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexc
     Connection& connection = *connections_.emplace(id, create(id, peer)).first->second;
     handshakes_.emplace(id, &connection);
     ++peer->handshakes;
-    ++counters_.accepted;
+    main_worker().add(connection);
+    ++accepted_;
   } catch (const std::exception& error) {  // out of memory, epoll watches or RDMA resources
-    if (std::has_single_bit(++counters_.refused))
+    if (std::has_single_bit(++refused_))
       log_event(Level::error, "connection_refused", {{"error", error.what()}});
   }
 }
 
 // Makes room for one more handshake by closing the oldest of the host that has the most.
 void Target::limit_handshakes() {
-  const std::size_t room = config_.max_connections - established_ + kReservedConnections;
+  const std::size_t room = config_.max_connections - established_.size() + kReservedConnections;
   if (handshakes_.size() < std::min(room, kMaxHandshakes)) return;
   const auto load = [](const auto& entry) { return entry.second->peer().handshakes; };
-  ++counters_.refused;
+  ++refused_;
   std::ranges::max_element(handshakes_, {}, load)->second->close("too many handshakes");
 }
 
@@ -87,26 +90,26 @@ Connection* Target::find_displaceable(const Connection& newcomer) const {
   const auto share = std::max<std::size_t>(config_.max_connections / 2, kGuaranteedSlots);
   const auto silent_since = reactor_.now() - config_.stall_timeout;
   Connection* excess = nullptr;
-  for (const auto& [id, connection] : connections_) {
+  for (const auto& [id, connection] : established_) {
     const auto* const controller = connection->controller();
-    if (!connection->established() || controller == nullptr || controller == newcomer.controller()) continue;
-    if (controller->last_command < silent_since) return connection.get();
+    if (controller == newcomer.controller()) continue;
+    if (controller->last_command.load() < silent_since) return connection;
     if (&connection->peer() != &newcomer.peer() && connection->peer().established > share)
-      excess = connection.get();
+      excess = connection;
   }
   return excess;
 }
 
 bool Target::has_slot_for(const Connection& connection) {
-  if (established_ < config_.max_connections) return true;
+  if (established_.size() < config_.max_connections) return true;
   const bool displaceable = find_displaceable(connection) != nullptr;
-  if (!displaceable) ++counters_.refused;
+  if (!displaceable) ++refused_;
   if (reactor_.now() >= next_limit_log_) {
     next_limit_log_ = reactor_.now() + kLimitLogInterval;
     log_event(
         Level::warning, "connection_limit_reached",
         {{"max_connections", config_.max_connections},
-         {"refused", counters_.refused},
+         {"refused", refused_},
          {"remedy", "raise --max-connections and, if descriptor_limit_low was logged, the open file limit"}});
   }
   return displaceable;
@@ -114,26 +117,48 @@ bool Target::has_slot_for(const Connection& connection) {
 
 bool Target::take_slot(Connection& connection) {
   if (!has_slot_for(connection)) return false;
-  if (established_ >= config_.max_connections) {
-    ++counters_.refused;
-    find_displaceable(connection)->close("displaced at the connection limit");
+  if (established_.size() >= config_.max_connections) {
+    ++refused_;
+    auto* const displaced = find_displaceable(connection);
+    if (displaced == nullptr) return false;  // its host has just sent a command to another thread
+    disconnect(*displaced, "displaced at the connection limit");
   }
-  connection.peer().handshakes -= handshakes_.erase(connection.id());
+  established_.insert(handshakes_.extract(connection.id()));
+  --connection.peer().handshakes;
   ++connection.peer().established;
-  ++established_;
   Controller& controller = *connection.controller();
   controller.last_command = reactor_.now();
-  // Only now, so that a stranger cannot flood the log.
-  if (connection.qid() == 0)
+  if (connection.qid() == 0) {
+    // Only now, so that a stranger cannot flood the log.
     log_event(Level::info, "controller_created",
               {{"cntlid", controller.cntlid()}, {"hostnqn", controller.hostnqn()}});
+  } else {
+    ++main_worker().counters().queues;
+    // Deferred because the connection is on the call stack.
+    reactor_.defer([this, &connection] { assign_worker(connection); });
+  }
   return true;
+}
+
+// Picks the worker with the fewest queues of this controller, because one host uses them all at once, and
+// then the one with the fewest of all. The main thread comes last.
+void Target::assign_worker(Connection& queue) {
+  if (!queue.can_move()) return;
+  --main_worker().counters().queues;
+  std::map<const Worker*, std::size_t> siblings;
+  for (const auto& [qid, other] : queue.controller()->queues()) {
+    if (other != &queue && other->established()) ++siblings[&other->worker()];
+  }
+  const auto load = [&](const auto& worker) {
+    return std::pair(siblings[worker.get()], worker->counters().queues.load());
+  };
+  Worker& worker = **std::ranges::min_element(workers_.rbegin(), workers_.rend(), {}, load);
+  ++worker.counters().queues;
+  if (&worker != &main_worker()) queue.move_to(worker);
 }
 
 void Target::check_deadlines() {
   const auto now = reactor_.now();
-  for (const auto& [id, connection] : connections_)
-    connection->check_deadlines(now);
   std::erase_if(peers_, [](const auto& entry) {
     Peer& peer = *entry.second;
     peer.handshake_time.release(kBusyNanosecondsPerCheck);
@@ -146,46 +171,58 @@ void Target::check_deadlines() {
   }
   for (auto* const admin : expired)
     admin->close("keep alive timer expired");
-  deadline_timer_ = reactor_.call_after(kDeadlineCheckInterval, [this] { check_deadlines(); });
+  deadline_timer_ = reactor_.call_at(next_deadline_check(), [this] { check_deadlines(); });
 }
 
-Controller* Target::create_controller(const nvme::ConnectData& host, Connection& admin) {
+std::shared_ptr<Controller> Target::create_controller(const nvme::ConnectData& host, Connection& admin) {
   if (controllers_.size() >= kMaxCntlid) return nullptr;
   do {
     last_cntlid_ = static_cast<std::uint16_t>(last_cntlid_ % kMaxCntlid + 1U);
   } while (controllers_.contains(last_cntlid_));
-  auto& controller = controllers_[last_cntlid_];
-  controller = std::make_unique<Controller>(last_cntlid_, config_, host, &admin);
-  return controller.get();
+  return controllers_[last_cntlid_] = std::make_shared<Controller>(last_cntlid_, config_, host, &admin);
 }
 
-Connection* Target::find_connection(std::uint64_t id) const {
-  const auto found = connections_.find(id);
-  return found == connections_.end() ? nullptr : found->second.get();
-}
-
-Controller* Target::find_controller(std::uint16_t cntlid) const {
+std::shared_ptr<Controller> Target::find_controller(std::uint16_t cntlid) const {
   const auto found = controllers_.find(cntlid);
-  return found == controllers_.end() ? nullptr : found->second.get();
+  return found == controllers_.end() ? nullptr : found->second;
 }
 
-void Target::close_io_queues(Controller& controller, std::string_view reason) noexcept {
+void Target::close_io_queues(Controller& controller) noexcept {
   for (const auto& [qid, connection] : controller.take_queues())
-    connection->close(reason);
+    disconnect(*connection, "controller reset or removed");
 }
 
-void Target::connection_closed(Connection& connection, Controller* controller,
-                               std::string_view reason) noexcept {
-  // Destruction is deferred because the connection is on the call stack.
-  reactor_.defer([this, id = connection.id()] { connections_.erase(id); });
-  connection.peer().handshakes -= handshakes_.erase(connection.id());
-  if (connection.established()) {
+// Frees the slot and the queue ID at once, even if another thread has yet to close the connection.
+void Target::disconnect(Connection& connection, std::string_view reason) noexcept {
+  if (&connection.worker() == &main_worker()) return connection.close(reason);
+  unregister(connection, reason);
+  connection.request_close();
+}
+
+void Target::connection_closed(Connection& connection, std::string_view reason) noexcept {
+  if (&connection.worker() == &main_worker()) return unregister(connection, reason);
+  // This precedes the same thread's destroy().
+  main_worker().post([this, &connection] { unregister(connection, "closed"); });
+}
+
+void Target::destroy(std::uint64_t id) {
+  main_worker().post([this, id] { connections_.erase(id); });
+}
+
+// Only the first call for a connection has an effect.
+void Target::unregister(Connection& connection, std::string_view reason) noexcept {
+  if (handshakes_.erase(connection.id()) > 0) {
+    --connection.peer().handshakes;
+  } else if (established_.erase(connection.id()) > 0) {
     --connection.peer().established;
-    --established_;
+    if (connection.qid() != 0) --connection.worker().counters().queues;
+  } else {
+    return;
   }
+  auto* const controller = connection.controller();
   if (controller == nullptr) return;
   if (connection.qid() != 0) return controller->remove_queue(connection.qid());
-  close_io_queues(*controller, reason);
+  close_io_queues(*controller);
   if (connection.established()) {
     log_event(Level::info, "controller_removed",
               {{"cntlid", controller->cntlid()}, {"hostnqn", controller->hostnqn()}, {"reason", reason}});
@@ -194,26 +231,41 @@ void Target::connection_closed(Connection& connection, Controller* controller,
 }
 
 void Target::count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info) {
-  ++counters_.fatal_errors;
+  const auto times = ++fatal_errors_;
   // Rate limit: log only the 1st, 2nd, 4th, 8th, ... error.
-  if (!std::has_single_bit(counters_.fatal_errors)) return;
+  if (!std::has_single_bit(times)) return;
   log_event(Level::warning, "connection_terminated",
             {{"error", error},
              {"info", info},
              {"cntlid", connection.controller() == nullptr ? 0U : connection.controller()->cntlid()},
              {"qid", connection.qid()},
-             {"fatal_errors", counters_.fatal_errors}});
+             {"fatal_errors", times}});
 }
 
 void Target::count_authentication_failure(const Connection& connection, std::string_view reason) {
-  if (!std::has_single_bit(++counters_.authentication_failures)) return;
-  log_event(
-      Level::warning, "authentication_failed",
-      {{"connection", connection.id()}, {"reason", reason}, {"times", counters_.authentication_failures}});
+  const auto times = ++authentication_failures_;
+  if (!std::has_single_bit(times)) return;
+  log_event(Level::warning, "authentication_failed",
+            {{"connection", connection.id()}, {"reason", reason}, {"times", times}});
 }
 
 nlohmann::ordered_json Target::stats() const {
-  const auto store = access_.store().stats();
+  const auto total = [this](Counter WorkerCounters::* counter) {
+    std::uint64_t sum = 0;
+    for (const auto& worker : workers_)
+      sum += worker->counters().*counter;
+    return sum;
+  };
+  std::size_t waiting = 0;
+  auto threads = nlohmann::ordered_json::array();
+  for (const auto& worker : workers_) {
+    const auto& counters = worker->counters();
+    waiting += worker->access().waiting();
+    threads.push_back({{"queues", counters.queues.load()},
+                       {"bytes_in", counters.bytes_in.load()},
+                       {"bytes_out", counters.bytes_out.load()}});
+  }
+  const auto store = store_.stats();
   return {{"keys", store.keys},
           {"bytes", store.bytes},
           {"capacity", store.capacity},
@@ -223,27 +275,28 @@ nlohmann::ordered_json Target::stats() const {
           {"corrupt", store.corrupt},
           {"index_bytes", store.index_bytes},
           {"max_keys", store.max_keys},
-          {"max_value_bytes", access_.store().max_value_bytes()},
-          {"store_waiting", access_.waiting()},
+          {"max_value_bytes", store_.max_value_bytes()},
+          {"store_waiting", waiting},
           {"commands",
-           {{"store", counters_.store},
-            {"retrieve", counters_.retrieve},
-            {"exist", counters_.exist},
-            {"delete", counters_.remove},
-            {"list", counters_.list},
-            {"admin", counters_.admin}}},
-          {"retrieve_misses", counters_.retrieve_misses},
-          {"bytes_in", counters_.bytes_in},
-          {"bytes_out", counters_.bytes_out},
+           {{"store", total(&WorkerCounters::store)},
+            {"retrieve", total(&WorkerCounters::retrieve)},
+            {"exist", total(&WorkerCounters::exist)},
+            {"delete", total(&WorkerCounters::remove)},
+            {"list", total(&WorkerCounters::list)},
+            {"admin", total(&WorkerCounters::admin)}}},
+          {"retrieve_misses", total(&WorkerCounters::retrieve_misses)},
+          {"bytes_in", total(&WorkerCounters::bytes_in)},
+          {"bytes_out", total(&WorkerCounters::bytes_out)},
           {"connections", connections()},
           {"max_connections", config_.max_connections},
           {"controllers", controllers()},
-          {"accepted", counters_.accepted},
-          {"refused", counters_.refused},
-          {"fatal_errors", counters_.fatal_errors},
-          {"authentication_failures", counters_.authentication_failures},
-          {"faults", counters_.faults},
-          {"receive_bytes", budget_.used()}};
+          {"accepted", accepted_},
+          {"refused", refused_},
+          {"fatal_errors", fatal_errors_.load()},
+          {"authentication_failures", authentication_failures_.load()},
+          {"faults", total(&WorkerCounters::faults)},
+          {"receive_bytes", budget_.used()},
+          {"threads", threads}};
 }
 
 }  // namespace akv::softcard

@@ -38,7 +38,11 @@ TcpConnection::TcpConnection(Target& target, std::uint64_t id, std::shared_ptr<P
              .framing = {},
              .max_capsule_data = kAdminInCapsuleBytes,
              .max_data = kMaxH2cDataBytes} {
-  target.reactor().add(socket_.get(), interest_, *this);
+  join_reactor();
+}
+
+void TcpConnection::join_reactor() {
+  reactor().add(socket_.get(), interest_, *this);
 }
 
 TcpConnection::~TcpConnection() {
@@ -80,7 +84,7 @@ void TcpConnection::receive() {
     process();
     if (result == Receiver::Read::drained) break;
   }
-  if (is_open()) update_pdu_deadline(target().reactor().now());
+  if (is_open()) update_pdu_deadline(reactor().now());
 }
 
 void TcpConnection::flush() {
@@ -98,7 +102,7 @@ void TcpConnection::flush() {
 
 void TcpConnection::update_interest() {
   const std::uint32_t wanted = (paused_ ? 0U : EPOLLIN) | (tx_.empty() ? 0U : EPOLLOUT);
-  if (wanted != interest_) target().reactor().modify(socket_.get(), wanted);
+  if (wanted != interest_) reactor().modify(socket_.get(), wanted);
   interest_ = wanted;
 }
 
@@ -329,9 +333,9 @@ void TcpConnection::drop() {
 }
 
 void TcpConnection::close_transport() noexcept {
-  target().reactor().remove(socket_.get());
-  socket_.reset();
+  leave_reactor();
   end_capsule();
+  socket_.reset();
 }
 
 }  // namespace akv::softcard

@@ -28,6 +28,8 @@ class TcpConnection final : public Connection, private FdHandler {
   void on_queue_overrun() override;
   void check_transport_deadlines(TimePoint now) override;
   void drop() override;
+  void leave_reactor() noexcept override { reactor().remove(socket_.get()); }
+  void join_reactor() override;
   void close_transport() noexcept override;
 
   void handle_events(std::uint32_t events);

@@ -11,6 +11,7 @@ constexpr std::uint64_t kShares = 4;  // each connection may hold 1 / kShares of
 }  // namespace
 
 bool ReceiveBudget::take(std::uint64_t bytes, std::uint64_t held) noexcept {
+  const std::lock_guard lock(mutex_);
   const bool within = held + bytes <= limit_ / kShares && used_ + bytes <= limit_;
   if (held != 0 && !within) return false;
   used_ += bytes;
@@ -18,15 +19,19 @@ bool ReceiveBudget::take(std::uint64_t bytes, std::uint64_t held) noexcept {
 }
 
 void ReceiveBudget::release(std::uint64_t bytes) {
+  const std::lock_guard lock(mutex_);
   used_ -= bytes;
-  if (!waiters_.empty()) on_free_();
+  waiters_.wake_all();
 }
 
-void ReceiveBudget::serve() {
-  // Iterate over a copy, because a callback may close connections. Their destruction is deferred.
-  for (auto* const waiter : std::deque(waiters_)) {
-    if (waiter->on_budget_available()) remove_waiter(*waiter);
-  }
+void ReceiveBudget::wait(Waiter& waiter) {
+  const std::lock_guard lock(mutex_);
+  waiters_.add(waiter);
+}
+
+void ReceiveBudget::cancel(Waiter& waiter) noexcept {
+  const std::lock_guard lock(mutex_);
+  waiters_.remove(waiter);
 }
 
 std::optional<std::uint16_t> TransferTable::start(std::uint16_t cid, const nvme::KvCommand& command) {
@@ -47,19 +52,28 @@ std::optional<std::uint16_t> TransferTable::start_waiting() {
   return tag;
 }
 
+bool TransferTable::reserve(std::uint32_t bytes) noexcept {
+  auto running = host_bytes_.load();
+  do {
+    if (running >= kMaxHostBytes) return false;
+  } while (!host_bytes_.compare_exchange_weak(running, running + bytes));
+  if (budget_.take(bytes, held_)) return true;
+  host_bytes_ -= bytes;
+  return false;
+}
+
 std::optional<std::uint16_t> TransferTable::try_start(Transfer transfer) {
-  if (host_bytes_ >= kMaxHostBytes || !budget_.take(transfer.command.size, held_)) return std::nullopt;
-  held_ += transfer.command.size;
-  transfer.bytes = allocate_bytes(transfer.command.size);
   if (free_.empty()) {
     free_.push_back(static_cast<std::uint16_t>(slots_.size()));
     slots_.emplace_back();
   }
+  if (!reserve(transfer.command.size)) return std::nullopt;
+  held_ += transfer.command.size;
   const auto tag = free_.back();
   free_.pop_back();
-  host_bytes_ += transfer.command.size;
-  slots_[tag] = std::move(transfer);
   ++active_;
+  auto& started = slots_[tag].emplace(std::move(transfer));
+  started.bytes = allocate_bytes(started.command.size);  // last, so that clear() releases all if it throws
   return tag;
 }
 

@@ -5,32 +5,25 @@
 // way. In-capsule data cannot be delayed and is charged unconditionally.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <deque>
-#include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "nvme/kv.hpp"
 #include "softcard/common/value.hpp"
+#include "softcard/common/wait_list.hpp"
 
 namespace akv::softcard {
 
-struct BudgetWaiter {
-  // Starts as many waiting transfers as the budget allows. Returns true if none remain.
-  virtual bool on_budget_available() = 0;
-
- protected:
-  ~BudgetWaiter() = default;
-};
-
+// Thread-safe.
 class ReceiveBudget {
  public:
-  // `on_free` must schedule a call to serve() outside of release().
-  ReceiveBudget(std::uint64_t limit, std::function<void()> on_free)
-      : limit_(limit), on_free_(std::move(on_free)) {}
+  explicit ReceiveBudget(std::uint64_t limit) noexcept : limit_(limit) {}
 
   // Tries to reserve `bytes` for a connection that already holds `held`.
   [[nodiscard]] bool take(std::uint64_t bytes, std::uint64_t held) noexcept;
@@ -38,16 +31,15 @@ class ReceiveBudget {
   void release(std::uint64_t bytes);
   [[nodiscard]] std::uint64_t used() const noexcept { return used_; }
 
-  void add_waiter(BudgetWaiter& waiter) { waiters_.push_back(&waiter); }
-  void remove_waiter(BudgetWaiter& waiter) { std::erase(waiters_, &waiter); }
-  // Offers the free budget to all waiters in FIFO order.
-  void serve();
+  // Wakes `waiter` once, at the next release(). Call it before take(), so that no release is missed.
+  void wait(Waiter& waiter);
+  void cancel(Waiter& waiter) noexcept;
 
  private:
   std::uint64_t limit_;
-  std::uint64_t used_{0};
-  std::function<void()> on_free_;
-  std::deque<BudgetWaiter*> waiters_;
+  std::atomic<std::uint64_t> used_{0};
+  std::mutex mutex_;
+  WaitList waiters_;
 };
 
 struct Transfer {
@@ -64,7 +56,7 @@ class TransferTable {
   static constexpr std::uint64_t kMaxHostBytes = std::uint64_t{256} << 20U;
 
   // `host_bytes` is the size of the running transfers of all connections from the same host.
-  TransferTable(ReceiveBudget& budget, std::uint64_t& host_bytes) noexcept
+  TransferTable(ReceiveBudget& budget, std::atomic<std::uint64_t>& host_bytes) noexcept
       : budget_(budget), host_bytes_(host_bytes) {}
   TransferTable(const TransferTable&) = delete;
   TransferTable& operator=(const TransferTable&) = delete;
@@ -90,10 +82,11 @@ class TransferTable {
   [[nodiscard]] bool has_expired(TimePoint now) const noexcept;
 
  private:
+  [[nodiscard]] bool reserve(std::uint32_t bytes) noexcept;
   [[nodiscard]] std::optional<std::uint16_t> try_start(Transfer transfer);
 
   ReceiveBudget& budget_;
-  std::uint64_t& host_bytes_;
+  std::atomic<std::uint64_t>& host_bytes_;
   std::vector<std::optional<Transfer>> slots_;  // indexed by TTAG
   std::vector<std::uint16_t> free_;
   std::deque<Transfer> waiting_;

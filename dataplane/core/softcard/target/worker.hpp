@@ -1,0 +1,92 @@
+// One thread of the target, with the connections that it serves and its own channel to the store.
+#pragma once
+
+#include <atomic>
+#include <chrono>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <thread>
+#include <vector>
+
+#include "base/reactor.hpp"
+#include "base/unique_fd.hpp"
+#include "softcard/store/async_store.hpp"
+
+namespace akv::softcard {
+
+class Connection;
+
+inline constexpr auto kDeadlineCheckInterval = std::chrono::milliseconds(100);
+
+// Returns the next multiple of the interval, so that the checks of one thread share a wake-up.
+[[nodiscard]] TimePoint next_deadline_check() noexcept;
+
+// Called once on each worker's thread.
+using AsyncStoreFactory = std::function<std::unique_ptr<AsyncStore>(Reactor&)>;
+
+using Counter = std::atomic<std::uint64_t>;
+
+struct WorkerCounters {
+  Counter queues{0};  // established I/O queues; the main thread maintains it
+  Counter store{0};
+  Counter retrieve{0};
+  Counter retrieve_misses{0};
+  Counter exist{0};
+  Counter remove{0};
+  Counter list{0};
+  Counter admin{0};
+  Counter bytes_in{0};   // value bytes stored
+  Counter bytes_out{0};  // value bytes retrieved
+  Counter faults{0};     // commands with an injected fault
+};
+
+// Only post() and counters() are thread-safe. The constructors throw what `open` throws, or
+// std::system_error.
+class Worker final : private FdHandler {
+ public:
+  // Runs on the calling thread, whose event loop is `reactor`.
+  Worker(Reactor& reactor, const AsyncStoreFactory& open);
+  // Runs on a new thread.
+  explicit Worker(const AsyncStoreFactory& open);
+  ~Worker() { stop(); }
+  Worker(const Worker&) = delete;
+  Worker& operator=(const Worker&) = delete;
+
+  // Closes the connections, waits for their writes and ends the thread. Call it on the creating thread.
+  void stop() noexcept;
+  // Runs `task` later on this worker's thread, in order with the caller's other tasks. Unlike Reactor::post()
+  // it cannot fail, so callers must keep to a few tasks per connection.
+  void post(std::function<void()> task);
+
+  void add(Connection& connection);
+  void remove(std::uint64_t id) noexcept { connections_.erase(id); }
+  // Returns null if the connection is gone or belongs to another worker.
+  [[nodiscard]] Connection* find(std::uint64_t id) const;
+
+  [[nodiscard]] Reactor& reactor() const noexcept { return reactor_; }
+  [[nodiscard]] AsyncStore& access() const noexcept { return *access_; }
+  [[nodiscard]] WorkerCounters& counters() noexcept { return counters_; }
+
+ private:
+  void set_up(const AsyncStoreFactory& open);
+  void tear_down() noexcept;
+  void on_events(std::uint32_t events) noexcept override;
+  void schedule_deadline_check();
+
+  std::unique_ptr<Reactor> own_reactor_;
+  Reactor& reactor_;
+  std::unique_ptr<AsyncStore> access_;
+  std::map<std::uint64_t, Connection*> connections_;
+  TimerId deadline_timer_{0};
+  WorkerCounters counters_;
+  std::thread::id thread_id_;
+  UniqueFd posted_;  // eventfd that signals tasks_
+  std::mutex mutex_;
+  std::vector<std::function<void()>> tasks_;
+  std::jthread thread_;
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,244 @@
+// A target on several threads, under hosts that connect, transfer and disconnect at once. Meant for TSan.
+#include <sys/socket.h>
+
+#include <atomic>
+#include <functional>
+#include <list>
+#include <nlohmann/json.hpp>
+#include <thread>
+
+#include "base/events.hpp"
+#include "base/socket_options.hpp"
+#include "nvme/pdu.hpp"
+#include "softcard/fixtures.hpp"
+#include "softcard/store/memory_store.hpp"
+#include "softcard/target/target.hpp"
+
+namespace akv::softcard::test {
+namespace {
+
+constexpr const char* kCardNqn = "nqn.2024-01.org.akv:threads";
+constexpr std::uint16_t kThreads = 4;
+constexpr std::uint32_t kValueBytes = 16 * kKiB;
+constexpr std::uint16_t kDepth = 8;
+constexpr std::uint32_t kEnable = nvme::Cc::kEnable | nvme::Cc::kCssAllCommandSets | nvme::Cc::kEntrySizes;
+
+struct Disconnected {};
+
+// A blocking NVMe/TCP queue. A key is one byte, which also fills its value. Throws Disconnected.
+class HostQueue {
+ public:
+  HostQueue(const Endpoint& card, std::uint16_t qid, std::uint16_t cntlid)
+      : socket_(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
+    set_card_socket_options(socket_.get());
+    const timeval timeout{.tv_sec = 60, .tv_usec = 0};
+    ::setsockopt(socket_.get(), SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
+    auto address = to_socket_address(card);
+    if (::connect(socket_.get(), address.get(), address.size) != 0) throw Disconnected();
+    send(nvme::IcReq{});
+    receive();
+    nvme::ConnectData data;
+    data.cntlid = cntlid;
+    EXPECT_TRUE(nvme::set_nqn(data.subnqn, kCardNqn) && nvme::set_nqn(data.hostnqn, "nqn.host"));
+    send(nvme::CapsuleCmd{.sqe = nvme::make_connect({.qid = qid, .sqsize = 31})}, nvme::wire_bytes(data));
+    const auto cqe = complete();
+    EXPECT_EQ(cqe.status(), nvme::kSuccess);
+    cntlid_ = static_cast<std::uint16_t>(cqe.result64());
+  }
+
+  [[nodiscard]] std::uint16_t cntlid() const noexcept { return cntlid_; }
+  nvme::Status call(const nvme::Sqe& sqe) {
+    send(nvme::CapsuleCmd{.sqe = sqe});
+    return complete().status();
+  }
+  // The key is also the command ID.
+  void submit(nvme::KvOpcode opcode, std::uint8_t key) {
+    nvme::KvCommand command{.opcode = opcode};
+    command.key = *nvme::make_kv_key(std::array{std::byte{key}});
+    if (opcode == nvme::KvOpcode::store || opcode == nvme::KvOpcode::retrieve) command.size = kValueBytes;
+    auto sqe = nvme::make_kv(command, kNamespaceId, nvme::transport_sgl(command.size));
+    sqe.cid = key;
+    send(nvme::CapsuleCmd{.sqe = sqe});
+  }
+  // Answers R2Ts and verifies data until the next completion.
+  nvme::Cqe complete() {
+    while (true) {
+      const auto pdu = receive();
+      const auto type = static_cast<nvme::PduType>(pdu[0]);
+      if (type == nvme::PduType::capsule_resp) return nvme::read_wire<nvme::CapsuleResp>(pdu).cqe;
+      auto data = nvme::read_wire<nvme::DataPdu>(pdu);  // an R2T has the same layout
+      const std::vector<std::byte> value(kValueBytes, static_cast<std::byte>(data.cccid));
+      if (type == nvme::PduType::r2t) {
+        data.common = nvme::DataPdu{}.common;
+        data.common.flags = nvme::kPduLast;
+        send(data, value);
+      } else {
+        EXPECT_TRUE(std::ranges::equal(std::span(pdu).subspan(sizeof data), value));
+      }
+    }
+  }
+
+ private:
+  template <nvme::WireStruct T>
+  void send(const T& pdu, std::span<const std::byte> data = {}) {
+    std::vector<std::byte> bytes(sizeof pdu);
+    bytes.resize(nvme::encode_pdu(std::span(bytes), pdu, static_cast<std::uint32_t>(data.size()), {}));
+    bytes.insert(bytes.end(), data.begin(), data.end());
+    if (::send(socket_.get(), bytes.data(), bytes.size(), MSG_NOSIGNAL) != std::ssize(bytes))
+      throw Disconnected();
+  }
+  void receive_into(std::span<std::byte> bytes) {
+    const auto received = ::recv(socket_.get(), bytes.data(), bytes.size(), MSG_WAITALL);
+    EXPECT_FALSE(received < 0 && errno == EAGAIN) << "the card neither answered nor disconnected";
+    if (received != std::ssize(bytes)) throw Disconnected();
+  }
+  std::vector<std::byte> receive() {
+    constexpr std::size_t common_bytes = 8;
+    std::vector<std::byte> pdu(common_bytes);
+    receive_into(pdu);
+    pdu.resize(load_le<std::uint32_t>(pdu.data() + 4));
+    receive_into(std::span(pdu).subspan(common_bytes));
+    return pdu;
+  }
+
+  UniqueFd socket_;
+  std::uint16_t cntlid_{0};
+};
+
+// The life of one controller, which ends with commands in progress.
+void run_controller(const Endpoint& card, std::mt19937& random) {
+  using enum nvme::KvOpcode;
+  std::optional<HostQueue> admin(std::in_place, card, 0, nvme::kDynamicController);
+  EXPECT_EQ(admin->call(nvme::make_property_set(nvme::Property::cc, kEnable)), nvme::kSuccess);
+  std::list<HostQueue> queues;
+  for (std::uint16_t qid = 1; qid <= kThreads; ++qid)
+    queues.emplace_back(card, qid, admin->cntlid());
+  const auto submit_all = [&](nvme::KvOpcode opcode) {
+    for (auto& queue : queues) {
+      const auto first = random();
+      for (unsigned i = 0; i < kDepth; ++i)
+        queue.submit(opcode, static_cast<std::uint8_t>(first + i));
+    }
+  };
+  for (const auto opcode : {store, retrieve, exist, store, remove, retrieve}) {
+    submit_all(opcode);
+    EXPECT_EQ(admin->call(nvme::make_abort(1, static_cast<std::uint8_t>(random()))), nvme::kSuccess);
+    for (auto& queue : queues) {
+      for (unsigned i = 0; i < kDepth; ++i) {
+        const auto status = queue.complete().status();
+        const bool expected = status == (opcode == store ? nvme::kAbortRequested : nvme::kKvKeyDoesNotExist);
+        EXPECT_TRUE(status == nvme::kSuccess || expected) << nvme::describe_status(status);
+      }
+    }
+  }
+  submit_all(random() % 2 == 0 ? store : retrieve);
+  switch (random() % 3) {
+    case 0:
+      return;
+    case 1:
+      admin.reset();
+      break;
+    default:
+      EXPECT_EQ(admin->call(nvme::make_property_set(nvme::Property::cc, 0)), nvme::kSuccess);
+  }
+  while (true)
+    queues.front().complete();  // until the card disconnects
+}
+
+// The parameter selects a file instead of memory.
+class ThreadedTarget : public ::testing::TestWithParam<bool> {
+ protected:
+  ThreadedTarget() {
+    config_.nqn = kCardNqn;
+    config_.threads = kThreads;
+    config_.receive_bytes = 8 * std::uint64_t{kValueBytes};  // so that stores wait for other threads
+    if (GetParam()) {
+      auto store = std::make_unique<FileStore>(spec(directory_.file()));
+      file_workers_.emplace(*store, 2);
+      store_ = std::move(store);
+    } else {
+      store_ = std::make_unique<MemoryStore>(1024 * kKiB, kValueBytes);
+    }
+    const auto open = [this](Reactor& reactor) -> std::unique_ptr<AsyncStore> {
+      if (!file_workers_) return std::make_unique<InlineStore>(*store_);
+      return std::make_unique<ThreadedStore>(reactor, *file_workers_);
+    };
+    target_ = std::make_unique<Target>(reactor_, config_, *store_, open, faults_);
+    card_ = target_->listen(parse_endpoint("127.0.0.1:0"));
+  }
+  ~ThreadedTarget() override {
+    stopping_ = true;
+    target_.reset();
+    hosts_.clear();
+    set_event_sink(previous_sink_);
+  }
+
+  void start_hosts(unsigned controllers_each) {
+    for (unsigned seed = 0; seed < kThreads; ++seed) {
+      ++running_;
+      hosts_.emplace_back([this, seed, controllers_each] {
+        std::mt19937 random(seed);
+        for (unsigned i = 0; i < controllers_each && !stopping_; ++i) {
+          try {
+            run_controller(card_, random);
+          } catch (const Disconnected&) {
+            continue;
+          }
+        }
+        --running_;
+      });
+    }
+  }
+  void run_until(const std::function<bool(const nlohmann::ordered_json& stats)>& condition) {
+    const Deadline deadline(monotonic_now(), std::chrono::seconds(100));
+    while (!condition(target_->stats())) {
+      ASSERT_FALSE(deadline.passed(monotonic_now())) << target_->stats();
+      reactor_.run_once(std::chrono::milliseconds(10));
+    }
+  }
+
+  std::shared_ptr<EventSink> previous_sink_{set_event_sink(std::make_shared<EventQueue>(1))};
+  Directory directory_;
+  CardConfig config_;
+  Reactor reactor_;
+  FaultInjector faults_;
+  std::unique_ptr<Store> store_;
+  std::optional<FileWorkers> file_workers_;
+  std::unique_ptr<Target> target_;
+  Endpoint card_;
+  std::atomic<bool> stopping_{false};
+  std::atomic<unsigned> running_{0};
+  std::vector<std::jthread> hosts_;
+};
+INSTANTIATE_TEST_SUITE_P(MemoryAndFile, ThreadedTarget, ::testing::Bool());
+
+TEST_P(ThreadedTarget, ServesIntactValuesAndLeaksNothing) {
+  faults_.add(parse_fault("retrieve drop after=1000 count=5"));
+  faults_.add(parse_fault("any delay ms=1 after=500 count=300"));
+  start_hosts(12);
+  run_until([this](const auto& stats) {
+    return running_ == 0 && stats["accepted"] > 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0;
+  });
+  const auto stats = target_->stats();
+  EXPECT_EQ(stats["controllers"], 0);
+  EXPECT_EQ(stats["fatal_errors"], 0);
+  EXPECT_GT(stats["evictions"], 0);
+  ASSERT_EQ(stats["threads"].size(), kThreads);
+  for (const auto& thread : stats["threads"]) {
+    EXPECT_EQ(thread["queues"], 0);
+    EXPECT_GT(thread["bytes_out"], 0);
+  }
+}
+
+TEST_P(ThreadedTarget, ShutsDownUnderLoad) {
+  start_hosts(1000);
+  run_until([](const auto& stats) { return stats["accepted"] > 60; });
+  stopping_ = true;
+  target_->shut_down();
+  target_.reset();
+  hosts_.clear();
+  EXPECT_EQ(running_, 0U);
+}
+
+}  // namespace
+}  // namespace akv::softcard::test
