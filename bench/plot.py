@@ -55,21 +55,12 @@ def draw_hit_ratios(result: Result, path: Path) -> None:
 
 
 def _draw_panel(axes: Axes, title: str, samples: _SamplesBySize) -> None:
-    """Draw medians with their range. A pure-Python variant is dashed, in its native twin's colour."""
-    colours: dict[str, str] = {}
-    for system in next(iter(samples.values())):
-        native = system.removesuffix("-py") if system.removesuffix("-py") in colours else system
-        colour = colours.setdefault(native, f"C{len(colours)}")
+    """Draw medians with their range."""
+    for index, system in enumerate(next(iter(samples.values()))):
+        colour = f"C{index}"
         series = [systems[system] for systems in samples.values()]
-        style = "o-" if system == native else "o--"
-        axes.plot(
-            list(samples),
-            list(map(statistics.median, series)),
-            style,
-            color=colour,
-            markersize=3,
-            label=system,
-        )
+        medians = list(map(statistics.median, series))
+        axes.plot(list(samples), medians, "o-", color=colour, markersize=3, label=system)
         axes.vlines(list(samples), list(map(min, series)), list(map(max, series)), color=colour, alpha=0.4)
     axes.set(title=title, ylabel="GB/s")
     axes.grid(alpha=0.3)

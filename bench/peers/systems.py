@@ -11,8 +11,6 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
-import akv_client
-
 from bench.peers.install import install
 from bench.results import REPO_ROOT, BenchmarkError, require
 from controlplane.local import LocalCluster
@@ -20,8 +18,7 @@ from controlplane.local.process import Process, find_program, free_port, wait_un
 
 HOST = "127.0.0.1"
 BASELINE = "raw-socket"
-# "-py" disables the client's native extension.
-AKV_PATHS = tuple(path + suffix for path in ("region", "buffers", "lists", "tcp") for suffix in ("", "-py"))
+AKV_PATHS = ("region", "buffers", "lists", "tcp")
 PEERS = ("mooncake", "lmcache-resp", "redis-py")
 _CASE_TIMEOUT = 300.0
 
@@ -64,14 +61,12 @@ class Launcher:
         return starters[name](name)
 
     def _akv(self, name: str) -> System:
-        path, _, variant = ("region" if name == "akv" else name).partition("-")
+        path = "region" if name == "akv" else name
         if self._cluster is None:
             self._cluster = self.stack.enter_context(LocalCluster(capacity=self.capacity))
         gateway, cards = self._cluster.gateway, self._cluster.cards
         target = f"{gateway.address}:{gateway.port}" if path == "tcp" else gateway.socket
-        require(variant == "py" or akv_client.NATIVE, "the client's C extension is missing; run `make setup`")
-        adapter = "akv_pure" if variant == "py" else "akv"
-        return self._worker(name, [sys.executable], adapter, [path, target], [gateway.dataplane, *cards])
+        return self._worker(name, [sys.executable], "akv", [path, target], [gateway.dataplane, *cards])
 
     def _raw_socket(self, name: str) -> System:
         port = free_port(HOST)

@@ -1,7 +1,6 @@
 """Client for the akv gateway. It depends only on the standard library."""
 
 from akv_client._memory.regions import Region
-from akv_client._speedups import NATIVE
 from akv_client.client import Client, connect
 from akv_client.config import ClientConfig
 from akv_client.errors import (
@@ -16,7 +15,6 @@ from akv_client.request import Completion, Request
 from akv_client.values import GetResult, Key, Status, Value
 
 __all__ = [
-    "NATIVE",
     "AuthenticationError",
     "Client",
     "ClientConfig",

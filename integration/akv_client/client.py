@@ -7,22 +7,23 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from akv_client._memory.buffers import PinnedValues
+from akv_client._memory.buffers import pin_buffer
 from akv_client._memory.regions import Region, allocate_region, wrap_region
-from akv_client._transport.dispatcher import MAX_OPERATIONS, Dispatcher
-from akv_client._transport.mailbox import Mailbox
+from akv_client._transport.io_thread import IoThread
 from akv_client._transport.operations import (
     Anchor,
     ClearNamespace,
     Delete,
     Exists,
+    Get,
     MatchPrefix,
     Operation,
+    Put,
     Stats,
+    to_exception,
 )
-from akv_client._transport.transfers import Get, Put
 from akv_client.config import ClientConfig, check_timeout
-from akv_client.errors import ClientError, GatewayUnavailableError
+from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 from akv_client.request import Completion, Request
 from akv_client.values import Buffer, GetResult, Key, Status, Value
 
@@ -33,8 +34,7 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 def _close_clients_after_fork() -> None:
     for client in _clients:
-        client._dispatcher.close_after_fork()
-        client._completions.close_after_fork()
+        client._thread.close_after_fork()
 
 
 os.register_at_fork(after_in_child=_close_clients_after_fork)
@@ -49,29 +49,30 @@ class Client:
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
-        self._completions: Mailbox[Completion] = Mailbox(capacity=2 * MAX_OPERATIONS)
-        self._dispatcher = Dispatcher(config)
-        weakref.finalize(self, self._dispatcher.stop).atexit = False
+        self._thread = IoThread(config)
+        self._transport = self._thread.transport
+        weakref.finalize(self, self._transport.stop).atexit = False
         _clients.add(self)
 
     @property
     def connected(self) -> bool:
         """True if the client has a session with a responsive gateway."""
-        return self._dispatcher.connected
+        return self._transport.connected()
 
     @property
     def counters(self) -> dict[str, int]:
         """A snapshot of this client's counts of sessions, failures and transfer paths."""
-        return self._dispatcher.diagnostics.counters.copy()
+        return dict(self._transport.counters())
 
     @property
     def last_error(self) -> ClientError | None:
         """The most recent gateway failure. Recovery does not clear it."""
-        return self._dispatcher.diagnostics.last_error
+        error = self._transport.last_error()
+        return to_exception(error) if error else None
 
     def allocate(self, size: int) -> Region:
         """Create `size` bytes of zeroed shared memory and register it. See `register`."""
-        return self._dispatcher.add_region(*allocate_region(size))
+        return self._thread.add_region(*allocate_region(size))
 
     def register(self, buffer: Buffer, fd: int | None = None) -> Region:
         """Let cards access existing shared memory directly, in this session and all later ones.
@@ -90,11 +91,12 @@ class Client:
         Raises:
             ValueError: The buffer is not a writable shared mapping of one file, or the file cannot be found.
         """
-        return self._dispatcher.add_region(*wrap_region(buffer, fd))
+        return self._thread.add_region(*wrap_region(buffer, fd))
 
     def is_busy(self, buffer: Value) -> bool:
         """Return True if a card may still access part of `buffer` for a failed or cancelled transfer."""
-        return self._dispatcher.quarantine.overlaps(PinnedValues([buffer], writable=False).spans(0))
+        parts = buffer if isinstance(buffer, (list, tuple)) else [buffer]
+        return any(self._transport.is_busy(*pin_buffer(part, False)[1:]) for part in parts)
 
     def submit_match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Request[int]:
         """Start `match_prefix` without blocking."""
@@ -104,7 +106,7 @@ class Client:
         self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
     ) -> Request[list[bool]]:
         """Start `exists` without blocking."""
-        return self._submit(Exists(keys, self._timeout(timeout), anchor))
+        return self._submit(Exists(keys, self._timeout(timeout), anchor=anchor))
 
     def submit_anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> Request[bool]:
         """Start `anchor` without blocking."""
@@ -114,7 +116,7 @@ class Client:
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
     ) -> Request[list[GetResult]]:
         """Start `get` without blocking. Do not reuse the buffers until the request is released."""
-        return self._submit(Get(keys, buffers, self._timeout(timeout)))
+        return self._submit(Get(keys, self._timeout(timeout), buffers))
 
     def submit_put(
         self,
@@ -133,12 +135,11 @@ class Client:
 
     def fileno(self) -> int:
         """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""
-        return self._completions.fd
+        return self._transport.fileno()
 
     def poll(self) -> list[Completion]:
         """Return the completions of submitted requests since the last poll. The newest 8,192 are kept."""
-        with self._completions.lock:
-            return self._completions.drain()
+        return list(map(Completion._make, self._transport.poll()))
 
     def __enter__(self) -> Client:
         return self
@@ -148,9 +149,8 @@ class Client:
 
     def close(self) -> None:
         """Cancel pending requests, wait up to a second for their buffers to be released, and disconnect."""
-        self._dispatcher.stop()
-        self._dispatcher.join()
-        self._completions.close()
+        self._transport.stop()
+        self._thread.join()
 
     def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
         """Return the number of leading keys that are stored, given a prompt's block hashes in order."""
@@ -160,7 +160,7 @@ class Client:
         self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
     ) -> list[bool]:
         """Return, per key, True if it is stored. With `anchor`, stored keys are copied to its card."""
-        return self._call(Exists(keys, self._timeout(timeout), anchor))
+        return self._call(Exists(keys, self._timeout(timeout), anchor=anchor))
 
     def anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> bool:
         """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success."""
@@ -184,7 +184,7 @@ class Client:
             ValueError: The sequences differ in length, or a buffer is empty, read-only or not contiguous.
             TypeError: A key or buffer has an unsupported type.
         """
-        return self._call(Get(keys, buffers, self._timeout(timeout)))
+        return self._call(Get(keys, self._timeout(timeout), buffers))
 
     def put(
         self,
@@ -230,39 +230,31 @@ class Client:
         Returns:
             True if the gateway confirmed it. Otherwise it takes effect before this client's next request.
         """
-        return self._call(ClearNamespace(self._timeout(timeout)))
+        return self._call(ClearNamespace((), self._timeout(timeout)))
 
     def stats(self, *, timeout: float | None = None) -> dict[str, int]:
         """Return the gateway's counters over all clients, or an empty dict if it is unavailable.
 
         A gateway with secrets for several namespaces returns only the counters of this client's namespace.
         """
-        return self._call(Stats(self._timeout(timeout)))
+        counters = self._call(Stats((), self._timeout(timeout)))
+        if counters is None:
+            error = ProtocolError("STATS reply is not a JSON object of integers")
+            self._thread.report(error)
+            if self.config.strict:
+                raise error
+        return counters or {}
 
     def _timeout(self, timeout: float | None) -> float:
         return self.config.timeout if timeout is None else check_timeout(timeout)
 
     def _submit(self, operation: Operation[_T]) -> Request[_T]:
-        request = Request(self._dispatcher, operation)
-
-        def post_completion() -> None:
-            self._dispatcher.diagnostics.counters["completions_dropped"] += self._completions.full
-            with self._completions.lock:  # A caller that sees `done` also finds the completion in `poll`.
-                operation.publish()
-                self._completions.put(Completion(request, request.released))
-
-        operation.listener = post_completion
-        self._dispatcher.submit(operation)
+        request = Request(operation, self.config.strict)
+        self._transport.submit(operation.call, request)
         return request
 
     def _call(self, operation: Operation[_T]) -> _T:
-        try:
-            self._dispatcher.submit(operation)
-            self._dispatcher.wait(operation)
-        except BaseException:  # Raised by a signal handler, such as KeyboardInterrupt.
-            self._dispatcher.abandon(operation)
-            raise
-        return self._dispatcher.result(operation)
+        return operation.result(self._transport.call(operation.call), self.config.strict)
 
 
 def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **options: Any) -> Client:
@@ -281,7 +273,7 @@ def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **o
         ClientError: The attempt failed and `strict` is set.
     """
     client = Client(ClientConfig(socket=socket, namespace=namespace, **options))
-    client._dispatcher.first_attempt.wait(2 * client.config.connect_timeout)
+    client._thread.first_attempt.wait(2 * client.config.connect_timeout)
     if client.config.strict and not client.connected:
         client.close()
         raise client.last_error or GatewayUnavailableError(f"cannot reach gateway at {client.config.address}")

@@ -26,7 +26,12 @@ function(akv_test_units part out)
   set(${out} ${units} PARENT_SCOPE)
 endfunction()
 
-foreach(part base nvme transport card kv arena gateway softcard)
+# The client's transport consists of headers, which setuptools builds into akv_client._native.
+add_library(akv_client INTERFACE)
+target_include_directories(akv_client INTERFACE ${CMAKE_SOURCE_DIR}/integration)
+target_link_libraries(akv_client INTERFACE akv_options)
+
+foreach(part base nvme transport card kv arena gateway softcard client)
   akv_test_units(${part} units)
   add_executable(${part}_tests ${units})
   target_include_directories(${part}_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})

@@ -1,4 +1,4 @@
-"""Frame layout, constants and key encoding."""
+"""Constants, key encoding, and the framing of the handshake. core/ encodes and decodes all later frames."""
 
 from __future__ import annotations
 
@@ -31,26 +31,13 @@ _REFUSALS = {
     8: "SHUTTING_DOWN",
 }
 
-# Entry statuses that callers see as MISS or NOT_STORED.
-BAD_BUFFER = 4
-LATE = 6
-
-ARENA_REGION = 0
-INLINE_REGION = 0xFFFF
-ENTRY_HEADROOM = 1
-HEADROOM_BYTES = 64
-
 KEY_BYTES = 32
 ENTRY_BYTES = 48
 MAX_PREFIX_KEYS = 65_536
 MAX_HELLO_BYTES = 4096
-MAX_TIMEOUT_MS = 0xFFFFFFFF
 
 MAGIC = b"AKV1"
 HEADER = struct.Struct("<4sIHHIQII")
-REGISTER_BODY = struct.Struct("<QQ")
-REPORT_BODY = struct.Struct("<QQ")
-REGION_ID = struct.Struct("<H6x")
 
 
 class Reply(NamedTuple):
@@ -73,19 +60,8 @@ class Reply(NamedTuple):
         raise ProtocolError(f"opcode {request_opcode} got reply {self.opcode:#x} with status {self.status}")
 
 
-def encode_frame(
-    opcode: int,
-    request_id: int,
-    body: bytes = b"",
-    count: int = 0,
-    status: int = 0,
-    timeout_ms: int = 0,
-    prefix_count: int = 0,
-    inline_bytes: int = 0,
-) -> bytes:
-    """Encode a request. The caller sends `inline_bytes` of values after it."""
-    length = len(body) + inline_bytes
-    return HEADER.pack(MAGIC, length, opcode, status, count, request_id, timeout_ms, prefix_count) + body
+def encode_frame(opcode: int, request_id: int, body: bytes = b"", count: int = 0) -> bytes:
+    return HEADER.pack(MAGIC, len(body), opcode, 0, count, request_id, 0, 0) + body
 
 
 def check_length(body: memoryview, expected: int) -> None:

@@ -1,5 +1,1 @@
-"""The I/O thread and the state that it owns.
-
-Callers only build an `Operation`, post it to the `Dispatcher` and wait. They never touch a session, so a
-signal handler, a cancelled task or a fork cannot leave one half updated.
-"""
+"""The Python side of the native transport: it opens sessions, and converts arguments and results."""

@@ -1,6 +1,7 @@
 """Scenarios that need a process of their own. Usage: engine_scenarios.py SCENARIO SOCKET [ARGUMENT...]."""
 
 import contextlib
+import ctypes
 import os
 import resource
 import signal
@@ -10,7 +11,7 @@ import time
 from collections.abc import Callable
 
 import akv_client
-from akv_client import Client, Status
+from akv_client import Client, Request, Status
 
 
 def connect() -> Client:
@@ -35,10 +36,55 @@ def use_every_path(client: Client) -> None:
     assert all(client.counters[f"{path}_values"] for path in ("direct", "staged", "inline"))
 
 
-def installed(expected: str) -> None:
+def installed() -> None:
     with connect() as client:
         use_every_path(client)
-        assert client.counters["pure_python"] == (not akv_client.NATIVE) == (expected == "pure")
+
+
+def count_gil_handovers() -> None:
+    """Needs count_signals.c preloaded. CPython signals a condition variable to drop and to take the GIL."""
+    signals = ctypes.c_long.in_dll(ctypes.CDLL(None), "signals")
+
+    def count(call: Callable[..., object], *arguments: object) -> int:
+        # This covers all threads. The minimum leaves out the I/O thread's one-time log messages.
+        counts = []
+        for _ in range(3):
+            before = signals.value
+            call(*arguments)
+            counts.append(signals.value - before)
+        return min(counts)
+
+    def submit_and_poll(client: Client, submit: Callable[..., Request[object]], *arguments: object) -> None:
+        request = submit(*arguments)
+        while not request.done:
+            pass
+        assert client.poll() == [(request, True)]
+        assert request.result()
+
+    one_handover = count(os.stat, "/")
+    assert one_handover > 0
+    for path, arena_bytes in (("direct", 0), ("staged", 2 << 20), ("inline", 0)):
+        with akv_client.connect(sys.argv[2], namespace="gil", timeout=60, arena_bytes=arena_bytes) as client:
+            # The larger batches exceed the arena, and the keys of one frame.
+            for batch, size in ((1, 4096), (16, 512 << 10), (5000, 8)):
+                memory = client.allocate(batch * size).view if path == "direct" else bytearray(batch * size)
+                keys = [os.urandom(32) for _ in range(batch)]
+                buffers = [memoryview(memory)[index * size :][:size] for index in range(batch)]
+                calls = {
+                    "put": (keys, buffers),
+                    "get": (keys, buffers),
+                    "match_prefix": (keys,),
+                    "exists": (keys,),
+                }
+                for name, arguments in calls.items():
+                    blocking, submit = getattr(client, name), getattr(client, f"submit_{name}")
+                    assert count(blocking, *arguments) <= one_handover, (path, batch, name)
+                    assert count(submit_and_poll, client, submit, *arguments) == 0, (path, batch, name)
+                assert client.get(keys, buffers) == [(Status.OK, size)] * batch
+            assert [name for name, value in client.counters.items() if value] == [
+                "sessions",
+                f"{path}_values",
+            ]
 
 
 def other_user(gid: str) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -43,30 +44,37 @@ def test_client_survives(dataplane: Dataplane, scenario: str) -> None:
     run_python(SCENARIOS, scenario, dataplane.client_socket)
 
 
-@pytest.mark.parametrize("variant", ["native", "pure"])
-def test_install_with_and_without_a_compiler(dataplane: Dataplane, tmp_path: Path, variant: str) -> None:
+def test_blocking_call_takes_the_gil_back_once_and_submit_keeps_it(
+    dataplane: Dataplane, tmp_path: Path
+) -> None:
+    counter = tmp_path / "count_signals.so"
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", SCENARIOS.with_name("count_signals.c"), "-o", counter], check=True
+    )
+    run_python(
+        SCENARIOS,
+        "count_gil_handovers",
+        dataplane.client_socket,
+        env=os.environ | {"LD_PRELOAD": str(counter)},
+    )
+
+
+def test_wheel_uses_the_stable_abi_and_only_the_standard_library(
+    dataplane: Dataplane, tmp_path: Path
+) -> None:
     source, target = tmp_path / "source", tmp_path / "site"
     shutil.copytree(
         REPO_ROOT / "integration", source, ignore=shutil.ignore_patterns("*.so", "build", "*.egg-info")
     )
-    compiler = {"CFLAGS": "-Wall -Wextra -Werror"} if variant == "native" else {"CC": "/nonexistent/cc"}
+    options = ["--no-index", "--no-build-isolation", "--target", str(target)]
     run_python(
-        "-m",
-        "pip",
-        "install",
-        "--no-index",
-        "--no-build-isolation",
-        "--target",
-        target,
-        source,
-        env=os.environ | compiler,
+        "-m", "pip", "install", *options, source, env=os.environ | {"CXXFLAGS": "-Wall -Wextra -Werror"}
     )
-    assert (target / "akv_client/py.typed").exists()
-    assert (target / "akv_client/vllm/__init__.py").exists()
+    assert "Tag: cp310-abi3-" in next(target.glob("*.dist-info/WHEEL")).read_text()
+    for name in ("_native.abi3.so", "_native.pyi", "py.typed", "vllm/__init__.py"):
+        assert (target / "akv_client" / name).exists()
     # -S hides site-packages, which leaves only the standard library.
-    run_python(
-        "-S", SCENARIOS, "installed", dataplane.client_socket, variant, env={"PYTHONPATH": str(target)}
-    )
+    run_python("-S", SCENARIOS, "installed", dataplane.client_socket, env={"PYTHONPATH": str(target)})
 
 
 @pytest.mark.root

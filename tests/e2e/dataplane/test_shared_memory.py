@@ -118,9 +118,9 @@ def transfer_while_truncating(dataplane: Dataplane, fd: int) -> bytes:
         _, _, [pidfd] = read_frame(connection)
         os.close(pidfd)
         socket.send_fds(
-            connection, [wire.encode_frame(wire.REGISTER, 1, wire.REGISTER_BODY.pack(0, FILE_BYTES), 1)], [fd]
+            connection, [wire.encode_frame(wire.REGISTER, 1, struct.pack("<QQ", 0, FILE_BYTES), 1)], [fd]
         )
-        (region,) = wire.REGION_ID.unpack_from(read_frame(connection)[1], wire.HEADER.size)
+        (region,) = struct.unpack_from("<H", read_frame(connection)[1], wire.HEADER.size)
         offsets = range(0, FILE_BYTES, MIB // 2)
         entries = b"".join(
             struct.pack("<32sQIH2x", os.urandom(32), offset, MIB // 2, region) for offset in offsets

@@ -15,8 +15,8 @@ from akv_client import (
     RequestRefusedError,
     Status,
 )
+from akv_client._native import MAX_OPERATIONS
 from akv_client._protocol import wire
-from akv_client._transport.dispatcher import MAX_OPERATIONS
 
 from tests.support.blocks import (
     MIB,
@@ -33,6 +33,7 @@ from tests.support.procs import wait_until
 
 # A call that waits for this timeout hangs the test.
 FOREVER = 1e6
+LATE = 6
 
 MALFORMED_REPLIES: dict[str, tuple[int, Callable[[bytes], bytes]]] = {
     "magic": (wire.EXISTS, lambda frame: patch_frame(frame, magic=b"XXXX")),
@@ -48,7 +49,7 @@ MALFORMED_REPLIES: dict[str, tuple[int, Callable[[bytes], bytes]]] = {
     "early release": (wire.GET, lambda frame: patch_frame(frame, opcode=wire.RELEASED)),
     "truncated value": (wire.GET, lambda frame: patch_frame(frame[:-1])),
     "buffer overflow": (wire.GET, lambda frame: patch_frame(frame, struct.pack("<II5s", 0, 5, b"12345"))),
-    "late inline entry": (wire.GET, lambda frame: patch_frame(frame, struct.pack("<II", wire.LATE, 0))),
+    "late inline entry": (wire.GET, lambda frame: patch_frame(frame, struct.pack("<II", LATE, 0))),
     "get status": (wire.GET, lambda frame: patch_frame(frame, struct.pack("<II", 99, 0))),
     "put status": (wire.PUT, lambda frame: patch_frame(frame, struct.pack("<I", 99))),
     "nested stats": (wire.STATS, lambda frame: patch_frame(frame, b"[" * 100_000)),
@@ -111,12 +112,14 @@ def test_silent_connection_is_replaced(dataplane: Dataplane, proxy: GatewayProxy
         wait_until(lambda: client.counters["sessions"] == 2, "a new session")
 
 
-def test_internal_error_costs_one_session(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_costs_one_attempt(dataplane: Dataplane, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.delattr("akv_client._speedups.copy")
+        patch.delattr("akv_client._transport.io_thread.map_arena")
+        client = dataplane.client(strict=False)
         assert client.put(["key"], [b"x"]) == [Status.NOT_STORED]
-    wait_until(lambda: client.connected, "a new session")
-    assert_round_trip(client)
+    with client:
+        wait_until(lambda: client.connected, "a new session")
+        assert_round_trip(client)
 
 
 def test_suspended_gateway_costs_one_timeout_and_keeps_region_buffers(dataplane: Dataplane) -> None:

@@ -26,7 +26,7 @@ from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 SECRETS = {"hostile": bytes([1] * 32), "victim": bytes([2] * 32)}
 MAX_SESSIONS = 1024
-REGISTER = wire.encode_frame(wire.REGISTER, 1, wire.REGISTER_BODY.pack(0, 4096), 1)
+REGISTER = wire.encode_frame(wire.REGISTER, 1, struct.pack("<QQ", 0, 4096), 1)
 WARNING = "Client port is open without authentication"
 
 
@@ -199,7 +199,7 @@ def test_a_tenant_sees_only_its_own_counters(dataplane: Dataplane) -> None:
 def test_a_report_cannot_wrap_a_counter(dataplane: Dataplane, attacker: Attacker) -> None:
     assert_victim_is_served(dataplane)
     before, connection = dataplane.counter("puts"), attacker.log_in()
-    connection.sendall(wire.encode_frame(wire.REPORT, 0, wire.REPORT_BODY.pack(0, 2**64 - 1)))
+    connection.sendall(wire.encode_frame(wire.REPORT, 0, struct.pack("<QQ", 0, 2**64 - 1)))
     wait_until(lambda: dataplane.counter("puts") > before, "the report to be counted")
 
 

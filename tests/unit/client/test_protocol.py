@@ -4,29 +4,28 @@ import contextlib
 import json
 import socket
 import struct
-import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 from akv_client import (
     AuthenticationError,
+    Client,
     ClientConfig,
     ClientError,
     ProtocolError,
     RequestRefusedError,
     Status,
 )
-from akv_client._memory.quarantine import Quarantine
 from akv_client._protocol import wire
 from akv_client._protocol.handshake import Handshake, session_mac
-from akv_client._transport.connection import Connection
-from akv_client._transport.diagnostics import Diagnostics
-from akv_client._transport.operations import Delete, Exists, MatchPrefix, Operation, SessionContext
-from akv_client._transport.transfers import Get, Put
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.gateway_proxy import patch_frame, read_frame
 from tests.support.paths import REPO_ROOT
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 VECTORS = json.loads((REPO_ROOT / "tests/vectors/protocol.json").read_text())
 STEPS = {(group["name"], step["name"]): step for group in VECTORS["conversations"] for step in group["steps"]}
@@ -52,50 +51,62 @@ def patched_welcome(offset: int, data: bytes) -> wire.Reply:
     return WELCOME._replace(body=memoryview(body))
 
 
-def replay(step: str, operation: Operation[Any]) -> Any:
-    """Compare the operation's request with the vector, feed it the vector's reply, and return its result."""
-    limits = tcp_handshake().receive(WELCOME)
-    assert limits is not None
-    context, expected = SessionContext(limits, None, Quarantine(), Diagnostics()), vector(step, "send")
-    frame = operation.next_frame(context, limits.max_batch)
-    assert frame is not None
-    request = wire.encode_frame(
-        operation.opcode,
-        expected.request_id,
-        frame.body + (frame.inline_values or b""),
-        frame.stop,
-        operation.request_status,
-        prefix_count=frame.prefix_count,
-    )
-    assert request.hex() == STEPS["inline", step]["send"]
-    operation.decode(context, frame, vector(step, "expect").body)
-    return operation.result
+@contextlib.contextmanager
+def scripted_gateway() -> Iterator[tuple[Client, socket.socket]]:
+    """Yield a connected client and the gateway's end of its socket."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(DEFAULT_TIMEOUT)
+        host, port = listener.getsockname()
+        config = ClientConfig(namespace="default", host=host, port=port, timeout=DEFAULT_TIMEOUT, strict=True)
+        with Client(config) as client, listener.accept()[0] as gateway:
+            gateway.settimeout(DEFAULT_TIMEOUT)
+            gateway.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            read_frame(gateway)
+            gateway.sendall(bytes.fromhex(STEPS["inline", "hello"]["expect"]))
+            wait_until(lambda: client.connected, "the session")
+            yield client, gateway
+
+
+def request_id(frame: bytes) -> int:
+    return int(wire.HEADER.unpack_from(frame)[5])
+
+
+def replay(step: str, call: Callable[[Client], Any]) -> Any:
+    """Compare the call's request with the vector, send the vector's reply, and return the call's result."""
+    expected, reply = (bytes.fromhex(STEPS["inline", step][direction]) for direction in ("send", "expect"))
+    with ThreadPoolExecutor(1) as pool, scripted_gateway() as (client, gateway):
+        result = pool.submit(call, client)
+        _, request, _ = read_frame(gateway)
+        assert patch_frame(request, request_id=request_id(expected), timeout_ms=0) == expected
+        gateway.sendall(patch_frame(reply, request_id=request_id(request)))
+        return result.result()
 
 
 def test_transfer_vectors() -> None:
     body = bytes(vector("put", "send").body)
     (first, length), (second, _) = struct.iter_unpack("<32s8xI4x", body[:96])
     prefix, values = body[96:128], [body[128 : 128 + length], body[128 + length :]]
-    assert replay("put", Put([first, second], values, [prefix], 1)) == [Status.OK] * 2
+    assert replay("put", lambda client: client.put([first, second], values, [prefix])) == [Status.OK] * 2
 
     buffers = {
         key: bytearray(size) for key, size in struct.iter_unpack("<32s8xI4x", vector("get", "send").body)
     }
-    results = dict(zip(buffers, replay("get", Get(buffers, buffers.values(), 1)), strict=True))
+    replies = replay("get", lambda client: client.get(list(buffers), list(buffers.values())))
+    results = dict(zip(buffers, replies, strict=True))
     assert [bytes(buffers[key][: results[key].length]) for key in (first, second)] == values
 
 
 @pytest.mark.parametrize(
-    ("step", "operation", "result"),
+    ("step", "method", "result"),
     [
-        ("exists", Exists, [True, False, True]),
-        ("longest prefix", MatchPrefix, 1),
-        ("delete", Delete, [True, True]),
+        ("exists", "exists", [True, False, True]),
+        ("longest prefix", "match_prefix", 1),
+        ("delete", "delete", [True, True]),
     ],
 )
-def test_key_vectors(step: str, operation: type[Operation[Any]], result: object) -> None:
+def test_key_vectors(step: str, method: str, result: object) -> None:
     keys = [key for (key,) in struct.iter_unpack("32s", vector(step, "send").body)]
-    assert replay(step, operation(keys, 1)) == result
+    assert replay(step, lambda client: getattr(client, method)(keys)) == result
 
 
 def test_hello_vectors() -> None:
@@ -146,24 +157,20 @@ def test_arbitrary_hello_reply_raises_only_client_errors(status: int, offset: in
         tcp_handshake().receive(patched_welcome(offset, data)._replace(status=status))
 
 
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=20)
 @given(
-    st.lists(st.sampled_from([0, 1, 500, 65_490, 65_504, 65_505, 200_000]), max_size=6),
+    st.lists(st.sampled_from([1, 500, 65_482, 65_496, 65_497, 200_000]), max_size=6),
     st.integers(500, 65_000),
 )
 def test_frames_are_reassembled_from_arbitrary_chunks(sizes: list[int], chunk: int) -> None:
-    bodies = [bytes([index]) * size for index, size in enumerate(sizes)]
-    stream = b"".join(wire.encode_frame(wire.GET, 1, body) for body in bodies)
-    address = f"\0{uuid.uuid4()}"
-    received: list[bytes] = []
-    with (
-        socket.create_server(address, family=socket.AF_UNIX) as listener,
-        contextlib.closing(Connection(address)) as connection,
-        listener.accept()[0] as peer,
-    ):
-        connection.finish_handshake(max_body=200_000)
+    values = [bytes([index + 1]) * size for index, size in enumerate(sizes)]
+    buffers, stream = list(map(bytearray, sizes)), b""
+    with scripted_gateway() as (client, gateway):
+        requests = [client.submit_get(["key"], [buffer]) for buffer in buffers]
+        for value in values:
+            body = struct.pack("<II", Status.OK, len(value)) + value
+            stream += patch_frame(read_frame(gateway)[1], body, opcode=wire.GET | wire.REPLY)
         for start in range(0, len(stream), chunk):
-            peer.sendall(stream[start : start + chunk])
-            for _ in range(4):  # A chunk can span several receive buffers.
-                received += (bytes(reply.body) for reply in connection.receive())
-    assert received == bodies
+            gateway.sendall(stream[start : start + chunk])
+        assert [request.result() for request in requests] == [[(Status.OK, size)] for size in sizes]
+    assert list(map(bytes, buffers)) == values

@@ -1,0 +1,190 @@
+"""The I/O thread. It holds the GIL only to connect and to log, and otherwise drives the native transport."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+import os
+import random
+import select
+import socket
+import threading
+import time
+from array import array
+from contextlib import ExitStack
+
+from akv_client._memory.arena import map_arena
+from akv_client._memory.regions import Region, SharedFile
+from akv_client._native import Transport
+from akv_client._protocol import wire
+from akv_client._protocol.handshake import FEATURE_PIDFD, FEATURE_REGIONS, NONCE_BYTES, Handshake, Limits
+from akv_client._transport.operations import ERROR_TYPES
+from akv_client.config import ClientConfig
+from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
+
+logger = logging.getLogger("akv_client")
+
+# All in seconds.
+_FIRST_BACKOFF = 0.05
+_MAX_BACKOFF = 2.0
+_JOIN_TIMEOUT = 10.0
+
+_UNIX_SEND_BUFFER_BYTES = 4 << 20
+_MAX_HELLO_FDS = 2
+
+_jitter = random.SystemRandom()  # Leaves the engine's seeded global generator alone.
+
+
+class IoThread:
+    """Keeps a transport connected until it is stopped. Private methods run on the thread."""
+
+    def __init__(self, config: ClientConfig) -> None:
+        self._config = config
+        self._address = config.address
+        self.transport = Transport(
+            os.fsencode(str(self._address)), config.timeout, config.unresponsive_timeout
+        )
+        self.first_attempt = threading.Event()
+        self._regions: dict[Region, SharedFile] = {}
+        self._socket: socket.socket | None = None
+        self._borrowed = ExitStack()  # The socket and the arena, which must outlive their session.
+        self._thread = threading.Thread(target=self._run, name="akv-client", daemon=True)
+        self._thread.start()
+
+    def add_region(self, region: Region, file: SharedFile) -> Region:
+        self._regions[region] = file
+        self.transport.add_region(file.fd, file.aligned_offset, file.padding, file.address, file.size)
+        return region
+
+    def report(self, error: ClientError) -> None:
+        """Record a failure and end the session, if there is one."""
+        self.transport.report(ERROR_TYPES.index(type(error)), str(error).encode(errors="replace"))
+
+    def join(self) -> None:
+        self._thread.join(_JOIN_TIMEOUT)
+
+    def close_after_fork(self) -> None:
+        """Drop the child's copy of the socket, which would keep the session open after the parent exits."""
+        self.transport.close_after_fork()
+        if self._socket:
+            self._socket.close()
+
+    def _run(self) -> None:
+        backoff = _FIRST_BACKOFF
+        try:
+            while not self.transport.closed():
+                self._try_to_connect()
+                self._drive(0)
+                self.first_attempt.set()
+                connected_at = time.monotonic()
+                while self.transport.has_session():
+                    self._drive(math.inf)
+                self._borrowed.close()
+                if time.monotonic() - connected_at > _MAX_BACKOFF:
+                    backoff = _FIRST_BACKOFF
+                self._wait(time.monotonic() + backoff * _jitter.uniform(0.5, 1))
+                backoff = min(2 * backoff, _MAX_BACKOFF)
+        finally:
+            self.transport.shut_down()
+            self._borrowed.close()
+            self._regions.clear()
+            self._drive(0)  # Logs the last messages.
+
+    def _drive(self, timeout: float, fd: int = -1, events: int = 0) -> bool:
+        ready = self.transport.run(timeout, fd, events)
+        for level, message in self.transport.take_log():
+            logger.log(level, "%s", message)
+        return ready
+
+    def _wait(self, deadline: float, fd: int = -1, events: int = 0) -> bool:
+        """Drive the transport until `fd` is ready. Returns False at the deadline, or if the client closes."""
+        while not self.transport.closed() and (remaining := deadline - time.monotonic()) > 0:
+            if self._drive(remaining, fd, events):
+                return True
+        return False
+
+    def _try_to_connect(self) -> None:
+        fds: list[int] = []
+        try:
+            self._connect(fds)
+        except ClientError as error:
+            self.report(error)
+        except OSError as error:
+            denied = isinstance(error, PermissionError)
+            hint = "; check client_socket_mode and client_socket_group" if denied else ""
+            self.report(GatewayUnavailableError(f"cannot reach gateway at {self._address}: {error}{hint}"))
+        except Exception as error:
+            logger.exception("Unexpected error in the akv client; reconnecting")
+            self.report(GatewayUnavailableError(f"internal client error: {error!r}"))
+        for fd in fds:
+            os.close(fd)
+
+    def _connect(self, fds: list[int]) -> None:
+        """Open a session. The caller closes the received descriptors that remain in `fds`."""
+        deadline = time.monotonic() + self._config.connect_timeout
+        connection, handshake = self._open_socket(), Handshake(self._config, os.urandom(NONCE_BYTES))
+        limits: Limits | None = None
+        while limits is None:
+            self._await_socket(connection, select.POLLOUT, deadline)
+            connection.sendall(handshake.hello(), socket.MSG_NOSIGNAL)
+            header = self._receive(connection, wire.HEADER.size, fds, deadline)
+            magic, length, opcode, status, count, request_id, _, _ = wire.HEADER.unpack(header)
+            if magic != wire.MAGIC or length > wire.MAX_HELLO_BYTES:
+                raise ProtocolError(f"invalid frame header: magic {magic!r}, body of {length} bytes")
+            body = memoryview(self._receive(connection, length, fds, deadline))
+            limits = handshake.receive(wire.Reply(opcode, status, count, request_id, body))
+        self._attach(connection, limits, fds)
+
+    def _open_socket(self) -> socket.socket:
+        if isinstance(self._address, str):
+            family, option = socket.AF_UNIX, (socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_SEND_BUFFER_BYTES)
+        else:
+            family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
+            option = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection = self._socket = self._borrowed.enter_context(socket.socket(family))
+        connection.setsockopt(*option)
+        connection.setblocking(False)
+        if (code := connection.connect_ex(self._address)) not in (0, errno.EINPROGRESS):
+            raise OSError(code, os.strerror(code))
+        return connection
+
+    def _await_socket(self, connection: socket.socket, events: int, deadline: float) -> None:
+        if not self._wait(deadline, connection.fileno(), events):
+            raise TimeoutError("handshake timed out")
+
+    def _receive(self, connection: socket.socket, size: int, fds: list[int], deadline: float) -> bytes:
+        data, space = b"", socket.CMSG_SPACE(array("i").itemsize * (_MAX_HELLO_FDS + 1))
+        while len(data) < size:
+            self._await_socket(connection, select.POLLIN, deadline)
+            part, ancillary, flags, _ = connection.recvmsg(size - len(data), space, socket.MSG_CMSG_CLOEXEC)
+            for level, kind, rights in ancillary:
+                if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
+                    fds.extend(array("i", rights))
+            if len(fds) > _MAX_HELLO_FDS:
+                raise ProtocolError("HELLO reply carries too many descriptors")
+            if flags & socket.MSG_CTRUNC:  # The kernel drops descriptors that exceed RLIMIT_NOFILE.
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            if not part:
+                raise ConnectionResetError("connection closed by the gateway")
+            data += part
+        return data
+
+    def _attach(self, connection: socket.socket, limits: Limits, fds: list[int]) -> None:
+        has_pidfd = bool(limits.features & FEATURE_PIDFD)
+        if len(fds) != bool(limits.arena_bytes) + has_pidfd:
+            raise ProtocolError(
+                f"HELLO reply grants features {limits.features:#x} but has {len(fds)} descriptors"
+            )
+        mapping = (
+            self._borrowed.enter_context(map_arena(fds[0], limits.arena_bytes)) if limits.arena_bytes else b""
+        )
+        with memoryview(mapping)[: limits.arena_bytes] as arena:
+            self.transport.attach(
+                connection.fileno(),
+                fds.pop() if has_pidfd else -1,
+                bool(limits.features & FEATURE_REGIONS),
+                arena,
+                self._config.arena_bytes if self._config.host is None else 0,
+                (limits.max_batch, limits.credits, limits.max_frame, limits.max_value, limits.max_entries),
+            )

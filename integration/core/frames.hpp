@@ -1,0 +1,314 @@
+// Splits operations into frames and decodes the replies. Each PUT or GET frame takes one of three paths:
+// direct (a region), staged (the arena) or inline (the socket).
+#pragma once
+
+#include "operation.hpp"
+
+namespace akv::client {
+
+// A copied call is split into about this many frames, so that copying one overlaps with card I/O for others.
+inline constexpr size_t pipeline_depth = 8;
+
+// Granted by the gateway's HELLO reply.
+struct Limits {
+  uint32_t max_batch, credits, max_frame, max_value, max_entries;
+};
+
+// One wire request, covering `count` keys of an operation from `start`.
+struct Frame {
+  bool is_inline() const { return !direct && !staging; }
+
+  OperationPtr operation;
+  size_t start = 0, count = 0;
+  std::vector<wire::Buffer> buffers{};
+  bool direct = false;
+  std::optional<size_t> staging{};  // Offset of its allocation in the arena.
+  std::vector<size_t> late{};       // Indices of the values that the gateway keeps until RELEASED.
+};
+
+class FrameCodec {
+ public:
+  FrameCodec(Shared& shared, const Limits& session_limits, Span arena_memory)
+      : limits(session_limits), arena(arena_memory), shared_(shared) {}
+
+  // Chooses the next frame and advances the operation's cursor. Returns nothing if none can be sent now.
+  std::optional<Frame> next_frame(const OperationPtr& operation, size_t max_keys) {
+    Operation& op = *operation;
+    if (op.moves_values()) {
+      return next_transfer(operation, max_keys);
+    }
+    if (op.matches_prefix() && !op.request_ids.empty()) {
+      return std::nullopt;
+    }
+    if (op.matches_prefix() && op.results[0] < op.cursor) {  // The previous frame found a gap.
+      op.cursor = op.count;
+      return std::nullopt;
+    }
+    const size_t start = std::exchange(op.cursor, std::min(op.cursor + max_keys, op.count));
+    return Frame{operation, start, op.opcode == wire::stats ? 0 : op.cursor - start};
+  }
+
+  // Queues the request and copies the values of a PUT. Sending from a copy lets the call return while the
+  // frame is only partly written.
+  void encode(const Frame& frame, uint64_t request_id, Connection& connection) const {
+    const Operation& op = *frame.operation;
+    const size_t first = op.prefix_count + frame.start, anchors = op.anchor.size() / wire::key_bytes;
+    const size_t prefix_end = op.opcode == wire::put ? first : op.prefix_count;
+    const size_t prefix_count = std::min(prefix_end, wire::max_prefix_keys - anchors);
+    size_t length = (frame.count + prefix_count + anchors) * wire::key_bytes;
+    for (const wire::Buffer& buffer : frame.buffers) {
+      length += sizeof buffer + (op.opcode == wire::put && frame.is_inline() ? buffer.length : 0);
+    }
+    const double timeout_ms =
+        std::clamp(std::ceil((op.gateway_deadline - now()) * 1000), 1.0, 1.0 * UINT32_MAX);
+    char* out = connection.queue({.length = static_cast<uint32_t>(length),
+                                  .opcode = op.opcode,
+                                  .status = op.flags,
+                                  .count = static_cast<uint32_t>(frame.count),
+                                  .request_id = request_id,
+                                  .timeout_ms = frame.count > 0 ? static_cast<uint32_t>(timeout_ms) : 0,
+                                  .prefix_count = static_cast<uint32_t>(prefix_count + anchors)});
+    for (size_t i = 0; i < frame.count; ++i) {
+      out = std::ranges::copy(op.chain_range(first + i, first + i + 1), out).out;
+      out = op.moves_values() ? wire::store(out, frame.buffers[i]) : out;
+    }
+    out = std::ranges::copy(op.chain_range(prefix_end - prefix_count, prefix_end), out).out;
+    out = std::ranges::copy(op.anchor, out).out;
+    for (size_t i = 0; op.opcode == wire::put && !frame.direct && i < frame.count; ++i) {
+      const wire::Buffer& buffer = frame.buffers[i];
+      op.values[frame.start + i].gather(frame.staging ? arena.at(buffer.offset)
+                                                      : std::exchange(out, out + buffer.length));
+    }
+  }
+
+  // Validates a reply and, unless the operation is done, adds it to the results.
+  void decode(Frame& frame, const wire::Reply& reply) {
+    Operation& op = *frame.operation;
+    if (op.opcode == wire::get) {
+      decode_get(frame, reply);
+    } else if (op.opcode == wire::exists) {
+      decode_exists(frame, reply);
+    } else if (op.opcode == wire::stats) {
+      if (!op.done()) {
+        op.text = reply.body;
+      }
+    } else if (op.opcode == wire::clear) {
+      reply.check_length(0);
+      op.confirmed = true;
+      if (!op.done()) {
+        op.results[0] = 1;
+      }
+    } else {
+      decode_statuses(frame, reply);
+    }
+  }
+
+  Limits limits;
+  Arena arena;
+  std::map<uint16_t, Region> regions;               // Registered ones, by id.
+  size_t staged_in_flight = 0;                      // Staged frames that await a reply.
+  uint64_t hits_discarded = 0, puts_too_large = 0;  // Increments for the next REPORT.
+
+ private:
+  static constexpr size_t min_frame_bytes = 1 << 20, max_frame_bytes = 8 << 20;
+
+  // Takes consecutive values that use the same path.
+  std::optional<Frame> next_transfer(const OperationPtr& operation, size_t max_keys) {
+    Operation& op = *operation;
+    while (op.cursor < op.count && !is_sendable(op, op.cursor)) {
+      reject(op, op.cursor++);
+    }
+    if (op.cursor == op.count) {
+      return std::nullopt;
+    }
+    const size_t budget =
+        std::min({std::clamp(op.total_bytes / pipeline_depth, min_frame_bytes, max_frame_bytes),
+                  arena.size() > 0 ? arena.size() / 2 : SIZE_MAX, size_t{limits.max_value}});
+    Frame frame{operation, op.cursor};
+    size_t bytes = 0;
+    for (size_t i = op.cursor; i < std::min(op.cursor + max_keys, op.count); ++i) {
+      const wire::Buffer buffer = locate(op.values[i]);
+      const bool direct = buffer.region != wire::inline_region;
+      if (i > op.cursor &&
+          (direct != frame.direct || (!direct && bytes + buffer.length > budget) || !is_sendable(op, i))) {
+        break;
+      }
+      frame.direct = direct;
+      frame.buffers.push_back(buffer);
+      bytes += buffer.length;
+    }
+    frame.count = frame.buffers.size();
+    if (frame.direct) {
+      shared_.diagnostics.count(Counter::direct_values, frame.count);
+    } else if (!choose_copy_path(frame, bytes)) {
+      return std::nullopt;
+    }
+    op.cursor += frame.count;
+    return frame;
+  }
+
+  bool is_too_large(const Operation& op, size_t index) const {
+    return op.opcode == wire::put && op.values[index].size() > limits.max_value;
+  }
+
+  bool is_sendable(const Operation& op, size_t index) const {
+    return !is_too_large(op, index) && !shared_.quarantine.overlaps(op.values[index]);
+  }
+
+  void reject(Operation& op, size_t index) {
+    if (is_too_large(op, index)) {
+      op.results[index] = wire::too_large;
+      ++puts_too_large;
+      shared_.diagnostics.count_and_log_once(
+          Counter::too_large_values, 1,
+          "Not storing a value; raise the gateway's max_value_size to at least ",
+          std::to_string(op.values[index].size()));
+    } else {
+      shared_.diagnostics.count_and_log_once(
+          Counter::busy_values, 1,
+          "Skipping a buffer that an earlier request still holds; check is_busy() before reuse");
+    }
+  }
+
+  // Returns the value's place in a region, or else an inline buffer.
+  wire::Buffer locate(const Value& value) const {
+    const auto length = static_cast<uint32_t>(std::min<size_t>(value.size(), limits.max_value));
+    const uintptr_t address = address_of(value.parts().front());
+    for (const auto& [id, region] : regions) {
+      if (value.parts().size() == 1 && region.address <= address &&
+          address + length <= region.address + region.size) {
+        return {address - region.address + region.padding, length, id, 0};
+      }
+    }
+    return {0, length, wire::inline_region, 0};
+  }
+
+  // Moves the frame to the arena if possible. Returns false if it should wait for a reply to free space.
+  bool choose_copy_path(Frame& frame, size_t bytes) {
+    Diagnostics& diagnostics = shared_.diagnostics;
+    // The gateway puts the envelope in the headroom, so that RDMA can use one buffer.
+    const bool has_headroom = bytes + frame.count * wire::headroom_bytes <= arena.size();
+    const size_t headroom = has_headroom ? wire::headroom_bytes : 0;
+    frame.staging = arena.allocate(bytes + frame.count * headroom);
+    if (frame.staging) {
+      size_t offset = *frame.staging;
+      for (wire::Buffer& buffer : frame.buffers) {
+        buffer = {offset + headroom, buffer.length, wire::arena_region,
+                  has_headroom ? wire::entry_has_headroom : uint16_t{0}};
+        offset += headroom + buffer.length;
+      }
+      diagnostics.count_and_log_once(Counter::staged_values, frame.count,
+                                     "Copying values that are not contiguous in a region", {},
+                                     LogLevel::info);
+    } else if (arena.size() == 0) {
+      diagnostics.count_and_log_once(Counter::inline_values, frame.count,
+                                     "Sending values through the socket: the session has no shared memory");
+    } else if (bytes > arena.size()) {
+      diagnostics.count_and_log_once(Counter::inline_values, frame.count,
+                                     "Sending a value through the socket; raise arena_bytes to at least ",
+                                     std::to_string(bytes));
+    } else if (staged_in_flight > 0) {
+      return false;
+    } else {
+      diagnostics.count_and_log_once(Counter::inline_values, frame.count,
+                                     "Sending values through the socket: a slow card holds the arena");
+    }
+    return true;
+  }
+
+  static void mark_late(Frame& frame, size_t index) {
+    if (frame.is_inline()) {
+      protocol_error("an inline entry was reported as LATE");
+    }
+    frame.late.push_back(frame.start + index);
+  }
+
+  // PUT, DELETE and ANCHOR.
+  static void decode_statuses(Frame& frame, const wire::Reply& reply) {
+    Operation& op = *frame.operation;
+    reply.check_length(frame.count * sizeof(uint32_t));
+    std::vector<uint64_t> results(frame.count, wire::not_stored);
+    for (size_t i = 0; i < frame.count; ++i) {
+      const auto status = wire::load<uint32_t>(reply.body, i);
+      if (status == wire::ok || status == wire::too_large) {
+        results[i] = status;
+      } else if (op.opcode == wire::put && status == wire::late) {
+        mark_late(frame, i);
+      } else if (op.opcode == wire::put && status != wire::not_stored && status != wire::bad_buffer) {
+        protocol_error("invalid PUT status " + std::to_string(status));
+      }
+    }
+    if (!op.done()) {
+      std::ranges::copy(results, op.results.data() + frame.start);
+    }
+  }
+
+  static void decode_exists(const Frame& frame, const wire::Reply& reply) {
+    constexpr size_t bitmap_offset = 8;
+    Operation& op = *frame.operation;
+    reply.check_length(bitmap_offset + (frame.count + 7) / 8);
+    const auto prefix = wire::load<uint32_t>(reply.body);
+    const auto bits_from = [&](size_t i) {
+      return wire::load<uint8_t>(reply.body, bitmap_offset + i / 8) >> i % 8;
+    };
+    if (prefix > frame.count || bits_from(frame.count - 1) > 1) {
+      protocol_error("EXISTS reply covers more than the " + std::to_string(frame.count) + " keys requested");
+    }
+    if (op.done()) {
+      return;
+    }
+    if (op.matches_prefix()) {
+      op.results[0] += prefix;
+      return;
+    }
+    for (size_t i = 0; i < frame.count; ++i) {
+      op.results[frame.start + i] = bits_from(i) % 2 != 0;
+    }
+  }
+
+  void decode_get(Frame& frame, const wire::Reply& reply) {
+    struct Entry {
+      uint32_t status, length;
+    };
+    Operation& op = *frame.operation;
+    const size_t table_bytes = frame.count * sizeof(Entry);
+    if (reply.body.size() < table_bytes) {
+      reply.check_length(table_bytes);
+    }
+    size_t hits = 0, hit_bytes = 0;
+    for (size_t i = 0; i < frame.count; ++i) {
+      const auto [status, length] = wire::load<Entry>(reply.body, i);
+      if (status == wire::ok && length > 0 && length <= frame.buffers[i].length) {
+        ++hits;
+        hit_bytes += length;
+      } else if (status == wire::late) {
+        mark_late(frame, i);
+      } else if (status != wire::miss && status != wire::too_large && status != wire::bad_buffer &&
+                 (status != wire::too_small || length == 0)) {
+        protocol_error("invalid GET status " + std::to_string(status) + " with length " +
+                       std::to_string(length));
+      }
+    }
+    reply.check_length(table_bytes + (frame.is_inline() ? hit_bytes : 0));
+    if (op.done()) {
+      hits_discarded += hits;
+      return;
+    }
+    const char* inline_value = reply.body.data() + table_bytes;
+    for (size_t i = 0; i < frame.count; ++i) {
+      const auto [status, length] = wire::load<Entry>(reply.body, i);
+      if (status == wire::ok && !frame.direct) {
+        op.values[frame.start + i].scatter(frame.staging ? arena.at(frame.buffers[i].offset)
+                                                         : std::exchange(inline_value, inline_value + length),
+                                           length);
+      }
+      if (status == wire::ok || status == wire::too_small) {
+        op.results[frame.start + i] = uint64_t{length} << 32 | status;
+      }
+    }
+  }
+
+  Shared& shared_;
+};
+
+}  // namespace akv::client

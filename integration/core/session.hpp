@@ -1,0 +1,327 @@
+// An established connection: flow control, deadlines, region registration and buffer ownership.
+#pragma once
+
+#include <numeric>
+
+#include "frames.hpp"
+
+namespace akv::client {
+
+// The result of a handshake. The socket and the arena are borrowed until the session is closed.
+struct Grant {
+  int socket;
+  int pidfd;  // Readable once the gateway has exited, or -1. The session closes it.
+  bool allows_regions;
+  Span arena;
+  Limits limits;
+};
+
+class Session {
+ public:
+  // `regions` may grow during the session.
+  Session(Shared& shared, const Grant& grant, const std::vector<Region>& regions)
+      : shared_(shared),
+        grant_(grant),
+        regions_(regions),
+        connection_(std::in_place, grant.socket, grant.limits.max_frame),
+        codec_(shared, grant.limits, grant.arena) {}
+  Session(const Session&) = delete;
+  Session& operator=(const Session&) = delete;
+  ~Session() {
+    if (grant_.pidfd >= 0) {
+      ::close(grant_.pidfd);
+    }
+  }
+
+  int socket() const { return grant_.socket; }
+  int pidfd() const { return grant_.pidfd; }
+  bool has_unsent() const { return connection_->has_unsent(); }
+  size_t pending() const { return operations_.size(); }
+  Seconds next_deadline() const { return next_deadline_; }  // No operation expires earlier.
+  bool holds_caller_memory() const { return direct_frames_ > 0; }
+  bool is_drained() const { return in_flight_.empty() && codec_.hits_discarded == 0 && direct_frames_ == 0; }
+
+  // True if there is nothing to send, to receive or to time.
+  bool is_idle() const {
+    return is_drained() && operations_.empty() && awaiting_release_.empty() && !registering_ &&
+           !has_unsent() && shared_.overdue_since == never;
+  }
+
+  void start(const OperationPtr& operation) {
+    operation->sequence = next_id_++;
+    operations_[operation->sequence] = operation;
+    next_deadline_ = std::min(next_deadline_, operation->deadline);
+    if (operation->opcode != wire::clear) {
+      unsent(*operation)[operation->sequence] = operation;
+      return;
+    }
+    // Blocks that were computed before the clear must not be stored after it.
+    for (const auto& [sequence, transfer] : Operations(unsent_transfers_)) {
+      finish(transfer);
+    }
+    send_frame({operation});  // Ahead of every later request, regardless of flow control.
+  }
+
+  // Completes an operation with the results that it has, and cancels its outstanding frames.
+  void finish(const OperationPtr& operation, const Error* error = nullptr) {
+    for (const uint64_t request_id : operation->request_ids) {
+      const Frame& frame = in_flight_.at(request_id);
+      std::vector<size_t> all(frame.count);
+      std::iota(all.begin(), all.end(), frame.start);
+      quarantine(frame, all);
+      connection_->queue({.opcode = wire::cancel, .request_id = request_id});
+    }
+    operations_.erase(operation->sequence);
+    unsent(*operation).erase(operation->sequence);
+    if (now() >= operation->gateway_deadline) {
+      shared_.diagnostics.count(Counter::deadlines);
+    }
+    shared_.finish(operation, error);
+  }
+
+  // Fails the pending operations. With `keep_sent`, those that await a reply run until their deadline.
+  void fail(const Error& error, bool keep_sent) {
+    for (const auto& [sequence, operation] : Operations(operations_)) {
+      if (!keep_sent || operation->request_ids.empty()) {
+        shared_.diagnostics.count(Counter::unavailable);
+        finish(operation, &error);
+      }
+    }
+  }
+
+  void discard_hits(uint64_t hits) { codec_.hits_discarded += hits; }
+
+  // Finishes the operations whose deadline has passed.
+  void expire(Seconds time) {
+    next_deadline_ = never;
+    for (const auto& [sequence, operation] : Operations(operations_)) {
+      if (operation->deadline > time) {
+        next_deadline_ = std::min(next_deadline_, operation->deadline);
+      } else if (!operation->request_ids.empty() || registering_ || shared_.overdue_since <= time ||
+                 all_cancelled()) {
+        const Error error{ErrorKind::deadline, "gateway did not reply before the timeout"};
+        shared_.overdue_since = std::min(shared_.overdue_since.load(), time);
+        shared_.diagnostics.record_error(error);
+        finish(operation, &error);
+      } else {
+        finish(operation);
+      }
+    }
+  }
+
+  // Sends at most one frame per operation. Returns true if another call may send more.
+  bool send() {
+    queue_report();
+    queue_registration();
+    connection_->flush();
+    if (registering_ || shared_.overdue_since < never) {
+      return false;
+    }
+    const size_t credits = grant_.limits.credits, entries = grant_.limits.max_entries;
+    const bool more_lookups = send_from(unsent_lookups_, credits, entries);
+    // The reserve keeps lookups working while transfers wait for a slow card.
+    const bool more_transfers = send_from(unsent_transfers_, credits - credits / 4, entries - entries / 4);
+    return more_lookups || more_transfers || codec_.puts_too_large > 0;
+  }
+
+  void receive() {
+    shared_.overdue_since = never;
+    connection_->receive([this](const wire::Reply& reply) { handle(reply); });
+  }
+
+  // Fails all operations. Memory that the gateway may still access stays quarantined until `release_all`.
+  void close(const Error& error) {
+    fail(error, false);
+    connection_.reset();
+  }
+
+  // Takes back all memory after the gateway has exited.
+  void release_all() {
+    for (Frames* frames : {&in_flight_, &awaiting_release_}) {
+      for (const auto& [request_id, frame] : *frames) {
+        release(frame);
+      }
+      frames->clear();
+    }
+  }
+
+ private:
+  using Operations = std::map<uint64_t, OperationPtr>;  // By sequence, so in order of arrival.
+  using Frames = std::map<uint64_t, Frame>;  // By request id. A frame's address identifies it in quarantine.
+
+  Operations& unsent(const Operation& op) { return op.is_lookup() ? unsent_lookups_ : unsent_transfers_; }
+
+  // True if frames are outstanding and all were cancelled, so that their replies are due.
+  bool all_cancelled() const {
+    return !in_flight_.empty() &&
+           std::ranges::all_of(in_flight_, [](const auto& item) { return item.second.operation->done(); });
+  }
+
+  void queue_report() {
+    if (codec_.hits_discarded > 0 || codec_.puts_too_large > 0) {
+      const std::array body{std::exchange(codec_.hits_discarded, 0), std::exchange(codec_.puts_too_large, 0)};
+      wire::store(connection_->queue({.length = sizeof body, .opcode = wire::report}), body);
+      shared_.diagnostics.count(Counter::hits_discarded, body[0]);
+    }
+  }
+
+  bool send_from(Operations& unsent, size_t credits, size_t entries) {
+    bool progress = false;
+    for (auto next = unsent.begin(); next != unsent.end();) {
+      if (has_unsent() || in_flight_.size() >= credits || entries_in_flight_ >= entries) {
+        break;
+      }
+      const OperationPtr operation = (next++)->second;
+      const size_t max_keys = std::min<size_t>(grant_.limits.max_batch, entries - entries_in_flight_);
+      if (now() >= operation->gateway_deadline) {
+        operation->cursor = operation->count;
+      } else if (operation->request_ids.size() < pipeline_depth) {
+        if (auto frame = codec_.next_frame(operation, max_keys)) {
+          send_frame(std::move(*frame));
+          progress = true;
+        }
+      }
+      if (operation->cursor == operation->count) {
+        unsent.erase(operation->sequence);
+        if (operation->request_ids.empty()) {
+          finish(operation);
+        }
+      }
+    }
+    return progress && !unsent.empty();
+  }
+
+  void send_frame(Frame unsent_frame) {
+    const uint64_t request_id = next_id_++;
+    const Frame& frame = in_flight_[request_id] = std::move(unsent_frame);
+    frame.operation->request_ids.push_back(request_id);
+    frame.operation->direct_frames += frame.direct;
+    direct_frames_ += frame.direct;
+    codec_.staged_in_flight += frame.staging.has_value();
+    entries_in_flight_ += frame.count;
+    codec_.encode(frame, request_id, *connection_);
+    connection_->flush();
+  }
+
+  void handle(const wire::Reply& reply) {
+    if (in_flight_.contains(reply.request_id)) {
+      complete_frame(reply);
+    } else if (reply.opcode == wire::released && awaiting_release_.contains(reply.request_id)) {
+      release(awaiting_release_.extract(reply.request_id).mapped());
+    } else if (registering_ == reply.request_id) {
+      complete_registration(reply);
+    } else if (reply.opcode == wire::error) {
+      throw Error{ErrorKind::unavailable, "session closed by the gateway: " + reply.message()};
+    } else {
+      protocol_error("reply has unknown request id " + std::to_string(reply.request_id));
+    }
+  }
+
+  void complete_frame(const wire::Reply& reply) {
+    // Validate first: after a malformed reply the frame must still count as owned by the gateway.
+    Frame& frame = in_flight_.at(reply.request_id);
+    const OperationPtr operation = frame.operation;
+    if (const auto refusal = reply.refusal(operation->opcode)) {
+      shared_.diagnostics.record_error(*refusal);
+      shared_.diagnostics.count_and_log_once(Counter::refused, 1, "Request failed: ", refusal->message);
+      if (!operation->done()) {
+        operation->error = refusal;
+      }
+    } else if (reply.count != frame.count) {
+      protocol_error("reply has " + std::to_string(reply.count) + " entries instead of " +
+                     std::to_string(frame.count));
+    } else {
+      codec_.decode(frame, reply);
+    }
+    auto node = in_flight_.extract(reply.request_id);
+    codec_.staged_in_flight -= frame.staging.has_value();
+    entries_in_flight_ -= frame.count;
+    std::erase(operation->request_ids, reply.request_id);
+    if (frame.late.empty()) {
+      release(frame);
+    } else {
+      awaiting_release_.insert(std::move(node));
+      quarantine(frame, frame.late);
+    }
+    if (operation->cursor == operation->count && operation->request_ids.empty() && !operation->done()) {
+      finish(operation);
+    }
+  }
+
+  void quarantine(const Frame& frame, const std::vector<size_t>& indices) {
+    if (frame.direct) {
+      std::vector<Span> spans;
+      spans.reserve(indices.size());
+      for (const size_t index : indices) {
+        spans.push_back(frame.operation->values[index].parts().front());
+      }
+      shared_.quarantine.hold(&frame, std::move(spans));
+    }
+  }
+
+  // Takes back the memory of a frame that the gateway can no longer access.
+  void release(const Frame& frame) {
+    if (frame.staging) {
+      codec_.arena.free(*frame.staging);
+    } else if (frame.direct) {
+      --direct_frames_;
+      shared_.quarantine.release(&frame);
+      if (--frame.operation->direct_frames == 0 && frame.operation->done()) {
+        shared_.publish(frame.operation);
+      }
+    }
+  }
+
+  // One at a time, because the gateway limits the descriptors that it buffers.
+  void queue_registration() {
+    while (!registering_ && regions_tried_ < regions_.size()) {
+      const Region& region = regions_[regions_tried_++];
+      if (!grant_.allows_regions) {
+        refuse_region("regions need the Unix socket");
+      } else if (grant_.pidfd < 0) {
+        // Without it, buffers that are in flight when the gateway crashes could never be reused.
+        refuse_region("the gateway has no pidfd, which needs Linux 5.3");
+      } else {
+        registering_ = next_id_++;
+        const std::array body{region.file_offset, region.padding + region.size};
+        const wire::Header header{
+            .length = sizeof body, .opcode = wire::add_region, .count = 1, .request_id = *registering_};
+        wire::store(connection_->queue(header, region.fd), body);
+      }
+    }
+  }
+
+  void complete_registration(const wire::Reply& reply) {
+    if (const auto refusal = reply.refusal(wire::add_region)) {
+      shared_.diagnostics.record_error(*refusal);
+      refuse_region(refusal->message);
+    } else {
+      reply.check_length(sizeof(uint64_t));
+      const auto id = wire::load<uint16_t>(reply.body);
+      if (id == wire::arena_region || id == wire::inline_region ||
+          !codec_.regions.emplace(id, regions_[regions_tried_ - 1]).second) {
+        protocol_error("REGISTER returned region id " + std::to_string(id) + ", which is reserved or in use");
+      }
+    }
+    registering_.reset();
+  }
+
+  void refuse_region(const std::string& reason) {
+    shared_.diagnostics.count_and_log_once(Counter::regions_refused, 1,
+                                           "Region not registered, so its values will be copied: ", reason);
+  }
+
+  Shared& shared_;
+  Grant grant_;
+  const std::vector<Region>& regions_;
+  std::optional<Connection> connection_;  // Empty after `close`.
+  FrameCodec codec_;
+  Operations operations_, unsent_lookups_, unsent_transfers_;
+  Frames in_flight_, awaiting_release_;
+  Seconds next_deadline_ = never;
+  uint64_t next_id_ = 1;
+  size_t entries_in_flight_ = 0, direct_frames_ = 0, regions_tried_ = 0;
+  std::optional<uint64_t> registering_;  // The request id of the outstanding REGISTER.
+};
+
+}  // namespace akv::client

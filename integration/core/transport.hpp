@@ -1,0 +1,343 @@
+// Runs the operations of one client over successive sessions. Nothing here uses Python.
+//
+// One thread at a time is the driver: it holds `driver_mutex_`, and alone touches the session. A blocking
+// call that finds the transport idle drives it until its own operation is done, which saves two thread
+// switches. Otherwise the I/O thread drives. Other threads only post commands, so they never wait for a copy.
+#pragma once
+
+#include <poll.h>
+
+#include <functional>
+#include <list>
+
+#include "session.hpp"
+
+namespace akv::client {
+
+inline constexpr size_t max_operations = 4096;
+
+inline Error closed_error() {
+  return {ErrorKind::unavailable, "the client is closed or was inherited through fork; create a new one"};
+}
+
+// Public methods are thread-safe. Those that do not say that they block return at once.
+class Transport : public Shared {
+ public:
+  Transport(std::string address, Seconds timeout, Seconds unresponsive_timeout)
+      : address_(std::move(address)), timeout_(timeout), unresponsive_timeout_(unresponsive_timeout) {}
+
+  bool closed() const { return closed_; }
+  bool inherited() const { return inherited_; }
+  bool has_session() const { return overdue_since > -never; }
+  bool connected() const { return !closed_ && now() < overdue_since + overdue_grace; }
+
+  // An operation that is not polled starts when its caller waits for it.
+  void submit(const OperationPtr& operation) {
+    if (!post([this, operation] { start(operation); }, operation->polled)) {
+      finish(operation, closed_error());
+    }
+  }
+
+  void cancel(const OperationPtr& operation) {
+    post([this, operation] {
+      if (!operation->done()) {
+        diagnostics.count(Counter::cancelled);
+        session_->finish(operation);
+      }
+    });
+  }
+
+  // Turns the hits of a GET that is done into misses, because the caller will not see them.
+  void discard_hits(Operation& operation) {
+    if (operation.opcode == wire::get) {
+      const auto hits = static_cast<uint64_t>(std::ranges::count_if(
+          operation.results, [](uint64_t result) { return static_cast<uint32_t>(result) == wire::ok; }));
+      operation.fail_all_results();
+      post([this, hits] {
+        if (session_) {
+          session_->discard_hits(hits);
+        }
+      });
+    }
+  }
+
+  void add_region(const Region& region) {
+    post([this, region] { regions_.push_back(region); });
+  }
+
+  // Records an error that was found outside the transport, and ends the session if there is one.
+  void report(const Error& error) {
+    post([this, error] { disconnect(error); });
+  }
+
+  // Refuses further commands and fails the pending operations. The session ends once it is drained.
+  void stop() {
+    commands_.update([this](auto& commands) {
+      if (!closed_.exchange(true)) {
+        commands.emplace_back([this] {
+          drain_deadline_ = now() + drain_timeout;
+          if (session_) {
+            session_->fail(closed_error(), false);
+          }
+        });
+      }
+      return true;
+    });
+  }
+
+  // Blocks until the operation is done, `until` passes, or a signal arrives.
+  void wait(Operation& operation, Seconds until) {
+    for (bool interrupted = false; !interrupted && !operation.done() && now() < until;) {
+      std::unique_lock driver(driver_mutex_, std::try_to_lock);
+      if (!driver) {
+        commands_.signal();
+        // The limit lets this thread take over if the I/O thread is held up in Python.
+        interrupted = !operation.sleep(std::min(until, now() + takeover_interval));
+        continue;
+      }
+      for (Seconds wake_at = advance(); !interrupted && !operation.done() && now() < until;
+           wake_at = advance()) {
+        interrupted = poll(std::min(wake_at, until), no_fd) == Wakeup::signal;
+      }
+      const bool needs_io_thread = !is_idle() || has_news();
+      driver.unlock();
+      if (needs_io_thread) {
+        commands_.signal();
+      }
+    }
+  }
+
+  // The I/O thread's loop. Blocks until `watched` is ready, which returns true, or until `until` passes, a
+  // session ends, a message is to be logged, or a stopped transport is drained.
+  bool run(Seconds until, pollfd watched) {
+    std::unique_lock driver(driver_mutex_);
+    for (bool ready = false;;) {
+      Seconds wake_at = advance();
+      if (ready || has_news() || now() >= until) {
+        session_ended_ = false;
+        return ready;
+      }
+      if (is_idle()) {
+        std::vector<pollfd> fds = poll_set(watched, POLLRDHUP);  // Replies to a blocking call do not wake it.
+        driver.unlock();
+        const timespec timeout = time_until(until);
+        ppoll(fds.data(), fds.size(), &timeout, nullptr);
+        driver.lock();
+        wake_at = 0;
+      }
+      ready = poll(std::min(wake_at, until), watched) == Wakeup::watched;
+    }
+  }
+
+  // Starts a session. Blocks briefly. For the I/O thread, when there is no session.
+  void attach(const Grant& grant, uint64_t arena_bytes_requested) {
+    const std::lock_guard driver(driver_mutex_);
+    session_ = std::make_unique<Session>(*this, grant, regions_);
+    overdue_since = never;
+    diagnostics.count(Counter::sessions);
+    diagnostics.record_recovery(address_);
+    if (grant.arena.size() < arena_bytes_requested) {
+      diagnostics.count_and_log_once(
+          Counter::arenas_reduced, 1,
+          "Gateway reduced the arena; raise its shared_memory_size. Bytes granted: ",
+          std::to_string(grant.arena.size()));
+    }
+    if (last_clear_ && !last_clear_->confirmed) {
+      const auto clear = std::make_shared<Operation>();
+      clear->opcode = wire::clear;
+      clear->deadline = clear->gateway_deadline = now() + timeout_;
+      clear->fail_all_results();
+      guard([&] { start(clear); });
+    }
+  }
+
+  // Ends the session and frees the descriptors. Blocks briefly. For the I/O thread, as its last call.
+  void shut_down() {
+    stop();
+    const std::lock_guard driver(driver_mutex_);
+    advance();
+    disconnect(closed_error());
+    lost_sessions_.clear();
+    commands_.close();
+  }
+
+  // Closes the child's copy. Other threads may have been changing any member, so those that stay in use are
+  // constructed anew without being destroyed, and the owner must never destroy the transport.
+  void close_after_fork() {
+    closed_ = inherited_ = true;
+    for (const int fd : {commands_.fd(), completions.fd()}) {
+      ::close(fd);
+    }
+    std::construct_at(&commands_, -1);
+    std::construct_at(&completions, -1);
+    std::construct_at(&diagnostics);
+    std::construct_at(&quarantine);
+  }
+
+ private:
+  using Command = std::function<void()>;
+  enum class Wakeup : uint8_t { other, watched, signal };
+
+  static constexpr Seconds overdue_grace =
+      0.5;  // A reply this late means a hung gateway, not a scheduling delay.
+  static constexpr Seconds drain_timeout = 1, takeover_interval = 1;
+  static constexpr pollfd no_fd{-1, 0, 0};
+
+  // Queues a command for the driver. Returns false if the transport is closed.
+  bool post(Command command, bool signal = true) {
+    bool accepted = false;
+    commands_.update([&](auto& commands) {
+      accepted = !closed_;
+      if (accepted) {
+        commands.push_back(std::move(command));
+      }
+      return accepted && signal;
+    });
+    return accepted;
+  }
+
+  bool is_idle() const { return !session_ || session_->is_idle(); }
+  bool has_news() const {
+    return session_ended_ || diagnostics.has_log() || (drain_deadline_ < never && !session_);
+  }
+
+  template <typename Step>
+  void guard(Step step) {
+    try {
+      step();
+    } catch (const Error& error) {
+      disconnect(error);
+    } catch (const std::system_error& error) {
+      disconnect({ErrorKind::unavailable, "cannot reach gateway at " + address_ + ": " + error.what()});
+    } catch (const std::exception& error) {
+      disconnect({ErrorKind::unavailable, std::string("internal client error: ") + error.what()});
+    }
+  }
+
+  // Runs commands and timers, and sends frames. Returns the time at which to run again.
+  Seconds advance() {
+    for (const Command& command : commands_.take(std::exchange(signalled_, false))) {
+      guard(command);
+    }
+    Seconds wake_at = never;
+    if (session_) {
+      guard([&] { wake_at = advance_session(now()); });
+    }
+    return wake_at;
+  }
+
+  Seconds advance_session(Seconds time) {
+    if (time >= session_->next_deadline()) {
+      session_->expire(time);
+    }
+    const bool more = session_->send();
+    if (drain_deadline_ < never && (time >= drain_deadline_ || session_->is_drained())) {
+      throw closed_error();
+    }
+    Seconds wake_at = more ? time : overdue_since + overdue_grace;
+    if (!more && time >= wake_at) {
+      const Error error{ErrorKind::unavailable, "gateway at " + address_ + " is not responding"};
+      diagnostics.record_outage(error);
+      session_->fail(error, true);
+      // If the gateway resumes, only this connection can release the caller's buffers.
+      wake_at = session_->holds_caller_memory() ? never : overdue_since + unresponsive_timeout_;
+      if (time >= wake_at) {
+        throw Error(error);
+      }
+    }
+    return std::min({wake_at, session_->next_deadline(), drain_deadline_});
+  }
+
+  std::vector<pollfd> poll_set(pollfd watched, short socket_events) const {
+    std::vector<pollfd> fds{
+        watched, {commands_.fd(), POLLIN, 0}, {session_ ? session_->socket() : -1, socket_events, 0}};
+    for (const auto& lost : lost_sessions_) {
+      fds.push_back({lost->pidfd(), POLLIN, 0});
+    }
+    return fds;
+  }
+
+  // Waits for events and handles them. `advance` must follow before the driver leaves.
+  Wakeup poll(Seconds until, pollfd watched) {
+    enum : uint8_t { watched_fd, command_fd, socket_fd, first_pidfd };
+    std::vector<pollfd> fds =
+        poll_set(watched, session_ && session_->has_unsent() ? POLLIN | POLLOUT : POLLIN);
+    const timespec timeout = time_until(until);
+    if (ppoll(fds.data(), fds.size(), &timeout, nullptr) < 0) {
+      return Wakeup::signal;
+    }
+    signalled_ = fds[command_fd].revents != 0;
+    auto lost = lost_sessions_.begin();
+    for (size_t i = first_pidfd; i < fds.size(); ++i) {
+      if (const auto current = lost++; fds[i].revents != 0) {
+        (*current)->release_all();
+        lost_sessions_.erase(current);
+      }
+    }
+    if ((fds[socket_fd].revents & ~POLLOUT) != 0) {
+      guard([this] {
+        session_->receive();
+        diagnostics.record_recovery(address_);
+      });
+    }
+    return fds[watched_fd].revents != 0 ? Wakeup::watched : Wakeup::other;
+  }
+
+  // Leaves the operation either done or in the session.
+  void start(const OperationPtr& operation) {
+    if (operation->opcode == wire::clear) {
+      last_clear_ = operation;
+      if (session_) {
+        session_->start(operation);
+      } else {
+        finish(operation, Error{ErrorKind::unavailable, "not connected; the clear runs on reconnection"});
+      }
+    } else if (operation->count == 0) {
+      finish(operation);
+    } else if (!connected()) {
+      diagnostics.count(Counter::unavailable);
+      const auto cause = closed_ ? closed_error() : diagnostics.last_error();
+      finish(operation, Error{ErrorKind::unavailable, cause ? cause->message : "not connected yet"});
+    } else if (session_->pending() >= max_operations) {
+      const Error error{ErrorKind::refused,
+                        std::to_string(max_operations) + " requests are pending; wait for some to complete"};
+      diagnostics.record_error(error);
+      diagnostics.count_and_log_once(Counter::refused, 1, "Request not sent: ", error.message);
+      finish(operation, error);
+    } else {
+      session_->start(operation);
+    }
+  }
+
+  void disconnect(const Error& error) {
+    if (!closed_) {
+      diagnostics.record_outage(error);
+      diagnostics.count(Counter::protocol_errors, error.kind == ErrorKind::protocol);
+      diagnostics.count(Counter::sessions_lost, session_ != nullptr);
+    }
+    if (auto session = std::move(session_)) {
+      overdue_since = -never;
+      session_ended_ = true;
+      session->close(error);
+      if (session->holds_caller_memory()) {
+        lost_sessions_.push_back(std::move(session));
+      }
+    }
+  }
+
+  const std::string address_;
+  const Seconds timeout_, unresponsive_timeout_;
+  Mailbox<Command> commands_{open_eventfd()};
+  std::atomic<bool> closed_ = false, inherited_ = false;
+
+  std::mutex driver_mutex_;  // Guards the members below.
+  std::vector<Region> regions_;
+  std::unique_ptr<Session> session_;
+  std::list<std::unique_ptr<Session>>
+      lost_sessions_;  // Until their gateway exits, as they hold region memory.
+  OperationPtr last_clear_;
+  Seconds drain_deadline_ = never;
+  bool session_ended_ = false, signalled_ = false;
+};
+
+}  // namespace akv::client

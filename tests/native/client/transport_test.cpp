@@ -1,0 +1,78 @@
+// The hand-over of the driver's role between threads, which ThreadSanitizer cannot see under Python.
+#include "core/transport.hpp"
+
+#include <gtest/gtest.h>
+
+#include <thread>
+
+namespace akv::client {
+namespace {
+
+// Answers every one-key EXISTS with a hit, until the client disconnects.
+void serve_hits(int socket) {
+  for (wire::Header header; recv(socket, &header, sizeof header, MSG_WAITALL) == sizeof header;) {
+    if (header.opcode == wire::exists) {
+      std::array<char, sizeof header + wire::key_bytes> frame{};
+      recv(socket, frame.data(), wire::key_bytes, MSG_WAITALL);
+      header.opcode |= wire::reply_bit;
+      header.length = 9;
+      wire::store(wire::store(wire::store(frame.data(), header), uint64_t{1}), uint8_t{1});
+      send(socket, frame.data(), sizeof header + header.length, MSG_NOSIGNAL);
+    }
+  }
+}
+
+OperationPtr make_exists(bool polled) {
+  auto operation = std::make_shared<Operation>();
+  operation->opcode = wire::exists;
+  operation->chain.assign(wire::key_bytes, 'k');
+  operation->count = 1;
+  operation->deadline = operation->gateway_deadline = never;
+  operation->polled = polled;
+  operation->fail_all_results();
+  return operation;
+}
+
+TEST(ClientTransport, BlockingPolledAndCancelledCallsShareASession) {
+  constexpr size_t threads = 4, calls = 500;
+  std::array<int, 2> sockets{};
+  ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets.data()), 0);
+  std::thread gateway(serve_hits, sockets[1]);
+  Transport transport("test", 1, 1);
+  transport.attach({sockets[0], -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
+  std::thread io_thread([&] {
+    while (transport.has_session()) {
+      transport.run(never, {-1, 0, 0});
+      transport.diagnostics.take_log();
+    }
+    transport.shut_down();
+  });
+  std::vector<std::jthread> callers;
+  for (size_t thread = 0; thread < threads; ++thread) {
+    callers.emplace_back([&] {
+      for (size_t call = 0; call < calls; ++call) {
+        const bool polled = call % 7 == 0, cancelled = call % 11 == 0;
+        const OperationPtr operation = make_exists(polled);
+        transport.submit(operation);
+        if (cancelled) {
+          transport.cancel(operation);
+        }
+        while (polled && !operation->done()) {
+          operation->sleep(never);  // Unlike `wait`, this never drives.
+        }
+        transport.wait(*operation, never);
+        EXPECT_TRUE(operation->released() && !operation->error && (cancelled || operation->results[0] == 1));
+      }
+    });
+  }
+  callers.clear();
+  transport.stop();
+  io_thread.join();
+  EXPECT_EQ(transport.completions.take(true).size(), threads * calls);
+  close(sockets[0]);
+  gateway.join();
+  close(sockets[1]);
+}
+
+}  // namespace
+}  // namespace akv::client
