@@ -13,7 +13,7 @@ JOBS := $(shell nproc)
 TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
 SECONDS_EACH = $(or $(SECONDS),60)
 PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
-CPP_DIRS := dataplane/core bench/loadgen tests/native tests/fuzz
+CPP_DIRS := dataplane/core integration/core bench/loadgen tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := controlplane clustercli integration dataplane bench tests tools
 
