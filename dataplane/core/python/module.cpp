@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <chrono>
 #include <memory>
+#include <random>
 #include <stdexcept>
 #include <string>
 #include <utility>
@@ -99,6 +100,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("client_socket_gid", config.client_socket_group);
   settings.read("shared_memory_size", config.shared_memory_size);
   settings.read("inline_memory_size", config.limits.inline_bytes);
+  config.limits.gateway_seed = std::random_device{}();
   settings.read("worker_cores", config.cores);
   settings.read("dhchap_secret", config.dhchap_secret);
   settings.read("dhchap_ctrl_secret", config.dhchap_ctrl_secret);

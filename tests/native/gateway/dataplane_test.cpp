@@ -240,7 +240,7 @@ TEST_F(GatewayDataplane, RejectsPlanWithWrongFingerprint) {
   expect_rejected([](Plan& plan) { plan.fingerprint = "0000000000000000"; });
   expect_rejected([](Plan& plan) { plan.num_dbs = 0; });
   expect_rejected([](Plan& plan) { plan.slots[1].slot = 0; });
-  expect_rejected([](Plan& plan) { plan.slots[1].slot = 8; });
+  expect_rejected([](Plan& plan) { plan.slots[1].slot = 64; });
   expect_rejected([](Plan& plan) { plan.slots[1].card.serial = "A"; });
   expect_rejected([](Plan& plan) { plan.slots[0].card.serial.clear(); });
   EXPECT_FALSE(dataplane.plan().has_value());

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <random>
+#include <utility>
 
 #include "gateway/placement/lookup.hpp"
 
@@ -13,10 +14,12 @@ using Goal = Lookup::Goal;
 using Holders = std::vector<SlotMask>;  // per key
 
 constexpr SlotMask kEightCards = 0xFF;
+constexpr SlotMask kAllSlots = ~SlotMask{0};
 
 struct LookupCost {
   std::size_t commands{0};
   std::size_t rounds{0};
+  std::size_t largest_round{0};
 };
 
 // Answers each round in random order and drops the answers that are no longer needed.
@@ -26,6 +29,7 @@ LookupCost run_to_end(Lookup& lookup, const Holders& holders, SlotMask hung = 0)
   for (auto round = lookup.next_round(); !round.empty(); round = lookup.next_round()) {
     cost.commands += round.size();
     ++cost.rounds;
+    cost.largest_round = std::max(cost.largest_round, round.size());
     std::shuffle(round.begin(), round.end(), random);
     const SlotMask responsive = lookup.responsive();
     for (const Lookup::Query query : round) {
@@ -44,8 +48,9 @@ LookupCost run_to_end(Lookup& lookup, const Holders& holders, SlotMask hung = 0)
 TEST(GatewayLookup, RandomLayoutsMatchModel) {
   for (unsigned seed = 0; seed < 1500; ++seed) {
     SCOPED_TRACE(seed);
-    std::mt19937 random(seed);
-    const auto random_cards = [&random] { return static_cast<SlotMask>(random() & kEightCards); };
+    std::mt19937_64 random(seed);
+    const SlotMask slots = seed % 10 == 0 ? kAllSlots : kEightCards << (seed % 57);
+    const auto random_cards = [&] { return random() & slots; };
     const SlotMask cards = random_cards();
     const SlotMask hung = random_cards() & random_cards();
     Holders holders;
@@ -71,12 +76,40 @@ TEST(GatewayLookup, RandomLayoutsMatchModel) {
 
 TEST(GatewayLookup, ChainOnOneCardCostsKeysPlusCards) {
   for (const Goal goal : {Goal::prefix, Goal::every_key}) {
-    Lookup lookup(goal, 2048, kEightCards);
-    const LookupCost cost = run_to_end(lookup, Holders(2048, mask_of(5)));
-    EXPECT_EQ(lookup.prefix_length(), 2048U);
-    EXPECT_LE(cost.commands, 2048 + kSlots);
-    EXPECT_LE(cost.rounds, 5U);
+    for (const auto& [cards, count] : {std::pair(kEightCards, 8U), std::pair(kAllSlots, 64U)}) {
+      Lookup lookup(goal, 2048, cards);
+      const LookupCost cost = run_to_end(lookup, Holders(2048, mask_of(static_cast<Slot>(count - 1))));
+      EXPECT_EQ(lookup.prefix_length(), 2048U);
+      EXPECT_LE(cost.commands, 2048 + count);
+      EXPECT_LE(cost.rounds, 5U);
+    }
   }
+}
+
+TEST(GatewayLookup, SplitChainCostsOneNarrowProbePerPiece) {
+  Holders holders;
+  for (const unsigned slot : {63U, 9U, 40U, 0U})
+    holders.insert(holders.end(), 512, mask_of(static_cast<Slot>(slot)));
+  for (const Goal goal : {Goal::prefix, Goal::every_key}) {
+    Lookup lookup(goal, holders.size(), kAllSlots);
+    const LookupCost cost = run_to_end(lookup, holders);
+    EXPECT_EQ(lookup.prefix_length(), holders.size());
+    EXPECT_LE(cost.commands, 3 * holders.size());
+  }
+}
+
+TEST(GatewayLookup, RoundsOnManyCardsAreBounded) {
+  Lookup lookup(Goal::every_key, 2048, kAllSlots);
+  EXPECT_EQ(run_to_end(lookup, Holders(2048)).largest_round, 8192U);
+  EXPECT_TRUE(lookup.all_answered(2047));
+}
+
+TEST(GatewayLookup, ScansTheHolderThatAnswersFirst) {
+  Lookup lookup(Goal::prefix, 2, kEightCards);
+  ASSERT_EQ(lookup.next_round().size(), 8U);
+  lookup.record({6, 0}, true);
+  lookup.record({1, 0}, true);
+  EXPECT_EQ(lookup.next_round().at(0).slot, 6);
 }
 
 TEST(GatewayLookup, CorrectGuessSkipsTheProbe) {
@@ -88,13 +121,13 @@ TEST(GatewayLookup, CorrectGuessSkipsTheProbe) {
 
 TEST(GatewayLookup, UnknownChainCostsOneCommandPerCard) {
   Lookup lookup(Goal::prefix, 2048, kEightCards);
-  EXPECT_EQ(run_to_end(lookup, Holders(2048)).commands, kSlots);
+  EXPECT_EQ(run_to_end(lookup, Holders(2048)).commands, 8U);
 }
 
 TEST(GatewayLookup, ScatteredChainTakesFewRounds) {
   Holders holders;
   for (std::size_t i = 0; i < 2048; ++i)
-    holders.push_back(mask_of(static_cast<Slot>(i % kSlots)));
+    holders.push_back(mask_of(static_cast<Slot>(i % 8)));
   Lookup lookup(Goal::prefix, holders.size(), kEightCards);
   EXPECT_LE(run_to_end(lookup, holders).rounds, 24U);
   EXPECT_EQ(lookup.prefix_length(), holders.size());

@@ -278,6 +278,54 @@ TEST_F(GatewayPlacement, PopularPrefixSpreadsToEveryCard) {
   EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 30U);
 }
 
+class GatewayReadCopies : public GatewayPlacement {
+ protected:
+  static constexpr std::uint32_t kLargeBytes = 512U << 10U;
+
+  // Reads in pieces, as clients do.
+  void restore(unsigned blocks, int times, std::uint32_t length = kLargeBytes) {
+    for (int i = 0; i < times; ++i) {
+      ASSERT_EQ(match_prefix(key_range(0, blocks)), blocks);
+      for (const Keys& piece : {key_range(0, 8), key_range(8, blocks - 8)})
+        ASSERT_EQ(client.call(inline_get(piece, length, 1))->entry(0), EntryStatus::ok);
+      wait_for_copies();
+    }
+  }
+};
+
+TEST_F(GatewayReadCopies, EighthVoteEarnsACopyThatLaterReadsUse) {
+  store_on(2, dialog, kLargeBytes);
+  restore(10, 56);
+  EXPECT_EQ(holders(dialog), mask_of(2));
+  restore(10, 1);
+  const SlotMask copy = holders(dialog) & ~mask_of(2);
+  ASSERT_EQ(std::popcount(copy), 1);
+  EXPECT_EQ(queue(2).values.size(), dialog.size()) << "the votes are spent";
+  restore(10, 63);
+  EXPECT_EQ(std::popcount(holders(dialog)), 2);
+  EXPECT_GT(queue(static_cast<Slot>(std::countr_zero(copy))).submitted[card::IoOp::retrieve], 0);
+}
+
+TEST_F(GatewayReadCopies, GrowingDialogEarnsNoCopy) {
+  store_on(2, key_range(0, 20), kLargeBytes);
+  for (unsigned blocks = 9; blocks < 20; ++blocks)
+    restore(blocks, 9);
+  EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 0U);
+}
+
+TEST_F(GatewayReadCopies, LookupsAloneDoNotVote) {
+  store_on(2, dialog, kLargeBytes);
+  for (int i = 0; i < 100; ++i)
+    EXPECT_EQ(match_prefix(dialog), 10U);
+  EXPECT_EQ(commands(card::IoOp::store), 10);
+}
+
+TEST_F(GatewayReadCopies, SmallReadsDoNotVote) {
+  store_on(2, dialog);
+  restore(10, 100, kBlockBytes);
+  EXPECT_EQ(commands(card::IoOp::store), 10);
+}
+
 TEST_F(GatewayPlacement, PartsFollowTheirAnchor) {
   SlotMask used = 0;
   for (unsigned first = 0; first < 3000; first += 100) {

@@ -27,9 +27,10 @@ namespace {
 
 using transport::DisconnectReason;
 
-// SPDK's heap holds queue descriptors but no values. dataplane/resources.py budgets the same amounts.
+// SPDK's heap holds queue descriptors but no values. It cannot grow, so it has room for 64 cards, and only
+// the pages in use take memory. dataplane/resources.py budgets the same amounts per card.
 constexpr std::size_t kHeapBaseMiB = 64;
-constexpr std::size_t kHeapMiBPerWorker = 16;
+constexpr std::size_t kHeapMiBPerWorker = 128;
 
 thread_local std::string logged_message;
 thread_local std::optional<DisconnectReason> logged_cause;

@@ -8,9 +8,10 @@ namespace akv::gateway {
 namespace {
 
 // Keys per round. A prefix lookup starts with small windows, because queries beyond the first miss are
-// wasted. The maximum keeps a healthy card far below the lookup timeout.
+// wasted. The maxima keep a healthy card, and the worker, far below the lookup timeout.
 constexpr std::size_t kFirstScanWindow = 64;
 constexpr std::size_t kMaxWindow = 1024;
+constexpr std::size_t kMaxRoundCommands = 8192;
 
 std::optional<Slot> lowest(SlotMask mask) noexcept {
   return mask != 0 ? std::optional(static_cast<Slot>(std::countr_zero(mask))) : std::nullopt;
@@ -27,11 +28,11 @@ Lookup::Lookup(Goal goal, std::size_t keys, SlotMask cards, std::optional<Slot> 
       scan_window_(kFirstScanWindow) {}
 
 std::optional<Slot> Lookup::holder(std::size_t index) const noexcept {
-  return lowest(keys_[index].holders);
+  return keys_[index].holders != 0 ? std::optional(keys_[index].first_holder) : std::nullopt;
 }
 
 std::size_t Lookup::prefix_length() const noexcept {
-  return static_cast<std::size_t>(std::ranges::find(keys_, 0U, &KeyState::holders) - keys_.begin());
+  return static_cast<std::size_t>(std::ranges::find(keys_, SlotMask{0}, &KeyState::holders) - keys_.begin());
 }
 
 SlotMask Lookup::to_query(std::size_t index) const noexcept {
@@ -65,7 +66,9 @@ std::vector<Lookup::Query> Lookup::next_round() {
   if (guess_ && contains(to_query(position_) & ~deferred_, *guess_)) {
     return queries(mask_of(*guess_), std::exchange(scan_window_, std::min(4 * scan_window_, kMaxWindow)));
   }
-  // Probes widen so that a chain scattered over many cards does not cost a round trip per key.
+  // Probes widen so that a chain scattered over many cards does not cost a round trip per key. A long run on
+  // one card shows that this chain is not scattered.
+  if (position_ >= probed_until_ + kFirstScanWindow) probe_window_ = 1;
   scan_window_ = kFirstScanWindow;
   return queries(responsive_ & ~deferred_,
                  std::exchange(probe_window_, std::min(2 * probe_window_, kMaxWindow)));
@@ -74,7 +77,10 @@ std::vector<Lookup::Query> Lookup::next_round() {
 std::vector<Lookup::Query> Lookup::queries(SlotMask cards, std::size_t window) {
   // Other goals need every key anyway, so only their first probe is narrow: it finds the card to scan.
   if (goal_ != Goal::prefix && window > 1) window = kMaxWindow;
-  const std::size_t end = std::min(keys_.size(), position_ + window);
+  const auto card_count = static_cast<std::size_t>(std::popcount(cards));
+  const std::size_t end =
+      std::min(keys_.size(), position_ + std::min(window, kMaxRoundCommands / card_count));
+  if (card_count > 1) probed_until_ = end;
   std::vector<Query> round;
   round.reserve(end - position_);
   unlocated_ = 0;
@@ -91,7 +97,10 @@ void Lookup::record(Query query, bool present) noexcept {
   KeyState& key = keys_[query.index];
   key.queried |= mask_of(query.slot);
   if (!present) return;
-  if (key.holders == 0) --unlocated_;
+  if (key.holders == 0) {
+    --unlocated_;
+    key.first_holder = query.slot;
+  }
   key.holders |= mask_of(query.slot);
 }
 

@@ -48,6 +48,7 @@ class Lookup {
   [[nodiscard]] SlotMask cards() const noexcept { return cards_; }
   [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
   [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
+  // The holder that answered first.
   [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
   [[nodiscard]] SlotMask answered(std::size_t index) const noexcept { return keys_[index].queried; }
   // True if every card, including excluded ones, has answered for the key.
@@ -61,6 +62,7 @@ class Lookup {
   struct KeyState {
     SlotMask queried{0};
     SlotMask holders{0};
+    Slot first_holder{0};
   };
 
   [[nodiscard]] SlotMask to_query(std::size_t index) const noexcept;
@@ -78,6 +80,7 @@ class Lookup {
   std::size_t unlocated_{0};  // keys of this round without a holder
   std::size_t scan_window_;
   std::size_t probe_window_{1};
+  std::size_t probed_until_{0};  // end of the last round on several cards
 };
 
 }  // namespace akv::gateway

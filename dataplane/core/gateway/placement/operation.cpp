@@ -53,7 +53,10 @@ Batch& Operation::batch_for(Slot slot, Op op) {
 }
 
 void Operation::run_round(BatchHandler on_batch, Step next) {
-  for (Slot slot = 0; slot < kSlots; ++slot) {
+  for (std::size_t i = 0; i < kSlots; ++i) {
+    // A lookup takes the first card that answers, so gateways spread over copies by asking in different
+    // orders.
+    const auto slot = static_cast<Slot>((i ^ context_.limits.gateway_seed) % kSlots);
     const auto batch = std::exchange(next_round_[slot], nullptr);
     if (batch == nullptr) continue;
     batch->on_finished = [self = shared_from_this(), slot](const Batch& done) {

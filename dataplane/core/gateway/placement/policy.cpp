@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <utility>
 
 #include "base/bytes.hpp"
 #include "kv/hashing.hpp"
@@ -67,7 +68,7 @@ void LocationHints::store(std::uint64_t hash, Cell cell) noexcept {
 
 std::optional<Slot> LocationHints::find(std::uint64_t hash, SlotMask cards) const noexcept {
   const Slot slot = load(hash).slot;
-  return contains(cards, slot) ? std::optional(slot) : std::nullopt;
+  return slot < kSlots && contains(cards, slot) ? std::optional(slot) : std::nullopt;
 }
 
 void LocationHints::remember(std::uint64_t hash, Slot slot) noexcept {
@@ -91,6 +92,24 @@ void LocationHints::spend_copy(std::uint64_t hash) noexcept {
   Cell cell = load(hash);
   cell.credit = 0;
   store(hash, cell);
+}
+
+void LocationHints::remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys) {
+  const std::lock_guard lock(hits_mutex_);
+  hits_[hash % kHits] = {.hash = hash, .keys = std::move(keys)};
+}
+
+std::vector<kv::EngineKey> LocationHints::take_hit(std::uint64_t hash) {
+  const std::lock_guard lock(hits_mutex_);
+  Hit& hit = hits_[hash % kHits];
+  return hit.hash == hash ? std::exchange(hit.keys, {}) : std::vector<kv::EngineKey>{};
+}
+
+std::uint8_t LocationHints::count_read(std::uint64_t hash) noexcept {
+  Cell cell = load(hash);
+  const std::uint8_t earlier = cell.credit++;
+  store(hash, cell);
+  return earlier;
 }
 
 }  // namespace akv::gateway

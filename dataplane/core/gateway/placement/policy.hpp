@@ -5,6 +5,7 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -15,13 +16,13 @@
 
 namespace akv::gateway {
 
-inline constexpr std::size_t kSlots = 8;
+inline constexpr std::size_t kSlots = 64;
 
 using Slot = std::uint8_t;
-using SlotMask = unsigned;  // bit i stands for the card in slot i
+using SlotMask = std::uint64_t;  // bit i stands for the card in slot i
 
 [[nodiscard]] constexpr SlotMask mask_of(Slot slot) noexcept {
-  return 1U << slot;
+  return SlotMask{1} << slot;
 }
 [[nodiscard]] constexpr bool contains(SlotMask mask, Slot slot) noexcept {
   return (mask & mask_of(slot)) != 0;
@@ -67,20 +68,35 @@ class LocationHints {
                                std::size_t new_blocks) noexcept;
   void spend_copy(std::uint64_t hash) noexcept;
 
+  // Keeps the keys that a lookup found, under the hash of the last one, until a GET reads that key.
+  void remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys);
+  // Returns those keys once, or none.
+  [[nodiscard]] std::vector<kv::EngineKey> take_hit(std::uint64_t hash);
+  // Counts a read of the hit that has this hash of its own. Returns the number of earlier reads, modulo 256.
+  [[nodiscard]] std::uint8_t count_read(std::uint64_t hash) noexcept;
+
  private:
   static constexpr std::size_t kCells = std::size_t{1} << 20U;
+  static constexpr std::size_t kHits = 64;
   static constexpr Slot kAbsent = kSlots + 1;
 
   struct Cell {
     std::uint16_t tag;  // 0 marks an empty cell
     Slot slot;
-    std::uint8_t credit;
+    std::uint8_t credit;  // or the reads of a hit
+  };
+
+  struct Hit {
+    std::uint64_t hash{0};
+    std::vector<kv::EngineKey> keys;
   };
 
   [[nodiscard]] Cell load(std::uint64_t hash) const noexcept;
   void store(std::uint64_t hash, Cell cell) noexcept;
 
   std::vector<std::atomic<std::uint32_t>> cells_;
+  std::mutex hits_mutex_;
+  std::array<Hit, kHits> hits_;
 };
 
 }  // namespace akv::gateway

@@ -1,11 +1,13 @@
 #include "gateway/placement/prefix_copier.hpp"
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <chrono>
 #include <optional>
 #include <utility>
 
+#include "base/bytes.hpp"
 #include "gateway/protocol/heap_buffer.hpp"
 #include "kv/hashing.hpp"
 
@@ -22,6 +24,14 @@ constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
 constexpr std::size_t kChunkBlocks = 256;
 // No session has this id, so copies get one session's share of a card.
 constexpr std::uint64_t kCopySession = 0;
+
+// Smaller reads are no load on a card, and a vote would cost a noticeable share of them.
+constexpr std::size_t kMinVotingBytes = std::size_t{4} << 20U;
+constexpr unsigned kReadsPerVote = 8;
+constexpr std::uint32_t kVoteMarkers = 16;
+constexpr std::size_t kVotesPerCopy = 8;
+constexpr int kMaxVotedHolders = 8;
+constexpr std::size_t kMaxRunningVotes = 16;
 
 Counter failure_counter(const CopyJob& job) noexcept {
   return job.evacuation ? Counter::drain_failures : Counter::prefix_copies_failed;
@@ -191,6 +201,92 @@ class PrefixCopier::CopyOperation final : public Operation {
   bool skipped_{false};
 };
 
+// A gateway sees only its own reads, so the votes for a copy are kept on a card, as markers. Each vote stores
+// one of a fixed set of them, which needs no read-modify-write. docs/design/placement.md has the rules.
+class PrefixCopier::VoteOperation final : public Operation {
+ public:
+  // `hit` identifies the job's keys. `ballot` differs between gateways, and between the votes of one.
+  VoteOperation(PrefixCopier& copier, CopyJob job, std::uint64_t hit, std::uint64_t ballot)
+      : Operation(copier.context_, job.cards, job.keyspace, kCopySession),
+        copier_(copier),
+        job_(std::move(job)),
+        hit_(hit),
+        ballot_(ballot) {}
+
+  void start() {
+    ++copier_.running_votes_;
+    copier_.pending_.fetch_add(1, std::memory_order_relaxed);
+    set_timeout(context().limits.io_timeout);
+    run_lookup({job_.keys.front(), job_.keys.back()},
+               Lookup(Lookup::Goal::all_holders, 2, cards().writable()), [this] { choose_cards(); });
+  }
+
+ private:
+  // No choice depends on the keys, so the KV groups of one prefix stay together.
+  void choose_cards() {
+    const SlotMask holders = lookup().holders(0) & lookup().holders(1);
+    if (holders == 0) return finish();
+    const Slot source = choose(kv::fmix(ballot_), holders);
+    job_.sources.assign(job_.keys.size(), source);
+    if (!std::has_single_bit(holders)) {
+      for (const kv::EngineKey& key : job_.keys)
+        context().hints.remember(hash_of(key), source);
+    }
+    const SlotMask others = lookup().responsive() & ~holders;
+    if (others == 0 || std::popcount(holders) >= kMaxVotedHolders) return finish();
+    const std::uint64_t hash = kv::mix64(hash_of({}), holders);
+    job_.target = choose(hash, others);
+    vote(choose(hash, holders));
+  }
+
+  void vote(Slot slot) {
+    const auto own = static_cast<std::uint32_t>(ballot_ % kVoteMarkers);
+    batch_for(slot, Op::put).add(marker_key(own), own).buffer = marker_;
+    run_round([](Slot, const Batch&) {}, [this, slot] { count_votes(slot); });
+  }
+
+  void count_votes(Slot slot) {
+    add_markers(slot, Op::exists);
+    const auto count = [this](Slot, const Batch& batch) {
+      votes_ = static_cast<std::size_t>(std::ranges::count(batch.entries, Outcome::ok, &Entry::outcome));
+    };
+    run_round(count, [this, slot] {
+      if (votes_ < kVotesPerCopy) return finish();
+      copier_.add(std::move(job_));
+      add_markers(slot, Op::remove);
+      run_round([](Slot, const Batch&) {}, [this] { finish(); });
+    });
+  }
+
+  void add_markers(Slot slot, Op op) {
+    for (std::uint32_t i = 0; i < kVoteMarkers; ++i)
+      batch_for(slot, op).add(marker_key(i), i);
+  }
+
+  [[nodiscard]] kv::EngineKey marker_key(std::uint32_t number) const noexcept {
+    kv::EngineKey key{};
+    for (std::size_t offset = 0; offset < key.size(); offset += sizeof hit_)
+      store_le(key.data() + offset, kv::mix64(kv::mix64(hit_, number), offset));
+    return key;
+  }
+
+  [[nodiscard]] Slot choose(std::uint64_t hash, SlotMask candidates) const noexcept {
+    return choose_card(hash, candidates, *cards().routing, cards().capacities);
+  }
+
+  void on_finished(std::optional<Outcome> /*abort_reason*/) override {
+    --copier_.running_votes_;
+    copier_.pending_.fetch_sub(1, std::memory_order_relaxed);
+  }
+
+  PrefixCopier& copier_;
+  CopyJob job_;
+  std::uint64_t hit_;
+  std::uint64_t ballot_;
+  std::size_t votes_{0};
+  std::array<std::byte, 1> marker_{};
+};
+
 PrefixCopier::PrefixCopier(const OperationContext& context, arena::Budget& memory,
                            std::atomic<std::uint64_t>& pending)
     : context_(context), memory_(memory), pending_(pending) {}
@@ -221,6 +317,23 @@ void PrefixCopier::evacuate(const UsableCards& cards, std::shared_ptr<const Keys
        .sources = {},
        .block_bytes = arena::kPageBytes,
        .evacuation = true});
+}
+
+void PrefixCopier::count_read(const UsableCards& cards, const std::shared_ptr<const Keyspace>& keyspace,
+                              const Entry& last) {
+  const std::uint64_t last_hash = placement_hash(keyspace->id, last.key);
+  std::vector<kv::EngineKey> keys = context_.hints.take_hit(last_hash);
+  if (keys.size() * last.value_length < kMinVotingBytes || running_votes_ == kMaxRunningVotes) return;
+  const std::uint64_t hit = kv::mix64(placement_hash(keyspace->id, keys.front()), last_hash);
+  const unsigned reads = context_.hints.count_read(hit);
+  if (reads % kReadsPerVote != 0) return;
+  CopyJob job{.cards = cards,
+              .keyspace = keyspace,
+              .keys = std::move(keys),
+              .sources = {},
+              .block_bytes = last.value_length};
+  const std::uint64_t ballot = context_.limits.gateway_seed + reads / kReadsPerVote;
+  std::make_shared<VoteOperation>(*this, std::move(job), hit, ballot)->start();
 }
 
 void PrefixCopier::start_next() {

@@ -1,5 +1,5 @@
-// Copies a dialog's prefix to the card that has its newest blocks, so that the dialog is whole there, and
-// moves active dialogs off draining cards.
+// Copies a dialog's prefix to the card that has its newest blocks, so that the dialog is whole there, spreads
+// popular prefixes, and moves active dialogs off draining cards.
 #pragma once
 
 #include <atomic>
@@ -31,7 +31,7 @@ struct CopyJob {
 // still found, and its next PUT queues the copy again. Only evacuations are retried. One per worker.
 class PrefixCopier {
  public:
-  // Bounce buffers are charged to `memory`. `pending` counts the queued and running jobs of all workers.
+  // Bounce buffers are charged to `memory`. `pending` counts the jobs and votes of all workers.
   PrefixCopier(const OperationContext& context, arena::Budget& memory, std::atomic<std::uint64_t>& pending);
 
   // Drops the job if it is a duplicate or the queue is full.
@@ -39,9 +39,13 @@ class PrefixCopier {
   // Queues a copy of the chain `keys` to a writable card, if only draining cards may have some of them.
   void evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,
                 std::vector<kv::EngineKey> keys);
+  // Counts a read of the hit that ends with `last`, if a lookup has found one, towards a copy of that hit.
+  void count_read(const UsableCards& cards, const std::shared_ptr<const Keyspace>& keyspace,
+                  const Entry& last);
 
  private:
   class CopyOperation;
+  class VoteOperation;
 
   void start_next();
   void job_finished(bool failed);
@@ -52,6 +56,7 @@ class PrefixCopier {
   std::deque<CopyJob> jobs_;  // the first one is running
   std::unordered_set<std::uint64_t> job_hashes_;
   std::size_t queued_keys_{0};
+  std::size_t running_votes_{0};
 };
 
 }  // namespace akv::gateway

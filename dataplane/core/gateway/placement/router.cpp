@@ -38,6 +38,7 @@ class RequestOperation : public Operation {
       entry.late = entry.late && has_late_batches();
     }
     if (cards().draining() != 0 && request_->op != Op::remove) evacuate_chain();
+    if (std::popcount(cards().writable()) > 1) track_reads();
     if (request_->counted()) count_outcomes(*request_, context().counters);
     if (request_->sink != nullptr) request_->sink->request_finished(*request_);
     if (request_->sink != nullptr && !has_late_batches()) request_->sink->request_released(*request_);
@@ -129,6 +130,22 @@ class RequestOperation : public Operation {
   void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }
 
  private:
+  // Clients read in pieces, so only the lookup before a restore shows the whole of it.
+  void track_reads() {
+    const auto found = [](const Entry& entry) { return entry.outcome == Outcome::ok; };
+    const auto last = std::find_if(entries().rbegin(), entries().rend(), found);
+    if (last == entries().rend()) return;
+    if (request_->op == Op::get) return copier_.count_read(cards(), request_->keyspace, *last);
+    // A full request may be the head of a growing dialog, which is the same on every turn.
+    const bool may_continue = entries().size() == wire::kMaxBatch && last == entries().rbegin();
+    if (request_->op != Op::exists || request_->anchor || may_continue) return;
+    std::vector<kv::EngineKey> keys;
+    for (const Entry& entry : entries()) {
+      if (found(entry)) keys.push_back(entry.key);
+    }
+    context().hints.remember_hit(hash_of(last->key), std::move(keys));
+  }
+
   // Any request shows that its dialog is active, including a turn too short to store a block.
   void evacuate_chain() {
     std::vector<kv::EngineKey> keys = request_->prefix;

@@ -15,6 +15,7 @@ struct Limits {
       1U << 30U};  // heap for large frames, inline values, ciphertext and prefix copies
   std::uint64_t region_bytes{std::uint64_t{32} << 40U};  // address space for all registered regions
   std::uint64_t hugepage_bytes{0};                       // total size of the arenas in hugepages
+  std::uint64_t gateway_seed{0};  // random; makes gateways choose differently among the copies of a prefix
 
   // Per session.
   std::uint32_t credits{32};                  // outstanding requests
