@@ -15,9 +15,9 @@ HOST_UUID_FILE = "host_uuid"
 _PROBE_SECONDS = 1.0
 
 
-# Six for each of 1,024 sessions (socket, arena, four passed ones), 1,024 sockets that are being closed, and
-# some for cards, logs and the control socket.
-REQUIRED_DESCRIPTORS = 8192
+# Six for each of 1,024 sessions (socket, arena, four passed ones), 1,024 sockets that are being closed, one
+# per card and worker (64 of each), and some for admin queues, logs and the control socket.
+REQUIRED_DESCRIPTORS = 12_288
 
 
 class HostSetupError(Exception):

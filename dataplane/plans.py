@@ -10,11 +10,10 @@ from typing import Final
 
 from akv.v1 import plan_pb2
 
-from controlplane.base.nvme import is_nqn, is_serial, is_service_id, is_uuid
+from controlplane.base.nvme import MAX_CARD_LIMIT, is_nqn, is_serial, is_service_id, is_uuid
 from dataplane import _native
 
 LAYOUT_VERSION: Final = 1
-SLOTS: Final = 8
 MAX_PATHS: Final = 16
 # Without these bounds, one plan with a huge sequence number would make every later plan stale.
 MAX_SEQUENCE: Final = 2**63
@@ -137,8 +136,8 @@ def _expect(field: str, value: str, is_valid: Callable[[str], object], expected:
 
 
 def _check_slot(field: str, assignment: plan_pb2.SlotAssignment, last: int) -> None:
-    if not 0 <= assignment.slot < SLOTS:
-        raise InvalidPlanError(f"{field}.slot: {assignment.slot} is not one of 0 to {SLOTS - 1}")
+    if not 0 <= assignment.slot < MAX_CARD_LIMIT:
+        raise InvalidPlanError(f"{field}.slot: {assignment.slot} is not one of 0 to {MAX_CARD_LIMIT - 1}")
     if assignment.slot <= last:
         raise InvalidPlanError(f"{field}.slot: {assignment.slot} comes after {last}; slots must ascend")
     card = assignment.card

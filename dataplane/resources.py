@@ -18,6 +18,7 @@ from akv.v1 import plan_pb2
 
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
 from dataplane._native import BACKENDS
 
@@ -28,7 +29,7 @@ _MIB = 1 << 20
 _HUGEPAGE_BYTES = 2 * _MIB
 _CAP_IPC_LOCK = 14
 # Queues and bounce buffers, and SPDK's heap (card/spdk/environment.cpp).
-_LOCKED_BASE_BYTES, _LOCKED_BYTES_PER_WORKER = 64 * _MIB, 16 * _MIB
+_LOCKED_BASE_BYTES, _LOCKED_BYTES_PER_QUEUE = 64 * _MIB, 2 * _MIB
 # A memory limit must leave this much besides the arenas: for the process itself, and for inline values.
 _PROCESS_BYTES, _MIN_INLINE_BYTES = 128 * _MIB, 128 * _MIB
 _INLINE_BYTES = 1024 * _MIB
@@ -96,7 +97,10 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
 
 
 def _initiator_bytes(config: GatewayConfig) -> int:
-    return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_WORKER * config.thread_pool_size
+    # A cluster's card limit can be raised while this process runs.
+    listed = len({device.serial for device in config.storage_devices or []})
+    cards = MAX_CARD_LIMIT if config.cluster_hostname else max(listed, DEFAULT_CARD_LIMIT)
+    return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_QUEUE * cards * config.thread_pool_size
 
 
 def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:

@@ -20,7 +20,7 @@ _STORED_KEYS = {"all stored": _KEYS, "half stored": _KEYS // 2, "none stored": 0
 
 
 def run(options: Options, result: Result) -> None:
-    """Latency of match_prefix for 2,048 keys on 1 card and on 8 cards.
+    """Latency of match_prefix for 2,048 keys on 1, 8 and 64 cards.
 
     One gateway writes and another looks up, and each prompt is looked up only once, so location hints
     cannot help.
@@ -31,7 +31,7 @@ def run(options: Options, result: Result) -> None:
     result.conditions = {"keys": _KEYS, "calls_per_sample": calls, **settings}
     with ExitStack() as stack:
         clients = {}
-        for cards in (1, 8):
+        for cards in (1, 8, 64):
             cluster = stack.enter_context(LocalCluster(cards=cards, gateways=2, settings=settings))
             clients[cards] = [
                 stack.enter_context(gateway.connect(timeout=60.0)) for gateway in cluster.gateways
@@ -43,7 +43,9 @@ def run(options: Options, result: Result) -> None:
             }
             result.add(case, "1 card, ms", "match_prefix", medians[1])
             result.add(case, "8 cards, ms", "match_prefix", medians[8])
-            result.add(case, "ratio", "match_prefix", medians[8] / medians[1])
+            result.add(case, "64 cards, ms", "match_prefix", medians[64])
+            result.add(case, "8 ÷ 1", "match_prefix", medians[8] / medians[1])
+            result.add(case, "64 ÷ 8", "match_prefix", medians[64] / medians[8])
 
 
 def _lookup_ms(stored: int, writer: Client, reader: Client) -> float:

@@ -1,4 +1,4 @@
-"""Card commands: cards, cards drain, cards forget, plan."""
+"""Card commands: cards, cards drain, cards forget, cards limit, plan."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.render import cluster as render_cluster
 from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 
 
 def register(app: typer.Typer) -> None:
@@ -18,6 +19,7 @@ def register(app: typer.Typer) -> None:
     group.callback(invoke_without_command=True)(cards)
     group.command("drain")(drain)
     group.command("forget")(forget)
+    group.command("limit")(limit)
     app.add_typer(group, name="cards")
     app.command("plan")(plan)
 
@@ -68,6 +70,18 @@ def forget(
     request = cluster_pb2.ForgetCardRequest(xdp_serial=serial, even_if_listed=even_if_listed)
     response = session.call("cards forget", request, WRITE_SECONDS)
     session.show(to_document(response), render_cluster.forgotten_text)
+
+
+def limit(
+    context: typer.Context,
+    count: Annotated[
+        int, typer.Argument(min=DEFAULT_CARD_LIMIT, max=MAX_CARD_LIMIT, help="Number of cards.")
+    ],
+) -> None:
+    """Set how many cards the cluster uses. Raising the limit moves no slot and loses no hit."""
+    session = session_of(context)
+    response = session.call("cards limit", cluster_pb2.SetCardLimitRequest(card_limit=count), WRITE_SECONDS)
+    session.show(to_document(response), render_cluster.limit_text)
 
 
 def plan(

@@ -99,7 +99,7 @@ def cards_table(document: dict[str, Any]) -> RenderableType:
             for alarm in document.get("status", {}).get("alarms", ())
             if alarm["subject"] == card["xdp_serial"] and alarm["name"].startswith("card-")
         ]
-    return Group(table, *remarks, f"slot plan {document['fingerprint']}")
+    return Group(table, *remarks, f"card limit {document['card_limit']}, slot plan {document['fingerprint']}")
 
 
 def _location_cells(location: dict[str, Any], document: dict[str, Any]) -> tuple[str, ...]:
@@ -136,9 +136,14 @@ def plan_table(document: dict[str, Any]) -> RenderableType:
             "yes" if slot["routable"] else "no",
             slot["reason"] if not slot["routable"] else "",
         )
+    summary = f"fingerprint {document['fingerprint']} for num_dbs {document['num_dbs']}"
+    return Group(table, limit_text(document), summary)
+
+
+def limit_text(document: dict[str, Any]) -> str:
     surplus = ", ".join(document["surplus_serials"])
-    tail = [f"no slot (all eight are taken): {surplus}"] if surplus else []
-    return Group(table, *tail, f"fingerprint {document['fingerprint']} for num_dbs {document['num_dbs']}")
+    tail = f"; no slot for {surplus} (see clustercli cards limit --help)" if surplus else ""
+    return f"The card limit is {document['card_limit']}{tail}"
 
 
 def event_line(event: dict[str, Any]) -> str:

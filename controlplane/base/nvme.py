@@ -17,6 +17,9 @@ from controlplane.base.addresses import AddressError, canonical_address, canonic
 _SERIAL = re.compile(r"[!-~]{1,20}")
 _NQN = re.compile(r"nqn\.[!-~]{1,219}")
 
+# Cards per cluster: the default and lowest limit, and the highest, which is `kSlots` of the native code.
+DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT = 8, 64
+
 
 def is_serial(text: str) -> bool:
     """Check for an NVMe serial number: 1 to 20 printable ASCII characters without spaces."""

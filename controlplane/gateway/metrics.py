@@ -117,7 +117,9 @@ def _cluster_metrics(status: GatewayStatus) -> Iterator[Metric]:
     # Operators rely on this exact name. As a counter, it would get the suffix `_total`.
     yield _gauge("cluster_slots_moved", "Cards moved to another slot since startup.", status.slots_moved)
     yield _gauge("cluster_problems", "Current problems in the cluster's records.", status.problems)
-    yield _gauge("cluster_cards_without_slot", "Unused cards beyond the eighth.", status.cards_without_slot)
+    yield _gauge(
+        "cluster_cards_without_slot", "Unused cards beyond the card limit.", status.cards_without_slot
+    )
     expiry = [({"certificate": name}, time) for name, time in status.certificate_expiry.items()]
     yield _family("certificate_expiry_timestamp_seconds", "Time at which the certificate expires.", expiry)
 

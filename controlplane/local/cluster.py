@@ -15,6 +15,7 @@ from typing import Any, Self
 from akv.v1 import plan_pb2
 from pydantic import BaseModel, ValidationError
 
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.local.card import LocalCard
 from controlplane.local.gateway import LocalGateway
 from controlplane.local.host import DEFAULT_PORTS, LocalHost
@@ -61,7 +62,7 @@ class LocalCluster:
 
     Args:
         directory: Location of sockets, logs and data. Defaults to a temporary directory, deleted on exit.
-        cards: Number of cards, or the capacity of each in bytes.
+        cards: Number of cards, or the capacity of each in bytes. More than 8 raise the card limit to 64.
         capacity: Default card capacity in bytes.
         persistent: Back the cards with preallocated files, so that their data survives a restart.
         hosts: Number of storage hosts, each with a cluster service and an etcd member. With 0 there is no
@@ -238,6 +239,8 @@ class LocalCluster:
         self.wait_until(lambda: seed.get_cluster().etcd_quorum.members == voters, f"{voters} etcd voters")
         healthy = {card.serial: 0 for card in self.cards}
         self.wait_until(lambda: healthy.items() <= seed.card_health().items(), "all cards to be healthy")
+        if len(self.cards) > DEFAULT_CARD_LIMIT:
+            seed.set_card_limit(MAX_CARD_LIMIT)
 
     def _stop(self) -> None:
         for gateway in self.gateways:

@@ -95,6 +95,14 @@ class LocalHost:
         except grpc.RpcError as error:
             raise LocalClusterError(f"{self.name} could not join the cluster: {error.details()}") from error
 
+    def set_card_limit(self, limit: int) -> None:
+        """Set the cluster's card limit. Raises LocalClusterError if the cluster service refuses."""
+        request = cluster_pb2.SetCardLimitRequest(card_limit=limit)
+        try:
+            cluster_pb2_grpc.OperatorServiceStub(self._channel).SetCardLimit(request, timeout=DEFAULT_TIMEOUT)
+        except grpc.RpcError as error:
+            raise LocalClusterError(f"cannot set the card limit to {limit}: {error.details()}") from error
+
     def get_cluster(self) -> cluster_pb2.GetClusterResponse:
         """Return this host's view of the cluster, or an empty message if it is unavailable."""
         try:

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, FiniteFloat, PlainSerializer, PlainValidator
 
-from controlplane.base.nvme import CardPath, NamespaceUuid, Nqn, Serial
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, CardPath, NamespaceUuid, Nqn, Serial
 from controlplane.model.generations import DefaultGenerations, GenerationTable, NamespaceRecord
 
 
@@ -99,11 +99,12 @@ class HostRecord:
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """`/cluster/config`: the cluster's identity. `created` is Unix seconds."""
+    """`/cluster/config`: the cluster's identity, and how many cards get a slot. `created` is Unix seconds."""
 
     name: NonEmptyStr
     created: FiniteFloat
     uuid: NonEmptyStr
+    card_limit: Annotated[int, Field(ge=DEFAULT_CARD_LIMIT, le=MAX_CARD_LIMIT)] = DEFAULT_CARD_LIMIT
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +141,11 @@ class ClusterSnapshot:
     namespaces: tuple[NamespaceRecord, ...] = ()
     default_generations: DefaultGenerations = field(default_factory=DefaultGenerations)
     etcd_cluster_id: int = 0
+
+    @property
+    def card_limit(self) -> int:
+        """The most cards that get a slot."""
+        return self.config.card_limit if self.config is not None else DEFAULT_CARD_LIMIT
 
     @property
     def generations(self) -> GenerationTable:

@@ -8,6 +8,7 @@ from typing import Annotated
 from pydantic import AfterValidator, Field
 
 from controlplane.base.namespaces import check_namespace_name
+from controlplane.base.nvme import MAX_CARD_LIMIT
 
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
 REPORT_SECONDS = 10
@@ -31,7 +32,7 @@ _Fault = Annotated[
     Field(pattern="^[a-z-]{1,32}$"),
     AfterValidator(lambda name: name if name in CARD_FAULTS else "other"),
 ]
-_Serials = Annotated[tuple[_Serial, ...], Field(max_length=8)]
+_Serials = Annotated[tuple[_Serial, ...], Field(max_length=MAX_CARD_LIMIT)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
 
 
@@ -44,7 +45,7 @@ class GatewayReport:
     blocks_moved: _Count
     copies_pending: _Count
     copies_failed: _Count
-    card_faults: Annotated[dict[_Serial, _Fault], Field(max_length=8)]
+    card_faults: Annotated[dict[_Serial, _Fault], Field(max_length=MAX_CARD_LIMIT)]
 
     @property
     def serials(self) -> set[str]:

@@ -10,7 +10,7 @@ from typing import Literal
 from controlplane.base.nvme import CardPath
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.generations import GenerationTable
-from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, moved_slots, plan_slots
+from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, match_slots, moved_slots
 
 # Stands in for the cluster UUID when the cards come from `storage_devices` in gateway.yaml.
 FIXED_LIST = "storage_devices"
@@ -26,7 +26,7 @@ class UnroutableReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PlannedCard:
-    """A card in its slot (0..7). The dataplane disconnects a card that has no paths."""
+    """A card in its slot (0..63). The dataplane disconnects a card that has no paths."""
 
     slot: int
     serial: str
@@ -67,9 +67,9 @@ class GatewayPlan:
 
 
 def fixed_plan(devices: Iterable[tuple[RegistryEntry, tuple[CardPath, ...]]], num_dbs: int) -> GatewayPlan:
-    """Build a plan from a fixed list of at most 8 cards. Those without a path are absent."""
+    """Build a plan from a fixed list of at most 64 cards. Those without a path are absent."""
     known = {entry.serial: (entry, paths) for entry, paths in devices}
-    slots = plan_slots(entry for entry, _ in known.values()).slots
+    slots = match_slots(sorted(known))
     cards = []
     for slot, serial in slots.items():
         entry, paths = known[serial]

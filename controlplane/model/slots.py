@@ -1,7 +1,9 @@
-"""Assignment of registered cards to the 8 slots.
+"""Assignment of registered cards to slots.
 
-Cards and slots rank each other by the same hash, so greedy matching by descending weight is stable. The
-result depends only on the set of registry entries, so every gateway computes the same plan.
+The first eight cards share slots 0 to 7. Cards and slots rank each other by the same hash, so greedy matching
+by descending weight is stable. Each later card takes its favourite free slot of 8 to 63. No card's slot
+depends on the card limit or on a later card beyond the eighth, so raising the limit moves none. The result
+depends only on the registry entries and the limit, so every gateway computes the same plan.
 `tests/vectors/routing.json` pins the hashes.
 """
 
@@ -9,17 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Final
 
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.model.cards import RegistryEntry
 
-SLOTS: Final = 8
 LAYOUT_VERSION: Final = 1
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=2 * MAX_CARD_LIMIT**2)
 def slot_weight(serial: str, slot: int) -> int:
     """Return the 64-bit preference between a card and a slot."""
     digest = blake2b(b"akv-slot-1\0" + bytes([slot]) + serial.encode(), digest_size=16).digest()
@@ -31,8 +33,8 @@ class SlotPlan:
     """Result of the matching.
 
     Attributes:
-        slots: Serial by slot (0..7), in slot order.
-        surplus: Serials of cards beyond the eighth, in join order.
+        slots: Serial by slot (0..63), in slot order.
+        surplus: Serials of cards beyond the limit, in join order.
     """
 
     slots: Mapping[int, str]
@@ -44,22 +46,29 @@ class SlotPlan:
 
 
 def match_slots(serials: Iterable[str]) -> dict[int, str]:
-    """Match up to 8 distinct serials to slots. Ties go to the lower slot, then the lower serial."""
-    ranked = sorted((-slot_weight(serial, slot), slot, serial) for serial in serials for slot in range(SLOTS))
+    """Match up to 64 distinct serials, in join order, to slots. Ties go to the lower slot, then serial."""
+    ordered = list(serials)
+    first, later = ordered[:DEFAULT_CARD_LIMIT], ordered[DEFAULT_CARD_LIMIT:]
+    ranked = sorted(
+        (-slot_weight(serial, slot), slot, serial) for serial in first for slot in range(DEFAULT_CARD_LIMIT)
+    )
     assigned: dict[int, str] = {}
     placed: set[str] = set()
     for _, slot, serial in ranked:
         if slot not in assigned and serial not in placed:
             assigned[slot] = serial
             placed.add(serial)
+    for serial in later:
+        free = (slot for slot in range(DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT) if slot not in assigned)
+        assigned[max(free, key=partial(slot_weight, serial))] = serial
     return dict(sorted(assigned.items()))
 
 
-def plan_slots(registry: Iterable[RegistryEntry]) -> SlotPlan:
-    """Assign slots to the 8 cards that joined first."""
+def plan_slots(registry: Iterable[RegistryEntry], limit: int) -> SlotPlan:
+    """Assign slots to the `limit` cards that joined first."""
     ordered = sorted(registry, key=lambda entry: (entry.join_seq, entry.serial))
     serials = [entry.serial for entry in ordered]
-    return SlotPlan(match_slots(serials[:SLOTS]), tuple(serials[SLOTS:]))
+    return SlotPlan(match_slots(serials[:limit]), tuple(serials[limit:]))
 
 
 def moved_slots(before: SlotPlan, after: SlotPlan) -> tuple[str, ...]:

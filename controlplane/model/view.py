@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from controlplane.base.nvme import is_uuid
+from controlplane.base.nvme import MAX_CARD_LIMIT, is_uuid
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.model.debounce import (
     CardState,
@@ -177,10 +177,16 @@ class GatewayView:
             cards[entry.serial], conflicts = self._next_card(entry, index, counts)
             problems += conflicts
         self._cards = cards
-        slots = plan_slots(entries)
+        limit = snapshot.card_limit
+        # A forgotten card keeps its slot for a few polls, and must not push another over a lowered limit.
+        if self.plan is not None and len(entries) > len(snapshot.registry):
+            limit = max(limit, len(self.plan.cards))
+        slots = plan_slots(entries, limit)
         self.surplus = slots.surplus
         problems += [
-            f"card {serial} joined after 8 others: it has no slot and is not used" for serial in slots.surplus
+            f"card {serial} joined after {limit} others: it has no slot and is not used; forget a card, or "
+            f"allow up to {MAX_CARD_LIMIT} with `clustercli cards limit`"
+            for serial in slots.surplus
         ]
         by_serial = {entry.serial: entry for entry in entries}
         planned = tuple(

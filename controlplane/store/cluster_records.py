@@ -14,7 +14,7 @@ from akv.etcd import etcd_pb2 as pb
 
 from controlplane.base.backoff import Attempts
 from controlplane.model.card_check import CardCheck
-from controlplane.model.cards import HostRecord, RegistryEntry
+from controlplane.model.cards import ClusterConfig, HostRecord, RegistryEntry
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
@@ -80,6 +80,22 @@ async def forget_card_if_unchanged(client: EtcdClient, serial: str, revision: in
     key = schema.registry_key(serial)
     compare = [kv.present(key), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
     return (await client.txn(compare, [kv.delete(key)])).succeeded
+
+
+async def write_config_if_unchanged(client: EtcdClient, config: ClusterConfig, revision: int) -> bool:
+    """Replace the cluster's configuration unless it changed, or a card was registered, after `revision`.
+
+    Returns:
+        False if the caller should read again and retry.
+    """
+    compare = [
+        kv.not_newer(schema.CONFIG_KEY, revision),
+        kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision),
+    ]
+    try:
+        return (await client.txn(compare, [kv.put(schema.CONFIG_KEY, codec.CONFIG.encode(config))])).succeeded
+    except OutcomeUnknown:
+        return False
 
 
 async def _read_registry(client: EtcdClient) -> tuple[dict[str, RegistryEntry], int]:

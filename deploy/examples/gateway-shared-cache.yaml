@@ -1,4 +1,4 @@
-# A fixed list of up to eight cards. Gateways with the same list and the same num_dbs share their blocks.
+# A fixed list of up to 64 cards. Gateways with the same list and the same num_dbs share their blocks.
 storage_devices:
   - {serial: L0P0, nqn: "nqn.2024-01.com.example:L0P0", traddr: storage-1, trsvcid: 4420}
   - {serial: L1P0, nqn: "nqn.2024-01.com.example:L1P0", traddr: storage-2, trsvcid: 4420}

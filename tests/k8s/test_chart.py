@@ -48,7 +48,7 @@ def test_default_image_tag_is_the_project_version() -> None:
         "podLabels.akv-gateway=other",
         "profile=rdma",
         "softcards.enabled=true",
-        "softcards.replicas=9",
+        "softcards.replicas=65",
         "softcards.misspelled=1",
     ],
 )

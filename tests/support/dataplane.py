@@ -62,7 +62,7 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
             or (CardPath("tcp", by_serial[serial].host, str(by_serial[serial].port or 4420)),),
             None if by_serial[serial].routable else UnroutableReason.SICK,
         )
-        for slot, serial in plan_slots(registry).slots.items()
+        for slot, serial in plan_slots(registry, len(registry)).slots.items()
     )
     return GatewayPlan(cluster, num_dbs, planned)
 

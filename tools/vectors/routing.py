@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.keys import card_key, db_index
-from controlplane.model.slots import LAYOUT_VERSION, SLOTS, fingerprint, plan_slots, slot_weight
+from controlplane.model.slots import LAYOUT_VERSION, fingerprint, plan_slots, slot_weight
 
 SERIALS = ("L0P0", "L0P1", "L1P0", "L1P1", "S3CR3T-0042", "card_7.x", "a", "x" * 20, "L2P0", "L2P1")
 
@@ -21,14 +22,14 @@ def _hashes() -> dict[str, Any]:
         "slot_weight": [
             {"serial": serial, "slot": slot, "value": _u64(slot_weight(serial, slot))}
             for serial in SERIALS
-            for slot in range(SLOTS)
+            for slot in range(DEFAULT_CARD_LIMIT)
         ],
     }
 
 
 def _plan(serials: tuple[str, ...], join_seqs: list[int], num_dbs: int) -> dict[str, Any]:
     registry = [RegistryEntry(s, f"nqn.{s}", "", seq) for s, seq in zip(serials, join_seqs, strict=True)]
-    plan = plan_slots(registry)
+    plan = plan_slots(registry, DEFAULT_CARD_LIMIT)
     return {
         "registry": [{"serial": entry.serial, "join_seq": entry.join_seq} for entry in registry],
         "num_dbs": num_dbs,

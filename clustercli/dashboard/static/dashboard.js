@@ -276,9 +276,9 @@ function quorumTile({ members, current }, { cluster }) {
   );
 }
 
-function cardsTile({ cards }, state) {
+function cardsTile({ cards, card_limit }, state) {
   const isHealthy = (card) => card.places.some((place) => cardStates(card, place, state)[0] === "healthy");
-  return ratio(cards, isHealthy, "healthy");
+  return ratio(cards, isHealthy, `healthy, limit ${card_limit}`);
 }
 
 function fillTile({ cards }) {

@@ -12,9 +12,9 @@ from pathlib import Path
 from akv_client import ClientError
 
 from controlplane.apps.akv import demo, replay, up
+from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.version import program_version
 from controlplane.local import LocalClusterError
-from controlplane.model.slots import SLOTS
 from controlplane.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 
 _EXIT_ERROR, _EXIT_INTERRUPTED = 2, 130
@@ -52,7 +52,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_backend_option(command)
     command.add_argument(
         "--cards",
-        type=_integer(1, SLOTS),
+        type=_integer(1, MAX_CARD_LIMIT),
         metavar="N",
         help="number of cards (default: as in the last run, or 4)",
     )

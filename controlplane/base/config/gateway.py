@@ -28,11 +28,10 @@ from controlplane.base.config.fields import AbsolutePath, Address, Port, socket_
 from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.namespaces import check_namespace_name
-from controlplane.base.nvme import Nqn, Serial, is_uuid
+from controlplane.base.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
 
-MAX_CARDS = 8
 MAX_CPU = 4095
 CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
@@ -160,7 +159,7 @@ class GatewayConfig(ClusterClientSettings):
     storage_devices: list[StorageDevice] | None = Field(
         default=None,
         min_length=1,
-        description="Fixed list of up to 8 cards, used instead of `cluster_hostname`. List a card once "
+        description="Fixed list of up to 64 cards, used instead of `cluster_hostname`. List a card once "
         "for each of its paths. Gateways that share a cache need the same list.",
     )
     cluster_etcd_timeout_ms: int = Field(
@@ -350,8 +349,8 @@ def _source_problems(config: GatewayConfig) -> list[str]:
 
 def _device_problems(devices: list[StorageDevice]) -> list[str]:
     serials = sorted({device.serial for device in devices})
-    if len(serials) > MAX_CARDS:
-        return [f"storage_devices: has {len(serials)} cards; write at most {MAX_CARDS}"]
+    if len(serials) > MAX_CARD_LIMIT:
+        return [f"storage_devices: has {len(serials)} cards; write at most {MAX_CARD_LIMIT}"]
     problems = []
     for serial in serials:
         entries = [device for device in devices if device.serial == serial]

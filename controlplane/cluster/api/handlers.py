@@ -157,6 +157,11 @@ class OperatorServicer(cluster_pb2_grpc.OperatorServiceServicer):
             lambda _: self._cards.forget_card(request.xdp_serial, request.even_if_listed),
         )
 
+    async def SetCardLimit(self, request: Any, context: Any) -> cluster_pb2.SetCardLimitResponse:
+        return await self._run(
+            context, READ_SECONDS, lambda _: self._cards.set_card_limit(request.card_limit)
+        )
+
     async def ShowPlan(self, request: Any, context: Any) -> cluster_pb2.ShowPlanResponse:
         return await self._run(context, READ_SECONDS, lambda _: self._cards.plan(request.num_dbs))
 

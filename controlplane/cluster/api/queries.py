@@ -247,7 +247,7 @@ def members_response(
 def cluster_response(
     membership: Membership, snapshot: ClusterSnapshot, state: QuorumState
 ) -> cluster_pb2.GetClusterResponse:
-    plan = plan_slots(snapshot.registry)
+    plan = plan_slots(snapshot.registry, snapshot.card_limit)
     return cluster_pb2.GetClusterResponse(
         cluster_uuid=membership.cluster_uuid,
         name=membership.cluster_name,

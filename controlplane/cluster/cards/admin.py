@@ -1,15 +1,17 @@
-"""Operator commands for cards: list them, show the slot plan, forget a card."""
+"""Operator commands for cards: list them, show the slot plan, forget a card, set the card limit."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 
 from akv.v1 import cluster_pb2 as pb
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Attempts
 from controlplane.base.logging import get_logger
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
@@ -19,14 +21,18 @@ from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, RegistryEntry
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, moved_slots, plan_slots
-from controlplane.store.cluster_records import forget_card_if_unchanged, read_checks
+from controlplane.store.cluster_records import (
+    forget_card_if_unchanged,
+    read_checks,
+    write_config_if_unchanged,
+)
 from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
 from controlplane.store.writes import delete_card
 
 MAX_NUM_DBS = 1 << 20
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
-FORGET_TRIES = 4
+WRITE_TRIES = 4
 
 DEFAULT_NUM_DBS = 128
 
@@ -86,12 +92,41 @@ class CardsAdmin:
         self._events.record("card", serial, f"was forgotten by an administrator: {slot}{moved}")
         return response
 
+    async def set_card_limit(self, limit: int) -> pb.SetCardLimitResponse:
+        """Set the number of cards that get a slot. No card moves or loses its slot."""
+        membership = require_cluster(self._local.membership)
+        try:
+            before = await self._write_limit(membership, limit)
+        except StoreError as error:
+            raise Unavailable(f"cannot set the card limit: etcd: {error}; try again") from error
+        if before.card_limit != limit:
+            log.info("card limit changed", limit=limit, previous=before.card_limit)
+            self._events.record("card", "limit", f"was set to {limit} by an administrator")
+        return pb.SetCardLimitResponse(
+            card_limit=limit, surplus_serials=plan_slots(before.registry, limit).surplus
+        )
+
+    async def _write_limit(self, membership: Membership, limit: int) -> ClusterSnapshot:
+        """Write the limit with compare-and-swap, and return the snapshot from before the first attempt."""
+        first: ClusterSnapshot | None = None
+        async for _ in Attempts(WRITE_TRIES):
+            snapshot = await self._snapshot(membership)
+            first = first or snapshot
+            check_card_limit(snapshot, limit)
+            assert snapshot.config is not None
+            config = replace(snapshot.config, card_limit=limit)
+            if config == snapshot.config or await write_config_if_unchanged(
+                self._connection.request_client, config, snapshot.revision
+            ):
+                return first
+        raise StoreUnavailable("every attempt conflicted with another change or timed out")
+
     async def _forget(
         self, membership: Membership, serial: str, even_if_listed: bool
     ) -> tuple[pb.ForgetCardResponse, ClusterSnapshot]:
         """Delete the entry with compare-and-swap, so that the response describes the actual change."""
         unconfirmed: pb.ForgetCardResponse | None = None
-        async for _ in Attempts(FORGET_TRIES):
+        async for _ in Attempts(WRITE_TRIES):
             snapshot = await self._snapshot(membership)
             if unconfirmed is not None and not _is_registered(snapshot, serial):
                 return unconfirmed, snapshot
@@ -112,6 +147,19 @@ class CardsAdmin:
 
     async def _snapshot(self, membership: Membership) -> ClusterSnapshot:
         return await self._connection.snapshot(membership, READ_SECONDS)
+
+
+def check_card_limit(snapshot: ClusterSnapshot, limit: int) -> None:
+    """Raise RequestError if the limit is out of range or would take a card's slot."""
+    if not DEFAULT_CARD_LIMIT <= limit <= MAX_CARD_LIMIT:
+        raise InvalidRequest(f"the card limit {limit} is not in {DEFAULT_CARD_LIMIT}..{MAX_CARD_LIMIT}")
+    # Gateways keep the slot of a card whose entry is unreadable.
+    registered = len(snapshot.registry) + sum(record.kind == "registry" for record in snapshot.unreadable)
+    if limit < min(registered, snapshot.card_limit):
+        raise RequestError(
+            f"cannot lower the card limit to {limit}: {registered} cards are registered, and some would lose "
+            f"their slots; retire {registered - limit} first (clustercli cards drain, then cards forget)"
+        )
 
 
 def _is_registered(snapshot: ClusterSnapshot, serial: str) -> bool:
@@ -136,8 +184,8 @@ def _plan_forget(
             f"card {serial} is listed by {', '.join(locations)} and would be registered again: remove it "
             "from the card CLI's list, remove its host, or pass --even-if-listed"
         )
-    before = plan_slots(snapshot.registry)
-    after = plan_slots(other for other in snapshot.registry if other.serial != serial)
+    before = plan_slots(snapshot.registry, snapshot.card_limit)
+    after = plan_slots((other for other in snapshot.registry if other.serial != serial), snapshot.card_limit)
     slot = before.slot_of(serial)
     return pb.ForgetCardResponse(
         xdp_serial=serial,
@@ -174,7 +222,7 @@ def cards_response(
     """List registered cards in join order, followed by unregistered cards."""
     enabled = _enabled_hosts(snapshot)
     unmatched_checks = {(check.host, check.device): check for check in checks if check.host in enabled}
-    plan = plan_slots(snapshot.registry)
+    plan = plan_slots(snapshot.registry, snapshot.card_limit)
     health = _health_by_device(snapshot)
     locations: dict[str, list[pb.CardPlace]] = {}
     nqns: dict[str, str] = {}
@@ -209,12 +257,13 @@ def cards_response(
         cluster_name=membership.cluster_name,
         fingerprint=fingerprint(LAYOUT_VERSION, DEFAULT_NUM_DBS, plan.slots),
         cards=cards,
+        card_limit=snapshot.card_limit,
     )
 
 
 def plan_response(membership: Membership, snapshot: ClusterSnapshot, num_dbs: int) -> pb.ShowPlanResponse:
     """Build the slot plan and mark each slot as routable or not."""
-    plan = plan_slots(snapshot.registry)
+    plan = plan_slots(snapshot.registry, snapshot.card_limit)
     entries = {entry.serial: entry for entry in snapshot.registry}
     slots = [_slot(slot, entries[serial], snapshot) for slot, serial in plan.slots.items()]
     return pb.ShowPlanResponse(
@@ -225,15 +274,15 @@ def plan_response(membership: Membership, snapshot: ClusterSnapshot, num_dbs: in
         layout_version=LAYOUT_VERSION,
         slots=slots,
         surplus_serials=plan.surplus,
+        card_limit=snapshot.card_limit,
     )
 
 
 def writable_serials(snapshot: ClusterSnapshot) -> set[str]:
     """Return the cards on which gateways may place new data."""
     entries = {entry.serial: entry for entry in snapshot.registry}
-    slots = (
-        _slot(slot, entries[serial], snapshot) for slot, serial in plan_slots(snapshot.registry).slots.items()
-    )
+    plan = plan_slots(snapshot.registry, snapshot.card_limit)
+    slots = (_slot(slot, entries[serial], snapshot) for slot, serial in plan.slots.items())
     return {slot.xdp_serial for slot in slots if slot.routable and not slot.draining}
 
 

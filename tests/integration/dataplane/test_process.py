@@ -74,7 +74,7 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
         (lambda plan: setattr(plan, "num_dbs", 0), "num_dbs"),
         (lambda plan: setattr(plan, "fingerprint", "xyz"), "fingerprint: 'xyz'"),
         (lambda plan: setattr(plan, "fingerprint", "0" * 16), "fingerprint 0000000000000000"),
-        (lambda plan: setattr(plan.slots[1], "slot", 8), "slots[1].slot: 8"),
+        (lambda plan: setattr(plan.slots[1], "slot", 64), "slots[1].slot: 64"),
         (lambda plan: setattr(plan.slots[1], "slot", plan.slots[0].slot), "slots[1].slot"),
         (lambda plan: setattr(plan.slots[0].card, "serial", ""), "slots[0].card.serial"),
         (lambda plan: setattr(plan.slots[0].card, "serial", "x" * 21), "slots[0].card.serial"),
@@ -176,7 +176,7 @@ def test_low_descriptor_limit_is_raised(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     raised, _ = resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE)
     dataplane.stop()
-    assert raised == min(8192, hard)
+    assert raised == min(12_288, hard)
 
 
 def test_workers_are_pinned_to_their_cores(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ from tests.support.akv_command import run_akv, write_trace
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("up --cards 0", "from 1 to 8"),
-        ("up --cards 9", "from 1 to 8"),
+        ("up --cards 0", "from 1 to 64"),
+        ("up --cards 65", "from 1 to 64"),
         ("up --capacity lots", "such as 512M"),
         ("up --capacity 1K", "at least 16M"),
         ("up --capacity 1.5G", "whole-number"),

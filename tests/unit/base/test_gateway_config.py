@@ -152,8 +152,8 @@ INVALID_SETTINGS = [
         "storage_devices: serial 'L0P0' is repeated;",
     ),
     (
-        {"cluster_hostname": None, "storage_devices": [DEVICE | {"serial": f"S{n}"} for n in range(9)]},
-        "storage_devices: has 9 cards; write at most 8",
+        {"cluster_hostname": None, "storage_devices": [DEVICE | {"serial": f"S{n}"} for n in range(65)]},
+        "storage_devices: has 65 cards; write at most 64",
     ),
     (
         {"cluster_hostname": None, "storage_devices": [{**DEVICE, "trsvcid": 0}]},

@@ -32,6 +32,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
         pb.ListCardsResponse(cards=[pb.RegisteredCard(places=[pb.CardPlace(addresses=["a"])])])
     ),
     "cards forget": to_document(pb.ForgetCardResponse(moved_serials=["s"])),
+    "cards limit": to_document(pb.SetCardLimitResponse(surplus_serials=["s"])),
     "plan": to_document(pb.ShowPlanResponse(slots=[pb.PlanSlot()], surplus_serials=["s"])),
     "events": to_document(pb.ListEventsResponse(events=[pb.ClusterEvent()])),
     "alarms": to_document(pb.ListAlarmsResponse(alarms=[pb.Alarm()], age_seconds=1)),
@@ -54,7 +55,7 @@ TYPES = {
     **dict.fromkeys(("witness", "learner", "started", "in_use", "routable", "draining", "revoked"), "bool"),
     **dict.fromkeys(("enabled", "health_xdp", "slot", "join_seq", "members", "tolerated_failures"), "int"),
     **dict.fromkeys(("etcd_learners", "num_dbs", "layout_version", "number", "failed", "warnings"), "int"),
-    **dict.fromkeys(("freed_slot",), "int"),
+    **dict.fromkeys(("freed_slot", "card_limit"), "int"),
     **dict.fromkeys(("since", "time", "expires"), "float"),
     **dict.fromkeys(("card_problems", "client_urls", "peer_urls", "moved_serials"), "list of str"),
     "surplus_serials": "list of str",

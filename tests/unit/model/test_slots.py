@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.slots import (
-    SLOTS,
     SlotPlan,
     fingerprint,
     match_slots,
@@ -17,6 +16,8 @@ from controlplane.model.slots import (
     plan_slots,
     slot_weight,
 )
+
+SLOTS = 8
 
 serials = st.text(
     st.characters(min_codepoint=33, max_codepoint=126, exclude_characters="/"), min_size=1, max_size=20
@@ -67,12 +68,12 @@ def test_plan_is_independent_of_registry_order(names: list[str], rng: random.Ran
     registry = [entry(serial, seq) for seq, serial in enumerate(names)]
     shuffled = registry.copy()
     rng.shuffle(shuffled)
-    assert plan_slots(shuffled) == plan_slots(registry)
+    assert plan_slots(shuffled, SLOTS) == plan_slots(registry, SLOTS)
 
 
 @given(st.lists(serials, min_size=9, max_size=12, unique=True))
 def test_first_eight_cards_get_slots(names: list[str]) -> None:
-    plan = plan_slots(entry(serial, seq) for seq, serial in enumerate(names))
+    plan = plan_slots((entry(serial, seq) for seq, serial in enumerate(names)), SLOTS)
     assert set(plan.slots.values()) == set(names[:SLOTS])
     assert plan.surplus == tuple(names[SLOTS:])
 
@@ -107,3 +108,15 @@ def test_fingerprint_covers_layout_and_slots(names: list[str], num_dbs: int) -> 
     assert fingerprint(2, num_dbs, slots) != own
     if slots:
         assert fingerprint(1, num_dbs, dict(list(slots.items())[1:])) != own
+
+
+def test_raising_the_limit_and_later_joins_move_no_slot() -> None:
+    registry = [entry(f"L{seq % 7}P{seq}", seq) for seq in range(70)]
+    before = plan_slots(registry, SLOTS)
+    for limit in range(SLOTS + 1, 65):
+        plan = plan_slots(reversed(registry), limit)
+        assert before.slots.items() < plan.slots.items()
+        assert plan.slots == plan_slots(registry[:limit], 64).slots
+        before = plan
+    assert (list(before.slots), len(before.surplus)) == (list(range(64)), 6)
+    assert fingerprint(1, 128, before.slots) == "9592bd2e8c458442", "all versions must compute the same plan"

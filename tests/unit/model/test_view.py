@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from controlplane.base.nvme import CardPath
-from controlplane.model.cards import Health, RegistryEntry
+from controlplane.model.cards import ClusterSnapshot, Health, RegistryEntry
 from controlplane.model.slots import plan_slots
 from controlplane.model.view import GatewayView
 from tests.support.simulated_cluster import LIMITS, OTHER, UUID, Card, SimulatedCluster, texts
@@ -19,7 +19,7 @@ def test_first_snapshot_produces_a_plan() -> None:
     decision = cluster.poll()
     assert texts([decision]) == ["Cluster plan in use"]
     assert decision.events[0].fields["fingerprint"] == cluster.plan.fingerprint
-    assert cluster.plan.slot_plan.slots == plan_slots(cluster.snapshot().registry).slots
+    assert cluster.plan.slot_plan.slots == plan_slots(cluster.snapshot().registry, 8).slots
     assert len(cluster.plan.routable) == 4
     assert cluster.view.cluster_uuid == UUID
 
@@ -120,7 +120,7 @@ def test_slot_move_is_logged_and_counted() -> None:
     for number in range(1000):
         names = [f"{letter}{number}" for letter in "ABC"]
         entries = [RegistryEntry(serial, "", "", seq) for seq, serial in enumerate(names)]
-        before, after = plan_slots(entries[:2]), plan_slots(entries)
+        before, after = plan_slots(entries[:2], 8), plan_slots(entries, 8)
         if any(after.slot_of(serial) != before.slot_of(serial) for serial in names[:2]):
             break
     cluster = SimulatedCluster([Card(names[0], 0), Card(names[1], 1)])
@@ -159,6 +159,33 @@ def test_ninth_card_is_logged_once() -> None:
     assert "L0P8" in str(ninth[0].fields["problem"])
     assert texts(decisions[1:]) == []
     assert cluster.view.surplus == ("L0P8",)
+    assert len(cluster.plan.cards) == 8
+
+
+def with_limit(cluster: SimulatedCluster, limit: int) -> ClusterSnapshot:
+    snapshot = cluster.snapshot()
+    assert snapshot.config is not None
+    return replace(snapshot, config=replace(snapshot.config, card_limit=limit))
+
+
+def test_raised_limit_adds_cards_and_survives_a_restart() -> None:
+    cluster = SimulatedCluster.of(20)
+    assert "clustercli cards limit" in str(cluster.poll().events[-1].fields["problem"])
+    decision = cluster.view.observe(with_limit(cluster, 64), 100.0, is_poll=False)
+    assert set(texts([decision])) == {"Cluster card joined", "Cluster problem solved"}
+    assert (len(cluster.plan.cards), cluster.view.slots_moved) == (20, 0)
+    restarted = GatewayView(LIMITS, cluster.plan.num_dbs)
+    restarted.adopt(cluster.plan)
+    assert not restarted.observe(with_limit(cluster, 64), 101.0, is_poll=True).changed
+
+
+def test_lowered_limit_waits_for_a_forgotten_card_to_leave() -> None:
+    cluster = SimulatedCluster.of(9)
+    cluster.view.observe(with_limit(cluster, 9), 0.0, is_poll=True)
+    cluster.cards.pop(0)
+    for _ in range(5):
+        cluster.poll()
+        assert not cluster.view.surplus
     assert len(cluster.plan.cards) == 8
 
 

@@ -115,7 +115,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster has invalid records or more than eight cards."
+          summary: "The cluster has invalid records or more cards than its limit (clustercli cards limit)."
           runbook: docs/troubleshoot/alerts.md#akvclusterproblem
 
       - alert: AkvPlanNotApplied

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from controlplane.base.nvme import CardPath
-from controlplane.cluster.cards.admin import card_locations, cards_response, plan_response
+from controlplane.base.request_errors import InvalidRequest, RequestError
+from controlplane.cluster.cards.admin import card_locations, cards_response, check_card_limit, plan_response
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import (
     CardRecord,
+    ClusterConfig,
     ClusterSnapshot,
     Health,
     HealthRecord,
     HostRecord,
     RegistryEntry,
+    UnreadableRecord,
 )
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, plan_slots
 
@@ -45,7 +52,7 @@ SNAPSHOT = ClusterSnapshot(
 
 def test_plan_explains_unroutable_slots() -> None:
     response = plan_response(MEMBERSHIP, SNAPSHOT, 64)
-    plan = plan_slots(REGISTRY)
+    plan = plan_slots(REGISTRY, 8)
     assert {slot.slot: slot.xdp_serial for slot in response.slots} == dict(plan.slots)
     assert response.fingerprint == fingerprint(LAYOUT_VERSION, 64, plan.slots)
     assert list(response.surplus_serials) == ["L0P8"]
@@ -81,3 +88,16 @@ def test_cards_include_checks_and_unregistered_cards_come_last() -> None:
 def test_card_is_listed_at_enabled_hosts_only() -> None:
     assert card_locations(SNAPSHOT, "L0P0") == ["h1 xdp0"]
     assert card_locations(SNAPSHOT, "L0P4") == []
+
+
+def test_card_limit_may_not_take_a_slot() -> None:
+    check_card_limit(SNAPSHOT, 8)  # The ninth card has no slot to lose.
+    raised = replace(SNAPSHOT, config=ClusterConfig("kv-cache", 1.0, "u-1", 16))
+    check_card_limit(raised, 9)
+    damaged = replace(raised, unreadable=(UnreadableRecord("registry", name="L9P9"),))
+    for snapshot, limit in ((raised, 8), (damaged, 9)):
+        with pytest.raises(RequestError, match="retire 1 first"):
+            check_card_limit(snapshot, limit)
+    for limit in (0, 7, 65):
+        with pytest.raises(InvalidRequest):
+            check_card_limit(raised, limit)

@@ -69,6 +69,7 @@ def test_host_permissions() -> None:
         "/akv.v1.RecoveryService/RestoreCluster",
         "/akv.v1.RecoveryService/RecoverCluster",
         "/akv.v1.OperatorService/ForgetCard",
+        "/akv.v1.OperatorService/SetCardLimit",
         "/akv.v1.AgentService/Connect",
     } <= refused
     assert {JOIN, "/akv.v1.OperatorService/CheckPeer", "/akv.v1.FleetService/ApplyModel"} <= may(HOST)
@@ -103,7 +104,7 @@ def test_only_mutating_calls_are_audited() -> None:
     """Lists every method, so that adding one forces a decision here."""
     recorded = {method.rpartition("/")[2] for method in METHODS if is_audited(method)}
     assert recorded == {
-        *("CreateCluster", "AddNode", "RemoveNode", "ForgetCard"),
+        *("CreateCluster", "AddNode", "RemoveNode", "ForgetCard", "SetCardLimit"),
         *("BackupCluster", "RestoreCluster", "RecoverCluster"),
         *("IssueCertificate", "RenewCertificate", "RevokeName", "CreateToken"),
         *("ApplyModel", "DeleteModel", "ScaleModel", "DrainNode", "SetEngines", "RemoveNodeWeights"),
