@@ -179,6 +179,7 @@ class TestKill:
             queue = host.queue()
             for key, value in values.items():
                 assert queue.retrieve(key, MIB).data == value
+            assert card.events("store_recovering")[0]["segments_done"] == 0
             (recovered,) = card.events("store_recovered")
             assert recovered["keys"] == len(values)
 

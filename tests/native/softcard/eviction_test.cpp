@@ -279,6 +279,31 @@ TEST_P(FullStore, RestartKeepsChainsAndShares) {
   }
 }
 
+TEST_P(FullStore, RestartKeepsTheOrderOfEviction) {
+  if (backing() != Backing::file) return;
+  const auto survivors = [this](bool restarted) {
+    store.reset();
+    fs::remove(directory.file());
+    restart();
+    std::uint64_t block = 0;
+    const auto store_until = [&](const auto& condition) {
+      for (; !condition(); ++block) {
+        // Seven interleaved dialogs of two namespaces, which start afresh now and then.
+        const auto value = block_value(block + 8, block % 101 < 7 ? 0 : block + 1, block % 7 < 2 ? 1 : 2);
+        ASSERT_EQ(store->put(block_key(block + 8), value), nvme::kSuccess);
+      }
+    };
+    store_until([&] { return store->stats().bytes > kCapacity / 2; });
+    if (restarted) restart();
+    store_until([&] { return store->stats().evictions > store->stats().keys / 4; });
+    std::set<std::uint64_t> stored;
+    store->walk({}, [&](const nvme::KvKey& key) { return stored.insert(block_of(key)).second; });
+    return stored;
+  };
+  const auto expected = survivors(false);
+  EXPECT_EQ(survivors(true), expected);
+}
+
 TEST_P(FullStore, DeleteOfAnEvictedValueSurvivesRestart) {
   churn(3 * kCapacity);
   Chain deleted;

@@ -191,8 +191,13 @@ TEST_P(FileModes, StaleRecordOverridesTable) {
   }
   const auto newer = value_of(900, 1000);
   {
-    const auto headers_and_trailer = plan_layout(file_spec()).segments + 1;
-    inject("file-read error count=1 after=" + std::to_string(headers_and_trailer));
+    const auto layout = plan_layout(file_spec());
+    unsigned headers_and_trailers = layout.segments;
+    for (std::uint32_t i = 0; i < layout.segments; ++i) {
+      if (read_at(directory_.file(), kSuperblockBytes + i * layout.segment_bytes, 4) == "ASEG")
+        ++headers_and_trailers;
+    }
+    inject("file-read error count=1 after=" + std::to_string(headers_and_trailers));
     FileStore store(file_spec());
     faults_.clear();
     expect_value(store, "replaced", 900, 1);
@@ -221,7 +226,7 @@ TEST_P(FileModes, UnreadableSegmentHeaderFailsStartup) {
   {
     const FileStore store(file_spec());
   }
-  inject("file-read error count=1 after=1");
+  inject("file-read error count=2 after=1");  // one of them may hit the only trailer
   try {
     const FileStore store(file_spec());
     FAIL() << "opened";

@@ -83,7 +83,8 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   add_state_dir(serve, arguments.state_dir);
   serve.add_option("--file", arguments.file, "Backing file or block device (default: keep values in memory)");
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
-  serve.add_option("--file-readers", arguments.file_readers, "Threads that read the file")
+  serve
+      .add_option("--file-readers", arguments.file_readers, "Threads for reads that io_uring does not serve")
       ->check(CLI::Range(1, 256))
       ->capture_default_str();
   serve

@@ -254,6 +254,13 @@ std::optional<Fault> FaultInjector::take_armed(FaultOp op) {
   return std::nullopt;
 }
 
+bool FaultInjector::targets(FaultOp op) const {
+  if (!armed_.load(std::memory_order_relaxed)) return false;
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(
+      faults_, [op](const Fault& fault) { return (fault.mask & bit(op)) != 0 && !fault.exhausted(); });
+}
+
 std::optional<Fault> FaultInjector::peek(FaultOp op) const {
   const std::lock_guard lock(mutex_);
   const auto found = std::ranges::find_if(faults_, [op](const Fault& fault) {

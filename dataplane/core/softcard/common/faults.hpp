@@ -88,6 +88,8 @@ class FaultInjector {
   [[nodiscard]] std::optional<Fault> take(FaultOp op) {
     return armed_.load(std::memory_order_relaxed) ? take_armed(op) : std::nullopt;
   }
+  // Returns true if a fault may still trigger on `op`.
+  [[nodiscard]] bool targets(FaultOp op) const;
   // Returns the oldest fault on `op` that lasts until it is cleared, without counting a hit. The drive's
   // self-test uses it, so that `count` and `after` refer to the hosts' I/O alone.
   [[nodiscard]] std::optional<Fault> peek(FaultOp op) const;

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 
 namespace akv::softcard {
@@ -19,7 +20,8 @@ using SharedBytes = std::shared_ptr<std::byte[]>;
 struct Value {
   std::shared_ptr<const std::byte[]> bytes;
   std::uint32_t size{0};
-  std::size_t memory{0};  // size of the underlying allocation; 0 if equal to `size`
+  std::size_t memory{0};               // size of the underlying allocation; 0 if equal to `size`
+  std::optional<std::uint32_t> crc{};  // CRC-32C of the bytes, if it is known
 
   [[nodiscard]] std::size_t held() const noexcept { return std::max<std::size_t>(size, memory); }
   [[nodiscard]] std::span<const std::byte> view() const noexcept { return {bytes.get(), size}; }

@@ -1,9 +1,11 @@
 #include "softcard/store/async_store.hpp"
 
+#include <poll.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
+#include <array>
 #include <cerrno>
 #include <new>
 #include <system_error>
@@ -13,6 +15,19 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::uint64_t kMaxBatchBytes = std::uint64_t{4} << 20U;
+// Reads that a reactor verifies before it turns to its connections again.
+constexpr int kMaxReadsPerEvent = 8;
+
+UniqueFd make_eventfd() {
+  UniqueFd fd(::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC));
+  if (!fd) throw std::system_error(errno, std::generic_category(), "eventfd");
+  return fd;
+}
+
+void clear_eventfd(const UniqueFd& fd) noexcept {
+  eventfd_t count = 0;
+  ::eventfd_read(fd.get(), &count);
+}
 
 // Turns std::bad_alloc on a worker thread into a command error.
 template <typename Call>
@@ -40,115 +55,155 @@ void InlineStore::remove(const nvme::KvKey& key, Done done) {
   done(store_.remove(key));
 }
 
-FileWorkers::FileWorkers(FileStore& store, std::size_t readers) : store_(store) {
-  threads_.emplace_back([this] { run_worker(writes_); });
+FileWorkers::FileWorkers(FileStore& store, std::size_t readers)
+    : store_(store), writes_ready_(make_eventfd()) {
+  threads_.emplace_back([this] { run_writer(); });
   for (std::size_t i = 0; i < readers; ++i)
-    threads_.emplace_back([this] { run_worker(reads_); });
+    threads_.emplace_back([this] { run_reader(); });
 }
 
 FileWorkers::~FileWorkers() {
   const std::lock_guard lock(mutex_);
   stopping_ = true;
-  reads_.not_empty.notify_all();
-  writes_.not_empty.notify_all();
+  reads_ready_.notify_all();
+  ::eventfd_write(writes_ready_.get(), 1);
 }
 
-void FileWorkers::enqueue(WorkQueue& queue, Work work) {
+void FileWorkers::enqueue_read(Work work) {
   const std::lock_guard lock(mutex_);
-  if (const auto& added = queue.work.emplace_back(std::move(work)); added.origin) ++added.origin->waiting_;
-  queue.not_empty.notify_one();
+  ++reads_.emplace_back(std::move(work)).origin->waiting_;
+  reads_ready_.notify_one();
 }
 
-void FileWorkers::enqueue(PutCall call) {
-  {
-    const std::lock_guard lock(mutex_);
-    ++puts_.emplace_back(std::move(call)).origin->waiting_;
-  }
-  enqueue(writes_, {.run = [this] {
-            write_puts();
-            return Completion{};
-          }});
+void FileWorkers::enqueue_write(Work work) {
+  const std::lock_guard lock(mutex_);
+  ++writes_.emplace_back(std::move(work)).origin->waiting_;
+  if (writes_.size() == 1) ::eventfd_write(writes_ready_.get(), 1);
 }
 
 std::size_t FileWorkers::cancel_reads(const ThreadedStore& origin) {
   const std::lock_guard lock(mutex_);
-  return std::erase_if(reads_.work, [&](const Work& work) { return work.origin == &origin; });
+  return std::erase_if(reads_, [&](const Work& work) { return work.origin == &origin; });
 }
 
-// Dequeues the next batch.
-std::vector<FileWorkers::PutCall> FileWorkers::take_puts() {
-  std::vector<PutCall> batch;
+void FileWorkers::run_reader() {
+  while (true) {
+    std::unique_lock lock(mutex_);
+    reads_ready_.wait(lock, [&] { return stopping_ || !reads_.empty(); });
+    if (reads_.empty()) return;
+    const auto work = std::move(reads_.front());
+    reads_.pop_front();
+    lock.unlock();
+    work.origin->complete(work.run());
+  }
+}
+
+// Starts puts as they arrive, without waiting for earlier ones, and completes them in order.
+void FileWorkers::run_writer() {
+  std::deque<Batch> started;
+  std::size_t puts = 0;  // in `started`
+  while (true) {
+    if (Batch batch = take_writes(CardFile::kMaxBatchRecords - puts); !batch.puts.empty()) {
+      puts += batch.puts.size();
+      store_.start_batch(started.emplace_back(std::move(batch)).puts);
+    } else if (!batch.calls.empty()) {
+      batch.calls.front().origin->complete(batch.calls.front().run());
+    } else if (!wait_for_writes(puts > 0)) {
+      return;
+    }
+    if (puts > 0) store_.finish_puts(/*wait=*/false);
+    while (puts > 0 && puts - started.front().puts.size() >= store_.unfinished_puts()) {
+      auto& [calls, requests] = started.front();
+      for (std::size_t i = 0; i < calls.size(); ++i)
+        calls[i].origin->complete(
+            [done = std::move(calls[i].done), status = requests[i].status] { done(status); });
+      puts -= requests.size();
+      started.pop_front();
+    }
+  }
+}
+
+// Dequeues the puts for one write, or one other operation.
+FileWorkers::Batch FileWorkers::take_writes(std::size_t max_puts) {
+  Batch batch;
   std::uint64_t bytes = 0;
   const std::lock_guard lock(mutex_);
-  while (!puts_.empty() && batch.size() < CardFile::kMaxBatchRecords) {
-    bytes += puts_.front().request.value.size;
-    if (!batch.empty() && bytes > kMaxBatchBytes) break;
-    batch.push_back(std::move(puts_.front()));
-    puts_.pop_front();
+  while (!writes_.empty() && batch.puts.size() < max_puts) {
+    const bool is_put = !writes_.front().run;
+    bytes += writes_.front().put.value.size;
+    if (!batch.puts.empty() && (!is_put || bytes > kMaxBatchBytes)) break;
+    Work& work = batch.calls.emplace_back(std::move(writes_.front()));
+    writes_.pop_front();
+    if (!is_put) break;
+    batch.puts.push_back(std::move(work.put));
   }
   return batch;
 }
 
-// The batch is empty if an earlier call already wrote this put.
-void FileWorkers::write_puts() {
-  auto calls = take_puts();
-  if (calls.empty()) return;
-  std::vector<PutRequest> requests;
-  requests.reserve(calls.size());
-  for (PutCall& call : calls)
-    requests.push_back(std::move(call.request));
-  try {
-    store_.put_batch(requests);
-  } catch (const std::bad_alloc&) {
-    // Unprocessed requests keep their default status, kInternalError.
-  }
-  for (std::size_t i = 0; i < calls.size(); ++i)
-    calls[i].origin->complete(
-        [done = std::move(calls[i].done), status = requests[i].status] { done(status); });
-}
-
-void FileWorkers::run_worker(WorkQueue& queue) {
-  while (true) {
-    std::unique_lock lock(mutex_);
-    queue.not_empty.wait(lock, [&] { return stopping_ || !queue.work.empty(); });
-    if (queue.work.empty()) return;
-    const auto work = std::move(queue.work.front());
-    queue.work.pop_front();
-    lock.unlock();
-    auto completion = work.run();
-    if (work.origin != nullptr) work.origin->complete(std::move(completion));
-  }
+bool FileWorkers::wait_for_writes(bool in_flight) {
+  std::array sources{pollfd{writes_ready_.get(), POLLIN, 0},
+                     pollfd{in_flight ? store_.file().ring()->fd() : -1, POLLIN, 0}};
+  ::poll(sources.data(), sources.size(), -1);
+  if (sources[0].revents != 0) clear_eventfd(writes_ready_);
+  const std::lock_guard lock(mutex_);
+  return !stopping_;
 }
 
 ThreadedStore::ThreadedStore(Reactor& reactor, FileWorkers& workers)
     : reactor_(reactor),
       workers_(workers),
       store_(workers.store_),
-      ready_(::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)) {
-  if (!ready_) throw std::system_error(errno, std::generic_category(), "eventfd");
+      ready_(make_eventfd()),
+      ring_(store_.file().ring() != nullptr ? IoRing::create() : nullptr) {
   reactor_.add(ready_.get(), EPOLLIN, *this);
+  if (ring_) reactor_.add(ring_->fd(), EPOLLIN, *this);
 }
 
 ThreadedStore::~ThreadedStore() {
   reactor_.remove(ready_.get());
+  if (ring_) reactor_.remove(ring_->fd());
+  // The kernel may write to a buffer until its read completes.
+  while (ring_ && ring_->in_flight() > 0) {
+    const auto completion = ring_->wait();
+    const std::unique_ptr<RingRead> read(static_cast<RingRead*>(completion.tag));
+    static_cast<void>(store_.file().finish_read(read->get.read, completion.result));
+    --waiting_;
+  }
   waiting_ -= workers_.cancel_reads(*this);
   std::unique_lock lock(mutex_);
   idle_.wait(lock, [this] { return waiting_ == 0; });
 }
 
-// Misses are served from the index without a thread switch.
 void ThreadedStore::get(const nvme::KvKey& key, GetDone done) {
+  auto read = std::make_unique<RingRead>();
+  if (!ring_ || !store_.start_get(*ring_, key, read->get, read.get()))
+    return get_blocking(key, std::move(done));
+  ++waiting_;
+  read.release()->done = std::move(done);  // the ring's tag owns it now
+}
+
+void ThreadedStore::finish_ring_read(IoRing::Completion completion) {
+  const std::unique_ptr<RingRead> read(static_cast<RingRead*>(completion.tag));
+  --waiting_;
+  Value value;
+  if (store_.finish_get(read->get, completion.result, value))
+    return read->done(nvme::kSuccess, std::move(value));
+  get_blocking(read->get.location.entry.key, std::move(read->done));
+}
+
+// Misses are served from the index without a thread switch.
+void ThreadedStore::get_blocking(const nvme::KvKey& key, GetDone done) {
   if (!store_.contains(key)) return done(nvme::kKvKeyDoesNotExist, {});
   auto read = [this, key, done = std::move(done)]() mutable -> Completion {
     Value value;
     const auto status = or_internal_error([&] { return store_.get(key, value); });
     if (status == nvme::kKvUnrecoveredError)
-      workers_.enqueue(workers_.writes_, {this, [this] { return invalidate_corrupt(); }});
+      workers_.enqueue_write({this, [this] { return invalidate_corrupt(); }});
     return [done = std::move(done), status, value = std::move(value)]() mutable {
       done(status, std::move(value));
     };
   };
-  workers_.enqueue(workers_.reads_, {this, std::move(read)});
+  workers_.enqueue_read({this, std::move(read)});
 }
 
 // On failure, the remaining records are marked before the next write.
@@ -161,7 +216,8 @@ ThreadedStore::Completion ThreadedStore::invalidate_corrupt() {
 }
 
 void ThreadedStore::put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) {
-  workers_.enqueue({this, {.key = key, .value = std::move(value), .options = options}, std::move(done)});
+  value.crc = crc32c(value.view());
+  workers_.enqueue_write({.origin = this, .put = {key, std::move(value), options}, .done = std::move(done)});
 }
 
 void ThreadedStore::remove(const nvme::KvKey& key, Done done) {
@@ -169,28 +225,30 @@ void ThreadedStore::remove(const nvme::KvKey& key, Done done) {
     const auto status = or_internal_error([&] { return store_.remove(key); });
     return [done = std::move(done), status] { done(status); };
   };
-  workers_.enqueue(workers_.writes_, {this, std::move(write)});
+  workers_.enqueue_write({this, std::move(write)});
 }
 
 void ThreadedStore::complete(Completion completion) {
   const std::lock_guard lock(mutex_);
   completions_.push_back(std::move(completion));
   if (--waiting_ == 0) idle_.notify_one();
-  if (completions_.size() > 1) return;  // already signalled
-  const std::uint64_t one = 1;
-  [[maybe_unused]] const auto written = ::write(ready_.get(), &one, sizeof one);  // cannot overflow
+  if (completions_.size() == 1) ::eventfd_write(ready_.get(), 1);
 }
 
 void ThreadedStore::on_events(std::uint32_t) noexcept {
   std::vector<Completion> completions;
   {
     const std::lock_guard lock(mutex_);
-    std::uint64_t count = 0;
-    [[maybe_unused]] const auto bytes_read = ::read(ready_.get(), &count, sizeof count);
+    if (!completions_.empty()) clear_eventfd(ready_);
     completions.swap(completions_);
   }
   for (const auto& completion : completions)
     completion();
+  for (int i = 0; ring_ && i < kMaxReadsPerEvent; ++i) {
+    const auto completion = ring_->poll();
+    if (!completion) break;
+    finish_ring_read(*completion);
+  }
 }
 
 }  // namespace akv::softcard

@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <deque>
 #include <functional>
+#include <memory>
 #include <mutex>
 #include <thread>
 #include <vector>
@@ -54,8 +55,9 @@ class InlineStore final : public AsyncStore {
 
 class ThreadedStore;
 
-// The threads that block on a FileStore: `readers` readers and one writer, which batches up to 256 puts or
-// 4 MiB. All ThreadedStores of a card share them. The work queues are bounded by each host's memory quota.
+// The threads that may block on a FileStore. All ThreadedStores of a card share them. One writer keeps up to
+// 256 puts in flight, and `readers` readers serve the reads that io_uring does not. The work queues are
+// bounded by each host's memory quota.
 class FileWorkers {
  public:
   FileWorkers(FileStore& store, std::size_t readers);
@@ -68,39 +70,41 @@ class FileWorkers {
   friend class ThreadedStore;
 
   using Completion = std::function<void()>;
+  // Either `run`, or a put with its `done`.
   struct Work {
     ThreadedStore* origin{nullptr};
-    std::function<Completion()> run;  // on a worker thread; its result runs on the origin's reactor
+    std::function<Completion()> run{};  // on a worker thread; its result runs on the origin's reactor
+    PutRequest put{};
+    AsyncStore::Done done{};
   };
-  struct WorkQueue {
-    std::condition_variable not_empty;
-    std::deque<Work> work;
-  };
-  struct PutCall {
-    ThreadedStore* origin{nullptr};
-    PutRequest request;
-    AsyncStore::Done done;
+  struct Batch {
+    std::vector<Work> calls;
+    std::vector<PutRequest> puts;
   };
 
-  void enqueue(WorkQueue& queue, Work work);
-  void enqueue(PutCall call);
+  void enqueue_read(Work work);
+  void enqueue_write(Work work);
   // Drops the reads that `origin` has queued, and returns their number.
   [[nodiscard]] std::size_t cancel_reads(const ThreadedStore& origin);
-  [[nodiscard]] std::vector<PutCall> take_puts();
-  void write_puts();
-  void run_worker(WorkQueue& queue);
+  void run_reader();
+  void run_writer();
+  [[nodiscard]] Batch take_writes(std::size_t max_puts);
+  // Returns false if the writer must stop.
+  [[nodiscard]] bool wait_for_writes(bool in_flight);
 
   FileStore& store_;
+  UniqueFd writes_ready_;  // eventfd that signals writes_ and stopping_
   std::mutex mutex_;
-  WorkQueue reads_;
-  WorkQueue writes_;
-  std::deque<PutCall> puts_;  // each put also queues one write_puts() call
+  std::condition_variable reads_ready_;
+  std::deque<Work> reads_;
+  std::deque<Work> writes_;
   bool stopping_{false};
   std::vector<std::jthread> threads_;
 };
 
-// One reactor's access to a FileStore. Construct and destroy it on the reactor's thread, or while the reactor
-// is not running.
+// One reactor's access to a FileStore. Reads go through its own ring, and checksums are computed on its
+// thread, so both scale with the number of reactors. Construct and destroy it on the reactor's thread, or
+// while the reactor is not running.
 class ThreadedStore final : public AsyncStore, private FdHandler {
  public:
   ThreadedStore(Reactor& reactor, FileWorkers& workers);
@@ -118,7 +122,14 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   friend class FileWorkers;
   using Completion = FileWorkers::Completion;
 
+  struct RingRead {
+    FileStore::QueuedGet get;
+    GetDone done;
+  };
+
   void on_events(std::uint32_t events) noexcept override;
+  void finish_ring_read(IoRing::Completion completion);
+  void get_blocking(const nvme::KvKey& key, GetDone done);
   [[nodiscard]] Completion invalidate_corrupt();
   // Ends an operation, from a worker thread.
   void complete(Completion completion);
@@ -126,7 +137,8 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   Reactor& reactor_;
   FileWorkers& workers_;
   FileStore& store_;
-  UniqueFd ready_;  // eventfd that signals completions_
+  UniqueFd ready_;                // eventfd that signals completions_
+  std::unique_ptr<IoRing> ring_;  // null if io_uring is unavailable
   std::atomic<std::size_t> waiting_{0};
   std::mutex mutex_;
   std::condition_variable idle_;

@@ -12,11 +12,14 @@
 #include <algorithm>
 #include <array>
 #include <cerrno>
+#include <chrono>
 #include <cstring>
 #include <memory>
 #include <new>
 #include <stdexcept>
 #include <system_error>
+#include <thread>
+#include <utility>
 
 #include "nvme/identify.hpp"
 
@@ -27,6 +30,7 @@ constexpr std::uint64_t kMinSegments = 8;  // limits the fraction of data that o
 constexpr std::uint64_t kTargetSegments = 256;
 constexpr std::uint64_t kMaxSegmentBytes = std::uint64_t{64} << 20U;
 constexpr std::uint64_t kMinValueBytes = 4096;
+constexpr std::chrono::milliseconds kMaxLockPause{1024};
 constexpr std::size_t kBlankBytes = std::size_t{1} << 20U;  // must be zero before a block device is formatted
 
 [[noreturn]] void fail_errno(const std::filesystem::path& path, const char* what) {
@@ -64,6 +68,11 @@ bool layout_matches_capacity(const Superblock& block) {
 bool all_zero(std::span<const std::byte> bytes) {
   return std::all_of(bytes.begin(), bytes.end(), [](std::byte byte) { return byte == std::byte{0}; });
 }
+
+struct AlignedDeleter {
+  std::byte* memory;
+  void operator()(std::byte*) const noexcept { ::operator delete(memory); }
+};
 
 }  // namespace
 
@@ -104,7 +113,12 @@ SharedBytes allocate_aligned(std::size_t bytes) {
   void* aligned = memory;
   auto space = aligned_allocation_bytes(bytes);
   std::align(kDirectAlign, round_up(bytes, kDirectAlign), aligned, space);
-  return {static_cast<std::byte*>(aligned), [memory](std::byte*) { ::operator delete(memory); }};
+  return {static_cast<std::byte*>(aligned), AlignedDeleter{memory}};
+}
+
+bool has_record_layout(const Value& value) noexcept {
+  return std::get_deleter<AlignedDeleter>(value.bytes) != nullptr &&
+         reinterpret_cast<std::uintptr_t>(value.bytes.get()) % kDirectAlign == sizeof(RecordHeader);
 }
 
 CardFile::CardFile(const CardFileSpec& spec) : direct_(spec.direct), faults_(spec.faults) {
@@ -117,12 +131,19 @@ void CardFile::open(const CardFileSpec& spec) {
   // O_EXCL on a block device fails if it is mounted or otherwise claimed.
   device_ = ::stat(spec.path.c_str(), &status) == 0 && S_ISBLK(status.st_mode);
   const int flags = O_RDWR | O_CLOEXEC | (device_ ? O_EXCL : O_CREAT) | (direct_ ? O_DIRECT : 0);
-  fd_.reset(::open(spec.path.c_str(), flags, S_IRUSR | S_IWUSR));
+  const auto in_use = [&] {
+    fd_.reset(::open(spec.path.c_str(), flags, S_IRUSR | S_IWUSR));
+    return fd_ ? ::flock(fd_.get(), LOCK_EX | LOCK_NB) != 0 : errno == EBUSY;
+  };
+  // The I/O of a killed card outlives its process and holds the file until it ends.
+  for (std::chrono::milliseconds pause{1}; in_use(); pause *= 2) {
+    if (pause > kMaxLockPause)
+      reject(spec.path, "is in use by another card or mounted; each card needs its own file");
+    std::this_thread::sleep_for(pause);
+  }
   if (!fd_ && errno == EINVAL && direct_)
     reject(spec.path, "is on a file system without direct I/O; omit --direct or use another path");
   if (!fd_) fail_errno(spec.path, "cannot open file");
-  if (::flock(fd_.get(), LOCK_EX | LOCK_NB) != 0)
-    reject(spec.path, "is in use by another card; each card needs its own file");
   test_fd_.reset(::open(spec.path.c_str(), O_RDWR | O_CLOEXEC | O_DIRECT));
 }
 
@@ -164,7 +185,7 @@ void CardFile::create(const CardFileSpec& spec, std::uint64_t size) {
     errno = error;
     fail_errno(spec.path, "cannot preallocate file");
   }
-  if (!write_raw(0, nvme::wire_bytes(superblock_), {})) fail_errno(spec.path, "cannot write file");
+  if (!write_raw(0, {nvme::wire_bytes(superblock_)})) fail_errno(spec.path, "cannot write file");
   sync();
 }
 
@@ -307,71 +328,121 @@ SharedBytes CardFile::read_shared(std::uint64_t offset, std::size_t bytes) const
   return nullptr;
 }
 
-bool CardFile::write(std::uint64_t offset, std::span<const std::byte> head,
-                     std::span<const std::byte> body) noexcept {
-  const auto fault = take_fault(FaultOp::file_write);
-  if (fault && fault->kind == FaultKind::torn)
-    static_cast<void>(write_raw(offset, head, body.first(body.size() / 2)));
-  return perform(FaultOp::file_write, fault, [&] { return write_raw(offset, head, body); });
+bool CardFile::can_queue(FaultOp op) const noexcept {
+  return ring_ && (direct_ || op == FaultOp::file_read) && (faults_ == nullptr || !faults_->targets(op));
 }
 
-bool CardFile::write_batch(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept {
-  const auto fault = take_fault(FaultOp::file_write);
-  if (fault && fault->kind == FaultKind::torn)
-    static_cast<void>(write_records(offset, records.first(records.size() / 2)));
-  return perform(FaultOp::file_write, fault, [&] { return write_records(offset, records); });
+bool CardFile::start_read(IoRing& ring, std::uint64_t offset, std::size_t bytes, QueuedRead& read,
+                          void* tag) const {
+  read.blocks = allocate_aligned(bytes);
+  read.vector = {read.blocks.get(), direct_ ? round_up(bytes, kDirectAlign) : bytes};
+  if (!ring.submit(/*writing=*/false, fd_.get(), offset, {&read.vector, 1}, tag)) return false;
+  read.started = tracker_.begin();
+  return true;
 }
 
-bool CardFile::write_raw(std::uint64_t offset, std::span<const std::byte> head,
-                         std::span<const std::byte> body) noexcept {
-  if (direct_) {
-    const RecordBuffers record{head, body};
-    return write_bounced(offset, {&record, 1});
+bool CardFile::finish_read(const QueuedRead& read, int result) const noexcept {
+  tracker_.end(read.started, /*writing=*/false, 0);
+  bytes_read_ += read.vector.iov_len;
+  return std::cmp_equal(result, read.vector.iov_len);
+}
+
+bool CardFile::write(std::uint64_t offset, const RecordBuffers& record) noexcept {
+  const auto fault = take_fault(FaultOp::file_write);
+  if (fault && fault->kind == FaultKind::torn)
+    static_cast<void>(write_raw(offset, {record.head, record.body.first(record.body.size() / 2)}));
+  return perform(FaultOp::file_write, fault, [&] { return write_raw(offset, record); });
+}
+
+bool CardFile::write_raw(std::uint64_t offset, const RecordBuffers& record) noexcept {
+  if (!direct_) {
+    std::array vectors{iovec{const_cast<std::byte*>(record.head.data()), record.head.size()},
+                       iovec{const_cast<std::byte*>(record.body.data()), record.body.size()}};
+    return write_vectors(offset, vectors);
   }
-  std::array<iovec, 2> vectors{iovec{const_cast<std::byte*>(head.data()), head.size()},
-                               iovec{const_cast<std::byte*>(body.data()), body.size()}};
-  return write_vectors(offset, vectors);
+  try {
+    auto write = gather(offset, {&record, 1});
+    return write_vectors(offset, write.vectors);
+  } catch (const std::bad_alloc&) {
+    errno = ENOMEM;
+    return false;
+  }
 }
 
-bool CardFile::write_records(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept {
-  if (direct_) return write_bounced(offset, records);
+void CardFile::start_write(std::uint64_t offset, std::span<const RecordBuffers> records) {
+  const auto fault = take_fault(FaultOp::file_write);
+  if (fault && fault->kind == FaultKind::torn) {
+    auto half = gather(offset, records.first(records.size() / 2));
+    static_cast<void>(write_vectors(offset, half.vectors));
+  }
+  Write& write = writes_.emplace_back(gather(offset, records));
+  if (!fault && can_queue(FaultOp::file_write) &&
+      ring_->submit(/*writing=*/true, fd_.get(), offset, write.vectors, &write)) {
+    write.started = tracker_.begin();
+  } else {
+    write_blocking(write, fault);
+  }
+}
+
+void CardFile::write_blocking(Write& write, const std::optional<Fault>& fault) noexcept {
+  const auto io = [&] { return write_vectors(write.offset, write.vectors); };
+  write.error = perform(FaultOp::file_write, fault, io) ? 0 : errno;
+}
+
+void CardFile::on_written(IoRing::Completion completion) noexcept {
+  Write& write = *static_cast<Write*>(completion.tag);
+  tracker_.end(write.started, /*writing=*/true, 0);
+  write.error = 0;
+  if (std::cmp_not_equal(completion.result, write.bytes)) write_blocking(write, std::nullopt);
+}
+
+bool CardFile::write_ended() noexcept {
+  while (const auto completion = ring_ ? ring_->poll() : std::nullopt)
+    on_written(*completion);
+  return writes_.front().error.has_value();
+}
+
+bool CardFile::finish_write() noexcept {
+  while (!writes_.front().error)
+    on_written(ring_->wait());
+  const int error = *writes_.front().error;
+  writes_.pop_front();
+  errno = error;
+  return error == 0;
+}
+
+// O_DIRECT needs each record in aligned memory: in its value's own buffer, or else in a copy.
+CardFile::Write CardFile::gather(std::uint64_t offset, std::span<const RecordBuffers> records) const {
   static constexpr std::array<std::byte, kRecordAlign> zeros{};
-  std::array<iovec, 3 * kMaxBatchRecords> vectors;
-  std::size_t count = 0;
-  const auto add = [&](std::span<const std::byte> bytes) {
-    if (!bytes.empty()) vectors[count++] = {const_cast<std::byte*>(bytes.data()), bytes.size()};
+  const auto padded = [this](const RecordBuffers& record) {
+    return round_up(record.head.size() + record.body.size(), direct_ ? kDirectAlign : kRecordAlign);
   };
-  for (const RecordBuffers& record : records) {
-    const auto bytes = record.head.size() + record.body.size();
-    add(record.head);
-    add(record.body);
-    add(std::span(zeros).first(round_up(bytes, kRecordAlign) - bytes));
-  }
-  return write_vectors(offset, std::span(vectors).first(count));
-}
-
-// Copies through the bounce buffer, which grows to the largest write.
-bool CardFile::write_bounced(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept {
-  std::size_t bytes = 0;
+  Write write{.offset = offset};
+  const auto add = [&](std::span<const std::byte> bytes) {
+    write.vectors.push_back({const_cast<std::byte*>(bytes.data()), bytes.size()});
+    write.bytes += bytes.size();
+  };
+  std::size_t copied = 0;
   for (const RecordBuffers& record : records)
-    bytes += round_up(record.head.size() + record.body.size(), kDirectAlign);
-  if (bytes > bounce_bytes_) {
-    try {
-      bounce_ = allocate_aligned(bytes);
-    } catch (const std::bad_alloc&) {
-      errno = ENOMEM;
-      return false;
-    }
-    bounce_bytes_ = bytes;
-  }
-  std::byte* to = bounce_.get();
+    copied += direct_ && !record.in_place ? padded(record) : 0;
+  if (copied > 0) write.bounce = allocate_aligned(copied);
+  std::byte* unused = write.bounce.get();
   for (const RecordBuffers& record : records) {
-    const auto filled = std::ranges::copy(record.body, std::ranges::copy(record.head, to).out).out;
-    to += round_up(record.head.size() + record.body.size(), kDirectAlign);
-    std::fill(filled, to, std::byte{0});
+    const auto& [head, body, in_place] = record;
+    const auto padding = padded(record) - head.size() - body.size();
+    if (!direct_) {
+      for (const auto part : {head, body, std::span(zeros).first(padding)})
+        add(part);
+      continue;
+    }
+    std::byte* const start = in_place ? const_cast<std::byte*>(body.data()) - head.size()
+                                      : std::exchange(unused, unused + padded(record));
+    std::ranges::copy(head, start);
+    if (!in_place) std::ranges::copy(body, start + head.size());
+    std::fill_n(start + head.size() + body.size(), padding, std::byte{0});
+    add({start, padded(record)});
   }
-  iovec whole{bounce_.get(), bytes};
-  return write_vectors(offset, {&whole, 1});
+  return write;
 }
 
 bool CardFile::write_vectors(std::uint64_t offset, std::span<iovec> vectors) noexcept {
@@ -383,6 +454,7 @@ bool CardFile::write_vectors(std::uint64_t offset, std::span<iovec> vectors) noe
     const auto written =
         ::pwritev(fd_.get(), vectors.data(), static_cast<int>(vectors.size()), static_cast<off_t>(offset));
     if (written < 0 && errno == EINTR) continue;
+    if (written == 0) errno = EIO;
     if (written <= 0) return false;
     offset += static_cast<std::uint64_t>(written);
     auto remaining = static_cast<std::size_t>(written);
@@ -399,12 +471,12 @@ bool CardFile::write_vectors(std::uint64_t offset, std::span<iovec> vectors) noe
 }
 
 bool CardFile::patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept {
-  if (!direct_) return write(offset, bytes);
+  if (!direct_) return write(offset, {bytes});
   const auto begin = offset / kDirectAlign * kDirectAlign;
   alignas(kDirectAlign) std::array<std::byte, kDirectAlign> block;
   if (!read(begin, block)) return false;
   std::memcpy(block.data() + (offset - begin), bytes.data(), bytes.size());
-  return write(begin, block);
+  return write(begin, {block});
 }
 
 void CardFile::sync() const {

@@ -5,16 +5,20 @@
 
 #include <atomic>
 #include <cstdint>
+#include <deque>
 #include <filesystem>
+#include <memory>
 #include <optional>
 #include <span>
 #include <string>
+#include <vector>
 
 #include "base/unique_fd.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
 #include "softcard/store/drive_health.hpp"
 #include "softcard/store/file_format.hpp"
+#include "softcard/store/io_ring.hpp"
 
 namespace akv::softcard {
 
@@ -28,7 +32,8 @@ struct CardFileSpec {
   FaultInjector* faults{nullptr};    // optional, for file_read and file_write faults
 };
 
-// Supports concurrent readers and a single writer.
+// Supports concurrent readers and a single writer. I/O that fails in a ring is repeated with a blocking call,
+// and only that call counts against the drive.
 class CardFile {
  public:
   // Opens the file, or creates and preallocates it with mode 0600. Throws std::runtime_error if it is in use
@@ -44,18 +49,42 @@ class CardFile {
   // Reads from an aligned `offset` into a new buffer. Returns null on an I/O error. Throws std::bad_alloc if
   // allocation fails or the read reports ENOMEM.
   [[nodiscard]] SharedBytes read_shared(std::uint64_t offset, std::size_t bytes) const;
-  // Writes `head` and `body` at an aligned `offset`, leaving the rest of the last block undefined. Returns
-  // false on an I/O error.
-  [[nodiscard]] bool write(std::uint64_t offset, std::span<const std::byte> head,
-                           std::span<const std::byte> body = {}) noexcept;
+
+  // Returns true if `op` may use a ring. Injected faults need blocking calls, and so do buffered writes,
+  // which only copy.
+  [[nodiscard]] bool can_queue(FaultOp op) const noexcept;
+  // Returns the ring of the writer, or null if io_uring is unavailable.
+  [[nodiscard]] const IoRing* ring() const noexcept { return ring_.get(); }
+
+  struct QueuedRead {
+    SharedBytes blocks;
+    iovec vector{};
+    TimePoint started{};
+  };
+  // Like read_shared(), but through the caller's ring. Returns false if the ring did not take the read.
+  [[nodiscard]] bool start_read(IoRing& ring, std::uint64_t offset, std::size_t bytes, QueuedRead& read,
+                                void* tag) const;
+  // Takes the ring's result. Returns true if all bytes were read.
+  [[nodiscard]] bool finish_read(const QueuedRead& read, int result) const noexcept;
+
   struct RecordBuffers {
     std::span<const std::byte> head;
-    std::span<const std::byte> body;
+    std::span<const std::byte> body{};
+    bool in_place{false};  // see has_record_layout()
   };
+  // Writes at an aligned `offset`, leaving the rest of the last block undefined. Returns false on an I/O
+  // error.
+  [[nodiscard]] bool write(std::uint64_t offset, const RecordBuffers& record) noexcept;
   static constexpr std::size_t kMaxBatchRecords = 256;
-  // Writes up to kMaxBatchRecords consecutive records, each zero-padded to the alignment, in one call.
-  // Returns false on an I/O error, in which case any subset may have been written.
-  [[nodiscard]] bool write_batch(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept;
+  // Starts one write of up to kMaxBatchRecords consecutive records, each zero-padded to the alignment. Their
+  // bodies must stay valid until finish_write(). Throws std::bad_alloc.
+  void start_write(std::uint64_t offset, std::span<const RecordBuffers> records);
+  [[nodiscard]] std::size_t started_writes() const noexcept { return writes_.size(); }
+  // Returns true if the oldest started write has ended.
+  [[nodiscard]] bool write_ended() noexcept;
+  // Waits for the oldest started write. Returns false and sets errno on an I/O error, in which case any
+  // subset of its records may have been written.
+  [[nodiscard]] bool finish_write() noexcept;
   // Overwrites an unaligned range within one 4,096-byte block.
   [[nodiscard]] bool patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept;
   // Throws std::system_error.
@@ -71,6 +100,15 @@ class CardFile {
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
 
  private:
+  struct Write {
+    std::uint64_t offset{0};
+    std::size_t bytes{0};
+    std::vector<iovec> vectors{};
+    SharedBytes bounce{};  // aligned copies for O_DIRECT
+    TimePoint started{};
+    std::optional<int> error{};  // an errno value or 0, once the write has ended
+  };
+
   void open(const CardFileSpec& spec);
   [[nodiscard]] std::uint64_t size_of(const CardFileSpec& spec);
   void load(const CardFileSpec& spec, std::uint64_t size);
@@ -85,10 +123,10 @@ class CardFile {
   template <typename Io>
   [[nodiscard]] bool perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) const noexcept;
   [[nodiscard]] bool read_raw(std::uint64_t offset, std::span<std::byte> to) const noexcept;
-  [[nodiscard]] bool write_raw(std::uint64_t offset, std::span<const std::byte> head,
-                               std::span<const std::byte> body) noexcept;
-  [[nodiscard]] bool write_records(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept;
-  [[nodiscard]] bool write_bounced(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept;
+  [[nodiscard]] bool write_raw(std::uint64_t offset, const RecordBuffers& record) noexcept;
+  [[nodiscard]] Write gather(std::uint64_t offset, std::span<const RecordBuffers> records) const;
+  void write_blocking(Write& write, const std::optional<Fault>& fault) noexcept;
+  void on_written(IoRing::Completion completion) noexcept;
   [[nodiscard]] bool write_vectors(std::uint64_t offset, std::span<iovec> vectors) noexcept;
 
   UniqueFd fd_;
@@ -98,8 +136,8 @@ class CardFile {
   bool device_{false};
   FaultInjector* faults_{nullptr};
   Superblock superblock_{};
-  SharedBytes bounce_;  // aligned buffer for O_DIRECT writes
-  std::size_t bounce_bytes_{0};
+  std::unique_ptr<IoRing> ring_{IoRing::create()};
+  std::deque<Write> writes_;  // started and not finished, oldest first
   mutable std::atomic<std::uint64_t> bytes_read_{0};
 };
 
@@ -111,6 +149,9 @@ class CardFile {
 
 // Allocates an uninitialized buffer aligned and sized for O_DIRECT. Throws std::bad_alloc.
 [[nodiscard]] SharedBytes allocate_aligned(std::size_t bytes);
+// Returns true if the value lies in a buffer from allocate_aligned(), after room for a RecordHeader. O_DIRECT
+// can then write its record without a copy.
+[[nodiscard]] bool has_record_layout(const Value& value) noexcept;
 // Returns the memory that allocate_aligned(bytes) consumes.
 [[nodiscard]] constexpr std::size_t aligned_allocation_bytes(std::size_t bytes) noexcept {
   return round_up(bytes, kDirectAlign) + kDirectAlign;

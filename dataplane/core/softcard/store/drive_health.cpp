@@ -17,7 +17,7 @@ TimePoint IoTracker::begin() noexcept {
 
 void IoTracker::end(TimePoint started, bool writing, int error) noexcept {
   const std::lock_guard lock(mutex_);
-  running_.erase(std::ranges::find(running_, started));
+  running_.erase(std::ranges::lower_bound(running_, started));
   Outcomes& outcomes = writing ? writes_ : reads_;
   ++outcomes.total;
   if (error == 0) return;

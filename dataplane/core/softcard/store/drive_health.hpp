@@ -18,7 +18,7 @@ namespace akv::softcard {
 // Records the I/O on a drive. Thread-safe.
 class IoTracker {
  public:
-  IoTracker() { running_.reserve(kMaxThreads); }
+  IoTracker() { running_.reserve(kMaxRunning); }
 
   [[nodiscard]] TimePoint begin() noexcept;
   // `error` is an errno value, or 0.
@@ -31,7 +31,7 @@ class IoTracker {
   [[nodiscard]] std::optional<std::string> take_frequent_error();
 
  private:
-  static constexpr std::size_t kMaxThreads = 512;  // reserved, so that begin() does not allocate
+  static constexpr std::size_t kMaxRunning = 1U << 16U;  // reserved, so that begin() does not allocate
 
   struct Outcomes {
     std::uint64_t total{0};

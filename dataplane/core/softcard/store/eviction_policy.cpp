@@ -71,6 +71,23 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   return handle;
 }
 
+// Follows all hash chains in step.
+void EvictionPolicy::prefetch(std::span<const nvme::KvKey> keys) {
+  std::vector<const Handle*> links;
+  links.reserve(keys.size());
+  for (const auto& key : keys)
+    links.push_back(&bucket(key));
+  while (!links.empty()) {
+    for (const Handle* const link : links)
+      __builtin_prefetch(link);
+    std::erase_if(links, [](const Handle* link) { return *link == kNone; });
+    for (const Handle*& link : links) {
+      __builtin_prefetch(&nodes_[*link]);
+      link = &nodes_[*link].next;
+    }
+  }
+}
+
 void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   Node& node = nodes_[handle];
   namespaces_[node.namespace_id].last_use = now;
@@ -229,7 +246,9 @@ void EvictionPolicy::dequeue(Handle handle) {
 
 void EvictionPolicy::enqueue(Handle handle) {
   const Node& node = nodes_[handle];
-  if (node.queued()) queue_of(node).emplace(node.last_use, node.tie_break, handle);
+  if (!node.queued()) return;
+  Queue& queue = queue_of(node);
+  queue.emplace_hint(queue.end(), node.last_use, node.tie_break, handle);
 }
 
 EvictionPolicy::Handle& EvictionPolicy::bucket(const nvme::KvKey& key) noexcept {

@@ -6,6 +6,7 @@
 #include <deque>
 #include <map>
 #include <set>
+#include <span>
 #include <tuple>
 #include <vector>
 
@@ -36,6 +37,8 @@ class EvictionPolicy {
   // Adds an absent key that takes `bytes` (> 0) of the card. Its parent may arrive later.
   [[nodiscard]] Handle insert(const nvme::KvKey& key, const Lineage& lineage, std::uint32_t bytes,
                               Time now) noexcept;
+  // Loads into the CPU cache what insert() reads for these keys, so that the cache misses overlap.
+  void prefetch(std::span<const nvme::KvKey> keys);
   void touch(Handle handle, Use use, Time now) noexcept;
   void erase(Handle handle) noexcept { remove(handle, clock_); }
   // Removes the least valuable value and returns its key. Requires size() > 0.

@@ -85,7 +85,7 @@ bool FileStore::free_segment(std::uint32_t segment, bool keep_live) {
   }
   purge(segment);
   const std::array<std::byte, sizeof(SegmentHeader)> blank{};
-  if (!file_.write(file_offset(segment, 0), blank)) {
+  if (!file_.write(file_offset(segment, 0), {blank})) {
     segments_[segment].has_unmarked = true;
     return false;
   }
@@ -103,7 +103,7 @@ bool FileStore::relocate(const Location& location) {
   if (!fits(bytes) && !rotate()) return false;
   Value value;
   if (!read_value(location, value)) return false;
-  const auto copy = append(RecordKind::value, location.entry.key, value.view());
+  const auto copy = append(RecordKind::value, location.entry.key, value);
   if (!copy) return false;
   // The original is about to disappear with its segment, so the writes that would mark it are saved.
   Segment& from = segments_[location.entry.segment];

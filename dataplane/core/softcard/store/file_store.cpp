@@ -4,6 +4,7 @@
 #include <array>
 #include <cerrno>
 #include <new>
+#include <ranges>
 #include <utility>
 
 #include "base/events.hpp"
@@ -12,6 +13,13 @@ namespace akv::softcard {
 
 std::uint32_t FileStore::max_value_bytes() const noexcept {
   return file_.superblock().max_value_bytes;
+}
+
+// Alignment costs up to 8 KiB, so small values are copied instead.
+SharedBytes FileStore::allocate(std::size_t bytes) const {
+  if (align() != kDirectAlign || bytes < 8 * kDirectAlign) return allocate_bytes(bytes);
+  const auto record = allocate_aligned(sizeof(RecordHeader) + bytes);
+  return {record, record.get() + sizeof(RecordHeader)};
 }
 
 std::optional<std::uint32_t> FileStore::find(const nvme::KvKey& key) const {
@@ -43,7 +51,8 @@ StoreStats FileStore::stats() const noexcept {
           .corrupt = corrupt_,
           .index_bytes = index_.memory_bytes() + policy_.memory_bytes(),
           .max_keys = max_keys_,
-          .file_bytes_written = bytes_written_};
+          .file_bytes_written = bytes_written_,
+          .io_engine = file_.ring() != nullptr ? "io_uring" : "threads"};
 }
 
 void FileStore::flush() {
@@ -66,16 +75,18 @@ std::optional<FileStore::Location> FileStore::first_unreadable() const {
 }
 
 nvme::Status FileStore::put(const nvme::KvKey& key, Value value, std::uint8_t options) {
+  finish_puts(/*wait=*/true);
   invalidate_corrupt();
   if (value.size > max_value_bytes()) return nvme::kCapacityExceeded;
   const bool exists = find(key).has_value();
   const auto status = check_store_options(exists, options);
   if (status != nvme::kSuccess) return status;
   if (!exists && !ensure_index_space()) return nvme::kInternalError;
-  return write_record(RecordKind::value, key, value.view());
+  return write_record(RecordKind::value, key, value);
 }
 
 nvme::Status FileStore::remove(const nvme::KvKey& key) {
+  finish_puts(/*wait=*/true);
   invalidate_corrupt();
   const auto location = locate(key);
   if (!location) return nvme::kKvKeyDoesNotExist;
@@ -84,9 +95,8 @@ nvme::Status FileStore::remove(const nvme::KvKey& key) {
 }
 
 // After a write error, abandons the rest of the segment and retries once in the next.
-nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key,
-                                     std::span<const std::byte> value) {
-  const auto bytes = record_bytes(value.size(), align());
+nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key, const Value& value) {
+  const auto bytes = record_bytes(value.size, align());
   for (int tries = 0; tries < 2; ++tries) {
     errno = 0;
     if (const auto record = ensure_space(bytes) ? append(kind, key, value) : std::nullopt) {
@@ -109,32 +119,32 @@ void FileStore::log_write_error(int error) {
 }
 
 // Writes a record without indexing it. Returns nullopt on an I/O error.
-std::optional<TableEntry> FileStore::append(RecordKind kind, const nvme::KvKey& key,
-                                            std::span<const std::byte> value) {
+std::optional<TableEntry> FileStore::append(RecordKind kind, const nvme::KvKey& key, const Value& value) {
   const auto index = in_use_.back();
   const auto record = make_record(kind, key, value);
-  if (!file_.write(file_offset(index, segments_[index].used), nvme::wire_bytes(record.header), value))
+  if (!file_.write(file_offset(index, segments_[index].used),
+                   {nvme::wire_bytes(record.header), value.view(), has_record_layout(value)}))
     return std::nullopt;
   reserve_space(record);
   return record.entry;
 }
 
 FileStore::NewRecord FileStore::make_record(RecordKind kind, const nvme::KvKey& key,
-                                            std::span<const std::byte> value) const {
+                                            const Value& value) const {
   const auto& segment = segments_[in_use_.back()];
   NewRecord record{.header = {.kind = kind,
                               .key_length = key.length,
                               .sequence = segment.sequence,
-                              .value_bytes = static_cast<std::uint32_t>(value.size()),
-                              .value_crc = crc32c(value),
+                              .value_bytes = value.size,
+                              .value_crc = value.crc ? *value.crc : crc32c(value.view()),
                               .key = key.bytes,
                               .previous = segment.last_crc},
                    .entry = {.key = key.bytes,
                              .unit = static_cast<std::uint32_t>(segment.used / kRecordAlign),
-                             .value_bytes = static_cast<std::uint32_t>(value.size()),
+                             .value_bytes = value.size,
                              .key_length = key.length,
                              .kind = kind}};
-  record.header.lineage = record.entry.lineage = read_lineage(value);
+  record.header.lineage = record.entry.lineage = read_lineage(value.view());
   seal(record.header, salt());
   record.entry.crc = header_crc(record.entry, salt() + segment.sequence);
   return record;
@@ -152,11 +162,18 @@ void FileStore::reserve_space(const NewRecord& record) {
 // Updates the index for a written record and marks the previous version stale.
 void FileStore::apply(const TableEntry& record, std::uint32_t segment) {
   const auto key = record.kv_key();
-  const auto old = locate(key);
+  std::optional<Location> old;
   {
     const std::lock_guard lock(mutex_);
-    if (auto* const entry = index_.find(key)) erase_entry(*entry);
-    if (record.kind == RecordKind::value) insert_entry(record, segment);
+    if (auto* const entry = index_.find(key)) {
+      old = {*entry, segments_[entry->segment].sequence};
+      erase_entry(*entry);
+    }
+    if (record.kind == RecordKind::value) {
+      IndexEntry& entry = index_.insert(
+          {.key = key, .segment = segment, .unit = record.unit, .value_bytes = record.value_bytes});
+      entry.handle = admit(record, segment);
+    }
   }
   if (old) mark_stale(*old);
 }
@@ -264,7 +281,7 @@ void FileStore::seal_active() {
   for (std::size_t i = 0; i < active_table_.size(); ++i)
     nvme::write_wire(std::span(tail).subspan(i * sizeof(TableEntry)), active_table_[i]);
   nvme::write_wire(std::span(tail).last(sizeof(SegmentTrailer)), trailer);
-  if (!file_.write(file_offset(index, table_offset(trailer.records)), tail)) {
+  if (!file_.write(file_offset(index, table_offset(trailer.records)), {tail})) {
     if (const auto occurrences = seal_error_log_.count(); occurrences != 0)
       log_event(Level::error, "segment_not_sealed", {{"segment", index}, {"times", occurrences}});
     return;
@@ -281,7 +298,7 @@ bool FileStore::open_segment(std::uint32_t index) {
     header.previous_used = segments_[in_use_.back()].used;
   }
   seal(header, salt());
-  if (!file_.write(file_offset(index, 0), nvme::wire_bytes(header))) return false;
+  if (!file_.write(file_offset(index, 0), {nvme::wire_bytes(header)})) return false;
   std::erase(free_, index);
   in_use_.push_back(index);
   active_table_.clear();
@@ -290,19 +307,17 @@ bool FileStore::open_segment(std::uint32_t index) {
   return true;
 }
 
-// Requires mutex_.
-void FileStore::insert_entry(const TableEntry& record, std::uint32_t segment) {
-  const auto key = record.kv_key();
+// Counts a new record as live and adds it to the policy. Requires mutex_.
+EvictionPolicy::Handle FileStore::admit(const TableEntry& record, std::uint32_t segment) noexcept {
   const auto bytes = record_bytes(record.value_bytes, align());
-  index_.insert({.key = key, .segment = segment, .unit = record.unit, .value_bytes = record.value_bytes});
-  // A small value is charged for its part of max_keys, so that filling the index also uses up a fair share.
-  const auto charge = std::max(bytes, std::min(file_.superblock().capacity / max_keys_, segment_bytes()));
-  index_.find(key)->handle = policy_.insert(key, record.lineage, static_cast<std::uint32_t>(charge),
-                                            std::chrono::steady_clock::now());
   bytes_ += record.value_bytes;
   live_bytes_ += bytes;
   segments_[segment].live_bytes += bytes;
   ++segments_[segment].entries;
+  // A small value is charged for its part of max_keys, so that filling the index also uses up a fair share.
+  const auto charge = std::max(bytes, std::min(file_.superblock().capacity / max_keys_, segment_bytes()));
+  return policy_.insert(record.kv_key(), record.lineage, static_cast<std::uint32_t>(charge),
+                        std::chrono::steady_clock::now());
 }
 
 // Turns a record that has left the policy into garbage. Requires mutex_.
@@ -324,24 +339,29 @@ void FileStore::erase_entry(IndexEntry& entry) noexcept {
   index_.erase(nvme::KvKey(entry.key));
 }
 
-void FileStore::put_batch(std::span<PutRequest> puts) {
-  if (puts.size() == 1) {
-    puts[0].status = put(puts[0].key, puts[0].value, puts[0].options);
-    return;
-  }
-  invalidate_corrupt();
+void FileStore::put_batch(std::span<PutRequest> puts) noexcept {
+  start_batch(puts);
+  finish_puts(/*wait=*/true);
+}
+
+// After std::bad_alloc, the remaining requests keep their default status, kInternalError.
+void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
+  const bool queued = file_.can_queue(FaultOp::file_write);
   try {
-    staged_.reserve(CardFile::kMaxBatchRecords);
+    invalidate_corrupt();
     for (PutRequest& request : puts) {
-      if (try_stage(request)) continue;
+      if ((queued || puts.size() > 1) && try_stage(request)) continue;
       commit();
-      request.status = put(request.key, request.value, request.options);
+      // A footer must not list records that are still in flight.
+      finish_puts(/*wait=*/true);
+      const bool has_space = queued && request.value.size <= max_value_bytes() &&
+                             ensure_space(record_bytes(request.value.size, align()));
+      if (!has_space || !try_stage(request))
+        request.status = put(request.key, request.value, request.options);
     }
     commit();
   } catch (const std::bad_alloc&) {
-    // Reserved but unwritten records leave a gap in the segment.
-    active_table_.resize(active_table_.size() - std::exchange(staged_, {}).size());
-    throw;
+    abandon_staged();
   }
 }
 
@@ -353,34 +373,60 @@ bool FileStore::try_stage(PutRequest& put) {
                          fits(record_bytes(put.value.size, align())) && index_has_space() &&
                          staged_.size() < CardFile::kMaxBatchRecords && std::ranges::none_of(staged_, same);
   if (!batchable) return false;
-  const auto record = make_record(RecordKind::value, put.key, put.value.view());
+  const auto record = make_record(RecordKind::value, put.key, put.value);
   reserve_space(record);
   staged_.push_back({record, &put});
+  ++unsent_;
   return true;
 }
 
-// Writes the staged records in one call.
+// Starts one write of the unsent records.
 void FileStore::commit() {
-  if (staged_.empty()) return;
-  const auto index = in_use_.back();
-  const auto begin = std::uint64_t{staged_.front().record.entry.unit} * kRecordAlign;
-  std::array<CardFile::RecordBuffers, CardFile::kMaxBatchRecords> pieces;
-  for (std::size_t i = 0; i < staged_.size(); ++i)
-    pieces[i] = {nvme::wire_bytes(staged_[i].record.header), staged_[i].put->value.view()};
-  const bool written = file_.write_batch(file_offset(index, begin), std::span(pieces).first(staged_.size()));
-  if (!written) log_write_error(errno);
-  const auto staged = std::exchange(staged_, {});
-  if (!written) return retry_individually(staged);
-  for (const auto& [record, request] : staged) {
-    apply(record.entry, index);
-    request->status = nvme::kSuccess;
+  if (unsent_ == 0) return;
+  const auto first = staged_.size() - unsent_;
+  std::vector<CardFile::RecordBuffers> pieces;
+  pieces.reserve(unsent_);
+  for (const auto& [record, request, ends_write] :
+       std::views::drop(staged_, static_cast<std::ptrdiff_t>(first)))
+    pieces.push_back(
+        {nvme::wire_bytes(record.header), request->value.view(), has_record_layout(request->value)});
+  const auto begin = std::uint64_t{staged_[first].record.entry.unit} * kRecordAlign;
+  file_.start_write(file_offset(in_use_.back(), begin), pieces);
+  staged_.back().ends_write = true;
+  unsent_ = 0;
+}
+
+// Requires that every staged record has been committed.
+void FileStore::finish_puts(bool wait) noexcept {
+  try {
+    while (!staged_.empty() && (wait || file_.write_ended())) {
+      if (!file_.finish_write()) return retry_individually();
+      for (bool last = false; !last; staged_.pop_front()) {
+        apply(staged_.front().record.entry, in_use_.back());
+        staged_.front().put->status = nvme::kSuccess;
+        last = staged_.front().ends_write;
+      }
+    }
+  } catch (const std::bad_alloc&) {
+    abandon_staged();
   }
 }
 
-// A failed batch may be partly on disk. Abandon the rest of the segment, so that recovery cannot replay those
-// records after newer ones.
-void FileStore::retry_individually(std::span<const Staged> staged) {
-  active_table_.resize(active_table_.size() - staged.size());
+// Leaves a gap in the segment.
+void FileStore::abandon_staged() noexcept {
+  while (file_.started_writes() > 0)
+    static_cast<void>(file_.finish_write());
+  active_table_.resize(active_table_.size() - staged_.size());
+  staged_.clear();
+  unsent_ = 0;
+}
+
+// A failed write, and those after it, may be partly on disk. Abandon the rest of the segment, so that
+// recovery cannot replay those records after newer ones.
+void FileStore::retry_individually() {
+  log_write_error(errno);
+  const auto staged = staged_;
+  abandon_staged();
   if (!next_segment()) log_event(Level::error, "segment_not_begun", {});
   for (const Staged& item : staged)
     item.put->status = put(item.put->key, item.put->value, item.put->options);
@@ -425,14 +471,20 @@ std::optional<FileStore::DecodedRecord> FileStore::read_record(std::uint32_t seg
   return decode(raw, sequence, offset);
 }
 
-// Reads header and value in one call. `value` aliases the read buffer. Returns nullopt if verification fails.
+// Reads header and value in one call.
 std::optional<FileStore::DecodedRecord> FileStore::read_and_verify(const Location& location,
                                                                    Value& value) const {
   const auto& entry = location.entry;
+  const auto blocks = file_.read_shared(file_offset(entry.segment, entry.unit * kRecordAlign),
+                                        sizeof(RecordHeader) + entry.value_bytes);
+  return blocks ? verify(location, blocks, value) : std::nullopt;
+}
+
+// Returns nullopt if verification fails. `value` aliases `blocks`.
+std::optional<FileStore::DecodedRecord> FileStore::verify(const Location& location, const SharedBytes& blocks,
+                                                          Value& value) const {
+  const auto& entry = location.entry;
   const auto offset = std::uint64_t{entry.unit} * kRecordAlign;
-  const auto bytes = sizeof(RecordHeader) + entry.value_bytes;
-  const auto blocks = file_.read_shared(file_offset(entry.segment, offset), bytes);
-  if (!blocks) return std::nullopt;
   const auto found = decode({blocks.get(), sizeof(RecordHeader)}, location.sequence, offset);
   if (!found || found->record.key != entry.key.bytes || found->record.key_length != entry.key.length ||
       found->record.value_bytes != entry.value_bytes) {
@@ -442,7 +494,8 @@ std::optional<FileStore::DecodedRecord> FileStore::read_and_verify(const Locatio
   if (crc32c(body) != found->record.value_crc) return std::nullopt;
   value = {.bytes = std::shared_ptr<const std::byte[]>(blocks, body.data()),
            .size = entry.value_bytes,
-           .memory = aligned_allocation_bytes(bytes)};
+           .memory = aligned_allocation_bytes(sizeof(RecordHeader) + entry.value_bytes),
+           .crc = found->record.value_crc};
   return found;
 }
 
@@ -453,8 +506,8 @@ bool FileStore::read_value(const Location& location, Value& value) const {
 }
 
 // Reads a sealed segment's table. Returns nullopt if any entry is invalid.
-std::optional<std::vector<TableEntry>> FileStore::read_table(std::uint32_t segment) const {
-  const auto& state = segments_[segment];
+std::optional<std::vector<TableEntry>> FileStore::read_table(std::uint32_t segment,
+                                                             const Segment& state) const {
   const auto bytes = state.records * sizeof(TableEntry);
   if (bytes == 0) return std::vector<TableEntry>{};
   const auto raw = file_.read_shared(file_offset(segment, table_offset(state.records)), bytes);
@@ -475,7 +528,7 @@ std::optional<std::vector<TableEntry>> FileStore::read_table(std::uint32_t segme
 // Lists a segment's records from its table, or by scanning if the table is unusable.
 std::vector<TableEntry> FileStore::list_records(std::uint32_t segment) const {
   if (segments_[segment].sealed) {
-    if (auto table = read_table(segment)) return std::move(*table);
+    if (auto table = read_table(segment, segments_[segment])) return std::move(*table);
     log_event(Level::error, "table_unreadable", {{"segment", segment}});
   }
   std::vector<TableEntry> all;
@@ -505,6 +558,36 @@ std::optional<FileStore::Location> FileStore::locate(const nvme::KvKey& key) con
   return Location{*entry, segments_[entry->segment].sequence};
 }
 
+// Returns the live entry that still points to `location`, or null. Requires mutex_.
+IndexEntry* FileStore::entry_at(const Location& location) noexcept {
+  auto* const entry = index_.find(location.entry.key);
+  const bool unchanged = entry != nullptr && entry->live() && entry->same_location(location.entry) &&
+                         segments_[entry->segment].sequence == location.sequence;
+  return unchanged ? entry : nullptr;
+}
+
+bool FileStore::start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get, void* tag) const noexcept {
+  const auto location = file_.can_queue(FaultOp::file_read) ? locate(key) : std::nullopt;
+  if (!location || !location->entry.live()) return false;
+  get.location = *location;
+  const auto& entry = location->entry;
+  try {
+    return file_.start_read(ring, file_offset(entry.segment, entry.unit * kRecordAlign),
+                            sizeof(RecordHeader) + entry.value_bytes, get.read, tag);
+  } catch (const std::bad_alloc&) {
+    return false;
+  }
+}
+
+bool FileStore::finish_get(const QueuedGet& get, int result, Value& value) noexcept {
+  if (!file_.finish_read(get.read, result)) return false;
+  if (const auto found = verify(get.location, get.read.blocks, value); !found || found->stale) return false;
+  const std::lock_guard lock(mutex_);
+  if (const auto* const entry = entry_at(get.location))
+    policy_.touch(entry->handle, EvictionPolicy::Use::read, std::chrono::steady_clock::now());
+  return true;
+}
+
 // Reads without the lock, so the record may be relocated or evicted concurrently. A failed read means
 // corruption only if the index still points to the same location. Otherwise it is retried.
 nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
@@ -514,15 +597,13 @@ nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
     // If the whole drive fails, the record may be intact once it recovers.
     if (!read && !file_.is_readable()) return nvme::kInternalError;
     const std::lock_guard lock(mutex_);
-    auto* const entry = index_.find(key);
-    const bool unchanged = entry != nullptr && entry->live() && entry->same_location(location->entry) &&
-                           segments_[entry->segment].sequence == location->sequence;
+    auto* const entry = entry_at(*location);
     if (read) {
-      if (unchanged)
+      if (entry != nullptr)
         policy_.touch(entry->handle, EvictionPolicy::Use::read, std::chrono::steady_clock::now());
       return nvme::kSuccess;
     }
-    if (!unchanged) continue;
+    if (entry == nullptr) continue;
     if (const auto occurrences = corruption_log_.count(); occurrences != 0) {
       log_event(Level::error, "record_corrupt",
                 {{"segment", entry->segment},

@@ -37,18 +37,43 @@ struct PutRequest {
   nvme::Status status{nvme::kInternalError};  // output
 };
 
-// get(), find(), touch(), walk() and stats() are thread-safe. All other operations require a single writer.
+// Reads, allocate(), find(), touch(), walk() and stats() are thread-safe. All other operations require a
+// single writer.
 class FileStore final : public Store {
  public:
+  // A record's position. The sequence number detects reuse of the segment.
+  struct Location {
+    IndexEntry entry;
+    std::uint64_t sequence{0};
+  };
+  struct QueuedGet {
+    Location location;
+    CardFile::QueuedRead read;
+  };
+
   // Opens the file and rebuilds the index. Throws the same exceptions as CardFile.
   explicit FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout = kDefaultShareTimeout);
 
   [[nodiscard]] std::uint32_t max_value_bytes() const noexcept override;
+  [[nodiscard]] SharedBytes allocate(std::size_t bytes) const override;
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const override;
   [[nodiscard]] bool touch(const nvme::KvKey& key) override;
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
-  void put_batch(std::span<PutRequest> puts);
+  void put_batch(std::span<PutRequest> puts) noexcept;
+  // Like put_batch(), but may leave writes in flight. Each request must stay in place while it is unfinished.
+  void start_batch(std::span<PutRequest> puts) noexcept;
+  // Finishes puts in the order of their start: all of them with `wait`, or else those already written.
+  void finish_puts(bool wait) noexcept;
+  // The unfinished puts are always the ones started last.
+  [[nodiscard]] std::size_t unfinished_puts() const noexcept { return staged_.size(); }
+
+  // Starts a read on the caller's ring, which completes it with `tag`. If this or finish_get() returns false,
+  // get() must decide the outcome.
+  [[nodiscard]] bool start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get,
+                               void* tag) const noexcept;
+  // Takes the ring's result and verifies the value.
+  [[nodiscard]] bool finish_get(const QueuedGet& get, int result, Value& value) noexcept;
   [[nodiscard]] nvme::Status get(const nvme::KvKey& key, Value& value) override;
   [[nodiscard]] nvme::Status remove(const nvme::KvKey& key) override;
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const override;
@@ -81,7 +106,10 @@ class FileStore final : public Store {
   struct RecoveredSegment {
     SegmentHeader header;
     std::uint32_t index{0};
+    Segment state{};                                 // according to the header and the trailer
+    std::optional<std::vector<TableEntry>> table{};  // without its stale entries
   };
+  struct Round;
   struct NewRecord {
     RecordHeader header;
     TableEntry entry;
@@ -90,11 +118,7 @@ class FileStore final : public Store {
   struct Staged {
     NewRecord record;
     PutRequest* put{nullptr};
-  };
-  // A record's position. The sequence number detects reuse of the segment.
-  struct Location {
-    IndexEntry entry;
-    std::uint64_t sequence{0};
+    bool ends_write{false};
   };
 
   // Layout.
@@ -111,8 +135,11 @@ class FileStore final : public Store {
   // Recovery (file_recovery.cpp).
   void recover();
   [[nodiscard]] std::vector<RecoveredSegment> find_segments();
-  [[nodiscard]] bool replay_table(std::uint32_t segment);
-  void replay_segment(const std::vector<RecoveredSegment>& found, std::size_t number);
+  [[nodiscard]] std::optional<RecoveredSegment> read_segment(std::uint32_t index) const;
+  [[nodiscard]] Round load_round(std::span<RecoveredSegment> remaining) const;
+  [[nodiscard]] bool replay_in_bulk(const Round& round);
+  void adopt(const RecoveredSegment& segment);
+  void replay_segment(const RecoveredSegment& segment, const RecoveredSegment* next);
   void replay_records(std::uint32_t segment, std::uint64_t end, bool newest);
   void replay_record(const DecodedRecord& found, std::uint32_t segment, std::uint64_t offset, bool newest);
   [[nodiscard]] std::optional<std::uint64_t> find_record(std::uint32_t segment, std::uint64_t from,
@@ -126,25 +153,27 @@ class FileStore final : public Store {
   [[nodiscard]] std::optional<DecodedRecord> read_record(std::uint32_t segment, std::uint64_t sequence,
                                                          std::uint64_t offset) const;
   [[nodiscard]] std::optional<DecodedRecord> read_and_verify(const Location& location, Value& value) const;
+  [[nodiscard]] std::optional<DecodedRecord> verify(const Location& location, const SharedBytes& blocks,
+                                                    Value& value) const;
   [[nodiscard]] bool read_value(const Location& location, Value& value) const;
-  [[nodiscard]] std::optional<std::vector<TableEntry>> read_table(std::uint32_t segment) const;
+  [[nodiscard]] std::optional<std::vector<TableEntry>> read_table(std::uint32_t segment,
+                                                                  const Segment& state) const;
   [[nodiscard]] std::vector<TableEntry> list_records(std::uint32_t segment) const;
   [[nodiscard]] std::optional<Location> locate(const nvme::KvKey& key) const;
+  [[nodiscard]] IndexEntry* entry_at(const Location& location) noexcept;
 
   // Batched writes.
   [[nodiscard]] bool try_stage(PutRequest& put);
   void commit();
-  void retry_individually(std::span<const Staged> staged);
+  void abandon_staged() noexcept;
+  void retry_individually();
 
   // Writes.
   void log_write_error(int error);
-  [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
-                                      std::span<const std::byte> value) const;
+  [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key, const Value& value) const;
   void reserve_space(const NewRecord& record);
-  [[nodiscard]] nvme::Status write_record(RecordKind kind, const nvme::KvKey& key,
-                                          std::span<const std::byte> value);
-  [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key,
-                                                 std::span<const std::byte> value);
+  [[nodiscard]] nvme::Status write_record(RecordKind kind, const nvme::KvKey& key, const Value& value);
+  [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key, const Value& value);
   void apply(const TableEntry& record, std::uint32_t segment);
   [[nodiscard]] bool fits(std::uint64_t bytes) const noexcept;
   [[nodiscard]] bool ensure_space(std::uint64_t bytes);
@@ -157,7 +186,7 @@ class FileStore final : public Store {
   [[nodiscard]] std::optional<Location> first_unreadable() const;
   void mark_stale(const Location& location);
   [[nodiscard]] bool mark_in_table(const Location& location);
-  void insert_entry(const TableEntry& record, std::uint32_t segment);
+  [[nodiscard]] EvictionPolicy::Handle admit(const TableEntry& record, std::uint32_t segment) noexcept;
   void retire(IndexEntry& entry) noexcept;
   void erase_entry(IndexEntry& entry) noexcept;
 
@@ -175,7 +204,8 @@ class FileStore final : public Store {
   std::deque<std::uint32_t> in_use_;      // oldest first; the last is the active segment
   std::deque<std::uint32_t> free_;        // one is kept for reclaim() to copy into
   std::vector<TableEntry> active_table_;  // footer table of the active segment
-  std::vector<Staged> staged_;            // unwritten tail of active_table_
+  std::deque<Staged> staged_;             // the tail of active_table_ that is not in the index yet
+  std::size_t unsent_{0};                 // staged records that belong to no write yet
   std::uint64_t last_sequence_{0};
   std::uint64_t gaps_{0};  // unreadable ranges skipped by recovery
   std::atomic<std::uint64_t> bytes_written_{0};

@@ -41,15 +41,19 @@ IndexEntry* KeyIndex::find(const nvme::KvKey& key) noexcept {
   return const_cast<IndexEntry*>(std::as_const(*this).find(key));
 }
 
-void KeyIndex::insert(const IndexEntry& entry) {
-  if (auto& full = *block_of(entry.key)->second; full.count == kBlockEntries) split(full);
+IndexEntry& KeyIndex::insert(const IndexEntry& entry) {
   Block& block = *block_of(entry.key)->second;
+  if (block.count == kBlockEntries) {
+    split(block);
+    return insert(entry);
+  }
   const auto position = block.entries.begin() + static_cast<std::ptrdiff_t>(position_in(block, entry.key));
   const auto end = block.entries.begin() + static_cast<std::ptrdiff_t>(block.count);
   std::move_backward(position, end, end + 1);
   *position = entry;
   ++block.count;
   ++size_;
+  return *position;
 }
 
 void KeyIndex::split(Block& block) {

@@ -36,8 +36,8 @@ class KeyIndex {
   // Returns null if absent. The pointer is valid until the next insert() or erase().
   [[nodiscard]] IndexEntry* find(const nvme::KvKey& key) noexcept;
   [[nodiscard]] const IndexEntry* find(const nvme::KvKey& key) const noexcept;
-  // Requires that the key is absent.
-  void insert(const IndexEntry& entry);
+  // Requires that the key is absent. The reference is valid as long as a result of find().
+  IndexEntry& insert(const IndexEntry& entry);
   void erase(const nvme::KvKey& key) noexcept;
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
   // Visits entries with key >= `start` in order until `visit` returns false.

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <functional>
 #include <optional>
+#include <string_view>
 
 #include "base/bytes.hpp"
 #include "nvme/kv.hpp"
@@ -34,6 +35,7 @@ struct StoreStats {
   std::uint64_t index_bytes{0};         // RAM used by the index
   std::uint64_t max_keys{0};            // 0: limited only by capacity
   std::uint64_t file_bytes_written{0};  // records appended since startup, including moves
+  std::string_view io_engine{"none"};   // of a file: "io_uring" or "threads"
 };
 
 // Applies the Store options (KV 1.0, 3.2.5). Returns kSuccess, kKvKeyDoesNotExist or kKvKeyExists.
@@ -51,6 +53,8 @@ class Store {
   virtual ~Store() = default;
 
   [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
+  // Allocates a buffer for a value that put() can store without a copy. Thread-safe. Throws std::bad_alloc.
+  [[nodiscard]] virtual SharedBytes allocate(std::size_t bytes) const { return allocate_bytes(bytes); }
   // Returns the value's size, or nullopt if the key is absent.
   [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
   [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }

@@ -36,7 +36,8 @@ Connection::Connection(Target& target, std::uint64_t id, std::shared_ptr<Peer> p
       worker_(&target.main_worker()),
       id_(id),
       peer_(std::move(peer)),
-      transfers_(target.budget(), peer_->transfer_bytes),
+      transfers_(target.budget(), peer_->transfer_bytes,
+                 [&target](std::size_t bytes) { return target.store().allocate(bytes); }),
       resume_task_(std::make_unique<DeferredTask>(reactor(), [this] { resume(); })),
       phase_deadline_(Clock::now() + target.config().handshake_timeout) {}
 

@@ -272,6 +272,7 @@ nlohmann::ordered_json Target::stats() const {
           {"evictions", store.evictions},
           {"moves", store.moves},
           {"file_bytes_written", store.file_bytes_written},
+          {"io_engine", store.io_engine},
           {"corrupt", store.corrupt},
           {"index_bytes", store.index_bytes},
           {"max_keys", store.max_keys},

@@ -238,7 +238,7 @@ void TcpConnection::begin_capsule(const nvme::PduHeader& header) {
   advance_sq_head();
   if (header.data == 0) return execute(std::exchange(request_, {}));
   if (!needs_capsule_data(header.data)) return rx_.skip_data(header.data, header.has_ddgst);
-  request_.data = allocate_bytes(header.data);
+  request_.data = target().store().allocate(header.data);
   capsule_bytes_ = header.data;
   target().budget().charge(capsule_bytes_);
   rx_.expect_data({request_.data.get(), header.data}, header.has_ddgst);

@@ -73,7 +73,7 @@ std::optional<std::uint16_t> TransferTable::try_start(Transfer transfer) {
   free_.pop_back();
   ++active_;
   auto& started = slots_[tag].emplace(std::move(transfer));
-  started.bytes = allocate_bytes(started.command.size);  // last, so that clear() releases all if it throws
+  started.bytes = allocate_(started.command.size);  // last, so that clear() releases all if it throws
   return tag;
 }
 

@@ -8,9 +8,11 @@
 #include <atomic>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -55,9 +57,12 @@ class TransferTable {
  public:
   static constexpr std::uint64_t kMaxHostBytes = std::uint64_t{256} << 20U;
 
+  using Allocate = std::function<SharedBytes(std::size_t)>;
+
   // `host_bytes` is the size of the running transfers of all connections from the same host.
-  TransferTable(ReceiveBudget& budget, std::atomic<std::uint64_t>& host_bytes) noexcept
-      : budget_(budget), host_bytes_(host_bytes) {}
+  TransferTable(ReceiveBudget& budget, std::atomic<std::uint64_t>& host_bytes,
+                Allocate allocate = allocate_bytes) noexcept
+      : budget_(budget), host_bytes_(host_bytes), allocate_(std::move(allocate)) {}
   TransferTable(const TransferTable&) = delete;
   TransferTable& operator=(const TransferTable&) = delete;
   ~TransferTable() { clear(); }
@@ -87,6 +92,7 @@ class TransferTable {
 
   ReceiveBudget& budget_;
   std::atomic<std::uint64_t>& host_bytes_;
+  Allocate allocate_;
   std::vector<std::optional<Transfer>> slots_;  // indexed by TTAG
   std::vector<std::uint16_t> free_;
   std::deque<Transfer> waiting_;

@@ -1,0 +1,84 @@
+#include "softcard/store/io_ring.hpp"
+
+#include <liburing.h>
+#include <poll.h>
+
+#include <cerrno>
+#include <system_error>
+
+#include "base/events.hpp"
+
+namespace akv::softcard {
+
+std::unique_ptr<IoRing> IoRing::create() {
+  try {
+    return std::unique_ptr<IoRing>(new IoRing);
+  } catch (const std::system_error& error) {
+    log_event(Level::warning, "io_uring_unavailable",
+              {{"reason", error.what()},
+               {"fix", "for deep queues, use Linux 5.12 or later and allow the io_uring system calls"}});
+    return nullptr;
+  }
+}
+
+IoRing::IoRing() : ring_(std::make_unique<io_uring>()) {
+  if (const int result = ::io_uring_queue_init(kDepth, ring_.get(), 0); result < 0)
+    throw std::system_error(-result, std::generic_category(), "io_uring_setup");
+  // A seccomp profile may refuse only the second system call.
+  const bool recent = (ring_->features & IORING_FEAT_NATIVE_WORKERS) != 0;
+  const int result = recent ? ::io_uring_get_events(ring_.get()) : -ENOSYS;
+  if (result >= 0) return;
+  ::io_uring_queue_exit(ring_.get());
+  throw std::system_error(-result, std::generic_category(), "io_uring_enter");
+}
+
+IoRing::~IoRing() {
+  ::io_uring_queue_exit(ring_.get());
+}
+
+int IoRing::fd() const noexcept {
+  return ring_->ring_fd;
+}
+
+bool IoRing::submit(bool writing, int file, std::uint64_t offset, std::span<const iovec> vectors,
+                    void* tag) noexcept {
+  if (::io_uring_sq_ready(ring_.get()) > 0) ::io_uring_submit(ring_.get());
+  io_uring_sqe* const entry = in_flight_ < kDepth ? ::io_uring_get_sqe(ring_.get()) : nullptr;
+  if (entry == nullptr) return false;
+  ::io_uring_prep_rw(writing ? IORING_OP_WRITEV : IORING_OP_READV, entry, file, vectors.data(),
+                     static_cast<unsigned>(vectors.size()), offset);
+  // Without this flag the caller issues the I/O itself, and can sleep on file system metadata or in md.
+  ::io_uring_sqe_set_flags(entry, IOSQE_ASYNC);
+  ::io_uring_sqe_set_data(entry, tag);
+  ::io_uring_submit(ring_.get());
+  if (::io_uring_sq_ready(ring_.get()) == 0) {
+    ++in_flight_;
+    return true;
+  }
+  // An entry cannot be withdrawn, so make it harmless for the next call to submit.
+  ::io_uring_prep_nop(entry);
+  ::io_uring_sqe_set_data(entry, nullptr);
+  return false;
+}
+
+std::optional<IoRing::Completion> IoRing::poll() noexcept {
+  io_uring_cqe* entry = nullptr;
+  while (::io_uring_peek_cqe(ring_.get(), &entry) == 0) {
+    const Completion completion{::io_uring_cqe_get_data(entry), entry->res};
+    ::io_uring_cqe_seen(ring_.get(), entry);
+    if (completion.tag == nullptr) continue;
+    --in_flight_;
+    return completion;
+  }
+  return std::nullopt;
+}
+
+IoRing::Completion IoRing::wait() noexcept {
+  while (true) {
+    if (const auto completion = poll()) return *completion;
+    pollfd readable{.fd = fd(), .events = POLLIN, .revents = 0};
+    ::poll(&readable, 1, -1);
+  }
+}
+
+}  // namespace akv::softcard

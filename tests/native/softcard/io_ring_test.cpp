@@ -1,0 +1,193 @@
+// File I/O through io_uring, and the fallback to blocking calls.
+#include <linux/filter.h>
+#include <linux/seccomp.h>
+#include <sys/prctl.h>
+#include <sys/resource.h>
+#include <sys/syscall.h>
+
+#include <array>
+#include <csignal>
+#include <thread>
+
+#include "softcard/fixtures.hpp"
+#include "softcard/store/async_store.hpp"
+
+namespace akv::softcard::test {
+namespace {
+
+class QueuedIo : public ::testing::Test {
+ protected:
+  static constexpr std::uint32_t kValueBytes = 40'000;
+  static constexpr unsigned kValues = 100;
+
+  [[nodiscard]] CardFileSpec direct_spec(std::uint64_t capacity = 32 * kKiB * kKiB) const {
+    return {.path = directory_.file(),
+            .serial = "L0P0",
+            .capacity = capacity,
+            .max_value_bytes = 256 * kKiB,
+            .direct = true};
+  }
+  // Every other value lies in one of the store's own buffers.
+  static PutRequest request_for(const Store& store, unsigned number) {
+    Value value = value_of(kValueBytes, number);
+    if (number % 2 == 0) {
+      const auto buffer = store.allocate(kValueBytes);
+      std::memcpy(buffer.get(), value.bytes.get(), kValueBytes);
+      value.bytes = buffer;
+    }
+    EXPECT_EQ(has_record_layout(value), number % 2 == 0);
+    return {key_of(std::to_string(number)), value};
+  }
+  static void expect_values(Store& store, unsigned count) {
+    EXPECT_EQ(store.stats().keys, count);
+    for (unsigned number = 0; number < count; ++number)
+      expect_value(store, std::to_string(number), kValueBytes, number);
+  }
+  // Stores the values from `first` on all at once, and then reads them all at once.
+  static void round_trip(FileWorkers& workers, unsigned first) {
+    Reactor reactor;
+    ThreadedStore access(reactor, workers);
+    unsigned done = 0;
+    const auto run_until_done = [&](unsigned count) {
+      const auto end = monotonic_now() + std::chrono::seconds(60);
+      while (done < count && monotonic_now() < end)
+        reactor.run_once(std::chrono::milliseconds(50));
+      EXPECT_EQ(done, count);
+    };
+    for (unsigned number = first; number < first + kValues; ++number) {
+      const auto request = request_for(access.store(), number);
+      access.put(request.key, request.value, 0, [&](nvme::Status status) {
+        EXPECT_EQ(status, nvme::kSuccess);
+        ++done;
+      });
+    }
+    run_until_done(kValues);
+    // More reads than a ring holds.
+    for (unsigned i = 0; i < 3 * kValues; ++i) {
+      const unsigned number = first + i % kValues;
+      access.get(key_of(std::to_string(number)), [&, number](nvme::Status status, const Value& value) {
+        EXPECT_EQ(status, nvme::kSuccess);
+        EXPECT_TRUE(std::ranges::equal(value.view(), value_of(kValueBytes, number).view()));
+        ++done;
+      });
+    }
+    run_until_done(4 * kValues);
+    EXPECT_EQ(access.waiting(), 0U);
+    access.get(key_of(std::to_string(first)),
+               [](nvme::Status, const Value&) { ADD_FAILURE() << "after shutdown"; });
+  }
+  void serve_two_reactors(std::string_view engine) {
+    {
+      FileStore store(direct_spec());
+      EXPECT_EQ(store.stats().io_engine, engine);
+      FileWorkers workers(store, 2);
+      const std::jthread other([&] { round_trip(workers, kValues); });
+      round_trip(workers, 0);
+    }
+    FileStore store(direct_spec());
+    expect_values(store, 2 * kValues);
+  }
+  // Applies to the calling thread and to the threads that it starts.
+  static void refuse_system_call(unsigned number) {
+    std::array<sock_filter, 4> filter{{{BPF_LD | BPF_W | BPF_ABS, 0, 0, offsetof(seccomp_data, nr)},
+                                       {BPF_JMP | BPF_JEQ | BPF_K, 0, 1, number},
+                                       {BPF_RET | BPF_K, 0, 0, SECCOMP_RET_ERRNO | EPERM},
+                                       {BPF_RET | BPF_K, 0, 0, SECCOMP_RET_ALLOW}}};
+    const sock_fprog program{filter.size(), filter.data()};
+    ASSERT_EQ(::prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), 0);
+    ASSERT_EQ(::prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program), 0);
+  }
+
+  Directory directory_;
+};
+
+class Ring : public QueuedIo {
+ protected:
+  void SetUp() override {
+    if (!IoRing::create()) GTEST_SKIP() << "io_uring is unavailable";
+  }
+};
+
+TEST_F(QueuedIo, FallsBackIfSeccompRefusesIoUring) {
+  for (const unsigned call : {unsigned{SYS_io_uring_setup}, unsigned{SYS_io_uring_enter}}) {
+    fs::remove(directory_.file());
+    const std::jthread confined([&] {
+      refuse_system_call(call);
+      serve_two_reactors("threads");
+    });
+  }
+}
+
+TEST_F(Ring, ServesTwoReactors) {
+  serve_two_reactors("io_uring");
+}
+
+TEST_F(Ring, FallsBackIfSubmissionFails) {
+  FileStore store(direct_spec());
+  const std::jthread confined([&] {
+    refuse_system_call(SYS_io_uring_enter);
+    FileWorkers workers(store, 2);
+    round_trip(workers, 0);
+  });
+}
+
+TEST_F(Ring, KeepsWritesInFlightAndIndexesThemOnlyOnceWritten) {
+  FileStore store(direct_spec());
+  std::array<PutRequest, 8> puts;
+  for (unsigned number = 0; number < puts.size(); ++number) {
+    puts[number] = request_for(store, number);
+    store.start_batch({&puts[number], 1});
+  }
+  EXPECT_EQ(store.file().ring()->in_flight(), puts.size());
+  EXPECT_TRUE(store.file().tracker().oldest());
+  EXPECT_EQ(store.stats().keys, 0U);
+  store.finish_puts(/*wait=*/true);
+  EXPECT_FALSE(store.file().tracker().oldest());
+  expect_values(store, puts.size());
+}
+
+// The file size limit cuts the third write short and fails all later ones.
+TEST_F(Ring, FailedWriteFailsOnlyItselfAndLaterOnes) {
+  std::array<PutRequest, 6> puts;
+  {
+    FileStore store(direct_spec());
+    rlimit original{};
+    ASSERT_EQ(::getrlimit(RLIMIT_FSIZE, &original), 0);
+    const rlimit lowered{kSuperblockBytes + 2 * kDirectAlign + 2 * record_bytes(kValueBytes, kDirectAlign),
+                         original.rlim_max};
+    const auto handler = std::signal(SIGXFSZ, SIG_IGN);
+    ASSERT_EQ(::setrlimit(RLIMIT_FSIZE, &lowered), 0);
+    for (unsigned number = 0; number < puts.size(); ++number) {
+      puts[number] = request_for(store, number);
+      store.start_batch({&puts[number], 1});
+    }
+    store.finish_puts(/*wait=*/true);
+    ASSERT_EQ(::setrlimit(RLIMIT_FSIZE, &original), 0);
+    std::signal(SIGXFSZ, handler);
+    for (unsigned number = 0; number < puts.size(); ++number)
+      EXPECT_EQ(puts[number].status, number < 2 ? nvme::kSuccess : nvme::kInternalError) << number;
+    expect_values(store, 2);
+    store.put_batch(std::span(puts).subspan(2));
+    expect_values(store, puts.size());
+  }
+  FileStore store(direct_spec());
+  expect_values(store, puts.size());
+}
+
+TEST_F(Ring, CorruptValueIsReportedAndDropped) {
+  FileStore store(direct_spec());
+  ASSERT_EQ(store.put(key_of("a"), value_of(kValueBytes, 1)), nvme::kSuccess);
+  write_at(directory_.file(), kSuperblockBytes + 2 * kDirectAlign, "damage");
+  Reactor reactor;
+  FileWorkers workers(store, 1);
+  ThreadedStore access(reactor, workers);
+  std::optional<nvme::Status> status;
+  access.get(key_of("a"), [&](nvme::Status actual, const Value&) { status = actual; });
+  for (const auto end = monotonic_now() + std::chrono::seconds(60); !status && monotonic_now() < end;)
+    reactor.run_once(std::chrono::milliseconds(50));
+  EXPECT_EQ(status, nvme::kKvUnrecoveredError);
+  EXPECT_FALSE(store.contains(key_of("a")));
+}
+
+}  // namespace
+}  // namespace akv::softcard::test
