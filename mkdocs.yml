@@ -32,6 +32,7 @@ nav:
       - deploy/security.md
       - deploy/threat-model.md
       - deploy/rdma.md
+      - deploy/storage-server.md
       - reference/softcard.md
   - Operate:
       - operate/clustercli.md

@@ -15,6 +15,7 @@ from bench.options import Options
 from bench.results import BenchmarkError, Result
 from bench.suites import (
     backends,
+    drive,
     encryption,
     eviction,
     faults,
@@ -31,6 +32,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "transfer": transfer.run,
     "peers": transfer.run_peers,
     "backends": backends.run,
+    "drive": drive.run,
     "lookup": lookup.run,
     "trace": trace.run,
     "eviction": eviction.run,
@@ -70,7 +72,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--repeats", type=_positive, help="samples per case (default: 5)")
     add("--quick", action="store_true", help="a short smoke test, whose results are never published")
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
-    add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator)")
+    add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator, drive)")
     add("--batches", type=_sizes, help="blocks per call or queue depths, such as 1,32")
     add("--systems", type=lambda text: text.split(","), help="columns to measure (transfer, peers, backends)")
     add("--trace", type=Path, help="default: Mooncake's conversation trace if present, or a synthetic one")

@@ -135,7 +135,7 @@ class Load final : private transport::QueuePairListener {
     return config_.max_inflight_bytes == 0 || outstanding_ == 0 || bytes <= config_.max_inflight_bytes;
   }
   void submit(std::uint32_t tag) {
-    const std::uint64_t location = next_++ % location_count_;
+    const std::uint64_t location = config_.offset_bytes / config_.io_bytes + next_++ % location_count_;
     const iovec vector = buffers_.of(tag);
     const bool write = config_.op == Op::write;
     transport::Command command{
@@ -156,7 +156,10 @@ class Load final : private transport::QueuePairListener {
     return sqe;
   }
   [[nodiscard]] nvme::Sqe kv_command(std::uint64_t location) const {
-    const auto key = nvme::make_kv_key(std::as_bytes(std::span(&location, 1)));
+    // Scattered like a gateway's keys, which are hashes.
+    std::uint64_t hash = location * 0x9E3779B97F4A7C15U;
+    hash ^= hash >> 32U;
+    const auto key = nvme::make_kv_key(std::as_bytes(std::span(&hash, 1)));
     return nvme::make_kv(
         {.opcode = config_.op == Op::write ? nvme::KvOpcode::store : nvme::KvOpcode::retrieve,
          .size = config_.io_bytes,
@@ -188,7 +191,8 @@ LoadResult run_load(Reactor& reactor, Target& target, const LoadConfig& config) 
   Load load(reactor, target, config);
   const auto cpu = cpu_time();
   const TimePoint start = monotonic_now();
-  load.run(target, start + config.duration, UINT64_MAX);
+  load.run(target, config.once ? TimePoint::max() : start + config.duration,
+           config.once ? config.span_bytes / config.io_bytes : UINT64_MAX);
   LoadResult result = load.take_result();
   result.elapsed = monotonic_now() - start;
   result.cpu = cpu_time() - cpu;

@@ -15,9 +15,11 @@ struct LoadConfig {
   Op op{Op::read};
   std::uint32_t io_bytes{65536};
   std::uint32_t depth{1};
-  std::uint64_t span_bytes{0};          // working set, accessed sequentially with wraparound
+  std::uint64_t span_bytes{0};  // working set, accessed sequentially with wraparound
+  std::uint64_t offset_bytes{0};
   std::uint64_t max_inflight_bytes{0};  // 0: limited only by depth
   std::chrono::milliseconds duration{1000};
+  bool once{false};  // one pass over the working set instead of `duration`
 };
 
 struct LoadResult {

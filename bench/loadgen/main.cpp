@@ -18,10 +18,12 @@ struct Arguments {
   std::uint32_t depth{1};
   double seconds{5};
   std::uint64_t span_bytes{64U << 20U};
+  std::uint64_t offset_bytes{0};
   std::uint64_t inflight{4U << 20U};
   std::string waiting{"sleep"};
   bool digests{false};
   bool no_fill{false};
+  bool once{false};
 };
 
 void add_options(CLI::App& app, Arguments& arguments) {
@@ -47,6 +49,10 @@ void add_options(CLI::App& app, Arguments& arguments) {
   app.add_option("--span", arguments.span_bytes, "Working set in bytes; existing data there is overwritten")
       ->transform(size)
       ->capture_default_str();
+  app.add_option("--offset", arguments.offset_bytes,
+                 "Start of the working set; another one selects other keys")
+      ->transform(size)
+      ->capture_default_str();
   app.add_option("--max-inflight", arguments.inflight, "Limit on payload bytes in flight (0: unlimited)")
       ->transform(size)
       ->capture_default_str();
@@ -55,6 +61,7 @@ void add_options(CLI::App& app, Arguments& arguments) {
       ->check(CLI::IsMember({"sleep", "adaptive", "poll"}))
       ->capture_default_str();
   app.add_flag("--digests", arguments.digests, "Require header and data digests (TCP only)");
+  app.add_flag("--once", arguments.once, "Pass over the working set once, whatever --seconds says");
   app.add_flag("--no-fill", arguments.no_fill, "Do not prefill the working set before reading");
 }
 
@@ -89,8 +96,10 @@ LoadConfig make_load_config(const Arguments& arguments, const NamespaceInfo& inf
           .io_bytes = arguments.io_bytes,
           .depth = arguments.depth,
           .span_bytes = span,
+          .offset_bytes = arguments.offset_bytes,
           .max_inflight_bytes = arguments.inflight,
-          .duration = std::chrono::milliseconds(static_cast<std::int64_t>(arguments.seconds * 1000))};
+          .duration = std::chrono::milliseconds(static_cast<std::int64_t>(arguments.seconds * 1000)),
+          .once = arguments.once};
 }
 
 double percentile(const std::vector<std::uint32_t>& sorted, double quantile) {
