@@ -91,8 +91,11 @@ class Transport : public Shared {
       std::unique_lock driver(driver_mutex_, std::try_to_lock);
       if (!driver) {
         commands_.signal();
-        // The limit lets this thread take over if the I/O thread is held up in Python.
-        interrupted = !operation.sleep(std::min(until, now() + takeover_interval));
+        // The I/O thread may be held up in Python, by a log handler or a name lookup. This thread then takes
+        // over, in time to enforce its own deadline.
+        const Seconds patience =
+            std::clamp(operation.deadline - now(), min_takeover_delay, max_takeover_delay);
+        interrupted = !operation.sleep(std::min(until, now() + patience));
         continue;
       }
       for (Seconds wake_at = advance(); !interrupted && !operation.done() && now() < until;
@@ -180,7 +183,7 @@ class Transport : public Shared {
 
   static constexpr Seconds overdue_grace =
       0.5;  // A reply this late means a hung gateway, not a scheduling delay.
-  static constexpr Seconds drain_timeout = 1, takeover_interval = 1;
+  static constexpr Seconds drain_timeout = 1, min_takeover_delay = 0.01, max_takeover_delay = 1;
   static constexpr pollfd no_fd{-1, 0, 0};
 
   // Queues a command for the driver. Returns false if the transport is closed.
