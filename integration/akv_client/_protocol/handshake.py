@@ -14,6 +14,7 @@ FEATURE_ARENA, FEATURE_REGIONS, FEATURE_PIDFD = 1, 2, 4
 NONCE_BYTES = 32
 
 _VERSION = 1
+_MAX_FRAME = 2 << 30  # Keeps the length of any request, with its prefix, within 32 bits.
 _REQUEST = struct.Struct("<HHIQ32s32sH")
 _REPLY = struct.Struct("<H2xIQIIIIII8x32s")
 
@@ -89,7 +90,7 @@ class Handshake:
             or limits.features & ~self._features
             or bool(limits.features & FEATURE_ARENA) != bool(limits.arena_bytes)
             or 0 in (limits.max_batch, limits.credits, limits.max_value, limits.max_entries)
-            or limits.max_frame < limits.max_value + limits.max_batch * wire.ENTRY_BYTES
+            or not limits.max_value + limits.max_batch * wire.ENTRY_BYTES <= limits.max_frame <= _MAX_FRAME
         ):
             raise ProtocolError(f"invalid HELLO reply: version {version}, {limits}")
         return limits

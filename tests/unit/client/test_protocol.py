@@ -150,6 +150,11 @@ def test_impossible_hello_reply_is_rejected(offset: int, value: int) -> None:
         tcp_handshake().receive(patched_welcome(offset, struct.pack("<I", value)))
 
 
+def test_frame_limit_that_could_overflow_a_request_length_is_rejected() -> None:
+    with pytest.raises(ProtocolError):
+        tcp_handshake().receive(patched_welcome(28, struct.pack("<II", 2**32 - 1, 2**32 - 2**20)))
+
+
 @settings(deadline=None)
 @given(st.integers(0, 10), st.integers(0, 80), st.binary(max_size=40))
 def test_arbitrary_hello_reply_raises_only_client_errors(status: int, offset: int, data: bytes) -> None:
