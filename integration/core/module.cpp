@@ -505,7 +505,8 @@ PyObject* transport_shut_down(Handle& handle, PyObject* /*args*/) {
 }
 
 PyObject* transport_close_after_fork(Handle& handle, PyObject* /*args*/) {
-  std::ignore = new std::shared_ptr(handle.core);  // The child must not destroy it.
+  static auto& inherited = *new std::list<std::shared_ptr<Transport>>;  // The child must not destroy them.
+  inherited.push_back(handle.core);
   handle.core->close_after_fork();
   handle.clear();
   return none();
@@ -568,7 +569,7 @@ PyModuleDef definition{PyModuleDef_HEAD_INIT,
 }  // namespace
 }  // namespace akv::client
 
-PyMODINIT_FUNC PyInit__native() {
+PyMODINIT_FUNC PyInit__native() {  // NOLINT(bugprone-reserved-identifier): Python prescribes the name
   using namespace akv::client;
   PyObject* module = PyModule_Create(&definition);
   call_type = Object<Call>::make_type("akv_client._native.Call", call_methods.data());

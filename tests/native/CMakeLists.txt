@@ -30,6 +30,12 @@ endfunction()
 add_library(akv_client INTERFACE)
 target_include_directories(akv_client INTERFACE ${CMAKE_SOURCE_DIR}/integration)
 target_link_libraries(akv_client INTERFACE akv_options)
+if(AKV_PYTHON)
+  # Puts the module into the compilation database, for `make tidy`.
+  find_package(Python REQUIRED COMPONENTS Interpreter Development.Module)
+  add_library(client_module OBJECT EXCLUDE_FROM_ALL ${CMAKE_SOURCE_DIR}/integration/core/module.cpp)
+  target_link_libraries(client_module PRIVATE akv_client Python::Module)
+endif()
 
 foreach(part base nvme transport card kv arena gateway softcard client)
   akv_test_units(${part} units)
