@@ -4,7 +4,6 @@
 #include <array>
 #include <cerrno>
 #include <new>
-#include <ranges>
 #include <utility>
 
 #include "base/events.hpp"
@@ -386,10 +385,10 @@ void FileStore::commit() {
   const auto first = staged_.size() - unsent_;
   std::vector<CardFile::RecordBuffers> pieces;
   pieces.reserve(unsent_);
-  for (const auto& [record, request, ends_write] :
-       std::views::drop(staged_, static_cast<std::ptrdiff_t>(first)))
-    pieces.push_back(
-        {nvme::wire_bytes(record.header), request->value.view(), has_record_layout(request->value)});
+  for (std::size_t i = first; i < staged_.size(); ++i) {
+    const Value& value = staged_[i].put->value;
+    pieces.push_back({nvme::wire_bytes(staged_[i].record.header), value.view(), has_record_layout(value)});
+  }
   const auto begin = std::uint64_t{staged_[first].record.entry.unit} * kRecordAlign;
   file_.start_write(file_offset(in_use_.back(), begin), pieces);
   staged_.back().ends_write = true;
