@@ -93,13 +93,13 @@ class Driver:
 
     def _count_trailing_chunks(self, client: Any) -> None:
         self._trailing: list[bytes] = []
-        put = client.put
+        put = client.submit_put
 
         def put_and_count(keys: list[bytes], *args: Any, **kwargs: Any) -> Any:
             self._trailing.extend(keys if kwargs["trailing"] else ())
             return put(keys, *args, **kwargs)
 
-        client.put = put_and_count
+        client.submit_put = put_and_count
 
     def store(self, *requests: dict[str, Any]) -> None:
         """Write the requests' chunks to L1, and commit them as one batch in which the requests alternate."""

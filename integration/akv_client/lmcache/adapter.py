@@ -6,9 +6,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from itertools import compress
 from typing import Any, TypeVar
 
@@ -22,14 +20,17 @@ from lmcache.v1.memory_management import MemoryObj
 from akv_client.connector.chains import ChainIndex
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.stats import COUNTERS
-from akv_client.connector.store import BlockStore, memory_at
+from akv_client.connector.store import CONCURRENT_LOADS, BlockStore, memory_at
+from akv_client.connector.tasks import Task
 from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard, observe_windows
 from akv_client.lmcache.keys import KeyGroup, group_keys
-from akv_client.lmcache.tasks import TaskQueue
+from akv_client.lmcache.tasks import TaskResults
 
 logger = init_logger(__name__)
 
 _T = TypeVar("_T")
+
+_STORE_QUEUES = 4
 
 
 def _bitmap(size: int, positions: Iterable[int]) -> Bitmap:
@@ -62,10 +63,12 @@ class AkvL2Adapter(L2AdapterInterface):
         self._chains = ChainIndex()
         # The parts that lookups have named so far, by model and rank.
         self._parts: dict[tuple[str, int], set[bytes]] = {}
-        self._lookups: TaskQueue[Bitmap] = TaskQueue("lookup")
-        self._loads: TaskQueue[Bitmap] = TaskQueue("load")
-        self._stores: TaskQueue[L2StoreResult] = TaskQueue("store")
-        self._late_releases = ThreadPoolExecutor(1, "akv-release")
+        self._lookups: TaskResults[Bitmap] = TaskResults()
+        self._loads: TaskResults[Bitmap] = TaskResults()
+        self._stores: TaskResults[L2StoreResult] = TaskResults()
+        self._background = self._store.create_queue()
+        self._load_queue = self._store.create_queue(CONCURRENT_LOADS)
+        self._store_queues = [self._store.create_queue(1) for _ in range(_STORE_QUEUES)]
         self._totals = dict.fromkeys(COUNTERS, 0)
         self._totals_lock = threading.Lock()
         self._guard, self._windows = install_memory_guard(), observe_windows()
@@ -96,11 +99,10 @@ class AkvL2Adapter(L2AdapterInterface):
         self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
     ) -> int:
         deadline = time.monotonic() + self._options.lookup_timeout
-        return self._lookups.submit(
-            partial(self._look_up, keys, group_layout_descs, deadline), Bitmap(len(keys))
-        )
+        future = self._background.submit(self._look_up(keys, group_layout_descs, deadline))
+        return self._lookups.add(future, Bitmap(len(keys)))
 
-    def _look_up(
+    async def _look_up(
         self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc], deadline: float
     ) -> Bitmap:
         cache_keys, positions = [], []
@@ -110,7 +112,7 @@ class AkvL2Adapter(L2AdapterInterface):
             cache_keys += group.cache_keys()
             positions += group.positions
         # Not a prefix match: L1 may hold the chunks in a gap, and a sliding window needs only the last ones.
-        found = self._store.exists(cache_keys, deadline)
+        found = await self._store.exists(cache_keys, deadline)
         self._count(lookup_blocks=len(keys), hit_blocks=sum(found))
         return _bitmap(len(keys), compress(positions, found))
 
@@ -126,13 +128,16 @@ class AkvL2Adapter(L2AdapterInterface):
         return self._loads.event_fd
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
-        return self._loads.submit(self._prepare_transfer(self._load_chunks, keys, objects), Bitmap(len(keys)))
+        future = self._load_queue.submit(self._prepare_transfer(self._load_chunks, keys, objects))
+        return self._loads.add(future, Bitmap(len(keys)))
 
-    def _load_chunks(self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float) -> Bitmap:
+    async def _load_chunks(
+        self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float
+    ) -> Bitmap:
         loaded = []
         for group in groups:
             targets = [buffers[position] for position in group.positions]
-            count = self._store.load_chain(group.cache_keys(), targets, deadline)
+            count = await self._store.load_chain(group.cache_keys(), targets, deadline)
             loaded += group.positions[:count]
         self._count(load_failed_blocks=len(buffers) - len(loaded))
         return _bitmap(len(buffers), loaded)
@@ -148,9 +153,10 @@ class AkvL2Adapter(L2AdapterInterface):
     def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
         task = self._prepare_transfer(self._store_chunks, keys, objects)
         # A rank's stores run in order, because the gateway places chunks on the card that holds their prefix.
-        return self._stores.submit(task, L2StoreResult(False, 0), order_key=keys[0].kv_rank if keys else 0)
+        queue = self._store_queues[keys[0].kv_rank % _STORE_QUEUES if keys else 0]
+        return self._stores.add(queue.submit(task), L2StoreResult(False, 0))
 
-    def _store_chunks(
+    async def _store_chunks(
         self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float
     ) -> L2StoreResult:
         stored = 0
@@ -161,7 +167,7 @@ class AkvL2Adapter(L2AdapterInterface):
             for chain in self._chains.split(group.hashes):
                 chunks = {at: buffers[group.positions[index]] for at, index in chain.members.items()}
                 parts = {part: chunks if part == group.part else {} for part in names}
-                stored += len(chunks) * self._store.store_parts(chain.hashes, parts, deadline, trailing)
+                stored += len(chunks) * await self._store.store_parts(chain.hashes, parts, deadline, trailing)
         self._count(store_failed_blocks=len(buffers) - stored)
         return L2StoreResult(stored == len(buffers), sum(buffer.nbytes for buffer in buffers))
 
@@ -172,30 +178,30 @@ class AkvL2Adapter(L2AdapterInterface):
 
     def _prepare_transfer(
         self,
-        transfer: Callable[[list[KeyGroup], list[memoryview], float], _T],
+        transfer: Callable[[list[KeyGroup], list[memoryview], float], Task[_T]],
         keys: list[ObjectKey],
         objects: list[MemoryObj],
-    ) -> Callable[[], _T]:
+    ) -> Task[_T]:
         """Return a task for `transfer`. The objects stay allocated until the gateway is done with them."""
         deadline = time.monotonic() + self._options.transfer_timeout
         buffers = [obj.byte_array for obj in objects]
         self._guard.hold(objects)
 
-        def release() -> None:
-            if self._store.wait_until_released(buffers):
+        async def release() -> None:
+            if await self._store.wait_until_released(buffers):
                 self._guard.release(objects)
 
-        def task() -> _T:
+        async def task() -> _T:
             try:
                 layouts = (MemoryLayoutDesc(obj.get_shapes(), obj.get_dtypes()) for obj in objects)
-                return transfer(group_keys(self._model_id, keys, layouts), buffers, deadline)
+                return await transfer(group_keys(self._model_id, keys, layouts), buffers, deadline)
             finally:
                 if self._store.is_busy(buffers):
-                    self._late_releases.submit(release)
+                    self._background.submit(release())
                 else:
                     self._guard.release(objects)
 
-        return task
+        return task()
 
     # Management
 
@@ -206,15 +212,19 @@ class AkvL2Adapter(L2AdapterInterface):
 
     def reset(self) -> None:
         """Switch to keys that nobody else has, because the engine may be about to load other weights."""
-        self._stores.flush()
+        self._flush_stores()
         self._model_id = secrets.token_hex()
         logger.info("akv: after a reset, this server shares no chunks until /cache/clear or a restart")
 
     def clear(self) -> None:
         """Clear the namespace, after the queued stores, which would otherwise bring old chunks back."""
-        self._stores.flush()
+        self._flush_stores()
         self._store.clear()
         self._model_id = str(self._options.model_id)
+
+    def _flush_stores(self) -> None:
+        for queue in self._store_queues:
+            queue.flush()
 
     def delete(self, keys: list[ObjectKey]) -> None:
         """Refuse, because the inherited method would report success. A key alone lacks the chunk's layout."""
@@ -240,8 +250,9 @@ class AkvL2Adapter(L2AdapterInterface):
                 self._totals[name] += increments.get(name, 0) + int(sum(samples.get(name, ())))
 
     def close(self) -> None:
-        """Finish the queued tasks, which takes at most `transfer_timeout`, and disconnect."""
-        for tasks in (self._lookups, self._loads, self._stores):
-            tasks.close()
+        """Finish the queued transfers, which takes at most `transfer_timeout`, and disconnect."""
+        self._load_queue.flush()
+        self._flush_stores()
         self._store.close()
-        self._late_releases.shutdown()
+        for results in (self._lookups, self._loads, self._stores):
+            results.close()

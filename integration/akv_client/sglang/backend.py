@@ -119,11 +119,11 @@ class AkvStorage(hicache.HiCacheStorage):
         """Find the prefixes of `keys` that the KV pool and all the other pools can restore. Pins nothing."""
         deadline = time.monotonic() + self._options.lookup_timeout
         hashes = self._hashes(keys)
-        found = self._store.match_prefix(self._cache_keys(_KV, hashes), deadline)
+        found = self._store.run(self._store.match_prefix(self._cache_keys(_KV, hashes), deadline))
         hashes = hashes[: found // len(self._pools[_KV].parts)]
         longest, restorable = {_KV: len(hashes)}, set(range(1, len(hashes) + 1))
         for transfer in (hashes and pool_transfers) or ():
-            values = self._store.exists(self._cache_keys(transfer.name, hashes), deadline)
+            values = self._store.run(self._store.exists(self._cache_keys(transfer.name, hashes), deadline))
             count = len(self._pools[transfer.name].parts)
             stored = [all(values[start : start + count]) for start in range(0, len(values), count)]
             lengths = _restorable_lengths(transfer, stored)
@@ -201,10 +201,11 @@ class AkvStorage(hicache.HiCacheStorage):
             wanted = [positions[key] for key in transfer.keys[done : done + len(batch)]]
             if direction == "load":
                 keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
-                succeeded = self._store.load_chain(keys, values, deadline) // count
+                succeeded = self._store.run(self._store.load_chain(keys, values, deadline)) // count
             else:
                 parts = {part: dict(zip(wanted, values[i::count], strict=True)) for i, part in enumerate(own)}
-                succeeded = len(batch) * self._store.store_parts(hashes, others | parts, deadline, trailing)
+                task = self._store.store_parts(hashes, others | parts, deadline, trailing)
+                succeeded = len(batch) * self._store.run(task)
             done += succeeded
             if succeeded < len(batch):
                 if guard:

@@ -6,7 +6,6 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from vllm.v1.kv_offload.base import (
@@ -23,7 +22,6 @@ from vllm.v1.kv_offload.config import OffloadingConfig
 from akv_client.connector.keys import part_key
 from akv_client.connector.store import BlockStore
 
-_LOOKUP_THREADS = 4
 _FIRST_SCAN_CHUNKS = 32
 
 
@@ -63,20 +61,25 @@ class Chunks(LoadStoreSpec):
     entries: list[tuple[int, int]]
     block_ids: Sequence[int] = ()  # On the device. Only a worker's store has them.
 
-    def load(self, store: BlockStore, slice_id: bytes, buffers: list[memoryview], deadline: float) -> int:
+    async def load(
+        self, store: BlockStore, slice_id: bytes, buffers: list[memoryview], deadline: float
+    ) -> int:
         """Read one slice of the chunks, and return the number of leading ones that arrived."""
         keys = [part_key(self.root + self.block_hashes[at], _part(slice_id, g)) for g, at in self.entries]
-        loaded = store.load_chain(keys, buffers, deadline)
+        loaded = await store.load_chain(keys, buffers, deadline)
         store.stats.record("load_failed_blocks", len(keys) - loaded)
         return loaded
 
-    def store(self, store: BlockStore, slice_id: bytes, buffers: list[memoryview], deadline: float) -> int:
+    async def store(
+        self, store: BlockStore, slice_id: bytes, buffers: list[memoryview], deadline: float
+    ) -> int:
         """Write one slice of the chunks, and return their number, or 0 if any of them failed."""
         parts: dict[bytes, dict[int, memoryview]] = {_part(slice_id, group): {} for group in self.trailing}
         for (group, position), buffer in zip(self.entries, buffers, strict=True):
             parts[_part(slice_id, group)][position] = buffer
         trailing = {_part(slice_id, group) for group in self.trailing if self.trailing[group]}
-        if store.store_parts([self.root + block for block in self.block_hashes], parts, deadline, trailing):
+        hashes = [self.root + block for block in self.block_hashes]
+        if await store.store_parts(hashes, parts, deadline, trailing):
             return len(buffers)
         store.stats.record("store_failed_blocks", len(buffers))
         return 0
@@ -90,7 +93,7 @@ class ChunkIndex:
         self._config = config
         self._groups = {group.group_id: group for group in config.groups}
         self._slice_ids = slice_ids
-        self._threads = ThreadPoolExecutor(_LOOKUP_THREADS, "akv-lookup")
+        self._lookups = store.create_queue()
         self._queued: dict[str, tuple[Prompt, dict[bytes, int]]] = {}
         self._events: list[OffloadingEvent] = []
 
@@ -110,10 +113,10 @@ class ChunkIndex:
         """Start the lookups of this step."""
         deadline = time.monotonic() + self._store.options.lookup_timeout
         for prompt, ends in self._queued.values():
-            self._threads.submit(self._look_up, prompt, ends, deadline)
+            self._lookups.submit(self._look_up(prompt, ends, deadline))
         self._queued.clear()
 
-    def _look_up(self, prompt: Prompt, ends: dict[bytes, int], deadline: float) -> None:
+    async def _look_up(self, prompt: Prompt, ends: dict[bytes, int], deadline: float) -> None:
         """Resolve the keys of `ends`, which holds the token position at which each chunk ends.
 
         vLLM asks for every key of every group, but needs only the full-attention prefix and the last window
@@ -131,7 +134,7 @@ class ChunkIndex:
         # A chain that is cut short by the deadline is useless without time for the other groups.
         chain_deadline = deadline - self._store.options.lookup_timeout / 4 * bool(sparse)
         for keys in chains.values():
-            count = self._store.match_prefix(self._cache_keys(prompt, keys), chain_deadline)
+            count = await self._store.match_prefix(self._cache_keys(prompt, keys), chain_deadline)
             count //= len(self._slice_ids)
             found |= {key: position < count for position, key in enumerate(keys)}
             first_miss = min([first_miss, *(ends[key] for key in keys[count : count + 1])])
@@ -142,7 +145,7 @@ class ChunkIndex:
             missing = group.sliding_window_size_in_chunks or 1
             while keys and missing > 0:
                 keys[:], batch = keys[: -(missing + size)], keys[-(missing + size) :]
-                stored = iter(self._store.exists(self._cache_keys(prompt, batch), deadline))
+                stored = iter(await self._store.exists(self._cache_keys(prompt, batch), deadline))
                 hits = list(map(all, zip(*[stored] * len(self._slice_ids), strict=True)))
                 found.update(zip(batch, hits, strict=True))
                 missing, size = missing - sum(hits), 2 * size
@@ -186,6 +189,3 @@ class ChunkIndex:
     def take_events(self) -> list[OffloadingEvent]:
         events, self._events = self._events, []
         return events
-
-    def close(self) -> None:
-        self._threads.shutdown(cancel_futures=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Collection, Generator, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -71,9 +70,6 @@ class StagedManager(OffloadingManager):
     def reset_cache(self) -> None:
         self._storing.clear()
 
-    def shutdown(self) -> None:
-        self._index.close()
-
 
 @dataclass
 class Flush:
@@ -132,10 +128,7 @@ class StagedWorker(OffloadingWorker):
         self._copied: dict[int, bool] = {}
         # By `is_load`. Stores run in order, so that a chunk's prefix is on a card before it.
         self._free = {True: list(range(0, pool.chunks, 2)), False: list(range(1, pool.chunks, 2))}
-        self._threads = {
-            True: ThreadPoolExecutor(_BATCHES, "akv-load"),
-            False: ThreadPoolExecutor(1, "akv-store"),
-        }
+        self._queues = {True: store.create_queue(_BATCHES), False: store.create_queue(1)}
         self._jobs: dict[int, _Job] = {}
         self._batches: list[Iterator[bool]] = []
         self.flush = Flush()
@@ -215,8 +208,8 @@ class StagedWorker(OffloadingWorker):
         self._free[job.is_load] += slots
 
     def _transfer(self, job: _Job, call: Any, buffers: list[memoryview]) -> Generator[bool, None, bool]:
-        count = self._threads[job.is_load].submit(
-            call, self._store, self._pool.slice_id, buffers, job.deadline
+        count = self._queues[job.is_load].submit(
+            call(self._store, self._pool.slice_id, buffers, job.deadline)
         )
         yield True
         while not count.done():
@@ -235,6 +228,6 @@ class StagedWorker(OffloadingWorker):
         return self._copied.pop(copy_id)
 
     def shutdown(self) -> None:
-        for threads in self._threads.values():
-            threads.shutdown()
+        for queue in self._queues.values():
+            queue.flush()
         self._copier.shutdown()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,9 +17,10 @@ from vllm.v1.kv_offload.tiering.base import (
 )
 from vllm.v1.kv_offload.tiering.manager import CPUPrimaryTierOffloadingManager, TieringOffloadingManager
 
+from akv_client.connector.store import CONCURRENT_LOADS
+from akv_client.connector.tasks import TaskQueue
 from akv_client.vllm.index import Prompt
 
-_LOAD_THREADS = 4
 # Waiting requests can evict each other's chunks from the pool. This many loads of a chunk end that.
 _MAX_LOADS = 3
 
@@ -46,9 +47,9 @@ class AkvTier(SecondaryTierManager):
         self._store, self._index, self._pool = spec.store, spec.index, spec.pool
         self._memory = pool.cast("B")
         self._store.client.register(self._memory)
-        self._load_threads = ThreadPoolExecutor(_LOAD_THREADS, "akv-load")
+        self._loads = self._store.create_queue(CONCURRENT_LOADS)
         # Stores run in order, so that a chunk's prefix is on a card before it.
-        self._store_thread = ThreadPoolExecutor(1, "akv-store")
+        self._stores = self._store.create_queue(1)
         self._running: list[_Transfer] = []
         self._unreleased: list[tuple[_Transfer, threading.Event]] = []
         self._finished: list[JobResult] = []
@@ -71,20 +72,20 @@ class AkvTier(SecondaryTierManager):
     def submit_load(self, job_metadata: TransferJob) -> None:
         chunks = self._index.locate(job_metadata.keys, job_metadata.req_context)
         job_metadata.req_context.get_state(Prompt).loads.update(job_metadata.keys)
-        self._start(job_metadata, self._load_threads, chunks.load)
+        self._start(job_metadata, self._loads, chunks.load)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
         if self._index.can_store(job_metadata.req_context):
             chunks = self._index.locate(job_metadata.keys, job_metadata.req_context)
-            self._start(job_metadata, self._store_thread, chunks.store)
+            self._start(job_metadata, self._stores, chunks.store)
         else:
             self._finished.append(JobResult(job_metadata.job_id, success=False))
 
-    def _start(self, job: TransferJob, threads: ThreadPoolExecutor, transfer: Any) -> None:
+    def _start(self, job: TransferJob, queue: TaskQueue, transfer: Any) -> None:
         buffers = self._pool.buffers(self._memory, job.chunk_ids)
         deadline = time.monotonic() + self._store.options.transfer_timeout
         self._running.append(
-            _Transfer(job, buffers, threads.submit(transfer, self._store, b"", buffers, deadline))
+            _Transfer(job, buffers, queue.submit(transfer(self._store, b"", buffers, deadline)))
         )
 
     def get_finished_jobs(self) -> list[JobResult]:
@@ -139,10 +140,9 @@ class AkvTier(SecondaryTierManager):
         self._running, self._unreleased = [], []
 
     def shutdown(self) -> None:
-        """Finish the queued stores, which takes at most `transfer_timeout`."""
-        self._index.close()
-        self._load_threads.shutdown(cancel_futures=True)
-        self._store_thread.shutdown()
+        """Finish the queued transfers, which takes at most `transfer_timeout`."""
+        self._loads.flush()
+        self._stores.flush()
 
 
 class PoolManager(TieringOffloadingManager):

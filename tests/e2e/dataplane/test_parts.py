@@ -78,7 +78,7 @@ class Engine:
             }
             self.written.update(prompt, (part_key(prompt[i], part) for part in parts for i in blocks[part]))
             trailing = [part for part, group in parts.items() if group.window]
-            return store.store_parts(prompt, blocks, NO_DEADLINE, trailing=trailing)
+            return store.run(store.store_parts(prompt, blocks, NO_DEADLINE, trailing=trailing))
 
         assert all(self.threads.map(lambda rank: write(*rank), self.ranks))
 
@@ -87,13 +87,18 @@ class Engine:
         for prompt in prompts:
             self.store(prompt, sum(block in self.written for block in prompt))
 
+    def exists(self, keys: Sequence[bytes]) -> list[bool]:
+        store, _ = self.ranks[0]
+        return store.run(store.exists(keys, NO_DEADLINE))
+
     def restores(self, prompt: Prompt) -> bool:
-        return all(self.ranks[0][0].exists(list(self.sizes(prompt)), NO_DEADLINE))
+        return all(self.exists(list(self.sizes(prompt))))
 
     def load(self, prompt: Prompt) -> None:
         sizes = self.sizes(prompt)
         buffers = [memoryview(bytearray(size)) for size in sizes.values()]
-        assert self.ranks[-1][0].load_chain(list(sizes), buffers, NO_DEADLINE) == len(sizes)
+        store, _ = self.ranks[-1]
+        assert store.run(store.load_chain(list(sizes), buffers, NO_DEADLINE)) == len(sizes)
         assert [bytes(buffer[:32]) for buffer in buffers] == list(sizes)
 
     def longest_hit(self, prompt: Prompt) -> int:
@@ -104,7 +109,7 @@ class Engine:
             for part, group in parts.items()
             for block in (reversed(prompt) if group.window else prompt)
         ]
-        found = self.ranks[0][0].exists(keys, NO_DEADLINE)
+        found = self.exists(keys)
         return self.longest_in({key for key, present in zip(keys, found, strict=True) if present}, prompt)
 
     def longest_in(self, cache: set[bytes] | Mapping[bytes, int], prompt: Prompt) -> int:
