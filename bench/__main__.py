@@ -22,6 +22,7 @@ from bench.suites import (
     idle,
     initiator,
     lookup,
+    restore,
     trace,
     transfer,
     vllm_ttft,
@@ -31,6 +32,7 @@ from controlplane.local import LocalClusterError
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "transfer": transfer.run,
     "peers": transfer.run_peers,
+    "restore": restore.run,
     "backends": backends.run,
     "drive": drive.run,
     "lookup": lookup.run,

@@ -12,7 +12,10 @@ from bench.results import REPO_ROOT, Result
 
 _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 # These benchmarks get a plot of all cases and only some tables: by unit, a pattern that selects the rows.
-_PLOTTED = {"transfer": {"GB/s": " 2 MiB x32"}, "peers": {"akv speedup": "", "cold start, GB/s": ""}}
+_PLOTTED = {
+    "transfer": {"GB/s": " 2 MiB x32"},
+    "peers": {"akv speedup": "", "akv speedup, busy thread": "", "cold start, GB/s": ""},
+}
 
 
 def publish(source: Path, docs: Path) -> None:

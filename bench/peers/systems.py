@@ -29,9 +29,11 @@ class System:
     channel: connection.Connection[Any, Any]
     servers: Sequence[Process]
 
-    def run_case(self, size: int, batch: int, calls: int) -> dict[str, Any]:
-        """Run `worker.run_case` in the worker process."""
-        self.channel.send((size, batch, calls, [process.pid for process in (self.worker, *self.servers)]))
+    def run_case(self, size: int, batch: int, calls: int, *, busy: bool = False) -> dict[str, Any]:
+        """Run `worker.run_case` in the worker process, with `busy` beside a thread that wants the GIL."""
+        self.channel.send(
+            (busy, size, batch, calls, [process.pid for process in (self.worker, *self.servers)])
+        )
         require(self.channel.poll(_CASE_TIMEOUT), f"{self.worker.name} timed out")
         try:
             return dict(self.channel.recv())

@@ -21,6 +21,10 @@ _BATCHES = (1, 32)
 _CAPACITY_IN_SAMPLES = 8
 # Servers take page faults until their memory has filled once.
 _WARM_UP_BYTES = 4608 << 20
+# Beside a busy thread every call takes milliseconds. redis-py takes the GIL back for each read of its socket.
+_BUSY_CALLS = 64
+_NEVER_BUSY = {"redis-py"}
+_BUSY_UNIT = "GB/s, busy thread"
 
 
 def run(options: Options, result: Result) -> None:
@@ -29,26 +33,27 @@ def run(options: Options, result: Result) -> None:
 
 
 def run_peers(options: Options, result: Result) -> None:
-    """Throughput of akv, Mooncake, LMCache's RESP client and redis-py (downloads the peers)."""
-    _measure(list(dict.fromkeys(["akv", *(options.systems or PEERS)])), options, result)
+    """Throughput of akv, Mooncake and two Redis clients, idle and beside a busy thread (downloads them)."""
+    _measure(list(dict.fromkeys(["akv", *(options.systems or PEERS)])), options, result, with_busy=True)
     result.conditions["packages"] = [LMCACHE, *(wheel for wheels in WHEELS.values() for wheel in wheels)]
     add_speedups(result)
+    add_speedups(result, _BUSY_UNIT, "akv speedup, busy thread")
 
 
-def add_speedups(result: Result) -> None:
+def add_speedups(result: Result, unit: str = "GB/s", table: str = "akv speedup") -> None:
     """Add akv's worst and best speedup over the block sizes. Each is a median of same-repeat ratios."""
     by_size: dict[tuple[str, str], list[float]] = {}
-    for case, systems in result.samples["GB/s"].items():
+    for case, systems in result.samples[unit].items():
         operation, *_, batch = case.split()
         for peer in (name for name in systems if name != "akv"):
             ratios = (ours / theirs for ours, theirs in zip(systems["akv"], systems[peer], strict=True))
             by_size.setdefault((f"{operation} {batch}", peer), []).append(statistics.median(ratios))
     for (case, peer), speedups in by_size.items():
-        result.add(case, f"{peer}, worst", "akv speedup", min(speedups))
-        result.add(case, f"{peer}, best", "akv speedup", max(speedups))
+        result.add(case, f"{peer}, worst", table, min(speedups))
+        result.add(case, f"{peer}, best", table, max(speedups))
 
 
-def _measure(names: Sequence[str], options: Options, result: Result) -> None:
+def _measure(names: Sequence[str], options: Options, result: Result, *, with_busy: bool = False) -> None:
     sizes = options.sizes or (_SIZES[:1] if options.quick else _SIZES)
     batches = options.batches or _BATCHES
     memory = max(sizes) * max(batches)
@@ -74,6 +79,24 @@ def _measure(names: Sequence[str], options: Options, result: Result) -> None:
                 case = f"{operation} {format_size(size)} x{batch}"
                 result.add(case, name, "GB/s", gigabytes / seconds)
                 result.add(case, name, "CPU s/GB, client and servers", cpu / gigabytes)
+            if with_busy:
+                busy = {
+                    name: systems[name] for name in shuffled(names, repeat, size) if name not in _NEVER_BUSY
+                }
+                _measure_busy(busy, size, batch, min(calls, _BUSY_CALLS), result)
+
+
+def _measure_busy(systems: dict[str, System], size: int, batch: int, calls: int, result: Result) -> None:
+    samples = {name: system.run_case(size, batch, calls, busy=True) for name, system in systems.items()}
+    for name, operation in product(sorted(samples), ("PUT", "GET")):
+        require(not samples[name]["wrong_blocks"], f"{name} returned wrong blocks")
+        seconds, _ = samples[name][operation]
+        result.add(
+            f"{operation} {format_size(size)} x{batch}",
+            name,
+            _BUSY_UNIT,
+            calls * batch * size / 1e9 / seconds,
+        )
 
 
 def _warm_up(systems: dict[str, System], case: tuple[int, int, int], result: Result) -> None:
