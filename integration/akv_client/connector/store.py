@@ -54,7 +54,7 @@ def _size(block: Block) -> int:
 
 def _batches(blocks: Sequence[Block]) -> list[slice]:
     """Split blocks into batches that are small enough to finish within `io_timeout`."""
-    count = max(1, _BATCH_BYTES // max(map(_size, blocks), default=1))
+    count = max(1, _BATCH_BYTES // max([1, *map(_size, blocks)]))
     return [slice(first, first + count) for first in range(0, len(blocks), count)]
 
 

@@ -73,10 +73,11 @@ class TaskLoop:
 
     def close(self) -> None:
         """Close the client, which ends every request, and run the remaining tasks to their end."""
-        if self._thread.is_alive():
+        if self._stop_fd >= 0:
             os.eventfd_write(self._stop_fd, 1)
             self._thread.join()
             os.close(self._stop_fd)
+            self._stop_fd = -1
         self._client.close()
         while self._waiting:
             entry, request = self._waiting.popitem()
@@ -113,7 +114,7 @@ class TaskLoop:
         poller = select.poll()
         poller.register(self._stop_fd, select.POLLIN)
         poller.register(self._client, select.POLLIN)
-        while self._stop_fd not in dict(poller.poll(_POLL_MILLISECONDS)):
+        while self._client.fileno() >= 0 and self._stop_fd not in dict(poller.poll(_POLL_MILLISECONDS)):
             self._client.poll()
             for entry, request in self._waiting.copy().items():
                 if (request is None or request.done) and self._claim(entry, request):
@@ -136,6 +137,7 @@ class TaskQueue:
     def submit(self, task: Task[_T]) -> Future[_T]:
         """Queue a task without blocking. If there is room, its first request is sent before this returns."""
         entry = _Entry(task, self, Future())
+        entry.future.set_running_or_notify_cancel()  # Tasks cannot be cancelled.
         self._unfinished.add(entry.future)
         entry.future.add_done_callback(self._unfinished.discard)
         with self._lock:
