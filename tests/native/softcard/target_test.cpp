@@ -3,6 +3,7 @@
 
 #include <atomic>
 #include <functional>
+#include <future>
 #include <list>
 #include <nlohmann/json.hpp>
 #include <thread>
@@ -66,19 +67,26 @@ class HostQueue {
       const auto pdu = receive();
       const auto type = static_cast<nvme::PduType>(pdu[0]);
       if (type == nvme::PduType::capsule_resp) return nvme::read_wire<nvme::CapsuleResp>(pdu).cqe;
-      auto data = nvme::read_wire<nvme::DataPdu>(pdu);  // an R2T has the same layout
-      const std::vector<std::byte> value(kValueBytes, static_cast<std::byte>(data.cccid));
+      const auto data = nvme::read_wire<nvme::DataPdu>(pdu);  // an R2T has the same layout
       if (type == nvme::PduType::r2t) {
-        data.common = nvme::DataPdu{}.common;
-        data.common.flags = nvme::kPduLast;
-        send(data, value);
+        answer(data);
       } else {
-        EXPECT_TRUE(std::ranges::equal(std::span(pdu).subspan(sizeof data), value));
+        EXPECT_TRUE(std::ranges::equal(std::span(pdu).subspan(sizeof data), value_of(data)));
       }
     }
   }
+  nvme::DataPdu receive_r2t() { return nvme::read_wire<nvme::DataPdu>(receive()); }
+  void answer(nvme::DataPdu r2t) {
+    r2t.common = nvme::DataPdu{}.common;
+    r2t.common.flags = nvme::kPduLast;
+    send(r2t, value_of(r2t));
+  }
 
  private:
+  static std::vector<std::byte> value_of(const nvme::DataPdu& pdu) {
+    std::vector<std::byte> value(kValueBytes, static_cast<std::byte>(pdu.cccid));
+    return value;
+  }
   template <nvme::WireStruct T>
   void send(const T& pdu, std::span<const std::byte> data = {}) {
     std::vector<std::byte> bytes(sizeof pdu);
@@ -160,6 +168,7 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
       store_ = std::make_unique<MemoryStore>(1024 * kKiB, kValueBytes);
     }
     const auto open = [this](Reactor& reactor) -> std::unique_ptr<AsyncStore> {
+      if (&reactor != &reactor_) other_reactors_.push_back(&reactor);
       if (!file_workers_) return std::make_unique<InlineStore>(*store_);
       return std::make_unique<ThreadedStore>(reactor, *file_workers_);
     };
@@ -201,6 +210,7 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
   Directory directory_;
   CardConfig config_;
   Reactor reactor_;
+  std::vector<Reactor*> other_reactors_;
   FaultInjector faults_;
   std::unique_ptr<Store> store_;
   std::optional<FileWorkers> file_workers_;
@@ -228,6 +238,38 @@ TEST_P(ThreadedTarget, ServesIntactValuesAndLeaksNothing) {
     EXPECT_EQ(thread["queues"], 0);
     EXPECT_GT(thread["bytes_out"], 0);
   }
+}
+
+// Otherwise it could undo a Delete that the host sends after the reset.
+TEST_P(ThreadedTarget, AThreadThatStallsDuringAResetDropsItsStore) {
+  running_ = 1;
+  hosts_.emplace_back([this] {
+    HostQueue admin(card_, 0, nvme::kDynamicController);
+    EXPECT_EQ(admin.call(nvme::make_property_set(nvme::Property::cc, kEnable)), nvme::kSuccess);
+    HostQueue queue(card_, 1, admin.cntlid());
+    queue.submit(nvme::KvOpcode::store, 1);
+    const auto r2t = queue.receive_r2t();
+    std::promise<void> reset;
+    const auto after_reset = reset.get_future().share();
+    for (Reactor* const reactor : other_reactors_) {
+      const auto stalled = std::make_shared<std::promise<void>>();
+      const auto has_stalled = stalled->get_future();
+      EXPECT_TRUE(reactor->post([stalled, after_reset] {
+        stalled->set_value();
+        after_reset.wait();
+      }));
+      has_stalled.wait();
+    }
+    queue.answer(r2t);
+    EXPECT_EQ(admin.call(nvme::make_property_set(nvme::Property::cc, 0)), nvme::kSuccess);
+    reset.set_value();
+    EXPECT_THROW(queue.complete(), Disconnected);
+    --running_;
+  });
+  run_until([this](const auto& stats) {
+    return running_ == 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0;
+  });
+  EXPECT_EQ(store_->stats().keys, 0U);
 }
 
 TEST_P(ThreadedTarget, ShutsDownUnderLoad) {

@@ -255,6 +255,11 @@ bool Connection::abort_waiting_store(std::uint16_t cid) {
 
 std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes,
                                                         std::uint64_t budgeted) {
+  // A value that arrives after a controller reset could undo the host's later commands.
+  if (close_requested_) {
+    close("closed by the card");
+    return std::nullopt;
+  }
   if (transfers_.size() + pending_.size() >= entries_) {
     on_queue_overrun();
     return std::nullopt;

@@ -102,7 +102,7 @@ class Connection : private Waiter {
   virtual void flush() = 0;
 
   // Tracks a command submitted to the store that holds `bytes`, of which `budgeted` are in the receive
-  // budget. Terminates the connection and returns nullopt if the host has overrun its queue.
+  // budget. Ends the connection and returns nullopt after request_close() or if the host overran its queue.
   [[nodiscard]] std::optional<PendingCommand> begin_pending(std::uint16_t cid, std::uint64_t bytes,
                                                             std::uint64_t budgeted = 0);
   // Returns bytes to the receive budget.
