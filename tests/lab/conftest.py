@@ -6,6 +6,9 @@ import os
 
 import pytest
 
+# The guest has one CPU, so by default a card would never move an RDMA queue to another thread.
+os.environ.setdefault("AKV_SOFTCARD_THREADS", "3")
+
 
 def pytest_runtest_setup() -> None:
     if os.environ.get("AKV_ROCE_GUEST") != "1":
