@@ -97,9 +97,12 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
 
 
 def _initiator_bytes(config: GatewayConfig) -> int:
-    # A cluster's card limit can be raised while this process runs.
-    listed = len({device.serial for device in config.storage_devices or []})
-    cards = MAX_CARD_LIMIT if config.cluster_hostname else max(listed, DEFAULT_CARD_LIMIT)
+    devices = config.storage_devices or []
+    cards = max(len({device.serial for device in devices}), DEFAULT_CARD_LIMIT)
+    # A cluster's card limit can be raised while this process runs, and RDMA pins all of SPDK's heap.
+    pins_heap = config.storage_backend == "kv-spdk" and any(device.transport == "rdma" for device in devices)
+    if config.cluster_hostname or pins_heap:
+        cards = MAX_CARD_LIMIT
     return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_QUEUE * cards * config.thread_pool_size
 
 

@@ -120,6 +120,16 @@ def test_spdk_heap_counts_against_the_memory_limit(tmp_path: Path) -> None:
     assert memory_budgets(config, tmp_path) == MemoryBudgets(640 * MIB, 128 * MIB)
 
 
+@pytest.mark.parametrize(("transport", "shared"), [("tcp", 640), ("rdma", 192)])
+def test_rdma_pins_all_of_the_spdk_heap(tmp_path: Path, transport: str, shared: int) -> None:
+    write(tmp_path / "sys/fs/cgroup/memory.max", 1024 * MIB)
+    device = {"serial": "S1", "nqn": "nqn.2024-01.io.example:1", "traddr": "10.0.0.1", "transport": transport}
+    config = GatewayConfig.model_validate(
+        {"storage_backend": "kv-spdk", "thread_pool_size": 4, "storage_devices": [device]}
+    )
+    assert memory_budgets(config, tmp_path).shared == shared * MIB
+
+
 def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:
     config = GatewayConfig(shared_memory_size=20 * MIB)
     write(tmp_path / "proc/self/status", "CapEff:\t0000")

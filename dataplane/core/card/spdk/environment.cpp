@@ -27,8 +27,8 @@ namespace {
 
 using transport::DisconnectReason;
 
-// SPDK's heap holds queue descriptors but no values. It cannot grow, so it has room for 64 cards, and only
-// the pages in use take memory. dataplane/resources.py budgets the same amounts per card.
+// SPDK's heap holds queue descriptors but no values. It cannot grow, so it has room for 64 cards. RDMA
+// pins all of it; over TCP only the pages in use take memory. dataplane/resources.py has the same amounts.
 constexpr std::size_t kHeapBaseMiB = 64;
 constexpr std::size_t kHeapMiBPerWorker = 128;
 
