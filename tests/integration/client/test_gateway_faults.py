@@ -83,6 +83,15 @@ def test_malformed_reply_costs_one_session(dataplane: Dataplane, proxy: GatewayP
         assert_round_trip(client)
 
 
+def test_pieces_of_a_prefix_lookup_name_their_predecessor(dataplane: Dataplane, proxy: GatewayProxy) -> None:
+    with dataplane.client(socket=proxy.path, timeout=FOREVER) as client:
+        client.put(["key"], [b"value"])
+        assert client.match_prefix(["key"] * 4096 + ["absent"]) == 4096
+    first, second = proxy.frames(wire.EXISTS)
+    assert [wire.HEADER.unpack_from(frame)[-1] for frame in (first, second)] == [0, 1]
+    assert second[-32:] == first[-32:] != second[-64:-32]
+
+
 def test_refusal_keeps_the_session(dataplane: Dataplane, proxy: GatewayProxy) -> None:
     proxy.rewrites[wire.EXISTS] = lambda frame: patch_frame(frame, b"no credit", status=1, count=0)
     with dataplane.client(socket=proxy.path) as client:

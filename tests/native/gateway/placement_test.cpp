@@ -306,6 +306,32 @@ TEST_F(GatewayReadCopies, EighthVoteEarnsACopyThatLaterReadsUse) {
   EXPECT_GT(queue(static_cast<Slot>(std::countr_zero(copy))).submitted[card::IoOp::retrieve], 0);
 }
 
+TEST_F(GatewayReadCopies, LookupInPiecesEarnsOneWholeCopy) {
+  store_on(2, dialog, kLargeBytes);
+  for (int i = 0; i < 57; ++i) {
+    ASSERT_EQ(match_prefix(key_range(0, 4)), 4U);
+    for (const unsigned first : {4U, 7U}) {
+      const auto piece = keys_frame(Opcode::exists, key_range(first, 3), 1, wire::kPrefixOnly, {first - 1});
+      ASSERT_EQ(client.call(piece)->number<std::uint32_t>(0), 3U);
+    }
+    for (const unsigned first : {0U, 5U})
+      ASSERT_EQ(client.call(inline_get(key_range(first, 5), kLargeBytes, 1))->entry(0), EntryStatus::ok);
+    wait_for_copies();
+  }
+  EXPECT_EQ(std::popcount(holders(dialog)), 2);
+  EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 10U);
+}
+
+TEST_F(GatewayReadCopies, HitThatEndsInsideAGetEarnsACopy) {
+  store_on(2, key_range(0, 12), kLargeBytes);
+  for (int i = 0; i < 57; ++i) {
+    ASSERT_EQ(match_prefix(dialog), 10U);
+    ASSERT_EQ(client.call(inline_get(key_range(8, 4), kLargeBytes, 1))->entry(0), EntryStatus::ok);
+    wait_for_copies();
+  }
+  EXPECT_EQ(std::popcount(holders(dialog)), 2);
+}
+
 TEST_F(GatewayReadCopies, GrowingDialogEarnsNoCopy) {
   store_on(2, key_range(0, 20), kLargeBytes);
   for (unsigned blocks = 9; blocks < 20; ++blocks)

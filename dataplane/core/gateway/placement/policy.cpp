@@ -95,13 +95,22 @@ void LocationHints::spend_copy(std::uint64_t hash) noexcept {
 }
 
 void LocationHints::remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys) {
+  if (keys.size() > kMaxHitKeys) return;
   const std::lock_guard lock(hits_mutex_);
-  hits_[hash % kHits] = {.hash = hash, .keys = std::move(keys)};
+  hits_[hash % kHits].hash = hash;
+  hits_[hash % kHits].keys = std::move(keys);
+  std::size_t room = kMaxHitKeys;
+  for (std::size_t i = 0; i < kHits; ++i) {
+    auto& kept = hits_[(hash + i) % kHits].keys;
+    if (kept.size() > room) kept = std::vector<kv::EngineKey>();
+    room -= kept.size();
+  }
 }
 
 std::vector<kv::EngineKey> LocationHints::take_hit(std::uint64_t hash) {
-  const std::lock_guard lock(hits_mutex_);
   Hit& hit = hits_[hash % kHits];
+  if (hit.hash != hash) return {};  // Every block that is read comes here, so most calls must not lock.
+  const std::lock_guard lock(hits_mutex_);
   return hit.hash == hash ? std::exchange(hit.keys, {}) : std::vector<kv::EngineKey>{};
 }
 

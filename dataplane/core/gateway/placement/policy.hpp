@@ -68,7 +68,8 @@ class LocationHints {
                                std::size_t new_blocks) noexcept;
   void spend_copy(std::uint64_t hash) noexcept;
 
-  // Keeps the keys that a lookup found, under the hash of the last one, until a GET reads that key.
+  // Keeps the keys that a lookup found, under the hash of the last one, until a GET reads that key. Other
+  // hits may be forgotten to make room.
   void remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys);
   // Returns those keys once, or none.
   [[nodiscard]] std::vector<kv::EngineKey> take_hit(std::uint64_t hash);
@@ -78,6 +79,7 @@ class LocationHints {
  private:
   static constexpr std::size_t kCells = std::size_t{1} << 20U;
   static constexpr std::size_t kHits = 64;
+  static constexpr std::size_t kMaxHitKeys = std::size_t{1} << 18U;  // of all hits together
   static constexpr Slot kAbsent = kSlots + 1;
 
   struct Cell {
@@ -87,7 +89,7 @@ class LocationHints {
   };
 
   struct Hit {
-    std::uint64_t hash{0};
+    std::atomic<std::uint64_t> hash{0};  // written under hits_mutex_
     std::vector<kv::EngineKey> keys;
   };
 

@@ -39,10 +39,11 @@ struct Request {
   std::shared_ptr<const Keyspace> keyspace;
   TimePoint received;
   std::chrono::nanoseconds timeout{};
-  std::vector<kv::EngineKey> prefix;    // PUT and ANCHOR: the keys before the first entry
-  std::optional<kv::EngineKey> anchor;  // the entries belong on the card that has this key
-  std::vector<Entry> entries;           // those with an unusable buffer are resolved from the start
-  arena::Reservation key_budget;        // for `prefix` and `entries`
+  std::vector<kv::EngineKey> prefix;      // PUT and ANCHOR: the keys before the first entry
+  std::optional<kv::EngineKey> anchor;    // the entries belong on the card that has this key
+  std::optional<kv::EngineKey> previous;  // EXISTS: the last key of the lookup that this one continues
+  std::vector<Entry> entries;             // those with an unusable buffer are resolved from the start
+  arena::Reservation key_budget;          // for `prefix` and `entries`
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;

@@ -133,13 +133,24 @@ class RequestOperation : public Operation {
   // Clients read in pieces, so only the lookup before a restore shows the whole of it.
   void track_reads() {
     const auto found = [](const Entry& entry) { return entry.outcome == Outcome::ok; };
+    if (request_->op == Op::get) {
+      // One GET may span several KV groups, each with a hit of its own.
+      for (const Entry& entry : entries()) {
+        if (found(entry)) copier_.count_read(cards(), request_->keyspace, entry);
+      }
+    }
+    if (request_->op != Op::exists || request_->anchor) return;
     const auto last = std::find_if(entries().rbegin(), entries().rend(), found);
     if (last == entries().rend()) return;
-    if (request_->op == Op::get) return copier_.count_read(cards(), request_->keyspace, *last);
-    // A full request may be the head of a growing dialog, which is the same on every turn.
+    // A full request may be the head of a growing dialog, which is the same on every turn. Only the pieces of
+    // a prefix lookup name their predecessor, and can be joined.
     const bool may_continue = entries().size() == wire::kMaxBatch && last == entries().rbegin();
-    if (request_->op != Op::exists || request_->anchor || may_continue) return;
+    if (may_continue && request_->header.status != wire::kPrefixOnly) return;
     std::vector<kv::EngineKey> keys;
+    if (const auto& previous = request_->previous) {
+      keys = context().hints.take_hit(hash_of(*previous));
+      if (keys.empty()) return;
+    }
     for (const Entry& entry : entries()) {
       if (found(entry)) keys.push_back(entry.key);
     }
@@ -565,6 +576,7 @@ void Router::execute(const std::shared_ptr<Request>& request) {
       return std::make_shared<GetOperation>(context_, copier_, request)->start();
     case Op::exists:
       if (request->anchor) return std::make_shared<GatherOperation>(context_, copier_, request)->start();
+      if (!request->prefix.empty()) request->previous = std::exchange(request->prefix, {}).back();
       if (request->header.status == wire::kPrefixOnly) lookups_.remember(*request);
       return std::make_shared<ExistsOperation>(context_, copier_, request)->start();
     case Op::remove:

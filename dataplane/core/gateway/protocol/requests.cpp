@@ -30,7 +30,9 @@ void check_header(const wire::Header& header) {
                          : header.status <= (header.is(wire::Opcode::exists) ? wire::kAnchored : 0);
   if (!valid) throw wire::BadBody{"invalid request status " + std::to_string(header.status)};
   const std::uint32_t min_prefix = (header.status & wire::kAnchored) != 0 ? 1 : 0;
-  const std::uint32_t max_prefix = put || header.is(wire::Opcode::anchor) ? wire::kMaxPrefix : min_prefix;
+  const std::uint32_t max_prefix = put || header.is(wire::Opcode::anchor) ? wire::kMaxPrefix
+                                   : header.status == wire::kPrefixOnly   ? 1
+                                                                          : min_prefix;
   if (header.prefix_count < min_prefix || header.prefix_count > max_prefix) {
     throw wire::BadBody{"prefix_count must be " + std::to_string(min_prefix) + " to " +
                         std::to_string(max_prefix)};
