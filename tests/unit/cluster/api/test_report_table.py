@@ -132,10 +132,10 @@ def test_a_certificate_cannot_replace_the_report_of_another_and_loses_its_own_wh
         {"namespaces": {"": ""}},
         {"namespaces": {"a" * 200: ""}},
         {"namespaces": dict.fromkeys(map(str, range(1025)), "")},
-        {"draining_serials": list("123456789")},
+        {"draining_serials": list(map(str, range(65)))},
         {"card_faults": {"s" * 21: "hung"}},
         {"card_faults": {"A": "run clustercli recover"}},
-        {"card_faults": dict.fromkeys("123456789", "hung")},
+        {"card_faults": dict.fromkeys(map(str, range(65)), "hung")},
         {"progress": pb.DrainProgress(blocks_moved=2**63)},
     ],
 )
