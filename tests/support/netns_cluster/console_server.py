@@ -7,6 +7,7 @@ interpreter each time. An empty `pki` directory selects plaintext.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import ssl
 import sys
@@ -18,6 +19,7 @@ from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
+from controlplane.store.errors import OutcomeUnknown
 from tests.support.cli import run_cli
 
 ETCD_SECONDS = 2.0
@@ -44,7 +46,9 @@ async def write_keys(endpoint: str, times: int, pki: str) -> dict[str, Any]:
     puts = [kv.put(b"/load/%d" % number, b"x") for number in range(_CONCURRENT_WRITES)]
     async with EtcdClient([endpoint], call_seconds=WRITE_SECONDS, credentials=credentials) as client:
         for _ in range(0, times, _CONCURRENT_WRITES):
-            await asyncio.gather(*(client.txn([], [put]) for put in puts))
+            # These writes only grow the log. An election, which they can cause on a slow machine, drops some.
+            with contextlib.suppress(OutcomeUnknown):
+                await asyncio.gather(*(client.txn([], [put]) for put in puts))
     return {"code": 0, "out": "{}", "err": ""}
 
 
