@@ -114,7 +114,7 @@ class IoThread:
             denied = isinstance(error, PermissionError)
             hint = "; check client_socket_mode and client_socket_group" if denied else ""
             self.report(GatewayUnavailableError(f"cannot reach gateway at {self._address}: {error}{hint}"))
-        except Exception as error:
+        except Exception as error:  # A bug or MemoryError must not stop the I/O thread.
             logger.exception("Unexpected error in the akv client; reconnecting")
             self.report(GatewayUnavailableError(f"internal client error: {error!r}"))
         for fd in fds:

@@ -93,7 +93,7 @@ class TaskLoop:
             except StopIteration as stop:
                 entry.future.set_result(stop.value)
                 entry = entry.queue.take_next()
-            except Exception as error:
+            except Exception as error:  # One failed task must not stop the thread that runs all of them.
                 logger.exception("akv: a connector task failed")
                 entry.future.set_exception(error)
                 entry = entry.queue.take_next()
