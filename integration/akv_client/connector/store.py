@@ -52,10 +52,10 @@ def _size(block: Block) -> int:
     return sum(piece.nbytes for piece in block) if isinstance(block, list) else block.nbytes
 
 
-def _batches(blocks: Sequence[Block]) -> list[slice]:
-    """Split blocks into batches that are small enough to finish within `io_timeout`."""
-    count = max(1, _BATCH_BYTES // max([1, *map(_size, blocks)]))
-    return [slice(first, first + count) for first in range(0, len(blocks), count)]
+def _batches(sizes: Sequence[int]) -> list[slice]:
+    """Split blocks of these sizes into batches that are small enough to finish within `io_timeout`."""
+    count = max(1, _BATCH_BYTES // max([1, *sizes]))
+    return [slice(first, first + count) for first in range(0, len(sizes), count)]
 
 
 class _Call(Generic[_T]):
@@ -75,12 +75,15 @@ class _Call(Generic[_T]):
                 logger.exception("akv %s failed", operation)
 
     async def result(self) -> _T | None:
-        """Return the request's result, or None if it was not sent."""
+        """Return the request's result, or None if it was not sent or the client raised an exception."""
         result, failed = None, True
         if self._request is not None:
-            result = await completion(self._request)
+            try:
+                result = await completion(self._request)
+            except Exception:
+                logger.exception("akv %s failed", self._operation)
             self.seconds = time.monotonic() - self._started
-            failed = self.seconds >= self._timeout or not self._store.available
+            failed = result is None or self.seconds >= self._timeout or not self._store.available
             self._store.stats.record(f"{self._operation}_seconds", self.seconds)
         if failed and self._operation == "lookup":
             self._store.stats.record("lookup_failures", 1)
@@ -135,9 +138,10 @@ class BlockStore:
         def submit(batch: slice, timeout: float) -> Request[list[GetResult]]:
             return self.client.submit_get(keys[batch], buffers[batch], timeout=timeout)
 
-        expected = [(Status.OK, _size(buffer)) for buffer in buffers]
-        loaded = sum(takewhile(bool, await self._transfer("load", buffers, submit, expected, deadline)))
-        self.stats.record("load_bytes", sum(size for _, size in expected[:loaded]))
+        sizes = [_size(buffer) for buffer in buffers]
+        expected = [(Status.OK, size) for size in sizes]
+        loaded = sum(takewhile(bool, await self._transfer("load", sizes, submit, expected, deadline)))
+        self.stats.record("load_bytes", sum(sizes[:loaded]))
         return loaded
 
     async def store_parts(
@@ -190,14 +194,15 @@ class BlockStore:
                 [keys[position] for position in missing[batch]], values[batch], prefix, timeout=timeout
             )
 
-        written = await self._transfer("store", values, submit, [Status.OK] * len(values), deadline)
-        self.stats.record("store_bytes", sum(map(_size, compress(values, written))))
+        sizes = [_size(value) for value in values]
+        written = await self._transfer("store", sizes, submit, [Status.OK] * len(values), deadline)
+        self.stats.record("store_bytes", sum(compress(sizes, written)))
         return sum(written) == len(values)
 
     async def _transfer(
         self,
         operation: str,
-        blocks: Sequence[Block],
+        sizes: Sequence[int],
         submit: Callable[..., Request[list[Any]]],
         expected: Sequence[object],
         deadline: float,
@@ -207,7 +212,7 @@ class BlockStore:
         Every batch has only `io_timeout`, so that a hung gateway is noticed as early in a long transfer as in
         a short one. The window therefore grows only while batches return quickly.
         """
-        unsent, window = deque(_batches(blocks)), 1
+        unsent, window = deque(_batches(sizes)), 1
         in_flight: deque[tuple[slice, _Call[list[Any]]]] = deque()
         successes: list[bool] = []
         while unsent or in_flight:

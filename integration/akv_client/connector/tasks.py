@@ -15,6 +15,7 @@ import types
 from collections import deque
 from collections.abc import Coroutine, Generator
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar
 
@@ -45,6 +46,11 @@ def next_poll() -> Generator[None, None, None]:
     yield
 
 
+def _wait(request: Request[Any]) -> None:
+    with suppress(Exception):  # The task meets the same exception when it reads the result.
+        request.result()
+
+
 def run_blocking(client: Client, task: Task[_T]) -> _T:
     """Run a task on the calling thread, for an engine that has I/O threads of its own.
 
@@ -52,7 +58,7 @@ def run_blocking(client: Client, task: Task[_T]) -> _T:
     """
     try:
         while True:
-            task.send(None).result()
+            _wait(task.send(None))
     except StopIteration as stop:
         result: _T = stop.value
         return result
@@ -82,7 +88,7 @@ class TaskLoop:
         while self._waiting:
             entry, request = self._waiting.popitem()
             if request is not None:
-                request.result()
+                _wait(request)
             self.resume(entry)
 
     def resume(self, entry: _Entry | None) -> None:

@@ -13,6 +13,8 @@ from akv_client import Status
 from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.store import BlockStore
+from akv_client.connector.tasks import Task
+from akv_client.request import Request
 
 from controlplane.local import LocalCluster
 
@@ -69,6 +71,26 @@ def test_load_stops_at_a_value_of_another_size(store: BlockStore) -> None:
     keys = [b"whole", b"short", b"later"]
     assert store.client.put(keys, buffers(SIZE, SIZE - 1, SIZE)) == [Status.OK] * 3
     assert store.run(store.load_chain(keys, buffers(SIZE, SIZE, SIZE), NO_DEADLINE)) == 1
+
+
+@pytest.mark.parametrize("blocking", [True, False], ids=["blocking", "queued"])
+def test_exception_in_the_client_is_a_miss(
+    store: BlockStore, monkeypatch: pytest.MonkeyPatch, blocking: bool
+) -> None:
+    assert store.client.put([b"key"], buffers(SIZE)) == [Status.OK]
+    result = Request.result
+
+    def fail(request: Request[Any]) -> None:
+        result(request)
+        raise RuntimeError("a bug in the client")
+
+    def run(task: Task[int]) -> int:
+        return store.run(task) if blocking else store.create_queue().submit(task).result(WAIT)
+
+    monkeypatch.setattr(Request, "result", fail)
+    assert run(store.load_chain([b"key"], buffers(SIZE), NO_DEADLINE)) == 0
+    assert run(store.match_prefix([b"key"], NO_DEADLINE)) == 0
+    assert store.stats.drain()["lookup_failures"] == [1]
 
 
 def test_buffer_is_busy_while_a_frozen_gateway_holds_it(cluster: LocalCluster, store: BlockStore) -> None:
