@@ -5,17 +5,20 @@ from __future__ import annotations
 import contextlib
 import functools
 import io
+import json
 import logging
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
 from unittest import mock
 
 import structlog
 import typer
 
 from clustercli.main import main
+from controlplane.local import LocalCluster
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, python_module
 
@@ -36,6 +39,18 @@ def run_cli(*arguments: str) -> Outcome:
     """Run clustercli once. What other threads write to stdout meanwhile is in its output."""
     with mock.patch("typer.main.get_command", _get_command):
         return run_main(main, "clustercli", *arguments)
+
+
+def cli(cluster: LocalCluster, *arguments: str) -> Outcome:
+    """Run clustercli against the cluster's first host."""
+    return run_cli("--host", cluster.hosts[0].endpoint, *arguments)
+
+
+def query(cluster: LocalCluster, *arguments: str) -> Any:
+    """Return the JSON output of a command that must succeed."""
+    outcome = cli(cluster, "--output", "json", *arguments)
+    assert outcome.returncode == 0, outcome.stderr
+    return json.loads(outcome.stdout)
 
 
 def run_main(entry: Callable[[], object], program: str, *arguments: str) -> Outcome:

@@ -19,7 +19,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from controlplane.local import LocalCluster
-from tests.support.cli import Outcome, run_cli
+from tests.support.cli import cli, run_cli
 from tests.support.ibsim import simulated_fabric
 from tests.support.procs import Program, python_module, suspend, wait_until
 
@@ -76,10 +76,6 @@ def page(browser: Browser, dashboard: Program, tmp_path: Path) -> Iterator[Page]
         page.screenshot(path=tmp_path / "dashboard.png", full_page=True)
     assert [text for text in incidents if "net::ERR_" not in text] == []
     assert all(request.startswith(url) for request in requests)
-
-
-def cli(cluster: LocalCluster, *arguments: str) -> Outcome:
-    return run_cli("--host", cluster.hosts[0].endpoint, *arguments)
 
 
 def hostile(value: Any) -> Any:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import grpc
@@ -17,7 +15,7 @@ from akv_client import Client, Status
 
 from controlplane.local.cluster import LocalCluster
 from tests.support.blocks import count_hits, random_keys, store_blocks
-from tests.support.cli import Outcome, run_cli
+from tests.support.cli import cli, query
 from tests.support.clock import SkewedClock
 
 Dialog = dict[bytes, bytes]
@@ -34,16 +32,6 @@ SETTINGS = {
 def cluster() -> Iterator[LocalCluster]:
     with LocalCluster(cards=3, hosts=1, gateways=2, settings=SETTINGS) as started:
         yield started
-
-
-def cli(cluster: LocalCluster, *arguments: str) -> Outcome:
-    return run_cli("--host", cluster.hosts[0].endpoint, *arguments)
-
-
-def query(cluster: LocalCluster, *arguments: str) -> Any:
-    outcome = cli(cluster, "--output", "json", *arguments)
-    assert outcome.returncode == 0, outcome.stderr
-    return json.loads(outcome.stdout)
 
 
 def wait_listed(cluster: LocalCluster, name: str, **fields: object) -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 from akv_client import Client
@@ -19,7 +17,7 @@ from controlplane.replay.replayer import Replayer
 from controlplane.replay.traffic import Traffic
 from dataplane._native import BACKENDS
 from tests.support.blocks import count_hits, random_keys, store_blocks
-from tests.support.cli import Outcome, run_cli
+from tests.support.cli import cli, query
 
 Dialog = dict[bytes, bytes]
 
@@ -41,16 +39,6 @@ def cluster() -> Iterator[LocalCluster]:
 def clients(cluster: LocalCluster) -> Iterator[list[Client]]:
     with ExitStack() as stack:
         yield [stack.enter_context(gateway.connect(timeout=60)) for gateway in cluster.gateways]
-
-
-def cli(cluster: LocalCluster, *arguments: str) -> Outcome:
-    return run_cli("--host", cluster.hosts[0].endpoint, *arguments)
-
-
-def query(cluster: LocalCluster, *arguments: str) -> Any:
-    outcome = cli(cluster, "--output", "json", *arguments)
-    assert outcome.returncode == 0, outcome.stderr
-    return json.loads(outcome.stdout)
 
 
 def slots_of(gateway: LocalGateway) -> dict[str, int]:
