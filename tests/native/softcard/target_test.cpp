@@ -153,6 +153,31 @@ void run_controller(const Endpoint& card, std::mt19937& random) {
     queues.front().complete();  // until the card disconnects
 }
 
+// Calls `hook` on the connection's thread just before a Store or Delete reaches the store.
+template <typename Base>
+class Hooked final : public AsyncStore {
+ public:
+  template <typename... Arguments>
+  explicit Hooked(const std::function<void()>& hook, Arguments&... arguments)
+      : hook_(hook), base_(arguments...) {}
+
+  [[nodiscard]] Store& store() noexcept override { return base_.store(); }
+  void get(const nvme::KvKey& key, GetDone done) override { base_.get(key, std::move(done)); }
+  void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) override {
+    hook_();
+    base_.put(key, std::move(value), options, std::move(done));
+  }
+  void remove(const nvme::KvKey& key, Done done) override {
+    hook_();
+    base_.remove(key, std::move(done));
+  }
+  [[nodiscard]] std::size_t waiting() const noexcept override { return base_.waiting(); }
+
+ private:
+  const std::function<void()>& hook_;
+  Base base_;
+};
+
 // The parameter selects a file instead of memory.
 class ThreadedTarget : public ::testing::TestWithParam<bool> {
  protected:
@@ -169,8 +194,8 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
     }
     const auto open = [this](Reactor& reactor) -> std::unique_ptr<AsyncStore> {
       if (&reactor != &reactor_) other_reactors_.push_back(&reactor);
-      if (!file_workers_) return std::make_unique<InlineStore>(*store_);
-      return std::make_unique<ThreadedStore>(reactor, *file_workers_);
+      if (!file_workers_) return std::make_unique<Hooked<InlineStore>>(before_write_, *store_);
+      return std::make_unique<Hooked<ThreadedStore>>(before_write_, reactor, *file_workers_);
     };
     target_ = std::make_unique<Target>(reactor_, config_, *store_, open, faults_);
     card_ = target_->listen(parse_endpoint("127.0.0.1:0"));
@@ -206,11 +231,41 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
     }
   }
 
+  // They continue once the result is set or destroyed.
+  [[nodiscard]] std::promise<void> stall_other_threads() {
+    std::promise<void> resume;
+    const auto resumed = resume.get_future().share();
+    for (Reactor* const reactor : other_reactors_) {
+      const auto stalled = std::make_shared<std::promise<void>>();
+      const auto has_stalled = stalled->get_future();
+      EXPECT_TRUE(reactor->post([stalled, resumed] {
+        stalled->set_value();
+        resumed.wait();
+      }));
+      has_stalled.wait();
+    }
+    return resume;
+  }
+  // Runs `host` with the admin queue of an enabled controller, and waits until the card has cleaned up.
+  void run_host(const std::function<void(HostQueue& admin)>& host) {
+    running_ = 1;
+    hosts_.emplace_back([this, host] {
+      HostQueue admin(card_, 0, nvme::kDynamicController);
+      EXPECT_EQ(admin.call(nvme::make_property_set(nvme::Property::cc, kEnable)), nvme::kSuccess);
+      host(admin);
+      --running_;
+    });
+    run_until([this](const auto& stats) {
+      return running_ == 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0;
+    });
+  }
+
   std::shared_ptr<EventSink> previous_sink_{set_event_sink(std::make_shared<EventQueue>(1))};
   Directory directory_;
   CardConfig config_;
   Reactor reactor_;
   std::vector<Reactor*> other_reactors_;
+  std::function<void()> before_write_{[] {}};
   FaultInjector faults_;
   std::unique_ptr<Store> store_;
   std::optional<FileWorkers> file_workers_;
@@ -242,32 +297,50 @@ TEST_P(ThreadedTarget, ServesIntactValuesAndLeaksNothing) {
 
 // Otherwise it could undo a Delete that the host sends after the reset.
 TEST_P(ThreadedTarget, AThreadThatStallsDuringAResetDropsItsStore) {
-  running_ = 1;
-  hosts_.emplace_back([this] {
-    HostQueue admin(card_, 0, nvme::kDynamicController);
-    EXPECT_EQ(admin.call(nvme::make_property_set(nvme::Property::cc, kEnable)), nvme::kSuccess);
+  run_host([this](HostQueue& admin) {
     HostQueue queue(card_, 1, admin.cntlid());
     queue.submit(nvme::KvOpcode::store, 1);
     const auto r2t = queue.receive_r2t();
-    std::promise<void> reset;
-    const auto after_reset = reset.get_future().share();
-    for (Reactor* const reactor : other_reactors_) {
-      const auto stalled = std::make_shared<std::promise<void>>();
-      const auto has_stalled = stalled->get_future();
-      EXPECT_TRUE(reactor->post([stalled, after_reset] {
-        stalled->set_value();
-        after_reset.wait();
-      }));
-      has_stalled.wait();
-    }
+    auto resume = stall_other_threads();
     queue.answer(r2t);
     EXPECT_EQ(admin.call(nvme::make_property_set(nvme::Property::cc, 0)), nvme::kSuccess);
-    reset.set_value();
+    resume.set_value();
     EXPECT_THROW(queue.complete(), Disconnected);
-    --running_;
   });
-  run_until([this](const auto& stats) {
-    return running_ == 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0;
+  EXPECT_EQ(store_->stats().keys, 0U);
+}
+
+TEST_P(ThreadedTarget, AResetWaitsForAWriteThatIsBeingSubmitted) {
+  for (const auto opcode : {nvme::KvOpcode::store, nvme::KvOpcode::remove}) {
+    std::promise<void> submitting;
+    std::promise<void> reset;
+    before_write_ = [&submitting, was_reset = reset.get_future().share()] {
+      submitting.set_value();
+      EXPECT_EQ(was_reset.wait_for(std::chrono::milliseconds(200)), std::future_status::timeout);
+    };
+    run_host([&](HostQueue& admin) {
+      HostQueue queue(card_, 1, admin.cntlid());
+      queue.submit(opcode, 1);
+      if (opcode == nvme::KvOpcode::store) queue.answer(queue.receive_r2t());
+      submitting.get_future().wait();
+      EXPECT_EQ(admin.call(nvme::make_property_set(nvme::Property::cc, 0)), nvme::kSuccess);
+      reset.set_value();
+    });
+    hosts_.clear();
+  }
+}
+
+TEST_P(ThreadedTarget, AQueueIdIsFreeBeforeItsThreadNoticesTheDisconnect) {
+  run_host([this](HostQueue& admin) {
+    std::optional<HostQueue> queue(std::in_place, card_, 1, admin.cntlid());
+    queue->submit(nvme::KvOpcode::store, 1);
+    const auto r2t = queue->receive_r2t();
+    auto resume = stall_other_threads();
+    queue->answer(r2t);
+    queue.emplace(card_, 1, admin.cntlid());
+    resume.set_value();
+    queue->submit(nvme::KvOpcode::exist, 1);
+    EXPECT_EQ(queue->complete().status(), nvme::kKvKeyDoesNotExist);
   });
   EXPECT_EQ(store_->stats().keys, 0U);
 }

@@ -122,7 +122,7 @@ void Connection::check_deadlines(TimePoint now) {
 
 void Connection::close(std::string_view reason) noexcept {
   if (std::exchange(phase_, Phase::closed) == Phase::closed) return;
-  // First, so that the queue ID is free by the time the host notices.
+  set_closing();
   target_.connection_closed(*this, reason);
   close_transport();
   for (const auto timer : delayed_)
@@ -139,15 +139,25 @@ void Connection::close(std::string_view reason) noexcept {
   });
 }
 
+void Connection::set_closing() noexcept {
+  const auto lock = block_close();
+  closing_ = true;
+}
+
+bool Connection::has_ended() {
+  const auto lock = block_close();
+  return closing_ || host_has_disconnected();
+}
+
 void Connection::request_close() {
-  close_requested_ = true;
+  set_closing();
   worker_->post([worker = worker_, id = id_] {
     if (auto* const connection = worker->find(id)) connection->close("closed by the card");
   });
 }
 
 void Connection::execute(const Request& request) {
-  if (close_requested_) return close("closed by the card");
+  if (closing_) return close("closed by the card");
   if (established_) controller_->last_command.store(reactor().now(), std::memory_order_relaxed);
   const auto op = fault_op_of(request.sqe, qid_ == 0);
   if (const auto fault = op ? target_.faults().take(*op) : std::nullopt) return inject_fault(*fault, request);
@@ -256,7 +266,7 @@ bool Connection::abort_waiting_store(std::uint16_t cid) {
 std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes,
                                                         std::uint64_t budgeted) {
   // A value that arrives after a controller reset could undo the host's later commands.
-  if (close_requested_) {
+  if (closing_) {
     close("closed by the card");
     return std::nullopt;
   }

@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <map>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <set>
 #include <string_view>
@@ -67,8 +68,8 @@ struct PendingCommand {
 // Subclasses move capsules and data. They present every host buffer to the command handlers as a transport
 // SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
 //
-// A connection belongs to its worker's thread. The main thread may also call request_close() and the
-// accessors up to established(), whose values only it sets.
+// A connection belongs to its worker's thread. The main thread may also call request_close(), has_ended()
+// and the accessors up to established(), whose values only it sets.
 class Connection : private Waiter {
  public:
   virtual ~Connection() = default;
@@ -133,8 +134,14 @@ class Connection : private Waiter {
 
   // Disconnects. The target destroys this object after the current callback.
   void close(std::string_view reason) noexcept;
-  // Makes the worker close the connection, which starts no further command meanwhile.
+  // Makes the worker close the connection. From the return on, it submits no Store or Delete.
   void request_close();
+  // Makes request_close() wait. Hold it from begin_pending() until the store has taken a Store or Delete.
+  [[nodiscard]] std::unique_lock<std::recursive_mutex> block_close() {
+    return std::unique_lock(close_mutex_);
+  }
+  // Returns true if either side has disconnected, even if the worker has yet to notice.
+  [[nodiscard]] bool has_ended();
 
  protected:
   enum class Phase : std::uint8_t { connect, live, terminating, closed };
@@ -177,12 +184,15 @@ class Connection : private Waiter {
   // Remove the transport's descriptors from reactor(), or add them. The latter throws std::system_error.
   virtual void leave_reactor() noexcept = 0;
   virtual void join_reactor() = 0;
+  // Called on the main thread, never during or after close_transport().
+  [[nodiscard]] virtual bool host_has_disconnected() const noexcept = 0;
   // Afterwards the transport accesses no buffer.
   virtual void close_transport() noexcept = 0;
 
   void dispatch(const Request& request);
   void inject_fault(const Fault& fault, const Request& request);
   void dispatch_after(std::chrono::milliseconds delay, const Request& request);
+  void set_closing() noexcept;
   void wake() override;
   void stop_waiting() noexcept;
   void resume() noexcept;
@@ -196,7 +206,8 @@ class Connection : private Waiter {
   std::uint64_t id_;
   std::shared_ptr<Peer> peer_;
   Phase phase_{Phase::connect};
-  std::atomic<bool> close_requested_{false};
+  std::recursive_mutex close_mutex_;  // recursive because a command that completes at once may close
+  std::atomic<bool> closing_{false};  // set under close_mutex_
   bool established_{false};
   bool refused_{false};
   std::uint64_t handshake_nanoseconds_{0};

@@ -48,7 +48,6 @@ class Controller {
   // I/O queues by queue id.
   [[nodiscard]] std::uint16_t granted_queues() const noexcept { return granted_queues_; }
   std::uint16_t grant_queues(std::uint32_t wanted) noexcept;
-  [[nodiscard]] bool has_queue(std::uint16_t qid) const { return queues_.contains(qid); }
   void add_queue(std::uint16_t qid, Connection& connection) { queues_[qid] = &connection; }
   void remove_queue(std::uint16_t qid) { queues_.erase(qid); }
   [[nodiscard]] const std::map<std::uint16_t, Connection*>& queues() const noexcept { return queues_; }

@@ -61,7 +61,10 @@ std::optional<ConnectError> connect_io(Connection& connection, const nvme::Conne
   if (!controller->same_host(data)) return bad_data(offsetof(nvme::ConnectData, hostnqn));
   if (!controller->csts().ready()) return ConnectError{nvme::dnr(nvme::kCommandSequenceError)};
   if (command.qid > controller->granted_queues()) return bad_command(nvme::kConnectQidOffset);
-  if (controller->has_queue(command.qid)) return ConnectError{nvme::dnr(nvme::kCommandSequenceError)};
+  if (auto* const previous = controller->queue(command.qid)) {
+    if (!previous->has_ended()) return ConnectError{nvme::dnr(nvme::kCommandSequenceError)};
+    connection.target().disconnect(*previous, "closed by the host");
+  }
   controller->add_queue(command.qid, connection);
   connection.attach(controller, command.qid, static_cast<std::uint16_t>(command.sqsize + 1), sq_flow_control);
   return std::nullopt;

@@ -96,6 +96,7 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
 }
 
 void remove(Connection& connection, std::uint16_t cid, const KvCommand& command) {
+  const auto lock = connection.block_close();
   auto pending = connection.begin_pending(cid, 0);
   if (!pending) return;
   connection.worker().access().remove(command.key, [pending = std::move(*pending)](Status status) {
@@ -184,6 +185,7 @@ void finish_store(Connection& connection, std::uint16_t cid, const KvCommand& co
                   std::uint32_t budgeted) {
   auto& target = connection.target();
   const auto bytes = value.size;
+  const auto lock = connection.block_close();
   auto pending = connection.begin_pending(cid, bytes, budgeted);
   if (!pending) return target.budget().release(budgeted);
   connection.worker().access().put(command.key, std::move(value), command.options,

@@ -1,5 +1,7 @@
 #include "softcard/target/rdma_connection.hpp"
 
+#include <poll.h>
+
 #include <algorithm>
 #include <cstring>
 #include <system_error>
@@ -58,7 +60,7 @@ void RdmaConnection::post_receive(std::size_t index) {
 }
 
 void RdmaConnection::on_cm_event(const verbs::CmEvent& event) {
-  if (event.type == RDMA_CM_EVENT_ESTABLISHED) return;
+  if (event.type == RDMA_CM_EVENT_ESTABLISHED) return cm_established_.store(true);
   close(event.type == RDMA_CM_EVENT_DISCONNECTED ? "closed by the host" : ::rdma_event_str(event.type));
 }
 
@@ -209,6 +211,12 @@ void RdmaConnection::check_transport_deadlines(TimePoint now) {
 void RdmaConnection::fail(std::string_view reason) noexcept {
   target().count_fatal_error(*this, reason);
   close(reason);
+}
+
+// Any event after ESTABLISHED ends the connection.
+bool RdmaConnection::host_has_disconnected() const noexcept {
+  pollfd events{.fd = connection_.id()->channel->fd, .events = POLLIN, .revents = 0};
+  return cm_established_ && ::poll(&events, 1, 0) > 0;
 }
 
 void RdmaConnection::close_transport() noexcept {

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <array>
+#include <atomic>
 #include <cstdint>
 #include <deque>
 #include <functional>
@@ -57,6 +58,7 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   void check_transport_deadlines(TimePoint now) override;
   void leave_reactor() noexcept override { connection_.leave_reactor(); }
   void join_reactor() override { connection_.join_reactor(reactor()); }
+  [[nodiscard]] bool host_has_disconnected() const noexcept override;
   void close_transport() noexcept override;
 
   void post_receive(std::size_t index);
@@ -81,6 +83,7 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   std::deque<Operation> operations_;                      // they complete in order
   std::size_t posted_{0};                                 // leading operations that are on the send queue
   std::optional<TimePoint> operation_deadline_;           // of the first operation
+  std::atomic<bool> cm_established_{false};
 
   verbs::Connection connection_;
 };

@@ -192,7 +192,6 @@ void Target::close_io_queues(Controller& controller) noexcept {
     disconnect(*connection, "controller reset or removed");
 }
 
-// Frees the slot and the queue ID at once, even if another thread has yet to close the connection.
 void Target::disconnect(Connection& connection, std::string_view reason) noexcept {
   if (&connection.worker() == &main_worker()) return connection.close(reason);
   unregister(connection, reason);

@@ -65,6 +65,8 @@ class Target {
                                                               Connection& admin);
   [[nodiscard]] std::shared_ptr<Controller> find_controller(std::uint16_t cntlid) const;
   void close_io_queues(Controller& controller) noexcept;
+  // Frees the slot and the queue ID at once, even if another thread has yet to close the connection.
+  void disconnect(Connection& connection, std::string_view reason) noexcept;
 
   // Called by Connection::close(). Closing an admin queue also removes its controller and I/O queues.
   void connection_closed(Connection& connection, std::string_view reason) noexcept;
@@ -82,7 +84,6 @@ class Target {
   void limit_handshakes();
   [[nodiscard]] Connection* find_displaceable(const Connection& newcomer) const;
   void assign_worker(Connection& queue);
-  void disconnect(Connection& connection, std::string_view reason) noexcept;
   void unregister(Connection& connection, std::string_view reason) noexcept;
 
   Reactor& reactor_;

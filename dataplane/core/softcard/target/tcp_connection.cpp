@@ -1,5 +1,6 @@
 #include "softcard/target/tcp_connection.hpp"
 
+#include <poll.h>
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
@@ -330,6 +331,11 @@ void TcpConnection::drop() {
   const linger no_linger{.l_onoff = 1, .l_linger = 0};  // makes close() send RST
   ::setsockopt(socket_.get(), SOL_SOCKET, SO_LINGER, &no_linger, sizeof no_linger);
   Connection::drop();
+}
+
+bool TcpConnection::host_has_disconnected() const noexcept {
+  pollfd socket{.fd = socket_.get(), .events = POLLRDHUP, .revents = 0};
+  return ::poll(&socket, 1, 0) > 0;
 }
 
 void TcpConnection::close_transport() noexcept {

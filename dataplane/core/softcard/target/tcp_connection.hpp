@@ -30,6 +30,7 @@ class TcpConnection final : public Connection, private FdHandler {
   void drop() override;
   void leave_reactor() noexcept override { reactor().remove(socket_.get()); }
   void join_reactor() override;
+  [[nodiscard]] bool host_has_disconnected() const noexcept override;
   void close_transport() noexcept override;
 
   void handle_events(std::uint32_t events);
