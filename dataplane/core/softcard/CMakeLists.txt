@@ -1,6 +1,6 @@
 pkg_check_modules(URING REQUIRED IMPORTED_TARGET liburing>=2.3)
 
-add_library(akv_softcard STATIC cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp
+add_library(akv_softcard STATIC cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp cli/stop_signals.cpp
             common/faults.cpp store/async_store.cpp store/card_file.cpp store/file_recovery.cpp
             store/drive_health.cpp store/drive_monitor.cpp store/eviction_policy.cpp store/file_reclaim.cpp
             store/file_store.cpp store/io_ring.cpp store/key_index.cpp store/memory_store.cpp target/admin_commands.cpp

@@ -1,18 +1,14 @@
 #include "softcard/cli/serve.hpp"
 
 #include <malloc.h>
-#include <sys/epoll.h>
 #include <sys/resource.h>
-#include <sys/signalfd.h>
 
 #include <algorithm>
-#include <cerrno>
-#include <csignal>
+#include <chrono>
 #include <functional>
 #include <memory>
 #include <nlohmann/json.hpp>
 #include <optional>
-#include <system_error>
 #include <utility>
 #include <vector>
 
@@ -21,6 +17,7 @@
 #include "softcard/cli/control.hpp"
 #include "softcard/cli/options.hpp"
 #include "softcard/cli/state_dir.hpp"
+#include "softcard/cli/stop_signals.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/store/async_store.hpp"
 #include "softcard/store/drive_monitor.hpp"
@@ -35,6 +32,8 @@ namespace {
 constexpr rlim_t kSpareDescriptors = 64;
 // Reserved for each further thread's reactor, mailbox and channel to the store.
 constexpr rlim_t kDescriptorsPerThread = 6;
+// Less than `ctl stop` waits. Exiting early loses no more than SIGKILL does.
+constexpr std::chrono::seconds kShutdownTimeout{12};
 
 // Makes malloc reuse large buffers. Otherwise every value is mmap()ed, and the page faults cost as much as
 // the copy. All threads share one arena, because each further arena would keep its own peak for good.
@@ -65,30 +64,6 @@ std::uint32_t fit_connection_limit(const ServeOptions& options) {
             {{"limit", limit.rlim_cur}, {"wanted", wanted}, {"max_connections", fitting}});
   return static_cast<std::uint32_t>(fitting);
 }
-
-// Stops the reactor on SIGTERM or SIGINT.
-class StopSignals final : private FdHandler {
- public:
-  explicit StopSignals(Reactor& reactor) : reactor_(reactor) {
-    sigset_t signals;
-    ::sigemptyset(&signals);
-    ::sigaddset(&signals, SIGTERM);
-    ::sigaddset(&signals, SIGINT);
-    ::sigprocmask(SIG_BLOCK, &signals, nullptr);
-    fd_.reset(::signalfd(-1, &signals, SFD_NONBLOCK | SFD_CLOEXEC));
-    if (!fd_) throw std::system_error(errno, std::generic_category(), "signalfd");
-    reactor_.add(fd_.get(), EPOLLIN, *this);
-  }
-  ~StopSignals() { reactor_.remove(fd_.get()); }
-  StopSignals(const StopSignals&) = delete;
-  StopSignals& operator=(const StopSignals&) = delete;
-
- private:
-  void on_events(std::uint32_t) noexcept override { reactor_.stop(); }
-
-  Reactor& reactor_;
-  UniqueFd fd_;
-};
 
 struct Storage {
   std::unique_ptr<Store> store;
@@ -160,7 +135,7 @@ void serve_card(const ServeOptions& options) {
   card.max_connections = fit_connection_limit(options);
   const CardRegistration registration(options.state_dir, record_of(card, {}));
   Reactor reactor;
-  const StopSignals signals(reactor);
+  StopSignals signals(reactor, kShutdownTimeout);
   FaultInjector faults;
   auto storage = open_storage(card, faults);
   Target target(reactor, card, *storage.store, std::bind_front(&Storage::open, &storage), faults);
@@ -170,7 +145,7 @@ void serve_card(const ServeOptions& options) {
   const ControlServer control(
       reactor, registration.listen_control(),
       {.stats = [&] { return card_stats(card, target); },
-       .stop = [&] { reactor.stop(); },
+       .stop = StopSignals::request_stop,
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
   registration.publish(record_of(card, endpoints));
   std::optional<DriveMonitor> monitor;
@@ -198,6 +173,7 @@ void serve_card(const ServeOptions& options) {
   target.shut_down();  // waits for pending writes, which a fault could block
   monitor.reset();
   storage.store->flush();
+  signals.cancel_deadline();  // freeing a large card's memory takes long, but does not hang
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});
 }
 

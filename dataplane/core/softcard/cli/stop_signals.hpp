@@ -1,0 +1,27 @@
+// Ends a card on SIGTERM or SIGINT, within a deadline even if its drive hangs.
+#pragma once
+
+#include <chrono>
+#include <thread>
+
+#include "base/reactor.hpp"
+
+namespace akv::softcard {
+
+// Stops the reactor on a signal, and exits with code 1 if the shutdown then takes longer than `timeout`. It
+// has its own thread, because any other may be waiting for the drive. Construct it before starting those.
+class StopSignals {
+ public:
+  StopSignals(Reactor& reactor, std::chrono::milliseconds timeout);
+  ~StopSignals() { request_stop(); }
+  StopSignals(const StopSignals&) = delete;
+  StopSignals& operator=(const StopSignals&) = delete;
+
+  static void request_stop() noexcept;
+  void cancel_deadline() noexcept { thread_.request_stop(); }
+
+ private:
+  std::jthread thread_;
+};
+
+}  // namespace akv::softcard
