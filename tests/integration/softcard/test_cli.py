@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_wire import Options, Terminated
-from tests.support.softcard import Card, card_cli
+from tests.support.softcard import Card, card_cli, softcard_program
 
 
 @pytest.fixture
@@ -75,6 +76,19 @@ def test_invalid_argument_is_a_usage_error(tmp_path: Path, arguments: tuple[str,
     assert result.returncode == 2
     assert message in result.stderr
     assert not (tmp_path / "state").exists()
+
+
+@pytest.mark.parametrize("option", ["--threads", "--file-readers"])
+def test_thread_limit_is_explained(tmp_path: Path, option: str) -> None:
+    """Only some of the stacks fit the address space. Unlike a limit on processes, that also binds root."""
+    command = [
+        *("prlimit", f"--stack={1 << 30}", f"--as={16 << 30}", softcard_program(), "serve", option, "32"),
+        *("--id", "xdp0", "--serial", "L0P0", "--nqn", "nqn.2024-01.io.akv.test:a", "--capacity", "1M"),
+        *("--listen", "127.0.0.1:0", "--state-dir", str(tmp_path), "--file", str(tmp_path / "card")),
+    ]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert result.returncode == 1
+    assert all(part in result.stderr for part in ("cannot start a thread", "pids limit", option))
 
 
 def test_help_and_version() -> None:

@@ -6,6 +6,7 @@
 #include <functional>
 #include <iostream>
 #include <nlohmann/json.hpp>
+#include <system_error>
 #include <thread>
 
 #include "base/clock.hpp"
@@ -282,6 +283,20 @@ void control_card(const std::string& state_dir, const std::string& id, const std
   std::cout << Json{{"id", id}, {"state", "stopped"}}.dump() << "\n";
 }
 
+// std::thread reports a limit on threads as a bare EAGAIN.
+void serve_or_explain(const ServeOptions& options) {
+  try {
+    serve_card(options);
+  } catch (const std::system_error& error) {
+    if (error.code() != std::errc::resource_unavailable_try_again) throw;
+    throw std::runtime_error(std::string("cannot start a thread (") + error.what() +
+                             "); raise the container's pids limit, TasksMax or `ulimit -u`, or lower "
+                             "--threads and --file-readers");
+  } catch (const std::bad_alloc&) {
+    throw std::runtime_error("out of memory; raise the memory limit, or lower --capacity or --max-keys");
+  }
+}
+
 int run(const std::function<void()>& command) {
   try {
     command();
@@ -328,5 +343,5 @@ int main(int argc, char** argv) {
   }
   if (list.parsed()) return run([&] { print_cards(state_dir, json); });
   if (ctl.parsed()) return run([&] { control_card(state_dir, id, control_line(command, words)); });
-  return run([&] { serve_card(to_options(serve)); });
+  return run([&] { serve_or_explain(to_options(serve)); });
 }

@@ -57,12 +57,17 @@ void InlineStore::remove(const nvme::KvKey& key, Done done) {
 
 FileWorkers::FileWorkers(FileStore& store, std::size_t readers)
     : store_(store), writes_ready_(make_eventfd()) {
-  threads_.emplace_back([this] { run_writer(); });
-  for (std::size_t i = 0; i < readers; ++i)
-    threads_.emplace_back([this] { run_reader(); });
+  try {
+    threads_.emplace_back([this] { run_writer(); });
+    for (std::size_t i = 0; i < readers; ++i)
+      threads_.emplace_back([this] { run_reader(); });
+  } catch (...) {
+    stop();  // or joining the threads that did start would hang
+    throw;
+  }
 }
 
-FileWorkers::~FileWorkers() {
+void FileWorkers::stop() noexcept {
   const std::lock_guard lock(mutex_);
   stopping_ = true;
   reads_ready_.notify_all();
@@ -188,7 +193,11 @@ void ThreadedStore::finish_ring_read(IoRing::Completion completion) {
   Value value;
   if (store_.finish_get(read->get, completion.result, value))
     return read->done(nvme::kSuccess, std::move(value));
-  get_blocking(read->get.location.entry.key, std::move(read->done));
+  try {
+    get_blocking(read->get.location.entry.key, read->done);
+  } catch (const std::bad_alloc&) {
+    read->done(nvme::kInternalError, {});
+  }
 }
 
 // Misses are served from the index without a thread switch.

@@ -18,8 +18,9 @@
 
 namespace akv::softcard {
 
-// Callbacks run on the reactor thread, possibly before the call returns. Concurrent operations may be
-// reordered.
+// Callbacks run on the reactor thread, possibly before the call returns, and must not throw. Reads may
+// overtake other operations. Puts and removals take effect in the order of their calls, from whichever
+// thread.
 class AsyncStore {
  public:
   using Done = std::function<void(nvme::Status)>;
@@ -60,9 +61,10 @@ class ThreadedStore;
 // bounded by each host's memory quota.
 class FileWorkers {
  public:
+  // Throws std::system_error.
   FileWorkers(FileStore& store, std::size_t readers);
   // Requires that every ThreadedStore has been destroyed.
-  ~FileWorkers();
+  ~FileWorkers() { stop(); }
   FileWorkers(const FileWorkers&) = delete;
   FileWorkers& operator=(const FileWorkers&) = delete;
 
@@ -82,6 +84,7 @@ class FileWorkers {
     std::vector<PutRequest> puts;
   };
 
+  void stop() noexcept;
   void enqueue_read(Work work);
   void enqueue_write(Work work);
   // Drops the reads that `origin` has queued, and returns their number.

@@ -369,13 +369,19 @@ bool CardFile::write_raw(std::uint64_t offset, const RecordBuffers& record) noex
   }
 }
 
-void CardFile::start_write(std::uint64_t offset, std::span<const RecordBuffers> records) {
+void CardFile::start_write(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept {
   const auto fault = take_fault(FaultOp::file_write);
-  if (fault && fault->kind == FaultKind::torn) {
-    auto half = gather(offset, records.first(records.size() / 2));
-    static_cast<void>(write_vectors(offset, half.vectors));
+  Write& write = writes_.emplace_back(Write{});
+  try {
+    if (fault && fault->kind == FaultKind::torn) {
+      auto half = gather(offset, records.first(records.size() / 2));
+      static_cast<void>(write_vectors(offset, half.vectors));
+    }
+    write = gather(offset, records);
+  } catch (const std::bad_alloc&) {
+    write.error = ENOMEM;
+    return;
   }
-  Write& write = writes_.emplace_back(gather(offset, records));
   if (!fault && can_queue(FaultOp::file_write) &&
       ring_->submit(/*writing=*/true, fd_.get(), offset, write.vectors, &write)) {
     write.started = tracker_.begin();

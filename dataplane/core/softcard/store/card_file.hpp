@@ -77,8 +77,8 @@ class CardFile {
   [[nodiscard]] bool write(std::uint64_t offset, const RecordBuffers& record) noexcept;
   static constexpr std::size_t kMaxBatchRecords = 256;
   // Starts one write of up to kMaxBatchRecords consecutive records, each zero-padded to the alignment. Their
-  // bodies must stay valid until finish_write(). Throws std::bad_alloc.
-  void start_write(std::uint64_t offset, std::span<const RecordBuffers> records);
+  // bodies must stay valid until finish_write().
+  void start_write(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept;
   [[nodiscard]] std::size_t started_writes() const noexcept { return writes_.size(); }
   // Returns true if the oldest started write has ended.
   [[nodiscard]] bool write_ended() noexcept;

@@ -27,6 +27,8 @@ constexpr std::size_t kRoundRecords = std::size_t{1} << 19U;
 constexpr std::size_t kRoundSegments = 4096;
 constexpr std::size_t kPrefetchKeys = 64;
 constexpr std::chrono::seconds kProgressInterval{1};
+// At a limit on threads, the caller does the work itself.
+constexpr auto kThreadIfPossible = std::launch::async | std::launch::deferred;
 
 // Calls `work` for 0 to count - 1. The threads mostly wait for the drive, so cores do not limit their number.
 template <typename Work>
@@ -40,7 +42,7 @@ void parallel_for(std::size_t count, const Work& work) {
   };
   std::vector<std::future<void>> helpers;
   while (helpers.size() + 1 < std::min(max_threads, count / min_items_per_thread))
-    helpers.push_back(std::async(std::launch::async, run));
+    helpers.push_back(std::async(kThreadIfPossible, run));
   run();
   for (auto& helper : helpers)
     helper.get();
@@ -72,7 +74,7 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
 void FileStore::recover() {
   auto found = find_segments();
   const auto load_from = [&](std::size_t first) {
-    return std::async(std::launch::async, [&, first] { return load_round(std::span(found).subspan(first)); });
+    return std::async(kThreadIfPossible, [&, first] { return load_round(std::span(found).subspan(first)); });
   };
   TimePoint next_report{};
   auto loading = load_from(0);

@@ -149,7 +149,7 @@ FileStore::NewRecord FileStore::make_record(RecordKind kind, const nvme::KvKey& 
   return record;
 }
 
-void FileStore::reserve_space(const NewRecord& record) {
+void FileStore::reserve_space(const NewRecord& record) noexcept {
   auto& segment = segments_[in_use_.back()];
   active_table_.push_back(record.entry);
   const auto bytes = record_bytes(record.header.value_bytes, align());
@@ -159,7 +159,7 @@ void FileStore::reserve_space(const NewRecord& record) {
 }
 
 // Updates the index for a written record and marks the previous version stale.
-void FileStore::apply(const TableEntry& record, std::uint32_t segment) {
+void FileStore::apply(const TableEntry& record, std::uint32_t segment) noexcept {
   const auto key = record.kv_key();
   std::optional<Location> old;
   {
@@ -360,12 +360,12 @@ void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
     }
     commit();
   } catch (const std::bad_alloc&) {
-    abandon_staged();
+    finish_puts(/*wait=*/true);  // because the unfinished puts must be the last ones
   }
 }
 
 // Adds the record to the batch. Returns false if it needs the slow path, such as eviction or a repeated key.
-bool FileStore::try_stage(PutRequest& put) {
+bool FileStore::try_stage(PutRequest& put) noexcept {
   const auto status = check_store_options(find(put.key).has_value(), put.options);
   const auto same = [&put](const Staged& other) { return other.put->key == put.key; };
   const bool batchable = status == nvme::kSuccess && put.value.size <= max_value_bytes() &&
@@ -380,7 +380,7 @@ bool FileStore::try_stage(PutRequest& put) {
 }
 
 // Starts one write of the unsent records.
-void FileStore::commit() {
+void FileStore::commit() noexcept {
   if (unsent_ == 0) return;
   const auto first = staged_.size() - unsent_;
   std::vector<CardFile::RecordBuffers> pieces;
@@ -397,38 +397,31 @@ void FileStore::commit() {
 
 // Requires that every staged record has been committed.
 void FileStore::finish_puts(bool wait) noexcept {
-  try {
-    while (!staged_.empty() && (wait || file_.write_ended())) {
-      if (!file_.finish_write()) return retry_individually();
-      for (bool last = false; !last; staged_.pop_front()) {
-        apply(staged_.front().record.entry, in_use_.back());
-        staged_.front().put->status = nvme::kSuccess;
-        last = staged_.front().ends_write;
-      }
+  while (!staged_.empty() && (wait || file_.write_ended())) {
+    if (!file_.finish_write()) return retry_individually();
+    for (bool last = false; !last; staged_.pop_front()) {
+      apply(staged_.front().record.entry, in_use_.back());
+      staged_.front().put->status = nvme::kSuccess;
+      last = staged_.front().ends_write;
     }
-  } catch (const std::bad_alloc&) {
-    abandon_staged();
   }
-}
-
-// Leaves a gap in the segment.
-void FileStore::abandon_staged() noexcept {
-  while (file_.started_writes() > 0)
-    static_cast<void>(file_.finish_write());
-  active_table_.resize(active_table_.size() - staged_.size());
-  staged_.clear();
-  unsent_ = 0;
 }
 
 // A failed write, and those after it, may be partly on disk. Abandon the rest of the segment, so that
 // recovery cannot replay those records after newer ones.
-void FileStore::retry_individually() {
+void FileStore::retry_individually() noexcept {
   log_write_error(errno);
-  const auto staged = staged_;
-  abandon_staged();
-  if (!next_segment()) log_event(Level::error, "segment_not_begun", {});
-  for (const Staged& item : staged)
-    item.put->status = put(item.put->key, item.put->value, item.put->options);
+  while (file_.started_writes() > 0)
+    static_cast<void>(file_.finish_write());
+  const auto failed = std::exchange(staged_, {});
+  active_table_.resize(active_table_.size() - failed.size());
+  try {
+    if (!next_segment()) log_event(Level::error, "segment_not_begun", {});
+    for (const Staged& item : failed)
+      item.put->status = put(item.put->key, item.put->value, item.put->options);
+  } catch (const std::bad_alloc&) {
+    log_write_error(ENOMEM);
+  }
 }
 
 namespace {

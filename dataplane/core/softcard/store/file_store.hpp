@@ -39,6 +39,9 @@ struct PutRequest {
 
 // Reads, allocate(), find(), touch(), walk() and stats() are thread-safe. All other operations require a
 // single writer.
+//
+// A lack of memory for a value or a segment's table fails that operation. A lack of memory for indexing a
+// written record ends the process instead, because only recovery can make the index match the log again.
 class FileStore final : public Store {
  public:
   // A record's position. The sequence number detects reuse of the segment.
@@ -163,18 +166,17 @@ class FileStore final : public Store {
   [[nodiscard]] IndexEntry* entry_at(const Location& location) noexcept;
 
   // Batched writes.
-  [[nodiscard]] bool try_stage(PutRequest& put);
-  void commit();
-  void abandon_staged() noexcept;
-  void retry_individually();
+  [[nodiscard]] bool try_stage(PutRequest& put) noexcept;
+  void commit() noexcept;
+  void retry_individually() noexcept;
 
   // Writes.
   void log_write_error(int error);
   [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key, const Value& value) const;
-  void reserve_space(const NewRecord& record);
+  void reserve_space(const NewRecord& record) noexcept;
   [[nodiscard]] nvme::Status write_record(RecordKind kind, const nvme::KvKey& key, const Value& value);
   [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key, const Value& value);
-  void apply(const TableEntry& record, std::uint32_t segment);
+  void apply(const TableEntry& record, std::uint32_t segment) noexcept;
   [[nodiscard]] bool fits(std::uint64_t bytes) const noexcept;
   [[nodiscard]] bool ensure_space(std::uint64_t bytes);
   [[nodiscard]] bool index_has_space() const;

@@ -79,7 +79,7 @@ void abort_store(const PendingCommand& abort, const Connection& queue, std::uint
     auto* const found = worker->find(id);
     const bool aborted = found != nullptr && found->abort_waiting_store(cid);
     abort.worker->post([abort, aborted] {
-      if (auto* const admin = abort.finish()) admin->respond(abort.cid, nvme::kSuccess, aborted ? 0 : 1);
+      abort.finish([&](Connection& admin) { admin.respond(abort.cid, nvme::kSuccess, aborted ? 0 : 1); });
     });
   });
 }

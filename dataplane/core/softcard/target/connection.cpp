@@ -281,7 +281,7 @@ std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::
       .worker = worker_, .peer = peer_, .connection = id_, .charged = bytes + kCommandBytes, .cid = cid};
 }
 
-Connection* PendingCommand::finish() const {
+Connection* PendingCommand::release() const noexcept {
   peer->memory.release(charged);
   auto* const origin = worker->find(connection);
   if (origin == nullptr) return nullptr;

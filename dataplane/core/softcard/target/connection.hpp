@@ -6,6 +6,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <new>
 #include <optional>
 #include <set>
 #include <string_view>
@@ -61,8 +62,13 @@ struct PendingCommand {
   std::uint64_t charged{0};  // bytes
   std::uint16_t cid{0};
 
-  // Ends the command on `worker` and schedules a flush. Returns its connection, or null if that is gone.
-  [[nodiscard]] Connection* finish() const;
+  // Ends the command on `worker`, calls `respond` with its connection and schedules a flush. Closes the
+  // connection on std::bad_alloc. Returns false if the connection is gone.
+  template <typename Respond>
+  bool finish(const Respond& respond) const noexcept;
+
+ private:
+  [[nodiscard]] Connection* release() const noexcept;
 };
 
 // Subclasses move capsules and data. They present every host buffer to the command handlers as a transport
@@ -232,5 +238,17 @@ class Connection : private Waiter {
 
   TimePoint phase_deadline_;
 };
+
+template <typename Respond>
+bool PendingCommand::finish(const Respond& respond) const noexcept {
+  auto* const origin = release();
+  if (origin == nullptr) return false;
+  try {
+    respond(*origin);
+  } catch (const std::bad_alloc&) {
+    origin->close("out of memory");
+  }
+  return true;
+}
 
 }  // namespace akv::softcard

@@ -73,12 +73,12 @@ Payload make_payload(const Value& value, std::uint32_t size) {
 void finish_retrieve(const PendingCommand& pending, std::uint32_t size, Status status, const Value& value) {
   auto& counters = pending.worker->counters();
   if (status != nvme::kSuccess) ++counters.retrieve_misses;
-  auto* const connection = pending.finish();
-  if (connection == nullptr) return;
-  if (status != nvme::kSuccess) return connection->respond(pending.cid, status);
-  auto data = make_payload(value, size);
-  counters.bytes_out += data.bytes.size();
-  connection->respond_data(pending.cid, std::move(data), value.size);
+  pending.finish([&](Connection& origin) {
+    if (status != nvme::kSuccess) return origin.respond(pending.cid, status);
+    auto data = make_payload(value, size);
+    counters.bytes_out += data.bytes.size();
+    origin.respond_data(pending.cid, std::move(data), value.size);
+  });
 }
 
 void retrieve(Connection& connection, const Request& request, const KvCommand& command) {
@@ -100,7 +100,7 @@ void remove(Connection& connection, std::uint16_t cid, const KvCommand& command)
   auto pending = connection.begin_pending(cid, 0);
   if (!pending) return;
   connection.worker().access().remove(command.key, [pending = std::move(*pending)](Status status) {
-    if (auto* const origin = pending.finish()) origin->respond(pending.cid, status);
+    pending.finish([&](Connection& origin) { origin.respond(pending.cid, status); });
   });
 }
 
@@ -188,15 +188,15 @@ void finish_store(Connection& connection, std::uint16_t cid, const KvCommand& co
   const auto lock = connection.block_close();
   auto pending = connection.begin_pending(cid, bytes, budgeted);
   if (!pending) return target.budget().release(budgeted);
-  connection.worker().access().put(command.key, std::move(value), command.options,
-                                   [&target, pending = std::move(*pending), bytes, budgeted](Status status) {
-                                     if (status == nvme::kSuccess)
-                                       pending.worker->counters().bytes_in += bytes;
-                                     auto* const origin = pending.finish();
-                                     if (origin == nullptr) return target.budget().release(budgeted);
-                                     origin->release(budgeted);
-                                     origin->respond(pending.cid, status);
-                                   });
+  auto done = [&target, pending = std::move(*pending), bytes, budgeted](Status status) {
+    if (status == nvme::kSuccess) pending.worker->counters().bytes_in += bytes;
+    const bool connected = pending.finish([&](Connection& origin) {
+      origin.release(budgeted);
+      origin.respond(pending.cid, status);
+    });
+    if (!connected) target.budget().release(budgeted);
+  };
+  connection.worker().access().put(command.key, std::move(value), command.options, std::move(done));
 }
 
 }  // namespace akv::softcard
