@@ -52,9 +52,13 @@ class MemoryBudgets:
 def check_resources(config: GatewayConfig) -> list[str]:
     """Return the problems that prevent a start. RDMA is required only by a listed `rdma` device."""
     problems = [*backend_problems(config, BACKENDS), *hugepage_problems(config.hugepages_size)]
-    if any(device.transport == "rdma" for device in config.storage_devices or []):
-        problems += [f"storage_devices: {problem}" for problem in rdma_problems(config)]
+    if cards := _listed_rdma_cards(config):
+        problems += [f"storage_devices: {problem}" for problem in rdma_problems(config, cards)]
     return problems
+
+
+def _listed_rdma_cards(config: GatewayConfig) -> int:
+    return len({device.serial for device in config.storage_devices or [] if device.transport == "rdma"})
 
 
 def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[str]:
@@ -75,7 +79,7 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     if limit is None:
         return MemoryBudgets(shared, inline)
     # SPDK's heap is in ordinary pages.
-    reserved = _PROCESS_BYTES + (_initiator_bytes(config) if config.storage_backend == "kv-spdk" else 0)
+    reserved = _PROCESS_BYTES + (_spdk_heap_bytes(config) if config.storage_backend == "kv-spdk" else 0)
     available = limit - reserved
     # Hugepages do not count against the memory limit.
     ordinary = max(shared - config.hugepages_size, 0)
@@ -96,13 +100,15 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     return MemoryBudgets(shared, inline)
 
 
-def _initiator_bytes(config: GatewayConfig) -> int:
-    devices = config.storage_devices or []
-    cards = max(len({device.serial for device in devices}), DEFAULT_CARD_LIMIT)
+def _spdk_heap_bytes(config: GatewayConfig) -> int:
     # A cluster's card limit can be raised while this process runs, and RDMA pins all of SPDK's heap.
-    pins_heap = config.storage_backend == "kv-spdk" and any(device.transport == "rdma" for device in devices)
-    if config.cluster_hostname or pins_heap:
-        cards = MAX_CARD_LIMIT
+    if config.cluster_hostname or _listed_rdma_cards(config):
+        return _initiator_bytes(config, MAX_CARD_LIMIT)
+    listed = len({device.serial for device in config.storage_devices or []})
+    return _initiator_bytes(config, max(listed, DEFAULT_CARD_LIMIT))
+
+
+def _initiator_bytes(config: GatewayConfig, cards: int) -> int:
     return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_QUEUE * cards * config.thread_pool_size
 
 
@@ -139,11 +145,11 @@ def _cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> in
     return min((limit for limit in limits if limit is not None), default=None)
 
 
-def rdma_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:
-    """Return the first reason why this process cannot use RDMA, if there is one."""
+def rdma_problems(config: GatewayConfig, cards: int, root: Path = _ROOT) -> list[str]:
+    """Return the first reason why this process cannot use RDMA with that many cards, if there is one."""
     return (
         _device_node_problems(root)
-        or memlock_problems(config, raise_memlock_limit(), root)
+        or memlock_problems(config, cards, raise_memlock_limit(), root)
         or verbs_problems(load_pyverbs())
     )
 
@@ -185,9 +191,12 @@ def raise_memlock_limit() -> int:
     return hard
 
 
-def memlock_problems(config: GatewayConfig, limit: int, root: Path = _ROOT) -> list[str]:
-    """Check that `limit` bytes are enough to register every arena with one device."""
-    needed = config.shared_memory_size + _initiator_bytes(config)
+def memlock_problems(config: GatewayConfig, cards: int, limit: int, root: Path = _ROOT) -> list[str]:
+    """Check that `limit` bytes are enough to register every arena and the cards' queues with one device."""
+    pinned_cards = (
+        MAX_CARD_LIMIT if config.storage_backend == "kv-spdk" else cards
+    )  # SPDK pins its whole heap.
+    needed = config.shared_memory_size + _initiator_bytes(config, pinned_cards)
     status = (root / "proc/self/status").read_text(encoding="utf-8")
     capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
     # The kernel honours IPC_LOCK only in the initial user namespace, which maps every uid.
@@ -235,15 +244,17 @@ class PathChecker:
         self._config = config
         self._cores = list(worker_cores)
         self._root = root
-        self._rdma_checked = False
+        self._rdma_cards_checked = 0
         self._interfaces: set[str] = set()
 
     def check(self, plan: plan_pb2.Plan) -> None:
+        cards = sum(any(path.transport == "rdma" for path in slot.card.paths) for slot in plan.slots)
+        if cards > self._rdma_cards_checked:
+            problems = rdma_problems(self._config, cards, self._root)
+            self._rdma_cards_checked = MAX_CARD_LIMIT if problems else cards
+            for problem in problems:
+                log.error("This host is not set up for the cards' RDMA paths", problem=problem)
         for path in (path for slot in plan.slots for path in slot.card.paths):
-            if path.transport == "rdma" and not self._rdma_checked:
-                self._rdma_checked = True
-                for problem in rdma_problems(self._config, self._root):
-                    log.error("This host is not set up for the cards' RDMA paths", problem=problem)
             if self._cores and (name := interface_towards(path.traddr)) and name not in self._interfaces:
                 self._interfaces.add(name)
                 self._check_numa(name)

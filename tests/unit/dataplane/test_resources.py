@@ -133,23 +133,43 @@ def test_rdma_pins_all_of_the_spdk_heap(tmp_path: Path, transport: str, shared: 
 def test_memlock_limit_applies_without_the_capability(tmp_path: Path) -> None:
     config = GatewayConfig(shared_memory_size=20 * MIB)
     write(tmp_path / "proc/self/status", "CapEff:\t0000")
-    [problem] = memlock_problems(config, 8 * MIB, tmp_path)
+    [problem] = memlock_problems(config, 8, 8 * MIB, tmp_path)
     assert all(part in problem for part in ("100 MiB", "is 8 MiB", "LimitMEMLOCK"))
-    assert not memlock_problems(config, 100 * MIB, tmp_path)
-    assert not memlock_problems(config, resource.RLIM_INFINITY, tmp_path)
+    assert not memlock_problems(config, 8, 100 * MIB, tmp_path)
+    assert not memlock_problems(config, 8, resource.RLIM_INFINITY, tmp_path)
     write(tmp_path / "proc/self/status", "CapEff:\t4000")
-    assert not memlock_problems(config, 8 * MIB, tmp_path)
+    assert not memlock_problems(config, 8, 8 * MIB, tmp_path)
+
+
+@pytest.mark.parametrize(("backend", "first_error"), [("kv-nvme", 9), ("kv-spdk", 1)])
+def test_memlock_need_follows_the_plan(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, backend: str, first_error: int
+) -> None:
+    for file in ("dev/infiniband/uverbs0", "dev/infiniband/rdma_cm", "proc/self/status"):
+        write(tmp_path / file, "CapEff:\t0000")
+    monkeypatch.setattr("dataplane.resources.raise_memlock_limit", lambda: 100 * MIB)
+    monkeypatch.setattr("dataplane.resources.load_pyverbs", lambda: None)
+    config = GatewayConfig.model_construct(
+        cluster_hostname=["storage"], storage_backend=backend, shared_memory_size=20 * MIB
+    )
+    checker = PathChecker(config, [], tmp_path)
+    plan = plan_to_message(make_plan([TestCard(f"S{number}") for number in range(12)]), 1)
+    for cards, slot in enumerate(plan.slots, 1):
+        slot.card.paths[0].transport = "rdma"
+        with capture_logs() as events:
+            checker.check(plan)
+        assert ["memlock" in event["problem"] for event in events] == [True] * (cards == first_error)
 
 
 def test_the_capability_does_not_lift_the_memlock_limit_in_a_user_namespace(tmp_path: Path) -> None:
     config = GatewayConfig(shared_memory_size=20 * MIB)
     write(tmp_path / "proc/self/status", "CapEff:\t4000")
     write(tmp_path / "proc/self/uid_map", "         0          0 4294967295")
-    assert not memlock_problems(config, 8 * MIB, tmp_path)
+    assert not memlock_problems(config, 8, 8 * MIB, tmp_path)
     write(tmp_path / "proc/self/uid_map", "         0     100000      65536")
-    [problem] = memlock_problems(config, 8 * MIB, tmp_path)
+    [problem] = memlock_problems(config, 8, 8 * MIB, tmp_path)
     assert "user namespace" in problem
-    assert not memlock_problems(config, 100 * MIB, tmp_path)
+    assert not memlock_problems(config, 8, 100 * MIB, tmp_path)
 
 
 def test_verbs_check_passes_with_one_usable_adapter_or_without_pyverbs() -> None:
