@@ -53,8 +53,9 @@ class FrameCodec {
   void encode(const Frame& frame, uint64_t request_id, Connection& connection) const {
     const Operation& op = *frame.operation;
     const size_t first = op.prefix_count + frame.start, anchors = op.anchor.size() / wire::key_bytes;
-    const size_t prefix_end = op.opcode == wire::put || op.matches_prefix() ? first : op.prefix_count;
-    const size_t max_prefix = op.matches_prefix() ? 1 : wire::max_prefix_keys - anchors;
+    const bool lookup = op.opcode == wire::exists;
+    const size_t prefix_end = op.opcode == wire::put || lookup ? first : op.prefix_count;
+    const size_t max_prefix = (lookup ? 1 : wire::max_prefix_keys) - anchors;
     const size_t prefix_count = std::min(prefix_end, max_prefix);
     size_t length = (frame.count + prefix_count + anchors) * wire::key_bytes;
     for (const wire::Buffer& buffer : frame.buffers) {

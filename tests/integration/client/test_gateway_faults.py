@@ -83,10 +83,14 @@ def test_malformed_reply_costs_one_session(dataplane: Dataplane, proxy: GatewayP
         assert_round_trip(client)
 
 
-def test_pieces_of_a_prefix_lookup_name_their_predecessor(dataplane: Dataplane, proxy: GatewayProxy) -> None:
+@pytest.mark.parametrize("prefix_only", [True, False])
+def test_pieces_of_a_lookup_name_their_predecessor(
+    dataplane: Dataplane, proxy: GatewayProxy, prefix_only: bool
+) -> None:
+    keys = ["key"] * 4096 + ["absent"]
     with dataplane.client(socket=proxy.path, timeout=FOREVER) as client:
         client.put(["key"], [b"value"])
-        assert client.match_prefix(["key"] * 4096 + ["absent"]) == 4096
+        assert (client.match_prefix(keys) if prefix_only else sum(client.exists(keys))) == 4096
     first, second = proxy.frames(wire.EXISTS)
     assert [wire.HEADER.unpack_from(frame)[-1] for frame in (first, second)] == [0, 1]
     assert second[-32:] == first[-32:] != second[-64:-32]

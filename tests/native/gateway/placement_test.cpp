@@ -322,6 +322,24 @@ TEST_F(GatewayReadCopies, LookupInPiecesEarnsOneWholeCopy) {
   EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 10U);
 }
 
+TEST_F(GatewayReadCopies, PiecesOfAnExistsJoinInAnyOrder) {
+  store_on(2, key_range(0, 12), kLargeBytes);
+  std::array firsts{0U, 4U, 8U};
+  for (int i = 0; i < 57; ++i) {
+    for (const unsigned first : firsts) {
+      const Keys previous = first == 0 ? Keys{} : Keys{first - 1};
+      const auto piece = keys_frame(Opcode::exists, key_range(first, 4), 1, 0, previous);
+      ASSERT_EQ(client.call(piece)->number<std::uint32_t>(0), 4U);
+    }
+    std::ranges::next_permutation(firsts);
+    for (const unsigned first : {0U, 6U})
+      ASSERT_EQ(client.call(inline_get(key_range(first, 6), kLargeBytes, 1))->entry(0), EntryStatus::ok);
+    wait_for_copies();
+  }
+  EXPECT_EQ(std::popcount(holders(key_range(0, 12))), 2);
+  EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 12U);
+}
+
 TEST_F(GatewayReadCopies, HitThatEndsInsideAGetEarnsACopy) {
   store_on(2, key_range(0, 12), kLargeBytes);
   for (int i = 0; i < 57; ++i) {

@@ -94,11 +94,26 @@ void LocationHints::spend_copy(std::uint64_t hash) noexcept {
   store(hash, cell);
 }
 
-void LocationHints::remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys) {
-  if (keys.size() > kMaxHitKeys) return;
+void LocationHints::remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys,
+                                 std::uint64_t previous) {
   const std::lock_guard lock(hits_mutex_);
-  hits_[hash % kHits].hash = hash;
-  hits_[hash % kHits].keys = std::move(keys);
+  if (Hit& before = hits_[previous % kHits]; before.hash == previous && !before.keys.empty()) {
+    before.keys.insert(before.keys.end(), keys.begin(), keys.end());
+    keys = std::exchange(before.keys, {});
+    previous = before.previous;
+  }
+  const auto follows = [hash](const Hit& other) { return other.previous == hash && !other.keys.empty(); };
+  if (const auto after = std::ranges::find_if(hits_, follows); after != hits_.end()) {
+    const auto rest = std::exchange(after->keys, {});
+    keys.insert(keys.end(), rest.begin(), rest.end());
+    hash = after->hash;
+  }
+  Hit& hit = hits_[hash % kHits];
+  // Another client's lookup of the same keys may have joined all pieces already.
+  if (previous != 0 && hit.hash == hash && hit.keys.size() > keys.size()) return;
+  hit.hash = hash;
+  hit.previous = previous;
+  hit.keys = std::move(keys);
   std::size_t room = kMaxHitKeys;
   for (std::size_t i = 0; i < kHits; ++i) {
     auto& kept = hits_[(hash + i) % kHits].keys;

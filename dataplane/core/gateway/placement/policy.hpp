@@ -69,8 +69,9 @@ class LocationHints {
   void spend_copy(std::uint64_t hash) noexcept;
 
   // Keeps the keys that a lookup found, under the hash of the last one, until a GET reads that key. Other
-  // hits may be forgotten to make room.
-  void remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys);
+  // hits may be forgotten to make room. For a lookup in pieces, `previous` is the hash of the key before this
+  // piece, or 0. Adjacent pieces become one hit, in whichever order they finish.
+  void remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys, std::uint64_t previous);
   // Returns those keys once, or none.
   [[nodiscard]] std::vector<kv::EngineKey> take_hit(std::uint64_t hash);
   // Counts a read of the hit that has this hash of its own. Returns the number of earlier reads, modulo 256.
@@ -90,6 +91,7 @@ class LocationHints {
 
   struct Hit {
     std::atomic<std::uint64_t> hash{0};  // written under hits_mutex_
+    std::uint64_t previous{0};
     std::vector<kv::EngineKey> keys;
   };
 

@@ -142,19 +142,12 @@ class RequestOperation : public Operation {
     if (request_->op != Op::exists || request_->anchor) return;
     const auto last = std::find_if(entries().rbegin(), entries().rend(), found);
     if (last == entries().rend()) return;
-    // A full request may be the head of a growing dialog, which is the same on every turn. Only the pieces of
-    // a prefix lookup name their predecessor, and can be joined.
-    const bool may_continue = entries().size() == wire::kMaxBatch && last == entries().rbegin();
-    if (may_continue && request_->header.status != wire::kPrefixOnly) return;
     std::vector<kv::EngineKey> keys;
-    if (const auto& previous = request_->previous) {
-      keys = context().hints.take_hit(hash_of(*previous));
-      if (keys.empty()) return;
-    }
     for (const Entry& entry : entries()) {
       if (found(entry)) keys.push_back(entry.key);
     }
-    context().hints.remember_hit(hash_of(last->key), std::move(keys));
+    const auto& previous = request_->previous;
+    context().hints.remember_hit(hash_of(last->key), std::move(keys), previous ? hash_of(*previous) : 0);
   }
 
   // Any request shows that its dialog is active, including a turn too short to store a block.

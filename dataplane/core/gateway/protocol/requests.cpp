@@ -31,8 +31,8 @@ void check_header(const wire::Header& header) {
   if (!valid) throw wire::BadBody{"invalid request status " + std::to_string(header.status)};
   const std::uint32_t min_prefix = (header.status & wire::kAnchored) != 0 ? 1 : 0;
   const std::uint32_t max_prefix = put || header.is(wire::Opcode::anchor) ? wire::kMaxPrefix
-                                   : header.status == wire::kPrefixOnly   ? 1
-                                                                          : min_prefix;
+                                   : header.is(wire::Opcode::exists)      ? 1
+                                                                          : 0;
   if (header.prefix_count < min_prefix || header.prefix_count > max_prefix) {
     throw wire::BadBody{"prefix_count must be " + std::to_string(min_prefix) + " to " +
                         std::to_string(max_prefix)};
