@@ -1,14 +1,16 @@
 pkg_check_modules(URING REQUIRED IMPORTED_TARGET liburing>=2.3)
 
-add_library(akv_softcard STATIC cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp cli/stop_signals.cpp
-            common/faults.cpp store/async_store.cpp store/card_file.cpp store/file_recovery.cpp
-            store/drive_health.cpp store/drive_monitor.cpp store/eviction_policy.cpp store/file_reclaim.cpp
-            store/file_store.cpp store/io_ring.cpp store/key_index.cpp store/memory_store.cpp target/admin_commands.cpp
-            target/connection.cpp target/controller.cpp target/fabrics_commands.cpp target/identify.cpp
-            target/kv_commands.cpp target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp
-            target/rdma_connection.cpp target/rdma_listener.cpp target/worker.cpp
-            transport/address.cpp transport/receiver.cpp
-            transport/transfers.cpp transport/tx_queue.cpp)
+add_library(akv_softcard STATIC
+            cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp cli/stop_signals.cpp
+            common/faults.cpp
+            store/async_store.cpp store/card_file.cpp store/drive_health.cpp store/drive_monitor.cpp
+            store/eviction_policy.cpp store/file_batch.cpp store/file_read.cpp store/file_reclaim.cpp
+            store/file_recovery.cpp store/file_store.cpp store/io_ring.cpp store/key_index.cpp
+            store/memory_store.cpp
+            target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
+            target/identify.cpp target/kv_commands.cpp target/rdma_connection.cpp target/rdma_listener.cpp
+            target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp
+            transport/address.cpp transport/receiver.cpp transport/transfers.cpp transport/tx_queue.cpp)
 target_link_libraries(akv_softcard PUBLIC akv_nvme akv_verbs nlohmann_json::nlohmann_json
                       PRIVATE PkgConfig::SODIUM PkgConfig::URING)
 target_compile_definitions(akv_softcard PUBLIC AKV_VERSION="${PROJECT_VERSION}")

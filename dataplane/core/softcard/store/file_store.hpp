@@ -150,7 +150,7 @@ class FileStore final : public Store {
   [[nodiscard]] bool value_verifies(const RecordHeader& record, std::uint32_t segment,
                                     std::uint64_t offset) const;
 
-  // Reads.
+  // Reads (file_read.cpp).
   [[nodiscard]] std::optional<DecodedRecord> decode(std::span<const std::byte> raw, std::uint64_t sequence,
                                                     std::uint64_t offset) const;
   [[nodiscard]] std::optional<DecodedRecord> read_record(std::uint32_t segment, std::uint64_t sequence,
@@ -165,7 +165,7 @@ class FileStore final : public Store {
   [[nodiscard]] std::optional<Location> locate(const nvme::KvKey& key) const;
   [[nodiscard]] IndexEntry* entry_at(const Location& location) noexcept;
 
-  // Batched writes.
+  // Batched writes (file_batch.cpp).
   [[nodiscard]] bool try_stage(PutRequest& put) noexcept;
   void commit() noexcept;
   void retry_individually() noexcept;
