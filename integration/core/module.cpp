@@ -236,6 +236,10 @@ struct Call {
 
   // Unpins the buffers before the caller learns that it may resize or unmap them.
   Operation::State observe() {
+    if (transport && transport->inherited() && operation->state == Operation::State::pending) {
+      std::construct_at(&operation->error, closed_error());  // The parent's driver may have been writing it.
+      operation->state = Operation::State::done;
+    }
     const Operation::State state = operation->state;
     if (state == Operation::State::released) {
       clear();
@@ -255,12 +259,6 @@ struct Call {
   bool wait(bool interruptible) {
     Transport& core = submitted_to();
     while (observe() == Operation::State::pending) {
-      if (core.inherited()) {
-        std::construct_at(&operation->error,
-                          closed_error());  // The parent's driver may have been writing it.
-        operation->state = Operation::State::done;
-        continue;
-      }
       const bool checks_signals = interruptible && syscall(SYS_gettid) == getpid();
       without_gil([&] { core.wait(*operation, checks_signals ? now() + signal_check_interval : never); });
       if (interruptible && PyErr_CheckSignals() < 0) {

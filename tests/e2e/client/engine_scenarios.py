@@ -106,8 +106,10 @@ def fork_during_calls() -> None:
     for thread in threads:
         thread.start()
     for _ in range(100):
+        inherited = client.submit_exists(["key"])
         if not os.fork():
             signal.alarm(60)
+            assert inherited.done
             assert not client.poll()
             assert client.put(["from-child"], [b"x"]) == [Status.NOT_STORED]
             client.close()
