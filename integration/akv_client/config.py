@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import os
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 _DEFAULT_SOCKET = "/run/akv/gateway.sock"
+_MAX_TIMEOUT = 1e9  # Seconds. Longer waits overflow the clocks of the threading module.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +68,6 @@ class ClientConfig:
 
 
 def check_timeout(seconds: float, name: str = "timeout") -> float:
-    if not 0 < seconds < math.inf:
-        raise ValueError(f"{name} must be a positive, finite number of seconds, not {seconds}")
+    if not 0 < seconds <= _MAX_TIMEOUT:
+        raise ValueError(f"{name} must be above 0 and at most {_MAX_TIMEOUT:.0e} seconds, not {seconds}")
     return seconds

@@ -30,6 +30,7 @@ ABSENT = "/nonexistent/gateway.sock"
         {"timeout": 0},
         {"timeout": math.inf},
         {"connect_timeout": math.nan},
+        {"connect_timeout": 1e30},
     ],
 )
 def test_invalid_option_is_named(options: dict[str, Any]) -> None:
