@@ -139,9 +139,15 @@ UsableCards Worker::usable_cards() {
   return usable;
 }
 
+void Worker::submit(const std::string& serial, const std::shared_ptr<Batch>& batch) {
+  const std::uint64_t card_size = batch->op == Op::put ? cards_->condition(index_, serial).capacity_bytes : 0;
+  if (card_size != 0) return put_order_.add(serial, batch, put_window(card_size));
+  start(serial, batch);
+}
+
 // A card may grant fewer queues than there are workers. If no worker has one, the local channel fails the
 // batch.
-void Worker::submit(const std::string& serial, const std::shared_ptr<Batch>& batch) {
+void Worker::start(const std::string& serial, const std::shared_ptr<Batch>& batch) {
   const auto worker = cards_->serving_worker(index_, serial);
   if (worker && StripedBatch::is_large(*batch) && spread(serial, batch)) return;
   submit_to(worker.value_or(index_), serial, batch);
@@ -189,6 +195,8 @@ void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& ba
 }
 
 void Worker::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
+  // The local channel fails a waiting batch before it has sent anything.
+  if (const auto serial = put_order_.take(*batch)) submit_to(index_, *serial, batch);
   if (const auto striped = batch->striped.lock())
     return striped->cancel(reason, [this, reason](const auto& stripe) { cancel(stripe, reason); });
   run_on(batch->executing_worker, [batch, reason] {

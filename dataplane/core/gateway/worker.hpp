@@ -14,6 +14,7 @@
 #include "base/reactor.hpp"
 #include "card/card_set.hpp"
 #include "gateway/io/card_channel.hpp"
+#include "gateway/io/put_order.hpp"
 #include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/placement/router.hpp"
 #include "gateway/session/session.hpp"
@@ -64,6 +65,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   void run_on(std::size_t worker, Task task);
   void flush_outbox(std::size_t worker);
   [[nodiscard]] bool is_connected(std::string_view serial) noexcept;
+  void start(const std::string& serial, const std::shared_ptr<Batch>& batch);
   [[nodiscard]] bool spread(const std::string& serial, const std::shared_ptr<Batch>& batch);
   void submit_to(std::size_t worker, const std::string& serial, const std::shared_ptr<Batch>& batch);
   void execute(const std::string& serial, const std::shared_ptr<Batch>& batch);
@@ -81,6 +83,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   PollMode poll_mode_{PollMode::sleep};
   std::size_t stripe_worker_{index_};  // got this worker's latest stripe
   std::size_t executing_stripes_{0};
+  PutOrder put_order_{std::bind_front(&Worker::start, this)};
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
   std::size_t background_lookups_{0};
   OperationContext operation_context_;

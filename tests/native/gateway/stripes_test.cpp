@@ -158,10 +158,41 @@ TEST_F(GatewayStripes, PutStaysWithinTheCardsGraceForOrphans) {
   EXPECT_EQ(commands(card::IoOp::store), std::vector({0, 1, 1, 1}));
 }
 
+TEST_F(GatewayStripes, RequestsOfASessionShareTheGraceForOrphans) {
+  cards.state.capacity_bytes = std::uint64_t{32} * 8 * kStripeBlock;
+  cards.queues[1].hold = true;
+  for (unsigned id = 0; id < 3; ++id)
+    client->send(request(Opcode::put, 4, id + 1, 4 * id));
+  client->send(request(Opcode::put, 1, 4, 12));
+  run_all();
+  EXPECT_EQ(commands(card::IoOp::store), std::vector({2, 2, 2, 2}));
+
+  const Reply cancelled = call(cancel_frame(3));
+  EXPECT_EQ(cancelled.header.request_id, 3U);
+  EXPECT_EQ(hit_prefix(cancelled), 0U);
+  cards.queues[1].complete(1);  // The second request finishes, which does not move the window.
+  EXPECT_EQ(reply().header.request_id, 2U);
+  run_all();
+  EXPECT_EQ(commands(card::IoOp::store), std::vector({2, 2, 2, 2}));
+
+  cards.queues[1].complete(0);
+  EXPECT_EQ(hit_prefix(reply()) + hit_prefix(reply()), 5U);
+  EXPECT_EQ(commands(card::IoOp::store), std::vector({3, 2, 2, 2}));
+}
+
 TEST_F(GatewayStripes, PutToATinyCardIsNotSpread) {
   cards.state.capacity_bytes = 32 * kStripeBlock;
   store();
   EXPECT_EQ(commands(card::IoOp::store), std::vector({24, 0, 0, 0}));
+}
+
+TEST_F(GatewayStripes, SmallPutsToATinyCardDoNotAlternate) {
+  cards.state.capacity_bytes = std::uint64_t{32} * 2 * kStripeBlock;
+  cards.queues[0].hold = true;
+  client->send(request(Opcode::put, 2, 1, 0));
+  client->send(request(Opcode::put, 2, 2, 2));
+  run_all();
+  EXPECT_EQ(commands(card::IoOp::store), std::vector({2, 0, 0, 0}));
 }
 
 TEST_F(GatewayStripes, StalledWorkerHoldsBackTheOthersAndKeepsOnlyItsOwnBuffers) {

@@ -127,6 +127,12 @@ struct Batch : std::enable_shared_from_this<Batch> {
   }
   void report_released() { std::exchange(on_released, nullptr)(); }
 
+  [[nodiscard]] std::uint64_t bytes() const noexcept {
+    std::uint64_t total = 0;
+    for (const BatchEntry& entry : entries)
+      total += entry.buffer.size();
+    return total;
+  }
   [[nodiscard]] bool is_stripe() const noexcept { return stripe_workers > 1; }
 
   Op op{Op::get};

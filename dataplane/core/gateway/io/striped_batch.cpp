@@ -3,11 +3,11 @@
 #include <algorithm>
 #include <utility>
 
+#include "gateway/io/put_order.hpp"
+
 namespace akv::gateway {
 namespace {
 
-// A full software card evicts a block whose parent is late by 1/16 of its contents (docs/design/eviction.md).
-constexpr std::uint64_t kCardSizeDivisor = 32;
 // Workers that wait for room for their ciphertext notice it only at their next tick.
 constexpr std::uint64_t kHeapDivisor = 2;
 
@@ -15,7 +15,7 @@ constexpr std::uint64_t kHeapDivisor = 2;
 std::uint64_t window_of(const Batch& batch, const StripeLimits& limits, std::uint64_t largest_stripe) {
   std::uint64_t window = limits.workers * std::max(limits.window, 2 * largest_stripe);
   if (batch.op != Op::put) return window;
-  if (limits.card_size != 0) window = std::min(window, limits.card_size / kCardSizeDivisor);
+  if (limits.card_size != 0) window = std::min(window, put_window(limits.card_size));
   if (batch.keyspace->encrypted()) window = std::min(window, batch.keyspace->heap->limit() / kHeapDivisor);
   return window;
 }
@@ -23,10 +23,7 @@ std::uint64_t window_of(const Batch& batch, const StripeLimits& limits, std::uin
 }  // namespace
 
 bool StripedBatch::is_large(const Batch& batch) noexcept {
-  std::uint64_t bytes = 0;
-  for (const BatchEntry& entry : batch.entries)
-    bytes += entry.buffer.size();
-  return bytes > 2 * kStripeBytes;
+  return batch.bytes() > 2 * kStripeBytes;
 }
 
 bool StripedBatch::start(const std::shared_ptr<Batch>& batch, const StripeLimits& limits, Action submit) {
