@@ -76,8 +76,8 @@ test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd,
 	@tools/sandbox --host-network tests/k8s/build-images
 	@AKV_TEST_MODEL="$(MODEL)" tools/sandbox $(BIN)/python -m pytest -v -raP --timeout 1200 tests/k8s
 
-images: ## Build the gateway and cluster images (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker)
-	@tools/images gateway cluster
+images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker)
+	@tools/images
 
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/native-tests asan

@@ -47,9 +47,9 @@ def test_default_image_tag_is_the_project_version() -> None:
         "engine.name=akv-control",
         "podLabels.akv-gateway=other",
         "profile=rdma",
-        "softcards.enabled=true",
-        "softcards.replicas=65",
-        "softcards.misspelled=1",
+        "storage.enabled=true",
+        "storage.replicas=65",
+        "storage.misspelled=1",
     ],
 )
 def test_invalid_value_is_named(setting: str) -> None:
@@ -61,7 +61,7 @@ def test_invalid_value_is_named(setting: str) -> None:
 @pytest.mark.parametrize(
     ("setting", "replaces_pods"),
     [
-        ("softcards.replicas=3", False),
+        ("storage.replicas=3", False),
         ("gateway.config.log_level=debug", False),
         ("gateway.config.port=1", True),
     ],

@@ -22,7 +22,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import ClusterHost, cli_json, get_members
 from tests.support.k8s.commands import image, run, succeeds, wait_for
 
-IMAGE = image("cluster")
+IMAGE = image("docker-etcd")
 SOCKET = Path("/run/docker.sock")
 
 

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: akv
-description: An inference engine with the akv KV-cache gateway as sidecars, and optional software cards
+description: A shared KV-cache tier for LLM inference, with its card cluster, gateways and engines
 type: application
 version: 0.1.0
 appVersion: 0.1.0

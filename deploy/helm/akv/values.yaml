@@ -1,11 +1,13 @@
-# See docs/deploy/kubernetes.md. Choose one source of cards: softcards.enabled, cluster.hosts or storageDevices.
+# See docs/deploy/kubernetes.md.
+# Choose one source of cards: storage.enabled, cluster.release, cluster.hosts or storageDevices.
 
-# The gateway image from `make images`. It is not published, so push it to your own registry.
+# The image from `make images`. It is not published, so push it to your own registry.
 image:
-  repository: localhost/akv-gateway
+  repository: localhost/akv
   tag: ""  # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 imagePullSecrets: []
+clusterDomain: cluster.local  # of Kubernetes DNS
 
 # tcp: non-root, within the `restricted` Pod Security level.
 # spdk: kv-spdk in a privileged dataplane, with the host's network and IPC, hugepages and RDMA devices.
@@ -13,31 +15,71 @@ profile: tcp
 spdk:
   hugepagesGiB: 3  # in 2 MiB pages, for the clients' part of shared_memory_size
 
+# A card cluster in this release. Each pod is a storage host: the cluster service, etcd and software cards.
+storage:
+  enabled: false
+  replicas: 3  # before lowering it, see "Scale the storage" in docs/deploy/kubernetes.md
+  # Kubernetes does not allow changing these three after the installation.
+  cardsPerHost: 1
+  capacityGiB: 10  # of each card, which has a volume of its own
+  persistence:
+    storageClassName: ""
+    volumeMode: Filesystem  # or Block
+    stateStorageClassName: ""  # for the 5 GiB of etcd and the keys; defaults to storageClassName
+  # Other namespaces whose releases may use this cluster.
+  allowedNamespaces: []
+  # Overrides keys of `image`, so that the storage can be upgraded without replacing the engines.
+  image: {}
+  cluster:
+    env: []  # see docs/reference/settings.md
+    resources:
+      requests: {cpu: 100m, memory: 256Mi}
+  card:
+    extraArgs: []  # for `akv-softcard serve`, such as --direct
+    # The memory request defaults to 256 MiB plus the card's index.
+    resources:
+      requests: {cpu: 500m}
+  exporter:
+    resources:
+      requests: {cpu: 10m, memory: 64Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  # Without a podAntiAffinity of your own, the pods prefer different nodes.
+  affinity: {}
+  # A constraint without a labelSelector applies to the storage pods.
+  topologySpreadConstraints:
+    - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+  # Admits only storage pods, and the gateways of this and the allowed namespaces.
+  networkPolicy:
+    enabled: false
+    extraGateways: []  # NetworkPolicy peers, such as an ipBlock of the nodes for gateways on the host's network
+  podAnnotations: {}
+  podLabels: {}
+  podSecurityContext:
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch  # Always would make the private keys group-writable
+    seccompProfile: {type: RuntimeDefault}
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    allowPrivilegeEscalation: false
+    readOnlyRootFilesystem: true
+    capabilities: {drop: [ALL]}
+
+# A card cluster outside this release.
 cluster:
-  hosts: []  # cluster hosts, tried in order
-  tlsSecret: ""  # Secret with ca.pem, cert.pem and key.pem; all replicas share it
+  release: ""  # a release with storage.enabled
+  namespace: ""  # of that release; defaults to this one's
+  hosts: []  # storage hosts outside Kubernetes, tried in order
+  tlsSecret: ""  # for `hosts`: a Secret with ca.pem, cert.pem and key.pem, which all replicas share
 
 # A fixed list of cards, in the format of `storage_devices` in gateway.yaml.
 storageDevices: []
 
-softcards:
-  enabled: false
-  replicas: 2
-  capacityMiB: 1024  # of each card
-  # Without persistence, blocks are kept in memory.
-  persistence:
-    enabled: false
-    storageClassName: ""
-  extraArgs: []  # for `akv-softcard serve`
-  # The memory request defaults to 256 MiB, plus the capacity of a card in memory.
-  resources:
-    requests: {cpu: 500m}
-  nodeSelector: {}
-  tolerations: []
-
 dhchap:
-  # Secret with the cards' DH-HMAC-CHAP key (DHHC-1:...) under `key`. Without it, software cards get a random key.
-  # Set it if you render with `helm template` or Argo CD, which would generate another key each time.
+  # Secret with the cards' DH-HMAC-CHAP key (DHHC-1:...) under `key`. Without it, the storage pods generate one.
   existingSecret: ""
 
 gateway:
@@ -58,7 +100,7 @@ gateway:
     # The memory request defaults to shared_memory_size plus 256 MiB.
     resources:
       requests: {cpu: "1"}
-  # Also applies to the software cards and the init containers.
+  # Also applies to the init containers.
   securityContext:
     runAsNonRoot: true
     runAsUser: 10001

@@ -11,6 +11,7 @@ from tests.support.procs import wait_until
 
 T = TypeVar("T")
 TIMEOUT = 300
+IMAGE = "localhost/akv:test"
 
 
 class CommandError(Exception):
@@ -18,6 +19,7 @@ class CommandError(Exception):
 
 
 def image(stage: str) -> str:
+    """Return the name of a helper image."""
     return f"localhost/akv-{stage}:test"
 
 

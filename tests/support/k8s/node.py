@@ -1,18 +1,21 @@
 """A single-node Kubernetes with cluster DNS. It must run inside tools/sandbox.
 
-There is no kube-proxy, which changes machine-wide settings, and resource limits are not enforced.
+There is no kube-proxy, which changes machine-wide settings, so only headless Services and the API server's
+can be reached. Resource limits and network policies are not enforced.
 """
 
 from __future__ import annotations
 
 import json
 import secrets
+import socket
+import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from controlplane.local.process import Process, find_program
-from tests.support.k8s.commands import image, run, succeeds, wait_for
+from tests.support.k8s.commands import IMAGE, image, run, succeeds, wait_for
 
 NODE_ADDRESS = "10.244.0.1"
 CTR = ("ctr", "--namespace", "k8s.io")
@@ -21,6 +24,8 @@ _HOME = Path("/var/lib/kubernetes")
 KUBECONFIG = _HOME / "kubeconfig"
 _ETCD = "http://127.0.0.1:12379"
 _BRIDGE = "cni0"
+# The node owns the address of the Service `kubernetes`, and the API server listens on that Service's port.
+_API_SERVICE_ADDRESS = "10.96.0.1"
 _CONTAINERD = f"""
 version = 2
 disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs"]
@@ -44,7 +49,12 @@ _CNI = {
     "name": "pods",
     "type": "bridge",
     "bridge": _BRIDGE,
-    "ipam": {"type": "host-local", "subnet": "10.244.0.0/24", "gateway": NODE_ADDRESS},
+    "ipam": {
+        "type": "host-local",
+        "subnet": "10.244.0.0/24",
+        "gateway": NODE_ADDRESS,
+        "routes": [{"dst": "0.0.0.0/0"}],
+    },
 }
 _KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -56,11 +66,10 @@ _KUBELET = {
     "cgroupsPerQOS": False,
     "clusterDNS": [NODE_ADDRESS],
     "clusterDomain": "cluster.local",
-    "crashLoopBackOff": {"maxContainerRestartPeriod": "2s"},
     "enforceNodeAllocatable": [],
     "evictionHard": {"memory.available": "0%", "nodefs.available": "0%", "imagefs.available": "0%"},
     "failSwapOn": False,
-    "featureGates": {"KubeletCrashLoopBackOffMax": True, "KubeletInUserNamespace": True},
+    "featureGates": {"KubeletInUserNamespace": True},
     "imageGCHighThresholdPercent": 100,
     "localStorageCapacityIsolation": False,
     "makeIPTablesUtilChains": False,
@@ -76,6 +85,7 @@ _API_SERVER_FLAGS = (
     f"--cert-dir={_HOME}",
     f"--etcd-servers={_ETCD}",
     "--kubelet-preferred-address-types=InternalIP",
+    "--secure-port=443",
     "--service-account-issuer=https://kubernetes.default.svc",
     f"--service-account-key-file={_HOME}/service-account.key",
     f"--service-account-signing-key-file={_HOME}/service-account.key",
@@ -96,7 +106,8 @@ def run_node(log_dir: Path) -> Iterator[None]:
     _write_configuration()
     # Without a fixed MAC address, the bridge's changes whenever a pod comes or goes.
     run("ip", "link", "add", _BRIDGE, "address", "02:00:00:00:00:01", "up", "type", "bridge")
-    run("ip", "address", "add", f"{NODE_ADDRESS}/24", "dev", _BRIDGE)
+    for address in (f"{NODE_ADDRESS}/24", f"{_API_SERVICE_ADDRESS}/32"):
+        run("ip", "address", "add", address, "dev", _BRIDGE)
     with ExitStack() as cleanup:
 
         def start(name: str, *arguments: str) -> Process:
@@ -108,15 +119,31 @@ def run_node(log_dir: Path) -> Iterator[None]:
         start("etcd", *_ETCD_FLAGS)
         api_server = start("kube-apiserver", *_API_SERVER_FLAGS)
         _wait_ready(start("containerd", f"--config={_HOME}/containerd.toml"), *CTR, "version")
-        _import_images("pause", "libraries", "gateway")
+        _import_images(image("pause"), image("libraries"), IMAGE)
         _wait_ready(api_server, "kubectl", "get", "--raw=/readyz")
         kubeconfig = f"--kubeconfig={KUBECONFIG}"
-        for name in ("kube-controller-manager", "kube-scheduler"):
-            start(name, kubeconfig, "--leader-elect=false", "--secure-port=0")
+        flags = (kubeconfig, "--leader-elect=false", "--secure-port=0")
+        start("kube-controller-manager", *flags, f"--root-ca-file={_HOME}/apiserver.crt")
+        start("kube-scheduler", *flags)
         start("coredns", f"-conf={_HOME}/Corefile")
         kubelet = start("kubelet", kubeconfig, f"--config={_HOME}/kubelet.json", f"--node-ip={NODE_ADDRESS}")
         _wait_ready(kubelet, "kubectl", "wait", "--for=condition=Ready", "nodes", "--all")
         yield
+
+
+def add_volume(path: Path) -> None:
+    """Offer a directory or a block device as a PersistentVolume to claims without a storage class."""
+    node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [socket.gethostname().lower()]}
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "5Gi"},
+        "local": {"path": str(path)},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
+        "volumeMode": "Block" if path.is_block_device() else "Filesystem",
+    }
+    metadata = {"name": uuid.uuid4().hex}
+    manifest = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+    run("kubectl", "create", "--filename=-", stdin=json.dumps(manifest))
 
 
 def _wait_ready(process: Process, *command: str) -> None:
@@ -127,16 +154,16 @@ def _wait_ready(process: Process, *command: str) -> None:
     wait_for(ready, f"{process.name} is ready; see {process.log_file}")
 
 
-def _import_images(*stages: str) -> None:
+def _import_images(*images: str) -> None:
     archive = _HOME / "images.tar"
-    run("podman", "save", "--multi-image-archive", "--output", archive, *map(image, stages))
+    run("podman", "save", "--multi-image-archive", "--output", archive, *images)
     run(*CTR, "images", "import", archive)
     archive.unlink()
 
 
 def _write_configuration() -> None:
     token = secrets.token_hex()
-    server = {"server": f"https://{NODE_ADDRESS}:6443", "certificate-authority": f"{_HOME}/apiserver.crt"}
+    server = {"server": f"https://{NODE_ADDRESS}", "certificate-authority": f"{_HOME}/apiserver.crt"}
     kubeconfig = {
         "apiVersion": "v1",
         "kind": "Config",

@@ -30,7 +30,7 @@ _LOW_CPU = {"resources": {"requests": {"cpu": "10m"}}}
 _TEST_VALUES = {
     "image": {"tag": "test"},
     "gateway": {"dataplane": _LOW_CPU},
-    "softcards": _LOW_CPU,
+    "storage": {"capacityGiB": 1, "card": _LOW_CPU, "cluster": _LOW_CPU},
 }
 
 

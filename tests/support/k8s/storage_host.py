@@ -1,17 +1,17 @@
-"""A storage host with mTLS, run from the cluster image with the options in docs/deploy/install.md."""
+"""A storage host with mTLS, run from the image with the options in docs/deploy/install.md."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.k8s.commands import image, run, succeeds, wait_for
+from tests.support.k8s.commands import IMAGE, run, succeeds, wait_for
 from tests.support.k8s.node import NODE_ADDRESS
 
 SERVICE = "awide-cluster"
 _MOUNTS = ("/etc/adp", "/var/lib/etcd", "/var/log/adp", "/srv/docker/awide/monitoring", "/run/akv")
 _OPTIONS = (
     *("--network=host", "--init", "--read-only", "--tmpfs=/tmp", "--tmpfs=/run"),
-    *("--cap-drop=ALL", "--security-opt=no-new-privileges"),
+    *("--user=0", "--cap-drop=ALL", "--security-opt=no-new-privileges"),
 )
 _KEY_FILE = "/etc/adp/dhchap.key"
 _SETTINGS = f"""
@@ -29,7 +29,7 @@ class StorageHost:
     def __init__(self, root: Path) -> None:
         self._root = root
         self._containers: list[str] = []
-        self.dhchap_key = run("podman", "run", "--rm", image("gateway"), "akv-nvme", "gen-dhchap-key")
+        self.dhchap_key = run("podman", "run", "--rm", IMAGE, "akv-nvme", "gen-dhchap-key")
 
     def start(self) -> None:
         for path in (*_MOUNTS, "/etc/adp/awide-cluster"):
@@ -37,10 +37,8 @@ class StorageHost:
         self._path("/etc/adp/awide-cluster/awide-cluster.env").write_text(_SETTINGS)
         self._path(_KEY_FILE).touch(0o600)
         self._path(_KEY_FILE).write_text(self.dhchap_key)
-        self._run(SERVICE, image("cluster"))
-        self._run(
-            "exporter", "--entrypoint=akv-card-exporter", image("cluster"), f"--listen={NODE_ADDRESS}:7891"
-        )
+        self._run(SERVICE, IMAGE, "awide-cluster")
+        self._run("exporter", IMAGE, "akv-card-exporter", f"--listen={NODE_ADDRESS}:7891")
         socket = "/run/awide-cluster/admin.sock"
         wait_for(lambda: succeeds("podman", "exec", SERVICE, "test", "-S", socket), "the service listens")
         self.clustercli("create_cluster", "--name", "kv-cache")
@@ -54,7 +52,7 @@ class StorageHost:
     def add_card(self, number: int) -> None:
         """Start the container `card-NUMBER`."""
         self._run(
-            *(f"card-{number}", "--entrypoint=akv-softcard", image("cluster"), "serve", f"--id=xdp{number}"),
+            *(f"card-{number}", IMAGE, "akv-softcard", "serve", f"--id=xdp{number}"),
             *(f"--serial=L0P{number}", f"--nqn=nqn.2026-01.example.akv:{number}", "--capacity=512M"),
             *(f"--listen={NODE_ADDRESS}:{4420 + number}", f"--dhchap-secret-file={_KEY_FILE}"),
         )

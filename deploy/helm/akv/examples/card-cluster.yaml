@@ -1,4 +1,4 @@
-# Two vLLM replicas that use a card cluster over NVMe/TCP.
+# Two vLLM replicas that use storage hosts outside Kubernetes, over NVMe/TCP.
 replicas: 2
 engine:
   image: vllm/vllm-openai:v0.35.0

@@ -1,6 +1,7 @@
-# Software cards, and a patch for a Deployment of your own whose engine container is named `vllm`.
+# One storage pod, and a patch for a Deployment of your own whose engine container is named `vllm`.
 engine:
   enabled: false
   name: vllm
-softcards:
+storage:
   enabled: true
+  replicas: 1

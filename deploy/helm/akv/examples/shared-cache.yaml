@@ -1,4 +1,4 @@
-# Two vLLM replicas that share two software cards.
+# Two vLLM replicas that share a card cluster of three storage pods.
 replicas: 2
 engine:
   image: vllm/vllm-openai:v0.35.0
@@ -6,5 +6,5 @@ engine:
   args: [--enable-prompt-tokens-details]
   resources:
     limits: {nvidia.com/gpu: 1}
-softcards:
+storage:
   enabled: true

@@ -1,11 +1,7 @@
-{{- define "akv.softcards.nqnPrefix" -}}
-nqn.2026-01.example.akv:{{ .Release.Namespace }}:{{ include "akv.name" . }}
-{{- end }}
-
 {{/* The keys of gateway.yaml that follow from the pod's layout and the source of cards. */}}
 {{- define "akv.managedConfig" -}}
-{{- if ne 1 (list .Values.softcards.enabled .Values.cluster.hosts .Values.storageDevices | compact | len) }}
-{{- fail "choose one source of cards: set exactly one of softcards.enabled, cluster.hosts and storageDevices" }}
+{{- if ne 1 (list .Values.storage.enabled .Values.cluster.release .Values.cluster.hosts .Values.storageDevices | compact | len) }}
+{{- fail "choose one source of cards: set exactly one of storage.enabled, cluster.release, cluster.hosts and storageDevices" }}
 {{- end -}}
 client_socket: /run/akv/gateway.sock
 client_socket_group: {{ int64 .Values.podSecurityContext.fsGroup }}
@@ -29,14 +25,6 @@ cluster_cert: /etc/akv/tls/cert.pem
 cluster_key: /etc/akv/tls/key.pem
 {{- else if .Values.storageDevices }}
 storage_devices: {{ toJson .Values.storageDevices }}
-{{- else }}
-{{- $cards := printf "%s-card" (include "akv.name" .) }}
-storage_devices:
-  {{- range until (int .Values.softcards.replicas) }}
-  - serial: card-{{ . }}
-    nqn: {{ include "akv.softcards.nqnPrefix" $ }}:{{ . }}
-    traddr: {{ $cards }}-{{ . }}.{{ $cards }}.{{ $.Release.Namespace }}.svc
-  {{- end }}
 {{- end }}
 {{- end }}
 

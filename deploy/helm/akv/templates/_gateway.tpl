@@ -107,7 +107,6 @@ initContainers:
     volumeMounts:
       - {name: akv-client, mountPath: /out}
   {{- end }}
-  {{- include "akv.dhchap.initContainers" . | nindent 2 }}
   {{- include "akv.gateway.dataplane" . | nindent 2 }}
   {{- include "akv.gateway.control" . | nindent 2 }}
 {{- end }}

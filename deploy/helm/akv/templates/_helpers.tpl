@@ -45,22 +45,5 @@ resources:
 {{- if .Values.dhchap.existingSecret -}}
 - name: akv-dhchap
   secret: {secretName: {{ .Values.dhchap.existingSecret | quote }}, defaultMode: 0440}
-{{- else if .Values.softcards.enabled -}}
-- name: akv-dhchap-seed
-  secret: {secretName: {{ include "akv.name" . }}-dhchap, defaultMode: 0440}
-- name: akv-dhchap
-  emptyDir: {medium: Memory}
-{{- end }}
-{{- end }}
-
-{{/* A key ends with a CRC-32, which templates cannot compute. */}}
-{{- define "akv.dhchap.initContainers" -}}
-{{- if and .Values.softcards.enabled (not .Values.dhchap.existingSecret) -}}
-- name: akv-dhchap
-  {{- include "akv.initContainer" . | nindent 2 }}
-  command: [sh, -ec, "umask 027; rm -f /out/key; akv-nvme gen-dhchap-key --secret-file /in/seed >/out/key"]
-  volumeMounts:
-    - {name: akv-dhchap-seed, mountPath: /in, readOnly: true}
-    - {name: akv-dhchap, mountPath: /out}
 {{- end }}
 {{- end }}

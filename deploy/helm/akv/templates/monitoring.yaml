@@ -18,6 +18,25 @@ spec:
         - action: replace
           targetLabel: job
           replacement: akv-gateway/{{ .Release.Namespace }}/{{ .Release.Name }}
+{{- if .Values.storage.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ include "akv.name" . }}-storage
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- merge (include "akv.labels" . | fromYaml) .Values.monitoring.podMonitor.labels | toYaml | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "akv.storage.selectorLabels" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: metrics
+      interval: {{ .Values.monitoring.podMonitor.interval }}
+      relabelings:
+        - action: replace
+          targetLabel: job
+          replacement: akv-cards/{{ .Release.Namespace }}/{{ .Release.Name }}
+{{- end }}
 {{- end }}
 {{- if .Values.monitoring.prometheusRule.enabled }}
 ---

@@ -1,0 +1,185 @@
+{{- define "akv.storage.selectorLabels" -}}
+{{ include "akv.selectorLabels" . }}
+app.kubernetes.io/component: storage
+{{- end }}
+
+{{- define "akv.storage.metadata" -}}
+name: {{ include "akv.name" . }}-storage
+namespace: {{ .Release.Namespace | quote }}
+labels: {{- include "akv.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* Fields of every container of a storage pod. */}}
+{{- define "akv.storage.container" -}}
+{{- $image := merge (deepCopy .Values.storage.image) .Values.image -}}
+{{ include "akv.container" (dict "Chart" .Chart "Values" (dict "image" $image)) }}
+securityContext: {{- toYaml .Values.storage.securityContext | nindent 2 }}
+{{- end }}
+
+{{- define "akv.storage.podEnv" -}}
+- name: POD_NAME
+  valueFrom:
+    fieldRef: {fieldPath: metadata.name}
+- name: POD_INDEX
+  valueFrom:
+    fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+- name: POD_IP
+  valueFrom:
+    fieldRef: {fieldPath: status.podIP}
+{{- end }}
+
+{{/* The directory of the DH-HMAC-CHAP key. Cards get only this part of the state volume, and never the CA's key. */}}
+{{- define "akv.storage.keyMount" -}}
+mountPath: /etc/akv/dhchap
+{{- if .Values.dhchap.existingSecret }}
+name: dhchap
+{{- else }}
+name: state
+subPath: dhchap
+{{- end }}
+{{- end }}
+
+{{- define "akv.storage.clusterService" -}}
+{{- $name := printf "%s-storage" (include "akv.name" .) -}}
+- name: cluster
+  {{- include "akv.storage.container" . | nindent 2 }}
+  command: [awide-cluster, --config-dir, /var/lib/akv]
+  env:
+    {{- include "akv.storage.podEnv" . | nindent 4 }}
+    - {name: AWC_STATEFULSET, value: {{ $name }}}
+    - {name: AWC_HOST, value: $(POD_NAME)}
+    - {name: AWC_ADDRESS, value: $(POD_NAME).{{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}}
+    - {name: AWC_LISTEN_ADDRESS, value: $(POD_IP)}
+    - {name: AWC_PROBES, value: "$(POD_IP):9559"}
+    - {name: AWC_STATE_DIR, value: /var/lib/akv/state}
+    - {name: AWC_DATA_DIR, value: /var/lib/akv/etcd}
+    - {name: AWC_LOG_DIR, value: /var/lib/akv/log}
+    - {name: AWC_MONITORING_DIR, value: /tmp}
+    - {name: AWC_DHCHAP_SECRET_FILE, value: /etc/akv/dhchap/key}
+    - {name: AWC_METRICS, value: exporters}
+    - {name: AWC_EXPORTER_TLS, value: "1"}
+    - {name: AWC_PING_PORT, value: "0"}
+    {{- /* Five minutes, so that a voter keeps its seat while its pod is replaced. */}}
+    - {name: BAD_MEMBER_STRIKES, value: "50"}
+    {{- with .Values.storage.cluster.env }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  ports:
+    - {name: api, containerPort: 5000}
+    - {name: etcd-client, containerPort: 2379}
+    - {name: etcd-peer, containerPort: 2380}
+    - {name: probes, containerPort: 9559}
+  startupProbe:
+    httpGet: {path: /livez, port: probes}
+    periodSeconds: 2
+    timeoutSeconds: 5
+    failureThreshold: 150
+  livenessProbe:
+    httpGet: {path: /livez, port: probes}
+    timeoutSeconds: 5
+    failureThreshold: 6
+  {{- /* Rolling updates and evictions wait for this, which keeps etcd's quorum. */}}
+  readinessProbe:
+    httpGet: {path: /readyz, port: probes}
+    periodSeconds: 2
+    timeoutSeconds: 5
+  resources: {{- toYaml .Values.storage.cluster.resources | nindent 4 }}
+  volumeMounts:
+    - {name: state, mountPath: /var/lib/akv}
+    - {name: cards, mountPath: /run/akv}
+    - {name: admin, mountPath: /run/awide-cluster}
+    - {name: tmp, mountPath: /tmp}
+    - {{- include "akv.storage.keyMount" . | nindent 6 }}
+    {{- include "akv.apiAccess.mount" . | nindent 4 }}
+{{- end }}
+
+{{/* Takes (list ROOT INDEX). */}}
+{{- define "akv.storage.card" -}}
+{{- $root := first . }}
+{{- $index := last . }}
+{{- $storage := $root.Values.storage }}
+{{- $block := eq $storage.persistence.volumeMode "Block" -}}
+- name: card-{{ $index }}
+  {{- include "akv.storage.container" $root | nindent 2 }}
+  {{- /* On an empty volume, the cluster service has yet to write the key. */}}
+  command:
+    - sh
+    - -c
+    - trap exit TERM; until [ -s /etc/akv/dhchap/key ]; do sleep 1; done; exec akv-softcard serve "$@"
+    - card
+  args:
+    - --id=xdp{{ $index }}
+    - --serial=S$(POD_INDEX)C{{ $index }}
+    - --nqn=nqn.2026-01.example.akv:{{ $root.Release.Namespace }}:$(POD_NAME):{{ $index }}
+    - --listen=$(POD_IP):{{ add 4420 $index }}
+    - --dhchap-secret-file=/etc/akv/dhchap/key
+    - --capacity={{ int64 $storage.capacityGiB }}G
+    - --file={{ ternary "/dev/card" "/data/card" $block }}
+    {{- with $storage.card.extraArgs }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  env: {{- include "akv.storage.podEnv" $root | nindent 4 }}
+  ports:
+    - {name: nvme-{{ $index }}, containerPort: {{ add 4420 $index }}}
+  {{- /* A large card needs minutes to rebuild its index. */}}
+  startupProbe:
+    exec: {command: [akv-softcard, ctl, --id=xdp{{ $index }}, stats]}
+    periodSeconds: 2
+    timeoutSeconds: 5
+    failureThreshold: 900
+  livenessProbe:
+    exec: {command: [akv-softcard, ctl, --id=xdp{{ $index }}, stats]}
+    timeoutSeconds: 5
+  {{- /* The index takes about 1/450 of the capacity. */}}
+  {{- $memoryMiB := add 256 (div (mul $storage.capacityGiB 1024) 450) }}
+  resources: {{- include "akv.resources" (list $storage.card.resources $memoryMiB) | nindent 4 }}
+  volumeMounts:
+    - {name: cards, mountPath: /run/akv}
+    - {{- include "akv.storage.keyMount" $root | nindent 6 }}
+      readOnly: true
+    {{- if not $block }}
+    - {name: card-{{ $index }}, mountPath: /data}
+    {{- else }}
+  volumeDevices:
+    - {name: card-{{ $index }}, devicePath: /dev/card}
+    {{- end }}
+{{- end }}
+
+{{- define "akv.storage.exporters" -}}
+- name: exporter
+  {{- include "akv.storage.container" . | nindent 2 }}
+  command: [akv-card-exporter, "--listen=$(POD_IP),7891", --tls-dir=/var/lib/akv/state/pki]
+  env: {{- include "akv.storage.podEnv" . | nindent 4 }}
+  ports:
+    - {name: exporter, containerPort: 7891}
+  resources: {{- toYaml .Values.storage.exporter.resources | nindent 4 }}
+  volumeMounts:
+    - {name: state, mountPath: /var/lib/akv, readOnly: true}
+    - {name: cards, mountPath: /run/akv}
+{{- if .Values.monitoring.podMonitor.enabled }}
+{{- /* Prometheus has no certificate of the cluster. Card health never depends on this plaintext copy. */}}
+- name: metrics
+  {{- include "akv.storage.container" . | nindent 2 }}
+  command: [akv-card-exporter, "--listen=$(POD_IP),7892", --insecure]
+  env: {{- include "akv.storage.podEnv" . | nindent 4 }}
+  ports:
+    - {name: metrics, containerPort: 7892}
+  resources: {{- toYaml .Values.storage.exporter.resources | nindent 4 }}
+  volumeMounts:
+    - {name: cards, mountPath: /run/akv}
+{{- end }}
+{{- end }}
+
+{{/* Takes (list NAME CLASS MODE SIZE). */}}
+{{- define "akv.storage.claim" -}}
+- metadata:
+    name: {{ index . 0 }}
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with index . 1 }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+    volumeMode: {{ index . 2 }}
+    resources:
+      requests: {storage: {{ index . 3 }}}
+{{- end }}

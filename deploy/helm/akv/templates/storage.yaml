@@ -1,0 +1,101 @@
+{{- if .Values.storage.enabled }}
+{{- $storage := .Values.storage }}
+{{- $persistence := $storage.persistence }}
+{{- $cards := until (int $storage.cardsPerHost) }}
+{{- $selector := dict "matchLabels" (include "akv.storage.selectorLabels" . | fromYaml) }}
+{{- if gt (mul $storage.replicas $storage.cardsPerHost) 64 }}
+{{- fail "a cluster has at most 64 cards; lower storage.replicas or storage.cardsPerHost" }}
+{{- end }}
+apiVersion: v1
+kind: Service
+metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
+spec:
+  clusterIP: None
+  # A pod becomes ready only after it has found the others.
+  publishNotReadyAddresses: true
+  selector: {{- toYaml $selector.matchLabels | nindent 4 }}
+  ports:
+    - {name: api, port: 5000}
+    - {name: etcd-client, port: 2379}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {{- toYaml $selector | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ include "akv.name" . }}-storage
+  replicas: {{ $storage.replicas }}
+  podManagementPolicy: Parallel
+  selector: {{- toYaml $selector | nindent 4 }}
+  template:
+    metadata:
+      labels: {{- merge (deepCopy $selector.matchLabels) $storage.podLabels | toYaml | nindent 8 }}
+      annotations:
+        kubectl.kubernetes.io/default-container: cluster
+        {{- with $storage.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      serviceAccountName: {{ include "akv.name" . }}-storage
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 120  # a card syncs its file when it stops
+      securityContext: {{- toYaml $storage.podSecurityContext | nindent 8 }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
+      {{- with get $storage $key }}
+      {{ $key }}: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- end }}
+      {{- $affinity := deepCopy $storage.affinity }}
+      {{- if not (hasKey $affinity "podAntiAffinity") }}
+      {{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) }}
+      {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
+      {{- end }}
+      affinity: {{- toYaml $affinity | nindent 8 }}
+      {{- with $storage.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        - {{- merge (deepCopy .) (ternary dict (dict "labelSelector" $selector) (hasKey . "labelSelector")) | toYaml | nindent 10 }}
+        {{- end }}
+      {{- end }}
+      containers:
+        {{- include "akv.storage.clusterService" . | nindent 8 }}
+        {{- range $cards }}
+        {{- include "akv.storage.card" (list $ .) | nindent 8 }}
+        {{- end }}
+        {{- include "akv.storage.exporters" . | nindent 8 }}
+      volumes:
+        - name: cards
+          emptyDir: {medium: Memory}
+        - name: admin
+          emptyDir: {medium: Memory}
+        - name: tmp
+          emptyDir: {}
+        {{- with .Values.dhchap.existingSecret }}
+        - name: dhchap
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
+        {{- include "akv.apiAccess.volume" . | nindent 8 }}
+  volumeClaimTemplates:
+    {{- $stateClass := $persistence.stateStorageClassName | default $persistence.storageClassName }}
+    {{- include "akv.storage.claim" (list "state" $stateClass "Filesystem" "5Gi") | nindent 4 }}
+    {{- $sizeMiB := mul $storage.capacityGiB 1024 }}
+    {{- if eq $persistence.volumeMode "Filesystem" }}
+    {{- /* Room for the file system's metadata and reserved blocks. */}}
+    {{- $sizeMiB = add $sizeMiB (div $sizeMiB 10) 64 }}
+    {{- end }}
+    {{- range $cards }}
+    {{- $claim := list (printf "card-%d" .) $persistence.storageClassName $persistence.volumeMode (printf "%dMi" $sizeMiB) }}
+    {{- include "akv.storage.claim" $claim | nindent 4 }}
+    {{- end }}
+{{- end }}
