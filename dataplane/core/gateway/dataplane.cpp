@@ -252,6 +252,8 @@ void Dataplane::wait_no_sessions(std::chrono::milliseconds timeout) const {
 
 bool Dataplane::stop(std::chrono::milliseconds timeout) {
   if (threads_.empty()) return true;
+  // Once the listener has closed, a successor may bind the same path.
+  ::unlink(config_.client_socket.c_str());
   bool clean = true;
   try {
     run_on_all_workers(
@@ -268,7 +270,6 @@ bool Dataplane::stop(std::chrono::milliseconds timeout) {
     clean = false;
   }
   join();
-  ::unlink(config_.client_socket.c_str());
   return clean;
 }
 

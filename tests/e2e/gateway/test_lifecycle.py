@@ -167,8 +167,11 @@ def test_sigterm_waits_for_a_read_until_the_drain_timeout(
             if card_resumes:
                 wait_until(lambda: probe(address, "/readyz") == 503, "the dataplane is draining")
                 assert probe(address, "/livez") == 200
+                wait_until(lambda: not dataplane.client_socket.exists(), "the path is free for a successor")
+                dataplane.client_socket.touch()
                 card.resume()
             assert dataplane.running.wait_exit() == 0
+            assert dataplane.client_socket.exists() == card_resumes
             assert hits.result() == card_resumes
 
 
