@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 
 import grpc
@@ -59,6 +60,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._reload_failed = reload_failed
         self._check_paths = check_paths
         self._version = package_version()
+        self._started = time.time()
         self._plan: plan_pb2.Plan | None = None
         self._settled = True
         self._applying: asyncio.Task[bool] | None = None
@@ -123,6 +125,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             draining_serials=self._draining_serials(),
             host_uuid=self._host_uuid,
             version=self._version,
+            start_time_seconds=self._started,
             plan_sequence=self._plan.sequence if self._plan is not None and self._settled else 0,
         )
 

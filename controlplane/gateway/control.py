@@ -82,6 +82,7 @@ class ControlProcess:
         self._saved = SavedPlan(Path(config.state_dir))
         self._watchdog = Watchdog(self.clock)
         self._certificate_expiry = _certificate_expiry(config)
+        self._started = time.time()
         self._reconnect = False
         self._last_answer: float | None = None
         self._pin_error: str | None = None
@@ -239,6 +240,7 @@ class ControlProcess:
             dataplane=dataplane,
             certificate_expiry=self._certificate_expiry,
             reload_failed=self.source.reload_failed,
+            started=self._started,
             written=time.time(),
         )
 

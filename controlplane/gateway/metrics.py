@@ -57,6 +57,7 @@ class GatewayStatus:
         dataplane: None while the dataplane is unreachable.
         certificate_expiry: Unix times by certificate, `leaf` or `ca`.
         reload_failed: The control process rejected the latest configuration.
+        started: Unix time at which the control process started.
         written: Unix time at which this status was collected.
     """
 
@@ -71,6 +72,7 @@ class GatewayStatus:
     dataplane: dataplane_pb2.GetStatusResponse | None
     certificate_expiry: Mapping[str, float]
     reload_failed: bool
+    started: float
     written: float
 
     def collect(self) -> Iterator[Metric]:
@@ -98,14 +100,17 @@ def render(status: GatewayStatus) -> str:
 def _process_metrics(status: GatewayStatus) -> Iterator[Metric]:
     dataplane = status.dataplane
     processes = [("control", package_version(), status.reload_failed)]
+    starts = [({"process": "control"}, status.started)]
     yield _gauge("dataplane_up", "1 if the dataplane responds.", dataplane is not None)
     if dataplane is not None:
         processes.append(("dataplane", dataplane.version, dataplane.reload_failed))
+        starts.append(({"process": "dataplane"}, dataplane.start_time_seconds))
         yield _gauge(
             "worker_stall_seconds", "Age of an unanswered heartbeat.", dataplane.worker_stall_seconds
         )
     versions = [({"process": name, "version": version}, 1) for name, version, _ in processes]
     yield _family("build_info", "Version of each process.", versions)
+    yield _family("start_time_seconds", "Time at which each process started.", starts)
     reloads = [({"process": name}, not failed) for name, _, failed in processes]
     yield _family("config_last_reload_successful", "0 if the latest configuration was rejected.", reloads)
 

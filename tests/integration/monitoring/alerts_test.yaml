@@ -10,6 +10,8 @@ tests:
         values: 0x20
       - series: 'xkv_gateway_status_timestamp_seconds{job="akv", instance="a"}'
         values: 0+60x20
+      - series: 'xkv_gateway_start_time_seconds{job="akv", instance="a", process="control"}'
+        values: 0x16 stale _ 1130 1130
       - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
         values: 1x18 0 0
       - series: 'xkv_gateway_plan_in_sync{job="akv", instance="a"}'
@@ -68,6 +70,32 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvTargetDown"}', value: 1}
           - {labels: '{alertname="AkvStatusStale"}', value: 1}
+
+  - name: the control process crash-loops, is seldom scraped, and is down at the moment
+    interval: 1m
+    input_series:
+      - series: 'up{job="akv", instance="a"}'
+        values: 0 1 0x3 1 0x3 1 0x3 1 0x3
+      - series: 'xkv_gateway_start_time_seconds{job="akv", instance="a", process="control"}'
+        values: _ 50 stale _x3 350 stale _x3 650 stale _x3 950 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvGatewayRestarting"}', value: 1}
+
+  - name: the dataplane crash-loops between scrapes
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
+        values: 1x20
+      - series: 'xkv_gateway_start_time_seconds{job="akv", instance="a", process="dataplane"}'
+        values: 0+60x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvGatewayRestarting"}', value: 1}
 
   - name: a dead dataplane is not also a rejected plan
     interval: 1m

@@ -32,9 +32,11 @@ def make_status(**changes: Any) -> GatewayStatus:
             card_metric_help={"timeouts_total": "Timeouts.", "used_bytes": "Fill."},
             counters={"misses": 9, "miss_timeout": 9, "sessions": 2, "busy_ns": 1_500_000_000, "novel": 3},
             gauge_names=["sessions"],
+            start_time_seconds=1_650_000_000.0,
         ),
         "certificate_expiry": {"leaf": 1_800_000_000.0},
         "reload_failed": False,
+        "started": 1_600_000_000.0,
         "written": 1_700_000_001.0,
     }
     return GatewayStatus(**{**values, **changes})
@@ -50,6 +52,12 @@ def test_status_reports_cards_in_use() -> None:
     assert 'xkv_gateway_storage_group_fault{fault="slow",group="L0P0"} 1.0' in lines
     assert 'xkv_gateway_storage_group_timeouts_total{group="L0P0"} 4.0' in lines
     assert "xkv_gateway_cluster_last_answer_timestamp_seconds 1.70000000025e+09" in lines
+
+
+def test_each_process_has_its_start_time() -> None:
+    lines = render(make_status()).splitlines()
+    assert 'xkv_gateway_start_time_seconds{process="control"} 1.6e+09' in lines
+    assert 'xkv_gateway_start_time_seconds{process="dataplane"} 1.65e+09' in lines
 
 
 def test_card_metrics_are_exported_as_the_dataplane_describes_them() -> None:

@@ -27,6 +27,15 @@ groups:
           summary: "The dataplane of {{ $labels.instance }} does not respond."
           runbook: docs/troubleshoot/alerts.md#akvdataplanedown
 
+      # A process that is up for one scrape now and then restarts the timers of AkvTargetDown and
+      # AkvDataplaneDown. The range keeps this rule firing while akv-gateway serves no metrics.
+      - alert: AkvGatewayRestarting
+        expr: changes(xkv_gateway_start_time_seconds[20m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.process }} process of {{ $labels.instance }} keeps crashing or hanging."
+          runbook: docs/troubleshoot/alerts.md#akvgatewayrestarting
+
       - alert: AkvWorkerStalled
         expr: xkv_gateway_worker_stall_seconds > 5
         for: 2m
