@@ -46,7 +46,8 @@ def test_default_image_tag_is_the_project_version() -> None:
         "engine.port=9557",
         "engine.name=akv-control",
         "podLabels.akv-gateway=other",
-        "profile=rdma",
+        "profile=roce",
+        "gateway.mode=node",
         "storage.enabled=true",
         "storage.replicas=65",
         "storage.misspelled=1",
@@ -103,3 +104,48 @@ def test_the_users_python_path_and_shared_memory_combine_with_the_charts() -> No
     (engine,) = render("card-cluster", env, mount)["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
     assert [e["value"] for e in engine["env"] if e["name"] == "PYTHONPATH"] == ["/plugins:/opt/akv/python"]
     assert [m["name"] for m in engine["volumeMounts"] if m["mountPath"] == "/dev/shm"] == ["own"]
+
+
+def test_nothing_in_a_sidecar_can_hold_up_the_engine() -> None:
+    manifests = render("card-cluster", "dhchap.existingSecret=cards", "gateway.namespaceSecrets=tenants")
+    spec = manifests["Deployment/akv"]["spec"]["template"]["spec"]
+    client, *sidecars = spec["initContainers"]
+    assert client["name"] == "akv-client"
+    assert [sidecar["command"][0] for sidecar in sidecars] == ["akv-supervisor", "akv-supervisor"]
+    assert not [key for sidecar in sidecars for key in sidecar if key.endswith("Probe")]
+    sources = [
+        volume[kind] for volume in spec["volumes"] for kind in ("secret", "configMap") if kind in volume
+    ]
+    assert sources
+    assert all(source["optional"] for source in sources)
+
+
+@pytest.mark.parametrize("profile", ["tcp", "rdma", "spdk"])
+def test_engine_pod_is_independent_of_the_nodes_gateway(profile: str) -> None:
+    manifests = render(
+        "card-cluster", "gateway.mode=daemonset", f"profile={profile}", "gateway.config.port=1"
+    )
+    assert manifests["Deployment/akv"] == render("card-cluster", "gateway.mode=daemonset")["Deployment/akv"]
+    engine, gateway = (
+        {volume["name"]: volume for volume in manifests[name]["spec"]["template"]["spec"]["volumes"]}
+        for name in ("Deployment/akv", "DaemonSet/akv-gateway")
+    )
+    assert engine.keys() == {"akv-socket", "akv-client", "engine-home", "engine-shm"}
+    assert engine["akv-socket"] == gateway["akv-socket"]
+
+
+@pytest.mark.parametrize("mode", ["sidecar", "daemonset"])
+@pytest.mark.parametrize("resource", ["", "rdma/hca"])
+def test_rdma_devices_come_from_a_plugin_or_from_the_host(mode: str, resource: str) -> None:
+    manifests = render("card-cluster", "profile=rdma", f"gateway.mode={mode}", f"rdma.resource={resource}")
+    spec = manifests.get("DaemonSet/akv-gateway", manifests["Deployment/akv"])["spec"]["template"]["spec"]
+    containers = {item["name"]: item for item in spec["initContainers"] + spec["containers"]}
+    dataplane, security = containers["akv-dataplane"], containers["akv-dataplane"]["securityContext"]
+    mounts = [mount["mountPath"] for mount in dataplane["volumeMounts"]]
+    assert spec["hostNetwork"]
+    assert "hostIPC" not in spec
+    assert security["runAsUser"] == containers["akv-control"]["securityContext"]["runAsUser"] == 0
+    assert security.get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
+    if resource:
+        assert dataplane["resources"]["limits"] == {resource: 1}
+        assert security["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}

@@ -10,8 +10,13 @@ imagePullSecrets: []
 clusterDomain: cluster.local  # of Kubernetes DNS
 
 # tcp: non-root, within the `restricted` Pod Security level.
-# spdk: kv-spdk in a privileged dataplane, with the host's network and IPC, hugepages and RDMA devices.
+# rdma: kv-nvme with RDMA devices. The gateway runs as root.
+# spdk: kv-spdk in a privileged dataplane, with RDMA devices, the host's IPC and hugepages.
 profile: tcp
+rdma:  # for the profiles rdma and spdk
+  # A device plugin's resource, such as rdma/hca_shared. Without it, a privileged dataplane mounts /dev/infiniband.
+  resource: ""
+  hostNetwork: true  # turn it off if the pod gets an RDMA interface of its own
 spdk:
   hugepagesGiB: 3  # in 2 MiB pages, for the clients' part of shared_memory_size
 
@@ -83,6 +88,15 @@ dhchap:
   existingSecret: ""
 
 gateway:
+  # sidecar: in each engine's pod. daemonset: one for all engines of a node. See docs/deploy/kubernetes-gateways.md.
+  mode: sidecar
+  daemonset:
+    podAnnotations: {}
+    # Further fields of the pod. Add a nodeSelector that covers every node with an engine.
+    podSpec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      tolerations: [{operator: Exists}]
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
     thread_pool_size: 4  # one large transfer uses all of them

@@ -7,7 +7,7 @@ import json
 import shutil
 import uuid
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from tests.support.k8s import engine
 from tests.support.k8s.commands import TIMEOUT, Namespace, image, run, wait_for
 from tests.support.k8s.node import CTR
 from tests.support.paths import REPO_ROOT
+from tests.support.procs import wait_until
 
 CHART = REPO_ROOT / "deploy/helm/akv"
 SIDECARS = ("akv-control", "akv-dataplane")
@@ -42,12 +43,18 @@ def render(example: str, *settings: str) -> dict[str, Any]:
 
 
 class Pod:
-    """A pod with an engine and a gateway."""
+    """A pod with an engine, a gateway or both."""
 
     def __init__(self, namespace: Namespace, name: str, address: str) -> None:
         self._namespace = namespace
         self._address = address
         self.name = name
+
+    @property
+    def gateway(self) -> Pod:
+        """The pod that runs this pod's gateway: itself, or the DaemonSet's."""
+        pods = running_pods(self._namespace, "akv-gateway=akv")
+        return next((pod for pod in pods if pod.name == self.name), pods[0])
 
     def containers(self) -> dict[str, Any]:
         """Return the status of each container."""
@@ -58,6 +65,13 @@ class Pod:
         return {name: status["restartCount"] for name, status in self.containers().items()}
 
     def process(self, container: str) -> psutil.Process:
+        """Return the engine, or the gateway process that a container's supervisor currently runs."""
+        if container not in SIDECARS:
+            return self.first_process(container)
+        supervisor = self.gateway.first_process(container)
+        return wait_until(supervisor.children, f"{container} runs", TIMEOUT)[0]
+
+    def first_process(self, container: str) -> psutil.Process:
         pids = dict(line.split()[:2] for line in run(*CTR, "tasks", "list").splitlines())
         container_id = self.containers()[container]["containerID"].removeprefix("containerd://")
         return psutil.Process(int(pids[container_id]))
@@ -81,7 +95,8 @@ class Pod:
 
     def metric(self, name: str, port: int = _METRICS_PORT) -> float | None:
         """Return the sum of a metric's series, or None if there are none."""
-        families = text_string_to_metric_families(self._request(port, "/metrics"))
+        server = self.gateway if port == _METRICS_PORT else self
+        families = text_string_to_metric_families(server._request(port, "/metrics"))
         values = [sample.value for family in families for sample in family.samples if sample.name == name]
         return sum(values) if values else None
 
@@ -102,6 +117,14 @@ class Pod:
         return text
 
 
+def running_pods(namespace: Namespace, selector: str) -> list[Pod]:
+    return [
+        Pod(namespace, item["metadata"]["name"], item["status"].get("podIP", ""))
+        for item in namespace.get("pods", f"--selector={selector}")["items"]
+        if "deletionTimestamp" not in item["metadata"] and item["status"]["phase"] != "Succeeded"
+    ]
+
+
 class Release:
     """The release `akv` in a namespace."""
 
@@ -116,11 +139,8 @@ class Release:
         self.helm("upgrade", "akv", CHART, "--reuse-values", "--set", setting)
 
     def pods(self) -> list[Pod]:
-        return [
-            Pod(self.namespace, item["metadata"]["name"], item["status"]["podIP"])
-            for item in self.namespace.get("pods", "--selector=akv-gateway=akv")["items"]
-            if "deletionTimestamp" not in item["metadata"]
-        ]
+        """Return the engines' pods."""
+        return running_pods(self.namespace, "akv-engine=akv")
 
     def ready_endpoints(self) -> int:
         """Return the number of pods in the engine's Service."""
@@ -129,7 +149,14 @@ class Release:
 
     def wait_metric(self, name: str, value: float) -> None:
         pods = self.pods()
-        wait_for(lambda: {pod.metric(name) for pod in pods} == {value}, f"{name} is {value} in every pod")
+
+        def reached() -> bool:
+            # A pod is ready before its gateway serves metrics.
+            with suppress(ConnectionError):
+                return {pod.metric(name) for pod in pods} == {value}
+            return False
+
+        wait_for(reached, f"{name} is {value} in every pod")
 
     def wait_cards(self, count: int) -> None:
         self.wait_metric("xkv_gateway_storage_groups_active", count)

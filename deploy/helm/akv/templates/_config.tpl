@@ -48,7 +48,9 @@ storage_devices: {{ toJson .Values.storageDevices }}
 {{- fail (printf "gateway.config.%s would fail the probes on port %d; set gateway.%s.port instead" $key $port $sidecar) }}
 {{- end }}
 {{- end }}
-{{- merge (deepCopy .Values.gateway.config) $managed $listeners | toYaml }}
+{{- /* Engines of any user may connect to a node's gateway. The mount decides who reaches it. */}}
+{{- $defaults := ternary (dict "client_socket_mode" "0666") (dict) (eq .Values.gateway.mode "daemonset") }}
+{{- merge (deepCopy .Values.gateway.config) $managed $listeners $defaults | toYaml }}
 {{- end }}
 
 {{/* Changes when the pods must be replaced. A running gateway reloads the omitted keys. */}}

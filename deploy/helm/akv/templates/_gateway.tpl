@@ -1,53 +1,95 @@
-{{/* What the gateway adds to a pod. deployment.yaml and patch.yaml both use these. */}}
+{{/*
+akv.gateway.* describe the pod that runs a gateway. akv.engine.* describe what an engine's pod needs in either mode,
+which for sidecars includes the former.
+*/}}
 
-{{/* Takes a port number. The probes do not depend on etcd, the cards or the other gateway process. */}}
-{{- define "akv.gateway.probes" -}}
-startupProbe:
-  httpGet: {path: /readyz, port: {{ . }}}
-  periodSeconds: 1
-  timeoutSeconds: 5
-  failureThreshold: 120
-livenessProbe:
-  httpGet: {path: /livez, port: {{ . }}}
+{{- define "akv.gateway.perNode" -}}
+{{ if eq .Values.gateway.mode "daemonset" }}true{{ end }}
+{{- end }}
+
+{{/* The release's folder on each node. It outlives the gateway's pod, so that engines can keep it mounted. */}}
+{{- define "akv.gateway.hostPath" -}}
+/run/akv-node/{{ .Release.Namespace }}/{{ include "akv.name" . }}
+{{- end }}
+
+{{- define "akv.gateway.socketVolume" -}}
+- name: akv-socket
+  {{- if include "akv.gateway.perNode" . }}
+  hostPath: {path: {{ include "akv.gateway.hostPath" . }}/socket, type: DirectoryOrCreate}
+  {{- else }}
+  emptyDir: {medium: Memory}
+  {{- end }}
+{{- end }}
+
+{{/* Added capabilities are effective only for root, and only the dataplane's user can open its control socket. */}}
+{{- define "akv.gateway.securityContext" -}}
+{{- $root := ternary (dict) (dict "runAsUser" 0 "runAsNonRoot" false) (eq .Values.profile "tcp") }}
+{{- mergeOverwrite (deepCopy .Values.gateway.securityContext) $root | toYaml }}
+{{- end }}
+
+{{/*
+Takes (list ROOT PROGRAM PORT). A sidecar has no probes, because a failed one would keep the engine from starting or
+take it out of its Service. In the DaemonSet, readiness only stops the rollout of a broken gateway.
+*/}}
+{{- define "akv.gateway.process" -}}
+{{- $port := int (last .) -}}
+{{ include "akv.container" (first .) }}
+command: [akv-supervisor, --probe-port={{ $port }}, --, {{ index . 1 }}, --config, /etc/akv/config/gateway.yaml]
+{{- if include "akv.gateway.perNode" (first .) }}
+readinessProbe:
+  httpGet: {path: /readyz, port: {{ $port }}}
   periodSeconds: 5
   timeoutSeconds: 5
-  failureThreshold: 3
-  terminationGracePeriodSeconds: 5
-{{- /* Slower than liveness, so that the engine stays in its Service until a hung process is restarted. */}}
-readinessProbe:
-  httpGet: {path: /readyz, port: {{ . }}}
-  periodSeconds: 10
-  timeoutSeconds: 5
-  failureThreshold: 4
+{{- else }}
+restartPolicy: Always
+{{- end }}
 {{- end }}
 
 {{- define "akv.gateway.dataplane" -}}
 {{- $values := .Values.gateway.dataplane }}
 {{- $spdk := eq .Values.profile "spdk" }}
-{{- $resources := deepCopy $values.resources }}
-{{- $security := .Values.gateway.securityContext }}
+{{- $rdma := ne .Values.profile "tcp" }}
+{{- $mountsDevices := and $rdma (not .Values.rdma.resource) }}
+{{- $devices := dict }}
 {{- if $spdk }}
-{{- $hugepages := dict "hugepages-2Mi" (printf "%dGi" (int .Values.spdk.hugepagesGiB)) }}
-{{- $resources = merge $resources (dict "requests" $hugepages "limits" (deepCopy $hugepages)) }}
+{{- $_ := set $devices "hugepages-2Mi" (printf "%dGi" (int .Values.spdk.hugepagesGiB)) }}
+{{- end }}
+{{- if and $rdma .Values.rdma.resource }}
+{{- $_ := set $devices .Values.rdma.resource 1 }}
+{{- end }}
+{{- $resources := deepCopy $values.resources }}
+{{- if $devices }}
+{{- $resources = merge $resources (dict "requests" $devices "limits" (deepCopy $devices)) }}
+{{- end }}
+{{- $security := include "akv.gateway.securityContext" . | fromYaml }}
+{{- /* Only a privileged container may open devices from a host mount. IPC_LOCK lifts the memlock limit. */}}
+{{- if or $spdk $mountsDevices }}
 {{- $security = dict "privileged" true "runAsUser" 0 "runAsNonRoot" false }}
+{{- else if $rdma }}
+{{- $_ := set $security "capabilities" (dict "drop" (list "ALL") "add" (list "IPC_LOCK")) }}
+{{- end }}
+{{- $env := $values.env }}
+{{- if include "akv.gateway.perNode" . }}
+{{- /* Engines outlive this pod, and so must the record of the namespaces that they have cleared. */}}
+{{- $env = prepend $env (dict "name" "AKV_CONFIG_STATE_DIR" "value" "/var/lib/akv-node") }}
 {{- end }}
 {{- $memoryMiB := add 256 (div (int64 .Values.gateway.config.shared_memory_size) 1048576) -}}
 - name: akv-dataplane
-  {{- include "akv.container" . | nindent 2 }}
-  restartPolicy: Always
-  command: [akv-dataplane, --config, /etc/akv/config/gateway.yaml]
-  {{- with $values.env }}
+  {{- include "akv.gateway.process" (list . "akv-dataplane" $values.port) | nindent 2 }}
+  {{- with $env }}
   env: {{- toYaml . | nindent 4 }}
   {{- end }}
   ports:
     - {name: akv-probes, containerPort: {{ $values.port }}}
-  {{- include "akv.gateway.probes" $values.port | nindent 2 }}
   resources: {{- include "akv.resources" (list $resources $memoryMiB) | nindent 4 }}
   securityContext: {{- toYaml $security | nindent 4 }}
   volumeMounts:
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
     - {name: akv-socket, mountPath: /run/akv}
     - {name: akv-state, mountPath: /var/lib/akv}
+    {{- if include "akv.gateway.perNode" . }}
+    - {name: akv-node-state, mountPath: /var/lib/akv-node}
+    {{- end }}
     {{- if include "akv.dhchap.volumes" . }}
     - {name: akv-dhchap, mountPath: /etc/akv/dhchap, readOnly: true}
     {{- end }}
@@ -56,29 +98,23 @@ readinessProbe:
     {{- end }}
     {{- if $spdk }}
     - {name: akv-hugepages, mountPath: /dev/hugepages}
+    {{- end }}
+    {{- if $mountsDevices }}
     - {name: akv-infiniband, mountPath: /dev/infiniband}
     {{- end }}
 {{- end }}
 
 {{- define "akv.gateway.control" -}}
-{{- $values := .Values.gateway.control }}
-{{- $security := deepCopy .Values.gateway.securityContext }}
-{{- if eq .Values.profile "spdk" }}
-{{- /* Only the dataplane's user can open its control socket. */}}
-{{- $_ := set (set $security "runAsUser" 0) "runAsNonRoot" false }}
-{{- end -}}
+{{- $values := .Values.gateway.control -}}
 - name: akv-control
-  {{- include "akv.container" . | nindent 2 }}
-  restartPolicy: Always
-  command: [akv-gateway, --config, /etc/akv/config/gateway.yaml]
+  {{- include "akv.gateway.process" (list . "akv-gateway" $values.port) | nindent 2 }}
   {{- with $values.env }}
   env: {{- toYaml . | nindent 4 }}
   {{- end }}
   ports:
     - {name: akv-metrics, containerPort: {{ $values.port }}}
-  {{- include "akv.gateway.probes" $values.port | nindent 2 }}
   resources: {{- toYaml $values.resources | nindent 4 }}
-  securityContext: {{- toYaml $security | nindent 4 }}
+  securityContext: {{- include "akv.gateway.securityContext" . | nindent 4 }}
   volumeMounts:
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
     - {name: akv-socket, mountPath: /run/akv}
@@ -88,17 +124,64 @@ readinessProbe:
     {{- end }}
 {{- end }}
 
-{{/* Fields of the pod's spec, except its volumes. */}}
+{{/* Fields of the pod's spec, except its containers and volumes. */}}
 {{- define "akv.gateway.podSpec" -}}
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- if and (ne .Values.profile "tcp") .Values.rdma.hostNetwork }}
+hostNetwork: true
+dnsPolicy: ClusterFirstWithHostNet
+{{- end }}
+{{- if eq .Values.profile "spdk" }}
+hostIPC: true
+{{- end }}
+{{- end }}
+
+{{/* A missing source must not keep an engine from starting. The supervisor retries until its files appear. */}}
+{{- define "akv.gateway.volumes" -}}
+- name: akv-config
+  configMap: {name: {{ include "akv.name" . }}-config, optional: true}
+{{ include "akv.gateway.socketVolume" . }}
+- name: akv-state
+  emptyDir: {}
+{{- if .Values.cluster.hosts }}
+- name: akv-tls
+  secret:
+    secretName: {{ required "set cluster.tlsSecret to a Secret with ca.pem, cert.pem and key.pem" .Values.cluster.tlsSecret | quote }}
+    defaultMode: 0440
+    optional: true
+{{- end }}
+{{- with .Values.gateway.namespaceSecrets }}
+- name: akv-namespaces
+  secret: {secretName: {{ quote . }}, defaultMode: 0440, optional: true}
+{{- end }}
+{{- if eq .Values.profile "spdk" }}
+- name: akv-hugepages
+  emptyDir: {medium: HugePages-2Mi}
+{{- end }}
+{{- if and (ne .Values.profile "tcp") (not .Values.rdma.resource) }}
+- name: akv-infiniband
+  hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
+{{- end }}
+{{ include "akv.dhchap.volumes" . }}
+{{- end }}
+
+{{- define "akv.engine.labels" -}}
+akv-engine: {{ .Release.Name | quote }}
+{{- if not (include "akv.gateway.perNode" .) }}
+akv-gateway: {{ .Release.Name | quote }}
+{{- end }}
+{{- end }}
+
+{{/* Fields of the pod's spec, except its main containers and volumes. */}}
+{{- define "akv.engine.podSpec" -}}
+{{- $sidecars := not (include "akv.gateway.perNode" .) }}
+{{- if $sidecars }}
+{{- include "akv.gateway.podSpec" . }}
+{{- end }}
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- if eq .Values.profile "spdk" }}
-hostNetwork: true
-hostIPC: true
-dnsPolicy: ClusterFirstWithHostNet
-{{- end }}
+{{- if or $sidecars .Values.engine.injectClient }}
 initContainers:
   {{- if .Values.engine.injectClient }}
   - name: akv-client
@@ -107,38 +190,19 @@ initContainers:
     volumeMounts:
       - {name: akv-client, mountPath: /out}
   {{- end }}
+  {{- if $sidecars }}
   {{- include "akv.gateway.dataplane" . | nindent 2 }}
   {{- include "akv.gateway.control" . | nindent 2 }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
-{{- define "akv.gateway.volumes" -}}
-- name: akv-config
-  configMap: {name: {{ include "akv.name" . }}-config}
-- name: akv-socket
-  emptyDir: {medium: Memory}
-- name: akv-state
-  emptyDir: {}
+{{- define "akv.engine.volumes" -}}
+{{ include (ternary "akv.gateway.socketVolume" "akv.gateway.volumes" (eq .Values.gateway.mode "daemonset")) . }}
 {{- if .Values.engine.injectClient }}
 - name: akv-client
   emptyDir: {}
 {{- end }}
-{{- if .Values.cluster.hosts }}
-- name: akv-tls
-  secret:
-    secretName: {{ required "set cluster.tlsSecret to a Secret with ca.pem, cert.pem and key.pem" .Values.cluster.tlsSecret | quote }}
-    defaultMode: 0440
-{{- end }}
-{{- with .Values.gateway.namespaceSecrets }}
-- name: akv-namespaces
-  secret: {secretName: {{ quote . }}, defaultMode: 0440}
-{{- end }}
-{{- if eq .Values.profile "spdk" }}
-- name: akv-hugepages
-  emptyDir: {medium: HugePages-2Mi}
-- name: akv-infiniband
-  hostPath: {path: /dev/infiniband, type: Directory}
-{{- end }}
-{{ include "akv.dhchap.volumes" . }}
 {{- end }}
 
 {{- define "akv.engine.env" -}}

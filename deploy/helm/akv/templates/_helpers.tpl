@@ -44,6 +44,6 @@ resources:
 {{- define "akv.dhchap.volumes" -}}
 {{- if .Values.dhchap.existingSecret -}}
 - name: akv-dhchap
-  secret: {secretName: {{ .Values.dhchap.existingSecret | quote }}, defaultMode: 0440}
+  secret: {secretName: {{ .Values.dhchap.existingSecret | quote }}, defaultMode: 0440, optional: true}
 {{- end }}
 {{- end }}

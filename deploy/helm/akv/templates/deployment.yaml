@@ -1,17 +1,18 @@
 {{- if .Values.engine.enabled }}
 {{- $engine := .Values.engine }}
-{{- /* The SPDK profile shares the host's /dev/shm. */}}
-{{- $hasShm := eq .Values.profile "spdk" }}
+{{- $sidecars := not (include "akv.gateway.perNode" .) }}
+{{- /* SPDK sidecars bring the host's /dev/shm. */}}
+{{- $hasShm := and $sidecars (eq .Values.profile "spdk") }}
 {{- range $engine.volumeMounts }}
 {{- $hasShm = or $hasShm (eq .mountPath "/dev/shm") }}
 {{- end }}
-{{- if has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port)) }}
+{{- if and $sidecars (has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port))) }}
 {{- fail "engine.port is used by a gateway container; choose another port" }}
 {{- end }}
 {{- if has $engine.name (list "akv-control" "akv-dataplane" "akv-client" "akv-dhchap") }}
 {{- fail "engine.name is used by a gateway container; choose another name" }}
 {{- end }}
-{{- range list "akv-gateway" "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
+{{- range list "akv-engine" "akv-gateway" "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
 {{- if hasKey ($.Values.podLabels | default dict) . }}
 {{- fail (printf "podLabels.%s is set by the chart; remove it" .) }}
 {{- end }}
@@ -38,12 +39,14 @@ spec:
       labels:
         {{- include "akv.selectorLabels" . | nindent 8 }}
         app.kubernetes.io/component: engine
-        akv-gateway: {{ .Release.Name | quote }}
+        {{- include "akv.engine.labels" . | nindent 8 }}
         {{- with .Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
+        {{- if $sidecars }}
         checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
+        {{- end }}
         kubectl.kubernetes.io/default-container: {{ $engine.name }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -52,7 +55,10 @@ spec:
       {{- with .Values.podSpec }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
-      {{- include "akv.gateway.podSpec" . | nindent 6 }}
+      {{- if not $sidecars }}
+      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- end }}
+      {{- include "akv.engine.podSpec" . | nindent 6 }}
       containers:
         - name: {{ $engine.name }}
           image: {{ required "set engine.image, or engine.enabled=false to patch your own Deployment" $engine.image | quote }}
@@ -101,7 +107,7 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
-        {{- include "akv.gateway.volumes" . | nindent 8 }}
+        {{- include "akv.engine.volumes" . | nindent 8 }}
         - name: engine-home
           emptyDir: {}
         {{- if not $hasShm }}

@@ -11,15 +11,16 @@ data:
     spec:
       template:
         metadata:
-          labels:
-            akv-gateway: {{ .Release.Name | quote }}
+          labels: {{- include "akv.engine.labels" . | nindent 12 }}
+          {{- if not (include "akv.gateway.perNode" .) }}
           annotations:
             checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
+          {{- end }}
         spec:
-          {{- include "akv.gateway.podSpec" . | nindent 10 }}
+          {{- include "akv.engine.podSpec" . | nindent 10 }}
           containers:
             - name: {{ .Values.engine.name }}
               env: {{- include "akv.engine.env" . | nindent 16 }}
               volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 16 }}
-          volumes: {{- include "akv.gateway.volumes" . | nindent 12 }}
+          volumes: {{- include "akv.engine.volumes" . | nindent 12 }}
 {{- end }}

@@ -1,0 +1,61 @@
+{{- if include "akv.gateway.perNode" . }}
+{{- $values := .Values.gateway.daemonset }}
+{{- $user := (include "akv.gateway.securityContext" . | fromYaml).runAsUser | int64 }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ include "akv.name" . }}-gateway
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "akv.selectorLabels" . | nindent 6 }}
+      app.kubernetes.io/component: gateway
+  template:
+    metadata:
+      labels:
+        {{- include "akv.selectorLabels" . | nindent 8 }}
+        app.kubernetes.io/component: gateway
+        akv-gateway: {{ .Release.Name | quote }}
+      annotations:
+        checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
+        kubectl.kubernetes.io/default-container: akv-control
+        {{- with $values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- with $values.podSpec }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- include "akv.gateway.podSpec" . | nindent 6 }}
+      initContainers:
+        # The kubelet creates the folders for root. The socket is open to every user of a pod that mounts it,
+        # and the parent folder keeps the node's other users out.
+        - name: akv-folders
+          {{- include "akv.container" . | nindent 10 }}
+          command: [sh, -ec, "chmod 0700 /node; chown -R {{ $user }} /node/socket /node/state"]
+          resources:
+            limits: {cpu: 100m, memory: 128Mi}
+          securityContext:
+            runAsUser: 0
+            runAsNonRoot: false
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [CHOWN]}
+            seccompProfile: {type: RuntimeDefault}
+          volumeMounts:
+            - {name: akv-node, mountPath: /node}
+      containers:
+        {{- include "akv.gateway.dataplane" . | nindent 8 }}
+        {{- include "akv.gateway.control" . | nindent 8 }}
+      volumes:
+        {{- include "akv.gateway.volumes" . | nindent 8 }}
+        - name: akv-node
+          hostPath: {path: {{ include "akv.gateway.hostPath" . }}, type: DirectoryOrCreate}
+        - name: akv-node-state
+          hostPath: {path: {{ include "akv.gateway.hostPath" . }}/state, type: DirectoryOrCreate}
+{{- end }}
