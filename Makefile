@@ -16,6 +16,8 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadsc
 CPP_DIRS := dataplane/core integration/core bench/loadgen tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := controlplane clustercli integration dataplane bench tests tools
+DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
+  hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["*.json", "*.txt", "*.safetensors"])
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -69,12 +71,15 @@ test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm
 	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" $(BIN)/python -m pytest tests/k8s/test_chart.py
 
-test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd, as root (MODEL=DIR adds vLLM)
+test-k8s: MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
+test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd, as root (MODEL= leaves out vLLM)
 	@tools/setup k8s
 	@tools/setup-k8s
 	@$(if $(MODEL),tools/setup-engines)
 	@tools/sandbox --host-network tests/k8s/build-images
-	@AKV_TEST_MODEL="$(MODEL)" tools/sandbox $(BIN)/python -m pytest -v -raP --timeout 1200 tests/k8s
+	@$(if $(MODEL),build/engines/vllm/bin/python -c '$(DOWNLOAD_MODEL)' $(MODEL) build/k8s/model)
+	@AKV_TEST_MODEL=$(if $(MODEL),build/k8s/model) \
+	  tools/sandbox $(BIN)/python -m pytest -v -raP --durations 12 --timeout 1200 tests/k8s
 
 images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker)
 	@tools/images

@@ -28,6 +28,7 @@ def test_spdk_profile_is_valid_and_needs_the_privileged_level() -> None:
         Namespace("baseline", "baseline").apply(pod, "--dry-run=server")
 
 
-def test_tcp_profile_with_optional_volumes_is_restricted() -> None:
-    settings = ("softcards.persistence.enabled=true", "dhchap.existingSecret=a", "gateway.namespaceSecrets=b")
-    dry_run(Namespace("options"), "shared-cache", *settings)
+@pytest.mark.parametrize("example", ["shared-cache", "storage-only"])
+def test_storage_with_its_options_is_restricted(example: str) -> None:
+    options = ("dhchap.existingSecret=a", "gateway.namespaceSecrets=b", "storage.networkPolicy.enabled=true")
+    dry_run(Namespace(example), example, *options)

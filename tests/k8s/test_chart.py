@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import tomllib
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 
 from controlplane.base.config.gateway import load_gateway_config
+from controlplane.cluster.settings import load_settings
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
 from tests.support.paths import REPO_ROOT
@@ -50,6 +52,8 @@ def test_default_image_tag_is_the_project_version() -> None:
         "gateway.mode=node",
         "storage.enabled=true",
         "storage.replicas=65",
+        "storage.persistence.volumeMode=Raw",
+        "storage.allowedNamespaces={*}",
         "storage.misspelled=1",
     ],
 )
@@ -62,7 +66,8 @@ def test_invalid_value_is_named(setting: str) -> None:
 @pytest.mark.parametrize(
     ("setting", "replaces_pods"),
     [
-        ("storage.replicas=3", False),
+        ("storage.replicas=5", False),
+        ("storage.image.tag=next", False),
         ("gateway.config.log_level=debug", False),
         ("gateway.config.port=1", True),
     ],
@@ -91,6 +96,10 @@ def test_monitoring_resources_match_the_pod_and_the_shipped_files() -> None:
     pod, monitor = manifests["Deployment/akv"]["spec"]["template"], manifests["PodMonitor/akv"]["spec"]
     assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     assert monitor["podMetricsEndpoints"][0]["port"] == pod["spec"]["initContainers"][-1]["ports"][0]["name"]
+    pod = manifests["StatefulSet/akv-storage"]["spec"]["template"]
+    monitor = manifests["PodMonitor/akv-storage"]["spec"]
+    assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    assert monitor["podMetricsEndpoints"][0]["port"] == pod["spec"]["containers"][-1]["ports"][0]["name"]
     assert manifests["PrometheusRule/akv"]["spec"] == yaml.safe_load(
         (CHART / "files/alerts.yaml").read_text()
     )
@@ -149,3 +158,62 @@ def test_rdma_devices_come_from_a_plugin_or_from_the_host(mode: str, resource: s
     if resource:
         assert dataplane["resources"]["limits"] == {resource: 1}
         assert security["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
+
+
+def storage_pod(example: str, *settings: str) -> Any:
+    return render(example, *settings)["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
+
+
+def test_cluster_service_gets_valid_settings(tmp_path: Path) -> None:
+    variables = {}
+    for variable in storage_pod("shared-cache")["containers"][0]["env"]:
+        value = variable.get("value", "").replace("$(POD_NAME)", "akv-storage-0")
+        variables[variable["name"]] = value.replace("$(POD_IP)", "192.0.2.1")
+    assert load_settings(tmp_path, variables).address == "akv-storage-0.akv-storage.default.svc.cluster.local"
+
+
+@pytest.mark.parametrize(
+    "setting", ["storage.replicas=5", "storage.allowedNamespaces={a}", "engine.args={-v}"]
+)
+def test_setting_leaves_the_storage_pods_running(setting: str) -> None:
+    assert storage_pod("shared-cache", setting) == storage_pod("shared-cache")
+
+
+def test_cluster_has_at_most_64_cards() -> None:
+    with pytest.raises(CommandError, match="cardsPerHost"):
+        render("shared-cache", "storage.cardsPerHost=22")
+
+
+def test_cards_have_a_volume_each_and_do_not_see_the_hosts_keys() -> None:
+    spec = render("storage-only")["StatefulSet/akv-storage"]["spec"]
+    claims = {
+        claim["metadata"]["name"]: claim["spec"]["volumeMode"] for claim in spec["volumeClaimTemplates"]
+    }
+    assert claims == {"state": "Filesystem", "card-0": "Block", "card-1": "Block"}
+    for card in spec["template"]["spec"]["containers"][1:3]:
+        assert [device["name"] for device in card["volumeDevices"]] == [card["name"]]
+        mounts = {mount["name"]: mount.get("subPath") for mount in card["volumeMounts"]}
+        assert mounts == {"cards": None, "state": "dhchap"}
+
+
+def test_storage_pods_are_spread_unless_the_user_decides() -> None:
+    manifests = render("shared-cache")
+    selector = manifests["StatefulSet/akv-storage"]["spec"]["selector"]
+    pod = storage_pod("shared-cache")
+    [preference] = pod["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+    assert preference["podAffinityTerm"]["labelSelector"] == selector
+    assert pod["topologySpreadConstraints"][0]["labelSelector"] == selector
+    assert manifests["PodDisruptionBudget/akv-storage"]["spec"]["selector"] == selector
+    own = (
+        "storage.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].topologyKey=rack"
+    )
+    pod = storage_pod("shared-cache", own, "storage.tolerations[0].key=storage")
+    assert list(pod["affinity"]["podAntiAffinity"]) == ["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert pod["tolerations"] == [{"key": "storage"}]
+
+
+def test_network_policy_admits_gateways_to_the_api_etcd_and_the_cards() -> None:
+    _peers, gateways = render("storage-only")["NetworkPolicy/akv-storage"]["spec"]["ingress"]
+    [source] = gateways["from"]
+    assert source["namespaceSelector"]["matchExpressions"][0]["values"] == ["default", "team-a", "team-b"]
+    assert [port["port"] for port in gateways["ports"]] == [5000, 2379, 4420, 4421]

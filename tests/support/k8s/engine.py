@@ -6,6 +6,7 @@ A block's content follows from its key, so every pod can verify what any other h
     /put/NAME     writes the prompt NAME and returns the number of blocks stored
     /get/NAME     reads it and returns the number of hits
     /start-load   keeps reading prompts that all pods share, and writing those that miss
+    /stop-load    pauses that
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class Engine:
         self._client = akv_client.connect(namespace="test")
         self._region = self._client.allocate(BLOCK_BYTES)
         self._lock = threading.Lock()
+        self.loaded = threading.Event()
         self.totals = dict.fromkeys(("stored", "hits", "misses", "wrong", "errors"), 0)
 
     def put(self, prompt: str) -> int:
@@ -63,7 +65,7 @@ class Engine:
         return len(hits)
 
     def generate_load(self) -> None:
-        while True:
+        while self.loaded.wait():
             # The window moves, so that there are always new prompts to write.
             prompt = f"load-{int(time.time()) - random.randrange(10)}"
             try:
@@ -72,12 +74,12 @@ class Engine:
             except Exception:  # noqa: BLE001 - any exception would have failed a real engine's request
                 traceback.print_exc()
                 self.totals["errors"] += 1
-            time.sleep(0.04)
+            time.sleep(0.1)
 
 
 def main() -> None:
     engine = Engine()
-    load = threading.Thread(target=engine.generate_load, daemon=True)
+    threading.Thread(target=engine.generate_load, daemon=True).start()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -87,8 +89,10 @@ def main() -> None:
                     reply = engine.put(prompt)
                 case ["get", prompt]:
                     reply = engine.get(prompt)
-                case ["start-load"] if not load.is_alive():
-                    load.start()
+                case ["start-load"]:
+                    engine.loaded.set()
+                case ["stop-load"]:
+                    engine.loaded.clear()
             self.send_response_only(200)
             self.end_headers()
             self.wfile.write(json.dumps(reply).encode())

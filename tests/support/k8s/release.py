@@ -7,7 +7,7 @@ import json
 import shutil
 import uuid
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,10 @@ _METRICS_PORT = 9557
 _LOW_CPU = {"resources": {"requests": {"cpu": "10m"}}}
 _TEST_VALUES = {
     "image": {"tag": "test"},
-    "gateway": {"dataplane": _LOW_CPU},
+    "gateway": {
+        "control": _LOW_CPU,
+        "dataplane": {"resources": {"requests": {"cpu": "10m", "memory": "128Mi"}}},
+    },
     "storage": {"capacityGiB": 1, "card": _LOW_CPU, "cluster": _LOW_CPU},
 }
 
@@ -135,6 +138,18 @@ class Release:
         options = ["--namespace", self.namespace.name, "--wait", f"--timeout={TIMEOUT}s"]
         return run("helm", *arguments, *options, stdin=stdin)
 
+    def install(self, values: dict[str, Any]) -> None:
+        defaults = f"--set-json={json.dumps(_TEST_VALUES)}"
+        self.helm("install", "akv", CHART, defaults, "--values=-", stdin=json.dumps(values))
+
+    def values(self) -> Any:
+        return json.loads(
+            run("helm", "get", "values", "akv", "--namespace", self.namespace.name, "--output=json")
+        )
+
+    def test(self) -> None:
+        run("helm", "test", "akv", "--namespace", self.namespace.name)
+
     def upgrade(self, setting: str) -> None:
         self.helm("upgrade", "akv", CHART, "--reuse-values", "--set", setting)
 
@@ -168,14 +183,50 @@ class Release:
         for totals in (first.call("/health"), second.call("/health")):
             assert (totals["wrong"], totals["errors"]) == (0, 0)
 
+    @contextmanager
+    def under_load(self) -> Iterator[None]:
+        """The engines read and write during the block. `assert_pods_share_blocks` checks their totals."""
+        pods = self.pods()
+        for pod in pods:
+            pod.call("/start-load")
+        yield
+        for pod in pods:
+            pod.call("/stop-load")
+
 
 @contextmanager
-def install(namespace: Namespace, values: dict[str, Any], log_dir: Path) -> Iterator[Release]:
+def undisturbed(*releases: Release) -> Iterator[None]:
+    """Under load, no engine restarts, leaves its Service or gets a wrong block. Then the cache works."""
+
+    def state() -> list[object]:
+        # Conditions have transition times, so they reveal even a short loss of readiness.
+        return [
+            (pod.name, pod.restarts(), release.namespace.get("pod", pod.name)["status"]["conditions"])
+            for release in releases
+            for pod in release.pods()
+        ]
+
+    def in_service() -> bool:
+        return all(release.ready_endpoints() == 2 for release in releases)
+
+    wait_for(in_service, "the engines are in their Services")
+    before = state()
+    with ExitStack() as loads:
+        for release in releases:
+            loads.enter_context(release.under_load())
+        yield
+    assert state() == before
+    assert in_service()
+    for release in releases:
+        release.assert_pods_share_blocks()
+
+
+@contextmanager
+def install(release: Release, values: dict[str, Any], log_dir: Path) -> Iterator[Release]:
     """Install the chart. On exit, save the pods' logs and events and delete the namespace."""
-    release = Release(namespace)
-    defaults = f"--set-json={json.dumps(_TEST_VALUES)}"
+    namespace = release.namespace
     try:
-        release.helm("install", "akv", CHART, defaults, "--values=-", stdin=json.dumps(values))
+        release.install(values)
         yield release
     finally:
         (log_dir / f"{namespace.name}.txt").write_text(namespace.kubectl("describe", "all"))

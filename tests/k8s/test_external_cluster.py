@@ -1,27 +1,26 @@
-"""Two `restricted` pods use a card cluster with mTLS, and keep verifying blocks while faults are injected."""
+"""Two `restricted` pods use a storage host outside Kubernetes, with a certificate from a Secret."""
 
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.support.k8s.commands import TIMEOUT, Namespace, image, run, wait_for
+from tests.support.k8s.commands import IMAGE, TIMEOUT, Namespace, run
 from tests.support.k8s.engine import BLOCKS
 from tests.support.k8s.node import CTR, NODE_ADDRESS
-from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install
+from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, undisturbed
 from tests.support.k8s.storage_host import SERVICE, StorageHost
 
-# Longer than any probe of the chart takes to fail.
-PROBE_WINDOW_SECONDS = 45
-IDLE_SECONDS = 30
-NEXT_IMAGE = "localhost/akv-gateway:next"
+# Longer than the supervisor waits for a hung process.
+OUTAGE_SECONDS = 25
+IDLE_SECONDS = 15
+NEXT_IMAGE = "localhost/akv:next"
 
 
 def apply_secret(namespace: Namespace, name: str, files: dict[str, str]) -> None:
@@ -41,9 +40,9 @@ def storage(kubernetes: None, log_dir: Path) -> Iterator[StorageHost]:
 
 
 @pytest.fixture(scope="module")
-def idle_release(storage: StorageHost, log_dir: Path) -> Iterator[Release]:
-    run(*CTR, "images", "tag", image("gateway"), NEXT_IMAGE)
-    namespace = Namespace("card-cluster")
+def release(storage: StorageHost, log_dir: Path) -> Iterator[Release]:
+    run(*CTR, "images", "tag", "--force", IMAGE, NEXT_IMAGE)
+    namespace = Namespace("external")
     apply_secret(namespace, "tls", storage.issue_certificate("pods-1"))
     apply_secret(namespace, "cards", {"key": storage.dhchap_key})
     values = {
@@ -53,43 +52,13 @@ def idle_release(storage: StorageHost, log_dir: Path) -> Iterator[Release]:
         "dhchap": {"existingSecret": "cards"},
         "podSpec": {"hostAliases": [{"ip": NODE_ADDRESS, "hostnames": ["storage-1"]}]},
     }
-    with install(namespace, values, log_dir) as release:
+    with install(Release(namespace), values, log_dir) as release:
         release.wait_cards(2)
         yield release
 
 
-@pytest.fixture
-def release(idle_release: Release) -> Iterator[Release]:
-    """The release under load. Afterwards no engine may have restarted or seen a wrong block or an error."""
-    for pod in idle_release.pods():
-        pod.call("/start-load")
-    yield idle_release
-    idle_release.wait_cards(2)
-    idle_release.assert_pods_share_blocks()
-    assert [pod.restarts()["engine"] for pod in idle_release.pods()] == [0, 0]
-
-
-@contextmanager
-def undisturbed(release: Release, seconds: float = 0) -> Iterator[None]:
-    """No container restarts and no pod leaves the Service during the block, or for `seconds` after it."""
-
-    def state() -> list[object]:
-        # Conditions have transition times, so they reveal even a short loss of readiness.
-        pods = release.pods()
-        return [
-            (pod.restarts(), release.namespace.get("pod", pod.name)["status"]["conditions"]) for pod in pods
-        ]
-
-    wait_for(lambda: release.ready_endpoints() == 2, "both pods are in the Service")
-    before = state()
-    yield
-    time.sleep(seconds)
-    assert state() == before
-    assert release.ready_endpoints() == 2
-
-
-def test_idle_gateway_footprint(idle_release: Release) -> None:
-    pod = idle_release.pods()[0]
+def test_idle_gateway_footprint(release: Release) -> None:
+    pod = release.pods()[0]
     processes = [pod.process(name) for name in SIDECARS]
     for process in processes:
         process.cpu_percent()
@@ -107,22 +76,10 @@ def test_engine_of_another_user_shares_blocks(release: Release) -> None:
 
 
 @pytest.mark.parametrize("container", SIDECARS)
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
-def test_failed_container_restarts_alone(release: Release, container: str, fault: signal.Signals) -> None:
-    pod = release.pods()[0]
-    prompt = pod.store_prompt()
-    with pod.expect_restart(container):
-        pod.process(container).send_signal(fault)
-        if container == "akv-control":
-            assert pod.call(f"/get/{prompt}") == BLOCKS
-    pod.wait_hit(prompt)
-
-
-@pytest.mark.parametrize("container", SIDECARS)
 def test_container_is_upgraded_in_place(release: Release, container: str) -> None:
     pod = release.pods()[1]
     prompt = pod.store_prompt()
-    with pod.expect_restart(container):
+    with release.under_load(), pod.expect_restart(container):
         release.namespace.kubectl("set", "image", f"pod/{pod.name}", f"{container}={NEXT_IMAGE}")
     assert pod.containers()[container]["lastState"]["terminated"]["exitCode"] == 0
     pod.wait_hit(prompt)
@@ -137,37 +94,24 @@ def test_secret_is_replaced_without_a_restart(release: Release, storage: Storage
         release.wait_metric("xkv_gateway_cluster_answered", 1)
 
 
-def test_etcd_outage(release: Release) -> None:
+def test_outage_of_etcd_and_then_of_every_card(release: Release) -> None:
     pod = release.pods()[0]
     prompt = pod.store_prompt()
-    with undisturbed(release, PROBE_WINDOW_SECONDS):
+    with undisturbed(release):
         run("podman", "stop", SERVICE)
         release.wait_metric("xkv_gateway_cluster_answered", 0)
-    release.assert_pods_share_blocks()
-    with pod.expect_restart(*SIDECARS):
+        release.assert_pods_share_blocks()
         for process in [pod.process(name) for name in SIDECARS]:
             process.kill()
-    pod.wait_hit(prompt)  # from the saved plan
-    run("podman", "start", SERVICE)
-    release.wait_metric("xkv_gateway_cluster_answered", 1)
-
-
-def test_outage_of_every_card(release: Release) -> None:
-    with undisturbed(release, PROBE_WINDOW_SECONDS):
+        pod.wait_hit(prompt)  # from the saved plan
         run("podman", "kill", "card-0", "card-1")
         release.wait_cards(0)
-    run("podman", "start", "card-0", "card-1")
-
-
-def test_card_is_removed_and_another_added(release: Release, storage: StorageHost) -> None:
-    with undisturbed(release):
-        run("podman", "stop", "card-1")
-        release.wait_cards(1)
-        first, second = release.pods()
-        prompt = first.store_prompt()
-        storage.add_card(2)
+        processes = [pod.process(name) for name in SIDECARS]
+        time.sleep(OUTAGE_SECONDS)
+        assert [pod.process(name) for name in SIDECARS] == processes
+        run("podman", "start", SERVICE, "card-0", "card-1")
+        release.wait_metric("xkv_gateway_cluster_answered", 1)
         release.wait_cards(2)
-        second.wait_hit(prompt)
 
 
 def test_rolling_upgrade_keeps_the_cache(release: Release) -> None:
@@ -176,6 +120,7 @@ def test_rolling_upgrade_keeps_the_cache(release: Release) -> None:
     with ExitStack() as cleanup:
         followers = []
         for pod in old_pods:
+            pod.call("/start-load")
             command = ["kubectl", "logs", "--follow", "--namespace", release.namespace.name, pod.name]
             followers.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
             cleanup.callback(followers[-1].kill)

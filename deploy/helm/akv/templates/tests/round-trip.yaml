@@ -1,0 +1,38 @@
+# `helm test` writes and reads a block, through a gateway like that of the engines.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "akv.name" . }}-test
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "akv.labels" . | nindent 4 }}
+    {{- include "akv.engine.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  {{- merge (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec | toYaml | nindent 2 }}
+  containers:
+    - name: test
+      {{- include "akv.initContainer" . | nindent 6 }}
+      command:
+        - python
+        - -c
+        - |
+          import os, sys, time
+          import akv_client
+
+          client = akv_client.connect(namespace="helm-test")
+          key, value = os.urandom(16).hex(), os.urandom(65536)
+          buffer = bytearray(len(value))
+          for _ in range(120):
+              [stored] = client.put([key], [value])
+              [read] = client.get([key], [buffer])
+              if read.status is akv_client.Status.OK:
+                  sys.exit(0 if buffer == value else "the block came back changed")
+              time.sleep(1)
+          sys.exit(f"no hit in two minutes (put: {stored.name}, get: {read.status.name}); see the log of akv-control")
+      env: {{- include "akv.engine.env" . | nindent 8 }}
+      volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 8 }}
+  volumes: {{- include "akv.engine.volumes" . | nindent 4 }}

@@ -1,0 +1,98 @@
+"""The smallest install: one `restricted` storage pod on a block device, and a patch for a Deployment."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.support.k8s.commands import TIMEOUT, Namespace, run
+from tests.support.k8s.node import add_volume
+from tests.support.k8s.release import CHART, TEST_ENGINE, Release, install
+from tests.support.k8s.storage import provision
+
+DISK_GROUP = 6
+# Like the default profile of containerd 2, which is newer than the node's.
+NO_IO_URING = {
+    "defaultAction": "SCMP_ACT_ALLOW",
+    "syscalls": [{"names": ["io_uring_setup", "io_uring_enter"], "action": "SCMP_ACT_ERRNO"}],
+}
+
+
+@pytest.fixture(scope="module")
+def volumes(kubernetes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    directory = tmp_path_factory.mktemp("one-host")
+    provision(directory, 1)
+    run("truncate", "--size=1G", directory / "drive")
+    loop = run("losetup", "--find", "--show", directory / "drive").strip()
+    try:
+        # A node of its own gets the usual owner and mode, whether or not this machine runs udev.
+        device = Path("/run/drive")
+        os.mknod(device, stat.S_IFBLK, os.stat(loop).st_rdev)
+        os.chown(device, 0, DISK_GROUP)
+        device.chmod(0o660)
+        add_volume(device)
+        yield
+        device.unlink()
+    finally:
+        run("losetup", "--detach", loop)
+
+
+@pytest.fixture(scope="module")
+def release(volumes: None, log_dir: Path) -> Iterator[Release]:
+    profile = Path("/var/lib/kubelet/seccomp/no-io-uring.json")
+    profile.parent.mkdir(exist_ok=True)
+    profile.write_text(json.dumps(NO_IO_URING))
+    values = yaml.safe_load((CHART / "examples/existing-deployment.yaml").read_text())
+    values["storage"] |= {
+        "persistence": {"volumeMode": "Block"},
+        "card": {"extraArgs": ["--direct"]},
+        "podSecurityContext": {
+            "supplementalGroups": [DISK_GROUP],
+            "seccompProfile": {"type": "Localhost", "localhostProfile": profile.name},
+        },
+    }
+    with install(Release(Namespace("one-host")), values, log_dir) as release:
+        yield release
+        # The kubelet holds the device with a loop device of its own, which would outlive the sandbox.
+        release.helm("uninstall", "akv", "--cascade=foreground")
+
+
+def test_helm_test_stores_and_reads_a_block(release: Release) -> None:
+    release.test()
+
+
+def test_card_works_without_io_uring(release: Release) -> None:
+    stats = ("akv-softcard", "ctl", "--id=xdp0", "stats")
+    assert (
+        json.loads(release.namespace.kubectl("exec", "akv-storage-0", "--", *stats))["io_engine"] == "threads"
+    )
+
+
+def test_patched_deployment_shares_blocks_that_outlive_the_storage_pod(release: Release) -> None:
+    namespace = release.namespace
+    security = yaml.safe_load((CHART / "values.yaml").read_text())["engine"]["securityContext"]
+    container = TEST_ENGINE | {
+        "name": "vllm",
+        "securityContext": security | {"runAsUser": 2000, "runAsGroup": 2000},
+        "readinessProbe": {"httpGet": {"path": "/health", "port": 8000}, "periodSeconds": 2},
+    }
+    template = {"metadata": {"labels": {"app": "own"}}, "spec": {"containers": [container]}}
+    spec = {"replicas": 0, "selector": {"matchLabels": {"app": "own"}}, "template": template}
+    namespace.apply(
+        {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "own"}, "spec": spec}
+    )
+    patch = namespace.get("configmap", "akv-patch")["data"]["patch"]
+    namespace.kubectl("patch", "deployment/own", "--patch", patch)
+    namespace.kubectl("scale", "deployment/own", "--replicas=2")
+    namespace.kubectl("rollout", "status", "deployment/own", f"--timeout={TIMEOUT}s")
+    release.assert_pods_share_blocks()
+    first, second = release.pods()
+    prompt = first.store_prompt()
+    namespace.kubectl("delete", "pod", "akv-storage-0")
+    second.wait_hit(prompt)

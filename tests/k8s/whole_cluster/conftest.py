@@ -1,0 +1,68 @@
+"""One card cluster that all tests of this folder share, and the engines that use it.
+
+The folder sorts last, so its pods take no CPU from the other tests.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.k8s import vllm
+from tests.support.k8s.commands import Namespace
+from tests.support.k8s.release import TEST_ENGINE, Release, install
+from tests.support.k8s.storage import Storage, provision
+
+_CLIENT_VALUES = {
+    "replicas": 2,
+    "engine": TEST_ENGINE,
+    "cluster": {"release": "akv", "namespace": "kv-cache"},
+}
+
+
+@pytest.fixture(scope="session")
+def volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("volumes")
+
+
+@pytest.fixture(scope="session")
+def cluster(kubernetes: None, log_dir: Path, volumes: Path) -> Iterator[Release]:
+    """Three storage pods and two vLLM pods, or test engines if there is no model, from one install."""
+    provision(volumes, 6)
+    values: dict[str, Any] = {
+        "replicas": 2,
+        "engine": TEST_ENGINE,
+        "storage": {"enabled": True, "allowedNamespaces": ["sidecar", "daemonset"]},
+    }
+    kind = Release
+    if model := os.environ.get("AKV_TEST_MODEL"):
+        values |= vllm.chart_values(Path(model), volumes / "vllm")
+        kind = vllm.VllmRelease
+    # vLLM comes from host paths.
+    with install(kind(Namespace("kv-cache", "privileged")), values, log_dir) as release:
+        release.wait_cards(3)
+        yield release
+
+
+@pytest.fixture(scope="session")
+def storage(cluster: Release) -> Storage:
+    return Storage(cluster.namespace)
+
+
+@pytest.fixture(scope="session")
+def sidecar(cluster: Release, log_dir: Path) -> Iterator[Release]:
+    with install(Release(Namespace("sidecar")), _CLIENT_VALUES, log_dir) as release:
+        release.wait_cards(3)
+        yield release
+
+
+@pytest.fixture(scope="session")
+def daemonset(cluster: Release, log_dir: Path) -> Iterator[Release]:
+    values = _CLIENT_VALUES | {"gateway": {"mode": "daemonset"}}
+    with install(Release(Namespace("daemonset", "privileged")), values, log_dir) as release:
+        release.wait_cards(3)
+        yield release

@@ -1,0 +1,67 @@
+"""The storage pods of a release."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from tests.support.k8s.commands import CommandError, Namespace, wait_for
+from tests.support.k8s.node import add_volume
+
+SELECTOR = "--selector=app.kubernetes.io/component=storage"
+
+
+def provision(directory: Path, count: int) -> None:
+    """Offer empty volumes in `directory`."""
+    for _ in range(count):
+        add_volume(Path(tempfile.mkdtemp(dir=directory)))
+
+
+class Storage:
+    def __init__(self, namespace: Namespace) -> None:
+        self._namespace = namespace
+
+    def clustercli(self, *arguments: str, pod: int = 0) -> Any:
+        command = ("clustercli", "--output=json", *arguments)
+        return json.loads(self._namespace.kubectl("exec", f"akv-storage-{pod}", "--", *command))
+
+    def identity(self, pod: int = 0) -> tuple[str, str]:
+        """Return the cluster's UUID and the CA's certificate, as one pod knows them."""
+        ca = self._namespace.kubectl(
+            "exec", f"akv-storage-{pod}", "--", "cat", "/var/lib/akv/state/pki/ca.pem"
+        )
+        return self.clustercli("get_members", pod=pod)["cluster_uuid"], ca
+
+    def members(self) -> dict[str, str]:
+        """Return etcd's member id of each host."""
+        return {member["host"]: member["member_id"] for member in self.clustercli("get_members")["members"]}
+
+    def addresses(self) -> set[str]:
+        return {pod["status"]["podIP"] for pod in self._namespace.get("pods", SELECTOR)["items"]}
+
+    def ready_pods(self) -> int:
+        return sum(
+            condition["type"] == "Ready" and condition["status"] == "True"
+            for pod in self._namespace.get("pods", SELECTOR)["items"]
+            if "deletionTimestamp" not in pod["metadata"]
+            for condition in pod["status"].get("conditions", [])
+        )
+
+    def wait_healthy(self, hosts: int) -> None:
+        """Wait until this many pods are ready with healthy cards, and an odd number of them vote."""
+
+        def healthy() -> bool:
+            with suppress(CommandError):
+                cluster = self.clustercli("get_cluster")
+                enabled = [host for host in cluster["hosts"] if host["enabled"]]
+                return (
+                    [[card["health_xdp"] for card in host["cards"]] for host in enabled] == [[0]] * hosts
+                    and cluster["etcd_quorum"]["tolerated_failures"] == (hosts - 1) // 2
+                    and not cluster["status"]["stale"]
+                )
+            return False
+
+        wait_for(lambda: self.ready_pods() == hosts and healthy(), f"{hosts} storage hosts are healthy")
