@@ -17,6 +17,7 @@ import typer
 
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.logging import configure_logging
+from controlplane.base.probes import ProbeAddressError
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.base.security.credentials import CredentialsError
 from controlplane.base.version import program_version
@@ -89,6 +90,8 @@ def run(
         _exit_with_error(str(error), EXIT_BAD_CONFIG)
     except EtcdBinaryError as error:
         _exit_with_error(f"{error}; {install_hint()}", EXIT_BAD_CONFIG)
+    except ProbeAddressError as error:
+        _exit_with_error(f"AWC_PROBES: {error}", EXIT_FAILURE)
     except AlreadyRunningError as error:
         _exit_with_error(str(error), EXIT_FAILURE)
     except OSError as error:

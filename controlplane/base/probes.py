@@ -1,7 +1,7 @@
 """HTTP liveness and readiness probes.
 
-They report only on their own process. A probe that depended on etcd, a card or another container would let an
-outage of the cache restart the pod or take the engine out of its Service.
+A gateway's probes report only on their own process. If they depended on etcd, a card or another container, an
+outage of the cache could restart the pod or take the engine out of its Service.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ async def serve_probes(
     problem: Callable[[], str | None],
     stopping: asyncio.Event,
     metrics: Callable[[], str] | None = None,
+    not_ready: Callable[[], str | None] = lambda: None,
 ) -> AsyncIterator[None]:
     """Serve `/livez` and `/readyz` on the running event loop, so that a blocked loop fails both.
 
@@ -55,6 +56,7 @@ async def serve_probes(
         problem: Returns the reason why the process needs a restart, or None.
         stopping: Fails `/readyz` once set.
         metrics: Returns the body of `/metrics`.
+        not_ready: Returns a further reason to fail `/readyz`, or None.
 
     Raises:
         ProbeAddressError: The address cannot be bound.
@@ -72,7 +74,8 @@ async def serve_probes(
         return web.Response(status=503, text=f"{reason}\n")
 
     async def ready(request: web.Request) -> web.Response:
-        return web.Response(status=503, text="shutting down\n") if stopping.is_set() else await live(request)
+        reason = "shutting down" if stopping.is_set() else not_ready()
+        return await live(request) if reason is None else web.Response(status=503, text=f"{reason}\n")
 
     async def scrape(_: web.Request) -> web.Response:
         if metrics is None:

@@ -27,7 +27,12 @@ log = get_logger("controller")
 
 
 class Controller:
-    """Calls `decide` after every change, and runs each action that it returns as a task."""
+    """Calls `decide` after every change, and runs each action that it returns as a task.
+
+    Attributes:
+        enabled: See `Decision`.
+        not_ready: See `Decision`.
+    """
 
     def __init__(
         self,
@@ -43,6 +48,8 @@ class Controller:
         self._executor = executor
         self._events = events
         self._state = State(_config(settings))
+        self.enabled = False
+        self.not_ready: str | None = "starting"
         self._tasks: dict[asyncio.Task[object], Action] = {}
         # By task. A step that is repeated or keeps failing is logged once.
         self._last_start: dict[str, tuple[str, str]] = {}
@@ -76,7 +83,7 @@ class Controller:
 
     def _cycle(self) -> float:
         decision = decide(self._state, self._observe(), time.monotonic())
-        self._state = decision.state
+        self._state, self.enabled, self.not_ready = decision.state, decision.enabled, decision.not_ready
         for note in decision.notes:
             self._log(note)
         for action in decision.actions:

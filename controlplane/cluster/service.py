@@ -17,7 +17,9 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli
 from controlplane.base.files import try_lock
 from controlplane.base.identify import CardIdentifier
+from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
+from controlplane.base.probes import serve_probes
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import until_first
@@ -42,6 +44,8 @@ from controlplane.cluster.etcd.runner import EtcdRunner, ProcessRunner
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.executor import Executor
 from controlplane.cluster.health.updater import HealthUpdater
+from controlplane.cluster.kubernetes.gateways import GatewaySecrets
+from controlplane.cluster.kubernetes.pod import StoragePod
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
 from controlplane.cluster.membership.local import LocalMember
@@ -175,8 +179,11 @@ class ClusterService:
             CardUsageReader(local, connection, identifier),
         )
         recovery = RecoveryAdmin(settings, local, credentials, monitor, events)
+        self._pod = self._storage_pod(local, issuer)
         self._registrations = (
-            ClusterServicer(settings.host, queries, self._joiner, hosts).register,
+            ClusterServicer(
+                settings.host, queries, self._joiner, hosts, issuer if self._pod else None
+            ).register,
             RecoveryServicer(settings.host, recovery).register,
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
@@ -196,9 +203,12 @@ class ClusterService:
         Raises:
             OSError: A listen address cannot be bound.
             CredentialsError: The certificate files are invalid.
+            ProbeAddressError: AWC_PROBES cannot be bound.
         """
         cycle = self._settings.cycle_seconds
-        async with self._serving():
+        address = str(self._settings.probes) if self._settings.probes else None
+        probes = serve_probes(address, lambda: None, stop, not_ready=lambda: self._controller.not_ready)
+        async with probes, self._serving():
             work = [
                 self._controller.run(),
                 run_periodically(self._events.cycle, EVENTS_SECONDS, self._events.wake),
@@ -209,7 +219,24 @@ class ClusterService:
                 work.append(run_periodically(self._revocations.cycle, cycle))
                 work.append(run_periodically(self._authorizer.end_unauthorized_calls, RECHECK_SECONDS))
                 work.append(run_periodically(self._listeners.cycle, cycle, self._credentials.changed))
+            if self._pod is not None:
+                work.append(self._pod.run())
             await until_first(*work, stop.wait())
+
+    def _storage_pod(self, local: LocalMember, issuer: Issuer) -> StoragePod | None:
+        if self._settings.statefulset is None:
+            return None
+        api = KubernetesApi()
+        return StoragePod(
+            self._settings,
+            api,
+            local,
+            self._credentials,
+            self._joiner,
+            GatewaySecrets(self._settings.statefulset, api, issuer),
+            is_enabled=lambda: self._controller.enabled,
+            is_leader=lambda: self._controller.election_state.leads,
+        )
 
     def _make_server(self, endpoint: str, credentials: grpc.ServerCredentials | None) -> ClusterServer:
         return ClusterServer(endpoint, self._authorizer, self._registrations, credentials)

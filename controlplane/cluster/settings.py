@@ -27,6 +27,7 @@ MTLS = "mtls"
 ETCD_IMAGE = "quay.io/coreos/etcd:v3.5.30"
 HOST_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?", re.ASCII)
 _IMAGE = re.compile(r"[a-z0-9][A-Za-z0-9._:/@-]{0,254}", re.ASCII)
+_OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,51}", re.ASCII)
 _DEVICE = re.compile(r"[A-Za-z0-9_.-]{1,64}", re.ASCII)
 # An NVMe serial is up to 20 printable characters. ',' (list separator) and '/' (etcd keys) are excluded.
 _SERIAL = re.compile(r"[\x21-\x2b\x2d\x2e\x30-\x7e]{1,20}")
@@ -44,6 +45,13 @@ def _url(text: str) -> str:
         return parse_host_port(rest.removesuffix("/")).url("http")
     except AddressError as error:
         raise ValueError(f"can't be used: {error}; write http://ADDRESS:PORT") from None
+
+
+def _listen(text: str) -> HostPort:
+    try:
+        return parse_host_port(text)
+    except AddressError as error:
+        raise ValueError(f"can't be used: {error}; write ADDRESS:PORT") from None
 
 
 def _command(text: str) -> tuple[str, ...]:
@@ -223,6 +231,14 @@ class ClusterSettings(Settings):
         le=MAX_DAYS * DAY_SECONDS,
     )
 
+    # Kubernetes
+    statefulset: Annotated[str, _matching(_OBJECT_NAME, "the name of a StatefulSet")] | None = _setting(
+        None, "Name of this pod's StatefulSet. Its pods then create a cluster and join it by themselves."
+    )
+    probes: Annotated[HostPort, BeforeValidator(_listen)] | None = _setting(
+        None, "`ADDRESS:PORT` of `/livez`, and of `/readyz`, which passes once the etcd member is in service."
+    )
+
     @property
     def certificate_days(self) -> float:
         return self.certificate_seconds / DAY_SECONDS
@@ -274,6 +290,8 @@ class ClusterSettings(Settings):
                 yield f"{key}: {directory} is inside AWC_DATA_DIR, so both would be lost together; move it"
                 break  # By default AWC_PKI_DIR moves with AWC_STATE_DIR.
         yield from _security_problems(self)
+        if self.statefulset is not None:
+            yield from _statefulset_problems(self)
 
 
 def load_settings(config_dir: Path, environment: Mapping[str, str]) -> ClusterSettings:
@@ -329,3 +347,12 @@ def _security_problems(settings: ClusterSettings) -> Iterator[str]:
             f"AWC_ADDRESS: {settings.address} is not a loopback address, and AWC_SECURITY=insecure-loopback "
             "serves without encryption; use an address of 127.0.0.0/8 or ::1, or AWC_SECURITY=mtls"
         )
+
+
+def _statefulset_problems(settings: ClusterSettings) -> Iterator[str]:
+    if not re.fullmatch(rf"{settings.statefulset}-\d+", settings.host):
+        yield f"AWC_HOST: {settings.host} is not a pod of AWC_STATEFULSET; set it to the pod's name"
+    if not settings.address.startswith(f"{settings.host}."):
+        yield f"AWC_ADDRESS: {settings.address} is not the pod's DNS name, which AWC_STATEFULSET requires"
+    if settings.security != MTLS or settings.dhchap_secret_file is None:
+        yield "AWC_STATEFULSET: requires AWC_SECURITY=mtls and AWC_DHCHAP_SECRET_FILE; set them"

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from akv.v1 import dataplane_pb2
 
@@ -16,11 +15,13 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine, check_validity
 from controlplane.base.config.reload import ConfigSource
+from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import Watchdog, serve_probes
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.base.tasks import until_first, wait_for_event
 from controlplane.gateway.clears import relay_clears
+from controlplane.gateway.cluster_secret import ClusterSecret
 from controlplane.gateway.dataplane import CALL_SECONDS, DataplaneClient, DataplaneError
 from controlplane.gateway.fixed_list import FixedList
 from controlplane.gateway.members import MAX_MEMBERS, MemberSource
@@ -114,7 +115,7 @@ class ControlProcess:
                 work.append(self._fixed.run())
             else:
                 self._resume(served)
-                work += self._cluster_work(stack)
+                work.append(self._follow_secret() if config.cluster_secret else self._follow_cluster())
             await until_first(*work, self.stop.wait())
 
     async def _served_plan(self) -> GatewayPlan | None:
@@ -145,7 +146,22 @@ class ControlProcess:
         self._reconnect = config.cluster_credentials() is not None
         self._status.touch()
 
-    def _cluster_work(self, stack: AsyncExitStack) -> list[Coroutine[Any, Any, None]]:
+    async def _follow_secret(self) -> None:
+        """Follow whichever cluster `cluster_secret` has credentials for."""
+        secret = ClusterSecret(self.config, KubernetesApi(), self.source.request_reload)
+
+        async def follow_clusters() -> None:
+            await secret.wait_cluster_change(None)
+            while True:
+                uuid = self._pusher.accepted_uuid = secret.cluster_uuid
+                if uuid != self._view.cluster_uuid:
+                    self._view = GatewayView(_limits(self.config), self.config.num_dbs, uuid)
+                    self._last_answer = None
+                await until_first(self._follow_cluster(), secret.wait_cluster_change(uuid))
+
+        await until_first(secret.run(self._is_stale), follow_clusters())
+
+    async def _follow_cluster(self) -> None:
         config = self.config
         log.info("Using cluster mode", hosts=[str(host) for host in config.cluster_hosts()])
         seconds = config.cluster_etcd_timeout_ms / 1000
@@ -153,14 +169,21 @@ class ControlProcess:
         credentials = ReloadingCredentials(files) if files is not None else None
         source = MemberSource(config.cluster_hosts(), seconds, credentials)
         reader = ClusterReader(source, self._view, seconds, self._wake)
-        stack.push_async_callback(reader.close)
-        return [
+        work = [
             self._poll(reader),
             reader.run_member_refresh(config.cluster_poll_ms / 1000),
             self._reporter.run(source),
             relay_clears(self._dataplane, source),
-            *([CertificateRenewer(files, config.cluster_hosts()).run()] if files is not None else []),
         ]
+        if files is not None and not config.cluster_secret:
+            work.append(CertificateRenewer(files, config.cluster_hosts()).run())
+        try:
+            await until_first(*work)
+        finally:
+            await reader.close()
+
+    def _is_stale(self) -> bool:
+        return self._view.stale is not None or self._last_answer is None
 
     async def _poll(self, reader: ClusterReader) -> None:
         """Read once per interval, and early when the watch reports a change."""
@@ -231,7 +254,7 @@ class ControlProcess:
         return GatewayStatus(
             plan=self._plan,
             cluster_mode=self.config.cluster_hostname is not None,
-            stale=view.stale is not None or self._last_answer is None,
+            stale=self._is_stale(),
             last_answer=self._last_answer,
             slots_moved=view.slots_moved,
             cards_without_slot=len(view.surplus),

@@ -38,7 +38,7 @@ class PlanPusher:
     ) -> None:
         self._dataplane = dataplane
         self._backoff = backoff
-        self._accepted_uuid = accepted_uuid
+        self.accepted_uuid = accepted_uuid
         self._on_sync_change = changed
         self._desired: GatewayPlan | None = None
         self._served: ServedPlan | None = None
@@ -131,7 +131,7 @@ class PlanPusher:
 
     def _may_change_cluster(self, plan: GatewayPlan, served: ServedPlan) -> bool:
         """Allow a switch to `accept_cluster_uuid`, or to or from a fixed card list."""
-        if plan.cluster_uuid == self._accepted_uuid:
+        if plan.cluster_uuid == self.accepted_uuid:
             return True
         return FIXED_LIST in (plan.cluster_uuid, served.plan.cluster_uuid if served.plan else FIXED_LIST)
 

@@ -22,10 +22,10 @@ from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 _MAX_ATTEMPTS = 4
 
 
-async def create_cluster(client: EtcdClient, config: ClusterConfig) -> ClusterConfig:
-    """Store the cluster's identity unless one exists, and return the stored one."""
+async def create_cluster(client: EtcdClient, config: ClusterConfig, generation: str = "") -> ClusterConfig:
+    """Store the cluster's identity and default `generation` unless it has one, and return the identity."""
     value = codec.CONFIG.encode(config)
-    generations = DefaultGenerations((await client.range(schema.CONFIG_KEY)).header.cluster_id)
+    generations = DefaultGenerations((await client.range(schema.CONFIG_KEY)).header.cluster_id, generation)
     async for _ in Attempts(_MAX_ATTEMPTS):
         try:
             response = await client.txn(

@@ -88,6 +88,7 @@ class Service:
     client: EtcdModel | None = None
     health: tuple[int, Any] = (0, None)
     pausing: bool = False
+    ready: bool = False
 
 
 class Host:
@@ -147,7 +148,7 @@ class Host:
             (service.tasks if waits else finished).append(task)
         planned_at = service.state.term.planned_at if service.state.term is not None else 0.0
         decision = decide.decide(service.state, self._observe(service, finished), now)
-        service.state, service.epochs = decision.state, []
+        service.state, service.epochs, service.ready = decision.state, [], decision.not_ready is None
         for note in decision.notes:
             if note.event != "cycle":
                 self.world.log(self, note.event, note.fields)

@@ -134,6 +134,31 @@ def test_new_leader_gives_no_strikes_while_it_warms_up() -> None:
     assert list(strikes.values()) == [0, 0, 1, 2]
 
 
+def is_ready(host: Host) -> bool:
+    return host.service is not None and host.service.ready
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
+def test_every_host_of_a_settled_cluster_is_ready(size: int) -> None:
+    world = formed_cluster(size)
+    run_for(world, 5)
+    assert all(map(is_ready, world.hosts.values()))
+
+
+def test_host_that_lost_its_data_is_ready_only_as_a_voter() -> None:
+    world = formed_cluster(3)
+    _, victim = leader_and_voting_follower(world)
+    history.lose_data(victim, inf)
+    run_for(world, 2)
+    deadline = world.now + 120
+    while not is_ready(victim):
+        assert world.now < deadline
+        run_for(world, 0.1)
+    assert world.newest is not None
+    assert victim.data is not None
+    assert victim.data.member_id in world.newest.voters
+
+
 def test_even_voter_count_is_corrected_only_after_its_delay() -> None:
     world = formed_cluster(5)
     leader, followers = leader_and_followers(world)

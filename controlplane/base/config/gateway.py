@@ -92,6 +92,12 @@ def _listen(text: str) -> str:
     return text
 
 
+def _secret_name(text: str) -> str:
+    if not re.fullmatch(r"[a-z0-9-]{1,63}/[a-z0-9][a-z0-9.-]{0,252}", text):
+        raise ValueError("is not the name of a Secret; write NAMESPACE/NAME")
+    return text
+
+
 def _cluster_uuid(text: str) -> str:
     if not is_uuid(text):
         raise ValueError("is not a cluster's uuid; copy it from `clustercli get_cluster`")
@@ -150,6 +156,12 @@ class GatewayConfig(ClusterClientSettings):
     cluster_key: AbsolutePath = Field(
         default=f"{CERTIFICATE_DIRECTORY}/key.pem",
         description="Private key of `cluster_cert`, with mode 0640 or stricter.",
+    )
+    cluster_secret: Annotated[str, AfterValidator(_secret_name)] | None = Field(
+        default=None,
+        description="`NAMESPACE/NAME` of the Kubernetes Secret in which storage pods publish credentials. "
+        "`akv-gateway` copies it to `cluster_ca`, `cluster_cert`, `cluster_key` and `dhchap_secret_file`, "
+        "and follows it to a re-created cluster.",
     )
     storage_backend: Literal["kv-nvme", "kv-spdk"] = Field(
         default="kv-nvme",
@@ -216,7 +228,8 @@ class GatewayConfig(ClusterClientSettings):
     )
     dhchap_secret_file: AbsolutePath | None = Field(
         default=None,
-        description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) that authenticates this gateway.",
+        description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) that authenticates this gateway. "
+        "Reloaded when the file changes.",
     )
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
         default=None, description="File with a second secret that every card must prove it has."
@@ -400,6 +413,8 @@ def _path_problems(config: GatewayConfig) -> list[str]:
         problems.append(f"dataplane_socket: {config.dataplane_socket!r} has a comma; choose another path")
     if config.metrics is not None and config.metrics == config.dataplane_probes:
         problems.append(f"dataplane_probes: {config.metrics!r} is also used as metrics; choose another port")
+    if config.cluster_secret and config.cluster_credentials() is None:
+        problems.append("cluster_secret: needs cluster_hostname and cluster_security: mtls; set them")
     if config.accept_cluster_uuid and not config.cluster_hostname:
         problems.append(
             f"accept_cluster_uuid: {config.accept_cluster_uuid!r} without cluster_hostname; remove it"

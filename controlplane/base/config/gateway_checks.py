@@ -35,7 +35,7 @@ def check_security(config: GatewayConfig) -> list[str]:
 
 def check_cluster(config: GatewayConfig) -> list[str]:
     """Check the credentials that the control process presents to the cluster."""
-    if not config.cluster_hostname:
+    if not config.cluster_hostname or config.cluster_secret:  # those are fetched after the start
         return []
     problems = list(config.security_problems(Role.GATEWAY, _may_be_loopback))
     files = config.cluster_credentials()

@@ -32,6 +32,8 @@ from controlplane.base.security.pki import (
 )
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
+# The cards' DH-HMAC-CHAP key, in a Kubernetes Secret with the files above.
+CARD_KEY_FILE = "dhchap.key"
 MAX_BYTES = 1 << 16
 
 T = TypeVar("T")

@@ -202,6 +202,14 @@ def create_authority(cluster_name: str, cluster_uuid: str, now: datetime) -> Aut
     return Authority(builder.sign(key, hashes.SHA256()), key)
 
 
+def cluster_uuid_of(certificate: x509.Certificate) -> str:
+    """Return the UUID of the cluster whose CA signed a certificate, or the CA's own certificate."""
+    names = certificate.issuer.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
+    if len(names) != 1:
+        raise PkiError("the certificate was not signed by the CA of a cluster")
+    return str(names[0].value)
+
+
 def load_authority(certificate: bytes, key: bytes, now: datetime) -> Authority:
     """Parse a CA certificate and key, and check that they match."""
     authority = Authority(load_authority_certificate(certificate, now), load_key(key))

@@ -77,9 +77,20 @@ def _truncate(message: str) -> str:
 
 
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
-    """Handlers for cluster membership and status."""
+    """Handlers for cluster membership and status.
 
-    def __init__(self, host: str, queries: ClusterQueries, joiner: ClusterJoiner, hosts: HostsAdmin) -> None:
+    `issuer` is needed if hosts join without enrolling, as the pods of a StatefulSet do.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        queries: ClusterQueries,
+        joiner: ClusterJoiner,
+        hosts: HostsAdmin,
+        issuer: Issuer | None = None,
+    ) -> None:
+        self._issuer = issuer
         self._run = RpcRunner(host).run
         self._queries = queries
         self._joiner = joiner
@@ -111,7 +122,13 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         )
 
     async def JoinCluster(self, request: Any, context: Any) -> cluster_pb2.JoinClusterResponse:
-        return await self._run(context, JOIN_SECONDS, lambda _: self._hosts.join_cluster(request))
+        async def join(_: float) -> cluster_pb2.JoinClusterResponse:
+            response = await self._hosts.join_cluster(request)
+            if response.accepted and self._issuer is not None:
+                await self._issuer.register_host(peer_certificate_pem(context))
+            return response
+
+        return await self._run(context, JOIN_SECONDS, join)
 
     async def RemoveNode(self, request: Any, context: Any) -> cluster_pb2.RemoveNodeResponse:
         return await self._run(

@@ -34,12 +34,19 @@ MAX_LISTING_AGE_SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The next state, the actions to start, the lines to log, and the latest time for the next cycle."""
+    """The next state, the actions to start, the lines to log, and the latest time for the next cycle.
+
+    Attributes:
+        enabled: A quorum has just confirmed that this host is in the cluster.
+        not_ready: The reason that no other host should be restarted now for this host's sake, or None.
+    """
 
     state: State
     actions: tuple[Action, ...]
     notes: tuple[Note, ...]
     wake_at: float
+    enabled: bool
+    not_ready: str | None
 
 
 def decide(state: State, observation: Observation, now: float) -> Decision:
@@ -71,7 +78,28 @@ def decide(state: State, observation: Observation, now: float) -> Decision:
                 leadership.update_health(cycle, cycle.view)
         _poll(cycle, membership)
     leadership.log_cycle(cycle, not_leading)
-    return Decision(cycle.state, tuple(cycle.actions), tuple(cycle.notes), cycle.wake_at)
+    enabled = standby is None and cycle.view is not None and cycle.config.host in cycle.view.enabled_hosts
+    not_ready = standby or _unready_reason(cycle)
+    return Decision(cycle.state, tuple(cycle.actions), tuple(cycle.notes), cycle.wake_at, enabled, not_ready)
+
+
+def _unready_reason(cycle: Cycle) -> str | None:
+    """Return the reason that the local member does not add to the failures that the quorum tolerates."""
+    status, view = cycle.local_status(), cycle.view
+    if status is None or view is None:
+        return cycle.state.problem or "its etcd member has no quorum"
+    if cycle.config.host not in view.enabled_hosts:
+        return "this host was removed"
+    voters = [member for member in view.members if not member.learner]
+    if status.learner:  # next to an odd number of voters it is a spare, which is not promoted
+        return None if len(voters) % 2 else "its etcd member is not a voter yet"
+    for voter in voters:
+        probe, report = cycle.probe(voter), view.reports.get(voter.id)
+        if voter.id == status.member_id or probe is None or not probe.responsive:
+            continue
+        if report is None or status.member_id not in report.reachable:
+            return f"{voter.name} has not reached its etcd member yet"  # it may have a stale DNS record
+    return None
 
 
 def _standby_reason(cycle: Cycle) -> str | None:

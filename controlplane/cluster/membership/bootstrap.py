@@ -7,13 +7,16 @@ import itertools
 import re
 import time
 import uuid
+from dataclasses import replace
 
 from akv.v1 import cluster_pb2
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
+from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
+from controlplane.base.security import pki
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
@@ -26,6 +29,7 @@ from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterConfig, HostRecord
+from controlplane.model.generations import next_generation
 from controlplane.store import kv, schema
 from controlplane.store.cluster_records import update_host
 from controlplane.store.codec import RecordError
@@ -90,7 +94,7 @@ class ClusterJoiner:
                 "remove_node first"
             )
         if current is None:
-            initial = self._initial_membership(name)
+            initial = self._initial_membership(name, str(uuid.uuid4()))
             if self._credentials.secure:
                 self._credentials.create_authority(name, initial.cluster_uuid)
             self._start_member(initial)
@@ -114,17 +118,26 @@ class ClusterJoiner:
         """
         via = peer_client.parse_via(via_host, default_port=5000, secure=self._credentials.secure)
         join_token = self._read_token(token)
-        if self._joining is None:
-            self._joining = asyncio.create_task(self._enroll_and_join(via, join_token), name="add-node")
-            self._joining.add_done_callback(self._on_join_done)
+        joining = self._start_join(via, join_token)
         try:
             async with asyncio.timeout(max(seconds / 2, seconds - REPLY_SECONDS)):
-                return await asyncio.shield(self._joining)
+                return await asyncio.shield(joining)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"{self._settings.host} has not joined yet ({self._progress or 'just started'}); the join "
                 "continues, repeat add_node to keep waiting"
             ) from None
+
+    def found(self, name: str, authority: pki.Authority) -> None:
+        """Start a cluster with an existing CA, without waiting for it. Raises RequestError or OSError."""
+        if self._local.membership is not None or self._joining is not None:
+            raise RequestError(f"{self._settings.host} has entered a cluster meanwhile")
+        self._credentials.adopt_authority(authority)
+        self._start_member(self._initial_membership(name, pki.cluster_uuid_of(authority.certificate)))
+
+    async def join(self, via: HostPort) -> None:
+        """Join with the host's present certificate, and wait until that has ended. Raises RequestError."""
+        await self._start_join(via, None)
 
     async def close(self) -> None:
         """Cancel a join in progress."""
@@ -138,6 +151,14 @@ class ClusterJoiner:
             raise Unavailable(
                 f"cluster {membership.cluster_name} exists but has no quorum ({error}): {NO_QUORUM_REMEDY}"
             ) from error
+
+    def _start_join(
+        self, via: HostPort, token: JoinToken | None
+    ) -> asyncio.Task[cluster_pb2.AddNodeResponse]:
+        if self._joining is None:
+            self._joining = asyncio.create_task(self._enroll_and_join(via, token), name="add-node")
+            self._joining.add_done_callback(self._on_join_done)
+        return self._joining
 
     def _on_join_done(self, task: asyncio.Task[cluster_pb2.AddNodeResponse]) -> None:
         self._joining = None
@@ -193,9 +214,9 @@ class ClusterJoiner:
             cluster_uuid=response.cluster_uuid, cluster_name=response.cluster_name
         )
 
-    def _initial_membership(self, name: str) -> Membership:
+    def _initial_membership(self, name: str, cluster_uuid: str) -> Membership:
         host, peer_url = self._settings.host, self._settings.peer_url
-        return Membership("creating", host, peer_url, str(uuid.uuid4()), name, f"{host}={peer_url}")
+        return Membership("creating", host, peer_url, cluster_uuid, name, f"{host}={peer_url}")
 
     def _start_member(self, initial: Membership) -> None:
         try:
@@ -271,7 +292,12 @@ async def write_initial_records(
     client, own = connection.client, HostRecord(settings.host, True, settings.witness, settings.addresses)
     if membership.phase == "creating":
         config = ClusterConfig(membership.cluster_name, time.time(), membership.cluster_uuid)
-        current = await create_cluster(client, config)
+        generation = ""
+        if settings.statefulset is not None:
+            # Nobody is asked before such a cluster replaces a lost one, whose cards may hold cleared blocks.
+            generation = next_generation("", config.uuid)
+            config = replace(config, card_limit=MAX_CARD_LIMIT)
+        current = await create_cluster(client, config, generation)
         if current.uuid != config.uuid:
             raise RecordError(f"etcd already holds cluster {current.uuid} ({current.name})")
         await update_host(client, settings.host, lambda stored: stored or own)

@@ -154,6 +154,8 @@ class HostCredentials:
 
     def install(self, ca_pem: bytes, certificate_pem: bytes, key_pem: bytes, ca_key_pem: bytes) -> None:
         """Write new credentials and start using them. Raises OSError."""
+        # After a crash, an incomplete set is replaced, whereas a mismatched one would stop the service.
+        self.files.certificate.unlink(missing_ok=True)
         write_file(self._ca_key, ca_key_pem, private=True)
         write_credentials(self.files, ca_pem, certificate_pem, key_pem)
         self._notify()

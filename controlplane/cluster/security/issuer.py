@@ -199,6 +199,13 @@ class Issuer:
         log.info("host enrolled", host=host, address=literal, by=token_id)
         return pki.to_pem(certificate).decode(), pki.key_pem(authority.key).decode()
 
+    async def register_host(self, certificate_pem: bytes) -> None:
+        """Give etcd access to a joining host that signed its own certificate. Raises RequestError."""
+        identity = pki.identity_of(certificate_pem)
+        if identity.role is Role.HOST:
+            await self._register(identity, pki.load_certificate(certificate_pem))
+            await self._grant_access(identity)
+
     async def verify_token(self, token_id: str, secret: str) -> None:
         """Check a token without consuming it. Raises RequestError if it is not valid."""
         self._require_mtls()

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import pytest
@@ -28,6 +29,7 @@ from controlplane.base.security.credentials import write_file
 from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.etcd.connection import CALL_SECONDS, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
+from controlplane.cluster.kubernetes.gateways import GatewaySecrets
 from controlplane.cluster.security.enrollment import EnrollServer, enroll
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, CRL_FILE, HostCredentials
 from controlplane.cluster.security.issuer import MAX_OPEN_TOKENS, Issuer
@@ -41,6 +43,7 @@ from controlplane.store.errors import RequestRefused, StoreError
 from controlplane.store.lease import Lease
 from controlplane.store.snapshot import read_snapshot
 from tests.support.addresses import free_port
+from tests.support.kubernetes_api import FakeKubernetes
 from tests.support.pki import TestAuthority
 from tests.support.tls_etcd import HOST, TlsEtcd, run_tls_etcd
 
@@ -370,3 +373,50 @@ async def test_token_limit_excludes_expired_tokens(signer: SigningHost) -> None:
     for ttl in (59, 31 * 86400):
         with pytest.raises(InvalidRequest, match="choose 60 s"):
             await signer.issuer.create_token(ttl)
+
+
+async def test_each_allowed_namespace_gets_only_a_gateway_certificate(signer: SigningHost) -> None:
+    api, long_name = FakeKubernetes(), "n" * 63
+    secrets = GatewaySecrets("s", api, signer.issuer)
+
+    async def publish(*namespaces: str) -> dict[str, Identity]:
+        api.objects["configmaps/s-access"] = {"data": {"namespaces": " ".join(namespaces)}}
+        await secrets.publish("card key")
+        identities = {}
+        for namespace in namespaces:
+            secret = await api.read_secret(f"s-gateway-{namespace}")
+            assert secret is not None
+            assert secret.data.keys() == {"ca.pem", "cert.pem", "key.pem", "dhchap.key"}
+            certificate = secret.data["cert.pem"].encode()
+            key = pki.load_key(secret.data["key.pem"].encode())
+            assert key.public_key() == pki.load_certificate(certificate).public_key()
+            identities[namespace] = pki.identity_of(certificate)
+        return identities
+
+    first = await publish("a", long_name)
+    assert first["a"] == Identity(Role.GATEWAY, "namespace.a.1")
+    before = dict(api.objects)
+    await publish("a", long_name)
+    assert api.objects == before
+
+    await publish(long_name)
+    overview = await signer.issuer.overview()
+    revoked = {entry.name for entry in overview.certificates if entry.revoked}
+    assert revoked & {identity.name for identity in first.values()} == {"namespace.a.1"}
+    assert (await publish("a", long_name))["a"].name == "namespace.a.2"
+
+
+async def test_a_namespace_certificate_is_renewed_when_due(signer: SigningHost) -> None:
+    api = FakeKubernetes()
+    api.objects["configmaps/s-access"] = {"data": {"namespaces": "due"}}
+    secrets = GatewaySecrets("s", api, signer.issuer)
+    await secrets.publish("card key")
+    secret = await api.read_secret("s-gateway-due")
+    assert secret is not None
+    old = pki.load_certificate(secret.data["cert.pem"].encode())
+    with patch.object(pki, "utc_now", return_value=old.not_valid_after_utc - timedelta(days=1)):
+        await secrets.publish("card key")
+    renewed = await api.read_secret("s-gateway-due")
+    assert renewed is not None
+    assert renewed.data["key.pem"] != secret.data["key.pem"]
+    assert pki.identity_of(renewed.data["cert.pem"].encode()).name == "namespace.due.1"

@@ -1,0 +1,130 @@
+"""A thin client of the Kubernetes API, which authenticates as the pod's service account."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.addresses import HostPort
+
+SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+CALL_SECONDS = 5.0
+# Kubernetes limits an object to about 1 MiB.
+MAX_RESPONSE_BYTES = 4 << 20
+_LABELS = {"app.kubernetes.io/name": "akv", "app.kubernetes.io/managed-by": "awide-cluster"}
+
+
+class KubernetesError(Exception):
+    """A call failed. `status` is the HTTP status, or None if the API server did not respond."""
+
+    def __init__(self, message: str, status: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """The decoded values of a Secret, and its `resourceVersion`."""
+
+    data: Mapping[str, str] = field(repr=False)
+    version: str
+
+
+class KubernetesApi:
+    """Calls the API server. All methods raise `KubernetesError`.
+
+    Args:
+        environment: Holds the API server's address, which the kubelet sets in every container.
+        directory: Holds `token`, `ca.crt` and `namespace`. The kubelet rotates them, so each call reads them.
+    """
+
+    def __init__(
+        self, environment: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT_DIR
+    ) -> None:
+        self._environment = environment
+        self._directory = directory
+
+    async def read_secret(self, name: str, namespace: str | None = None) -> Secret | None:
+        """Return a Secret, or None if it does not exist. The default namespace is the pod's."""
+        try:
+            document = await self._call("GET", "api/v1", f"secrets/{name}", namespace)
+        except KubernetesError as error:
+            if error.status == HTTPStatus.NOT_FOUND:
+                return None
+            raise
+        values = document.get("data", {}).items()
+        data = {key: base64.b64decode(value).decode(errors="replace") for key, value in values}
+        return Secret(data, document["metadata"]["resourceVersion"])
+
+    async def write_secret(self, name: str, data: Mapping[str, str], previous: Secret | None) -> bool:
+        """Update `previous`, or create the Secret for None. Return False if another writer was first."""
+        values = {key: base64.b64encode(value.encode()).decode() for key, value in data.items()}
+        metadata: dict[str, object]
+        if previous is None:
+            method, path, metadata = "POST", "secrets", {"name": name, "labels": _LABELS}
+        else:
+            method, path, metadata = "PATCH", f"secrets/{name}", {"resourceVersion": previous.version}
+        try:
+            await self._call(method, "api/v1", path, body={"metadata": metadata, "data": values})
+        except KubernetesError as error:
+            if error.status == HTTPStatus.CONFLICT:
+                return False
+            raise
+        return True
+
+    async def read_config_map(self, name: str) -> Mapping[str, str]:
+        return dict((await self._call("GET", "api/v1", f"configmaps/{name}")).get("data", {}))
+
+    async def read_replicas(self, statefulset: str) -> int:
+        """Return the desired number of a StatefulSet's pods."""
+        scale = await self._call("GET", "apis/apps/v1", f"statefulsets/{statefulset}/scale")
+        return int(scale["spec"].get("replicas", 0))
+
+    async def _call(
+        self, method: str, group: str, path: str, namespace: str | None = None, body: object = None
+    ) -> Any:
+        import aiohttp  # noqa: PLC0415 - saves memory and startup time outside Kubernetes
+
+        try:
+            environment = self._environment
+            server = HostPort(
+                environment["KUBERNETES_SERVICE_HOST"], int(environment["KUBERNETES_SERVICE_PORT"])
+            )
+            token = (self._directory / "token").read_text().strip()
+            namespace = namespace or (self._directory / "namespace").read_text().strip()
+            context = ssl.create_default_context(cafile=self._directory / "ca.crt")
+        except (KeyError, OSError) as error:
+            raise KubernetesError(
+                f"no access to the Kubernetes API ({error!r}): run in a pod, with the service account's "
+                f"token at {self._directory}"
+            ) from error
+        url = f"{server.url('https')}/{group}/namespaces/{namespace}/{path}"
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": content_type}
+        try:
+            async with (
+                aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=CALL_SECONDS)) as session,
+                session.request(
+                    method, url, json=body, headers=headers, ssl=context, allow_redirects=False
+                ) as response,
+            ):
+                content = b""
+                while chunk := await response.content.read(MAX_RESPONSE_BYTES - len(content)):
+                    content += chunk
+                document = json.loads(content)
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise KubernetesError(
+                f"the Kubernetes API at {server} is unavailable ({type(error).__name__}): check the API "
+                "server, and that network policies let this pod reach it"
+            ) from error
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES:
+            reason = document.get("message") if isinstance(document, dict) else None
+            raise KubernetesError(f"Kubernetes API: {reason or response.reason}", response.status)
+        return document

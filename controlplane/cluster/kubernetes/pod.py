@@ -1,0 +1,191 @@
+"""Gather the facts for `decision.formation`, and carry out its steps."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import secrets
+import uuid
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from akv.v1 import cluster_pb2
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.files import write_atomically
+from controlplane.base.kubernetes import KubernetesApi, KubernetesError, Secret
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import PermissionDenied, RequestError
+from controlplane.base.security import pki
+from controlplane.base.tasks import until_first
+from controlplane.cluster.decision.formation import ClusterRecord, Found, Host, Join, Save, Wait, next_step
+from controlplane.cluster.kubernetes.gateways import GatewaySecrets
+from controlplane.cluster.membership import peer_client
+from controlplane.cluster.membership.bootstrap import ClusterJoiner
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.cluster.periodic import ChangeDetector, run_periodically
+from controlplane.cluster.security.host_credentials import HostCredentials
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.store.errors import StoreError
+
+POLL_SECONDS = 1.0
+# Lies next to the admin socket, in a directory that lasts as long as the pod.
+JOINED_FILE = "joined"
+
+log = get_logger("kubernetes")
+
+
+@dataclass
+class StoragePod:
+    """Keeps this pod in its cluster. A member keeps running through any failure here.
+
+    Attributes:
+        is_enabled: Returns True while a quorum confirms that this host is in the cluster.
+        is_leader: Returns True while this host leads.
+    """
+
+    settings: ClusterSettings
+    api: KubernetesApi
+    local: LocalMember
+    credentials: HostCredentials
+    joiner: ClusterJoiner
+    gateways: GatewaySecrets
+    is_enabled: Callable[[], bool]
+    is_leader: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        settings = self.settings
+        assert settings.statefulset is not None, "checked by the caller"
+        assert settings.dhchap_secret_file is not None, "checked with the settings"
+        self._statefulset, self._key_file = settings.statefulset, settings.dhchap_secret_file
+        self._secret_name = f"{settings.statefulset}-cluster"
+        self._joined_file = settings.admin_socket.with_name(JOINED_FILE)
+        self._problem = ChangeDetector()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        await until_first(self._take_steps(), run_periodically(self._remember_joined, POLL_SECONDS))
+
+    async def _take_steps(self) -> None:
+        while True:
+            try:
+                problem = await self.step()
+            except (KubernetesError, RequestError, StoreError, pki.PkiError, OSError) as error:
+                problem = str(error)
+            if self._problem.changed(problem) and problem is not None:
+                log.warning("waiting", reason=problem, secret=self._secret_name)
+            await asyncio.sleep(self.settings.cycle_seconds if self.is_enabled() else POLL_SECONDS)
+
+    async def _remember_joined(self) -> None:
+        if self.is_enabled() and not self._joined_file.exists():
+            with suppress(OSError):  # the next call retries
+                self._joined_file.touch()
+
+    async def step(self) -> str | None:
+        """Take one step. Return the reason for waiting, if there is one."""
+        secret = await self.api.read_secret(self._secret_name)
+        record = _decode(secret) if secret is not None else None
+        match next_step(record, await self._observe(record)):
+            case Save(new, reason):
+                if await self.api.write_secret(self._secret_name, _encode(new), secret):
+                    log.info("cluster Secret updated", reason=reason, holders=sorted(new.holders))
+            case Found():
+                await self._found(secret, record.card_key if record is not None else "")
+            case Join(via):
+                log.info("joining", via=via)
+                await self.joiner.join(self._api_of(via))
+            case Wait(reason):
+                return reason
+            case None:
+                assert record is not None, "a member restores a missing record"
+                self._store_card_key(record.card_key)
+                if self.is_leader():
+                    await self.gateways.publish(self._card_key())
+        return None
+
+    async def _observe(self, record: ClusterRecord | None) -> Host:
+        host = Host(self.settings.host)
+        if record is None or not record.ca_pem:
+            count = await self.api.read_replicas(self._statefulset)
+            host = replace(host, replicas=frozenset(f"{self._statefulset}-{index}" for index in range(count)))
+        if (membership := self.local.membership) is not None:
+            holders = frozenset({host.name, *(peer.host for peer in membership.peers)})
+            return replace(host, own=_record(holders, self.credentials.load_authority(), self._card_key()))
+        if record is None or not record.ca_pem:
+            return host
+        # Asking the other hosts takes a certificate.
+        authority = pki.load_authority(record.ca_pem.encode(), record.ca_key_pem.encode(), pki.utc_now())
+        self.credentials.adopt_authority(authority)
+        self._store_card_key(record.card_key)
+        peers = sorted(record.holders - {host.name})
+        for peer, cluster in zip(peers, await asyncio.gather(*map(self._cluster_of, peers)), strict=True):
+            if cluster is not None:
+                disabled = any(entry.host == host.name and not entry.enabled for entry in cluster.hosts)
+                return replace(host, via=peer, removed=disabled and self._joined_file.exists())
+        return host
+
+    async def _cluster_of(self, peer: str) -> cluster_pb2.GetClusterResponse | None:
+        """Return None if the peer has no quorum or does not respond. Raises if it rejects this host."""
+        try:
+            return await peer_client.cluster_of(self.credentials, str(self._api_of(peer)))
+        except PermissionDenied:
+            raise
+        except RequestError:
+            return None
+
+    async def _found(self, secret: Secret | None, card_key: str) -> None:
+        """Keep the cards' key of a lost cluster, because running cards may have loaded it."""
+        authority = pki.create_authority(self._statefulset, str(uuid.uuid4()), pki.utc_now())
+        record = _record(frozenset({self.settings.host}), authority, card_key or self._card_key())
+        if await self.api.write_secret(self._secret_name, _encode(record), secret):
+            log.info("founding a cluster", reason="no pod has cluster data")
+            self.joiner.found(self._statefulset, authority)
+
+    def _api_of(self, peer: str) -> HostPort:
+        domain = self.settings.address.removeprefix(self.settings.host)
+        return HostPort(peer + domain, self.settings.api_port)
+
+    def _card_key(self) -> str:
+        """Return the key in AWC_DHCHAP_SECRET_FILE, or a new one if there is no such file."""
+        try:
+            return self._key_file.read_text()
+        except FileNotFoundError:
+            return new_card_key()
+
+    def _store_card_key(self, key: str) -> None:
+        """A read-only file is an administrator's own key, and takes precedence."""
+        directory = self._key_file.parent
+        directory.mkdir(parents=True, exist_ok=True)
+        if self._card_key() != key and os.access(directory, os.W_OK):
+            write_atomically(self._key_file, key, 0o640, durable=True)
+
+
+def new_card_key() -> str:
+    """Return a random DH-HMAC-CHAP key in the format of `nvme gen-dhchap-key`."""
+    key = secrets.token_bytes(32)
+    return f"DHHC-1:00:{base64.b64encode(key + zlib.crc32(key).to_bytes(4, 'little')).decode()}:\n"
+
+
+def _record(holders: frozenset[str], authority: pki.Authority, card_key: str) -> ClusterRecord:
+    return ClusterRecord(
+        holders, authority.certificate_pem.decode(), pki.key_pem(authority.key).decode(), card_key
+    )
+
+
+def _encode(record: ClusterRecord) -> dict[str, str]:
+    return {
+        "holders": " ".join(sorted(record.holders)),
+        "ca.pem": record.ca_pem,
+        "ca.key": record.ca_key_pem,
+        "dhchap.key": record.card_key,
+    }
+
+
+def _decode(secret: Secret) -> ClusterRecord:
+    if "holders" not in secret.data:  # an empty list would permit a new cluster
+        raise RequestError("the cluster's Secret was not written by awide-cluster: delete it")
+    keys = (secret.data.get(name, "") for name in ("ca.pem", "ca.key", "dhchap.key"))
+    return ClusterRecord(frozenset(secret.data["holders"].split()), *keys)

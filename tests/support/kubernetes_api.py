@@ -1,0 +1,36 @@
+"""An in-memory Kubernetes API with one namespace."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from http import HTTPStatus
+from typing import Any
+
+from controlplane.base.kubernetes import KubernetesApi, KubernetesError
+
+
+class FakeKubernetes(KubernetesApi):
+    """Holds `objects` by path, such as `secrets/NAME`. While `error` is set, every call raises it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.objects: dict[str, Any] = {}
+        self.error: KubernetesError | None = None
+        self._versions = itertools.count(1)
+
+    async def _call(
+        self, method: str, group: str, path: str, namespace: str | None = None, body: Any = None
+    ) -> Any:
+        if self.error is not None:
+            raise self.error
+        if method == "POST":
+            path += f"/{body['metadata']['name']}"
+        elif path not in self.objects:
+            raise KubernetesError("not found", HTTPStatus.NOT_FOUND)
+        if method != "GET":
+            current = self.objects[path]["metadata"]["resourceVersion"] if path in self.objects else None
+            if body["metadata"].get("resourceVersion") != current:
+                raise KubernetesError("conflict", HTTPStatus.CONFLICT)
+            self.objects[path] = {**body, "metadata": {"resourceVersion": str(next(self._versions))}}
+        return copy.deepcopy(self.objects[path])
