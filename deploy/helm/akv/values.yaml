@@ -31,7 +31,7 @@ storage:
     storageClassName: ""
     volumeMode: Filesystem  # or Block
     stateStorageClassName: ""  # for the 5 GiB of etcd and the keys; defaults to storageClassName
-  # Other namespaces whose releases may use this cluster.
+  # Namespaces whose releases may use this cluster. Every service account there can read gateway credentials.
   allowedNamespaces: []
   # Overrides keys of `image`, so that the storage can be upgraded without replacing the engines.
   image: {}

@@ -15,15 +15,8 @@ hugepages_size: {{ mul .Values.spdk.hugepagesGiB 1073741824 | min .Values.gatewa
 {{- if .Values.gateway.namespaceSecrets }}
 namespace_secrets: /etc/akv/namespaces/secrets.yaml
 {{- end }}
-{{- if include "akv.dhchap.volumes" . }}
-dhchap_secret_file: /etc/akv/dhchap/key
-{{- end }}
-{{- if .Values.cluster.hosts }}
-cluster_hostname: {{ join "," .Values.cluster.hosts | quote }}
-cluster_ca: /etc/akv/tls/ca.pem
-cluster_cert: /etc/akv/tls/cert.pem
-cluster_key: /etc/akv/tls/key.pem
-{{- else if .Values.storageDevices }}
+{{ include "akv.credentials.config" . }}
+{{- if .Values.storageDevices }}
 storage_devices: {{ toJson .Values.storageDevices }}
 {{- end }}
 {{- end }}

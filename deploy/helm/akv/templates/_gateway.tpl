@@ -90,9 +90,7 @@ restartPolicy: Always
     {{- if include "akv.gateway.perNode" . }}
     - {name: akv-node-state, mountPath: /var/lib/akv-node}
     {{- end }}
-    {{- if include "akv.dhchap.volumes" . }}
-    - {name: akv-dhchap, mountPath: /etc/akv/dhchap, readOnly: true}
-    {{- end }}
+    {{- include "akv.credentials.dataplaneMounts" . | nindent 4 }}
     {{- if .Values.gateway.namespaceSecrets }}
     - {name: akv-namespaces, mountPath: /etc/akv/namespaces, readOnly: true}
     {{- end }}
@@ -119,14 +117,13 @@ restartPolicy: Always
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
     - {name: akv-socket, mountPath: /run/akv}
     - {name: akv-state, mountPath: /var/lib/akv}
-    {{- if .Values.cluster.hosts }}
-    - {name: akv-tls, mountPath: /etc/akv/tls, readOnly: true}
-    {{- end }}
+    {{- include "akv.credentials.controlMounts" . | nindent 4 }}
 {{- end }}
 
 {{/* Fields of the pod's spec, except its containers and volumes. */}}
 {{- define "akv.gateway.podSpec" -}}
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{ include "akv.credentials.podSpec" . }}
 {{- if and (ne .Values.profile "tcp") .Values.rdma.hostNetwork }}
 hostNetwork: true
 dnsPolicy: ClusterFirstWithHostNet
@@ -143,13 +140,6 @@ hostIPC: true
 {{ include "akv.gateway.socketVolume" . }}
 - name: akv-state
   emptyDir: {}
-{{- if .Values.cluster.hosts }}
-- name: akv-tls
-  secret:
-    secretName: {{ required "set cluster.tlsSecret to a Secret with ca.pem, cert.pem and key.pem" .Values.cluster.tlsSecret | quote }}
-    defaultMode: 0440
-    optional: true
-{{- end }}
 {{- with .Values.gateway.namespaceSecrets }}
 - name: akv-namespaces
   secret: {secretName: {{ quote . }}, defaultMode: 0440, optional: true}
@@ -162,7 +152,7 @@ hostIPC: true
 - name: akv-infiniband
   hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
 {{- end }}
-{{ include "akv.dhchap.volumes" . }}
+{{ include "akv.credentials.volumes" . }}
 {{- end }}
 
 {{- define "akv.engine.labels" -}}

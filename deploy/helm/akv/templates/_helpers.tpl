@@ -39,11 +39,3 @@ resources:
 {{- end }}
 {{- toYaml $resources }}
 {{- end }}
-
-{{/* Provides the volume akv-dhchap, in which the file `key` is the DH-HMAC-CHAP key. */}}
-{{- define "akv.dhchap.volumes" -}}
-{{- if .Values.dhchap.existingSecret -}}
-- name: akv-dhchap
-  secret: {secretName: {{ .Values.dhchap.existingSecret | quote }}, defaultMode: 0440, optional: true}
-{{- end }}
-{{- end }}

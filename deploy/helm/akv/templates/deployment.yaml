@@ -9,7 +9,7 @@
 {{- if and $sidecars (has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port))) }}
 {{- fail "engine.port is used by a gateway container; choose another port" }}
 {{- end }}
-{{- if has $engine.name (list "akv-control" "akv-dataplane" "akv-client" "akv-dhchap") }}
+{{- if has $engine.name (list "akv-control" "akv-dataplane" "akv-client") }}
 {{- fail "engine.name is used by a gateway container; choose another name" }}
 {{- end }}
 {{- range list "akv-engine" "akv-gateway" "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}

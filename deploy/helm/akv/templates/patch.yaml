@@ -17,6 +17,10 @@ data:
             checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
           {{- end }}
         spec:
+          {{- if and (include "akv.credentials.fetched" .) (not (include "akv.gateway.perNode" .)) }}
+          # With the pod's token, the engine could read the gateway's Secret.
+          automountServiceAccountToken: {{ dig "automountServiceAccountToken" false (.Values.podSpec | default dict) }}
+          {{- end }}
           {{- include "akv.engine.podSpec" . | nindent 10 }}
           containers:
             - name: {{ .Values.engine.name }}

@@ -1,0 +1,89 @@
+{{- if .Values.storage.enabled }}
+{{- /* The storage pods create the Secrets named here. See docs/deploy/kubernetes-credentials.md. */}}
+{{- $storage := printf "%s-storage" (include "akv.name" .) }}
+{{- $allowed := .Values.storage.allowedNamespaces | default list }}
+{{- $namespaces := append $allowed .Release.Namespace | uniq | sortAlpha }}
+{{- $customAccount := include "akv.credentials.customServiceAccount" . }}
+{{- $gatewayAccount := $customAccount | default (printf "%s-gateway" (include "akv.name" .)) }}
+{{- range ternary (list $storage $gatewayAccount) (list $storage) (empty $customAccount) }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ . }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "akv.labels" $ | nindent 4 }}
+automountServiceAccountToken: false
+{{- end }}
+---
+# The leader reads this through the API, so a change replaces no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $storage }}-access
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+data:
+  namespaces: {{ join " " $namespaces | quote }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
+rules:
+  # Kubernetes cannot restrict `create` by name.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create]
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, patch]
+    resourceNames:
+      - {{ $storage }}-cluster
+      {{- range $namespaces }}
+      - {{ $storage }}-gateway-{{ . }}
+      {{- end }}
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [get]
+    resourceNames: [{{ $storage }}-access]
+  - apiGroups: [apps]
+    resources: [statefulsets/scale]
+    verbs: [get]
+    resourceNames: [{{ $storage }}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $storage }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $storage }}, namespace: {{ .Release.Namespace | quote }}}
+{{- range $namespaces }}
+{{- $name := printf "%s-gateway-%s" $storage . }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "akv.labels" $ | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get]
+    resourceNames: [{{ $name }}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "akv.labels" $ | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  {{- if has . $allowed }}
+  - {apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:serviceaccounts:{{ . }}"}
+  {{- else }}
+  - {kind: ServiceAccount, name: {{ quote $gatewayAccount }}, namespace: {{ quote . }}}
+  {{- end }}
+{{- end }}
+{{- end }}
