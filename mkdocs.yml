@@ -28,6 +28,7 @@ nav:
   - Deploy:
       - deploy/plan.md
       - deploy/kubernetes.md
+      - deploy/kubernetes-credentials.md
       - deploy/install.md
       - deploy/security.md
       - deploy/threat-model.md
