@@ -7,7 +7,7 @@ from pathlib import Path
 
 import grpc
 
-from controlplane.base.addresses import AddressError, is_loopback, parse_host_port, unix_target
+from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port, unix_target
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
 from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
 
@@ -77,8 +77,7 @@ def read_target(
         endpoint = parse_host_port(host, DEFAULT_PORT)
     except AddressError as error:
         raise TargetError(f"--host: {error}") from None
-    is_ip_address = endpoint.host.replace(".", "").isdigit() or ":" in endpoint.host
-    if credentials is None and is_ip_address and not is_loopback(endpoint.host):
+    if credentials is None and is_ip_address(endpoint.host) and not is_loopback(endpoint.host):
         raise TargetError(
             f"--host {host} is not a loopback address: give --ca, --cert and --key (from clustercli pki "
             "issue) to encrypt the connection"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
+from tests.support.dns import FakeDns
 from tests.support.etcd import EtcdCluster, run_etcd
 
 # Fixed examples keep CI deterministic; `make properties` searches for new ones. No deadline, because timing
@@ -106,3 +108,12 @@ def short_path() -> Iterator[Path]:
     """A temporary directory that, unlike `tmp_path`, leaves room for nested Unix socket paths."""
     with tempfile.TemporaryDirectory(prefix="akv-test-") as directory:
         yield Path(directory)
+
+
+@pytest.fixture
+def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDns]:
+    """Replace this process's name resolution."""
+    fake = FakeDns()
+    monkeypatch.setattr(socket, "getaddrinfo", fake.getaddrinfo)
+    yield fake
+    fake.answering.set()

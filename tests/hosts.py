@@ -15,7 +15,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -29,6 +29,8 @@ _NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-.+")
 _REQUIRED_TOOLS = ("ip", "nft")
 # Cluster API, etcd and exporters. Blocking these leaves the cards reachable.
 CONTROL_PORTS = (5000, 5001, 2379, 2380, 7891, 9090, 9427)
+# `ip netns exec` has made a private mount namespace.
+_MOUNT_ETC = 'for file in hosts resolv.conf; do mount --bind "$0/$file" "/etc/$file"; done; exec "$@"'
 _FIREWALL = """
 table inet akv {
   set cut { type ipv4_addr; }
@@ -66,6 +68,8 @@ class NetHost:
     name: str
     address: str
     namespace: str
+    # A directory whose `hosts` and `resolv.conf` replace those in /etc.
+    etc: Path | None = None
 
     def command(self, command: Sequence[str | Path]) -> list[str]:
         """Wrap `command` to run on this host and to be killed when the test process exits.
@@ -74,7 +78,8 @@ class NetHost:
         """
         program = shutil.which(str(command[0])) or str(command[0])
         rest = [str(part) for part in command[1:]]
-        return [*GUARD, _find_tool("ip"), "netns", "exec", self.namespace, program, *rest]
+        mount = ["sh", "-ec", _MOUNT_ETC, str(self.etc)] if self.etc is not None else []
+        return [*GUARD, _find_tool("ip"), "netns", "exec", self.namespace, *mount, program, *rest]
 
     def nft(self, script: str) -> None:
         """Change this host's firewall."""
@@ -87,6 +92,7 @@ class HostNetwork:
 
     net: LoopbackNet = field(default_factory=LoopbackNet.pick)
     hosts: dict[str, NetHost] = field(default_factory=dict)
+    etc: Path | None = None
 
     def __enter__(self) -> Self:
         remove_leftovers()
@@ -111,7 +117,7 @@ class HostNetwork:
     def add(self, name: str) -> NetHost:
         """Create a host with the next address and attach it to the bridge."""
         number = len(self.hosts) + 1
-        host = NetHost(name, self.net.host(number), self._namespace(name))
+        host = NetHost(name, self.net.host(number), self._namespace(name), self.etc)
         self.hosts[name] = host
         _run("ip", "netns", "add", host.namespace)
         link = f"veth{number}"
@@ -127,6 +133,15 @@ class HostNetwork:
         ports = ", ".join(map(str, CONTROL_PORTS))
         _run("ip", "netns", "exec", host.namespace, "nft", _FIREWALL % {"ports": ports})
         return host
+
+    def move(self, host: NetHost, address: str) -> NetHost:
+        """Give a host another address, and return its new description."""
+        _ip(host.namespace, "address", "flush", "dev", "eth0")
+        _ip(host.namespace, "address", "add", f"{address}/24", "dev", "eth0", "scope", "global")
+        for other in self.hosts.values():
+            _ip(other.namespace, "neighbour", "flush", "dev", "eth0")
+        self.hosts[host.name] = replace(host, address=address)
+        return self.hosts[host.name]
 
     def cut(self, one: NetHost, other: NetHost, *, control_only: bool = False) -> None:
         """Drop all traffic between two hosts, or only control-plane traffic."""
@@ -170,8 +185,8 @@ def remove_leftovers() -> None:
 
 
 @contextlib.contextmanager
-def host_network() -> Iterator[HostNetwork]:
-    with HostNetwork() as network:
+def host_network(etc: Path | None = None) -> Iterator[HostNetwork]:
+    with HostNetwork(etc=etc) as network:
         yield network
 
 

@@ -102,7 +102,7 @@ def _remedy(error: OSError) -> str:
     """Suggest a fix for a file error or a bind error."""
     if error.filename is not None:
         return "make the path writable for the service's user, or correct the setting"
-    return "free the address, or change AWC_ADDRESS, AWC_API_PORT or AWC_ENROLL_PORT"
+    return "free the address, or change AWC_ADDRESS, AWC_LISTEN_ADDRESS, AWC_API_PORT or AWC_ENROLL_PORT"
 
 
 def _exit_with_error(message: str, code: int) -> NoReturn:

@@ -102,6 +102,15 @@ def unix_target(path: str) -> str:
     return "unix:" + re.sub("^/+", "/", escaped)
 
 
+def is_ip_address(host: str) -> bool:
+    """Return True for an IP address, and False for a host name or anything else."""
+    try:
+        canonical_address(host)
+    except AddressError:
+        return False
+    return True
+
+
 def is_loopback(host: str) -> bool:
     """Return True for a loopback IP address or `localhost`. Names are not resolved."""
     try:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, cast
 
-from controlplane.base.addresses import AddressError, canonical_address, canonical_port
+from controlplane.base.addresses import AddressError, canonical_host, canonical_port
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.nvme import CardPath, is_nqn, is_serial
 
@@ -72,7 +72,7 @@ def _parse_path(record: Any) -> CardPath:
     try:
         return CardPath(
             cast(Literal["tcp", "rdma"], transport),
-            canonical_address(_string_field(record, "traddr")),
+            canonical_host(_string_field(record, "traddr")),
             service,
         )
     except AddressError as error:

@@ -12,6 +12,7 @@ from typing import Any
 
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.nvme import CardPath
+from controlplane.base.resolver import ResolveError, resolve
 
 MAX_OUTPUT_BYTES = 64 << 10
 # Allowance for process startup, on top of akv-nvme's own timeout.
@@ -49,8 +50,12 @@ class CardIdentifier:
         Raises:
             IdentifyError: The card gave no valid response.
         """
+        try:
+            address, *_ = await resolve(path.traddr, self.timeout)
+        except ResolveError as error:
+            raise IdentifyError(str(error)) from error
         arguments = ["identify", "--json", "--transport", path.transport]
-        arguments += ["--traddr", path.traddr, "--trsvcid", path.trsvcid]
+        arguments += ["--traddr", address, "--trsvcid", path.trsvcid]
         arguments += ["--nqn", nqn, "--timeout-ms", str(round(self.timeout * 1000))]
         if self.dhchap_secret_file is not None:
             arguments += ["--dhchap-secret-file", str(self.dhchap_secret_file)]

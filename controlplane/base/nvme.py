@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator
 
-from controlplane.base.addresses import AddressError, canonical_address, canonical_port
+from controlplane.base.addresses import AddressError, canonical_host, canonical_port
 
 _SERIAL = re.compile(r"[!-~]{1,20}")
 _NQN = re.compile(r"nqn\.[!-~]{1,219}")
@@ -67,8 +67,8 @@ NamespaceUuid = Annotated[str, AfterValidator(lambda text: text if is_uuid(text)
 
 @dataclass(frozen=True, slots=True, order=True)
 class CardPath:
-    """NVMe-oF address of a card: transport, canonical IP address and decimal port."""
+    """NVMe-oF address of a card: transport, canonical IP address or host name, and decimal port."""
 
     transport: Literal["tcp", "rdma"]
-    traddr: Annotated[str, AfterValidator(canonical_address)]
+    traddr: Annotated[str, AfterValidator(canonical_host)]
     trsvcid: Annotated[str, AfterValidator(canonical_port)]

@@ -1,6 +1,6 @@
 """The ping exporter's targets file: the cluster service writes it, the ping exporter reads it.
 
-`{"version": 1, "source": HOST, "targets": [{"host": HOST, "address": LITERAL}, …]}`
+`{"version": 1, "source": HOST, "targets": [{"host": HOST, "address": ADDRESS}, …]}`
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.addresses import AddressError, canonical_host
 
 VERSION = 1
 MAX_TARGETS = 256
@@ -26,7 +26,7 @@ class PingTargetsError(ValueError):
 
 @dataclass(frozen=True, slots=True, order=True)
 class PingTarget:
-    """Another host and its canonical data-network IP address."""
+    """Another host and its canonical IP address or DNS name on the data network."""
 
     host: str
     address: str
@@ -81,7 +81,7 @@ def _target(entry: Any) -> PingTarget:
     if not isinstance(entry, dict) or not isinstance(entry.get("address"), str):
         raise PingTargetsError("has a target without an address")
     try:
-        address = canonical_address(entry["address"])
+        address = canonical_host(entry["address"])
     except AddressError as error:
         raise PingTargetsError(f"has a target whose address is wrong: {error}") from None
     return PingTarget(_host(entry.get("host"), "host"), address)

@@ -190,6 +190,10 @@ class Executor:
 
     def _etcd_config(self, action: actions.RunEtcd) -> EtcdConfig:
         settings, membership = self.settings, action.membership
+        listen = {
+            "listen-client-urls": settings.listen_client_url,
+            "listen-peer-urls": settings.listen_peer_url,
+        }
         return EtcdConfig(
             name=settings.host,
             client_url=settings.client_url,
@@ -200,7 +204,9 @@ class Executor:
             state="new" if membership.phase == "creating" else "existing",
             token=membership.cluster_uuid,
             quota_bytes=settings.etcd_quota_bytes,
-            flags=self.credentials.etcd_flags() | (_DEFRAGMENT_AT_START if action.defragment else {}),
+            flags=listen
+            | self.credentials.etcd_flags()
+            | (_DEFRAGMENT_AT_START if action.defragment else {}),
             readonly_dirs=(settings.pki_dir,) if self.credentials.secure else (),
         )
 

@@ -13,7 +13,6 @@ from typing import Protocol
 
 import grpc
 
-from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli
 from controlplane.base.files import try_lock
 from controlplane.base.identify import CardIdentifier
@@ -131,7 +130,9 @@ class ClusterService:
         self._settings = settings
         self._plugins = plugins
         self._credentials = credentials = host_credentials
-        self._connection = connection = EtcdConnection(settings.client_url, credentials.etcd_credentials())
+        self._connection = connection = EtcdConnection(
+            settings.listen_client_url, credentials.etcd_credentials()
+        )
         self._metrics = _metric_source(settings)
         self._events = events = EventLog(settings.host, connection)
         runner = _runner(settings)
@@ -192,7 +193,7 @@ class ClusterService:
         )
         self._revocations = Revocations(self._connection, settings.state_dir / "revoked", credentials.files)
         self._authorizer = Authorizer(settings.host, self._revocations, secure=self._credentials.secure)
-        endpoint = HostPort(settings.address, settings.enroll_port)
+        endpoint = settings.listen_endpoint(settings.enroll_port)
         preflight = partial(run_preflight, self._credentials, queries.get_cluster)
         enrollment = EnrollServer(endpoint, self._credentials, issuer, preflight)
         self._listeners = Listeners(settings, self._credentials, self._make_server, enrollment)

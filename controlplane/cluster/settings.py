@@ -13,10 +13,18 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 from pydantic_settings import SettingsConfigDict
 
-from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
+from controlplane.base.addresses import AddressError, HostPort, is_ip_address, is_loopback, parse_host_port
 from controlplane.base.config.env_file import read_env_file
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.config.fields import Address, Port, Security, absolute_path, ip_address, socket_path
+from controlplane.base.config.fields import (
+    Address,
+    AddressOrName,
+    Port,
+    Security,
+    absolute_path,
+    ip_address,
+    socket_path,
+)
 from controlplane.base.config.settings import Settings
 from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
@@ -118,7 +126,15 @@ class ClusterSettings(Settings):
         default_factory=socket.gethostname,
         description="Name that identifies this host in the cluster. Defaults to the machine's host name.",
     )
-    address: Address = _setting("127.0.0.1", "IP address to listen on and to advertise to other hosts.")
+    address: AddressOrName = _setting(
+        "127.0.0.1",
+        "IP address or DNS name under which others reach this host. With a name, the IP address may change.",
+    )
+    configured_listen_address: Address | None = _setting(
+        None,
+        "IP address to listen on, if it is not AWC_ADDRESS. Cards at it are published under AWC_ADDRESS.",
+        alias="AWC_LISTEN_ADDRESS",
+    )
     api_port: Port = _setting(5000, "Port of the cluster API.")
     witness: _Flag = _setting("0", "Set to 1 on a host without cards.")
     state_dir: _AbsolutePath = _setting(
@@ -198,7 +214,7 @@ class ClusterSettings(Settings):
         5, "Scrape interval. Samples older than three intervals are ignored.", ge=0.1, le=60
     )
     exporter_port: Port = _setting(7891, "Port of the card exporter or witness exporter.")
-    ping_port: Port = _setting(9427, "Port of the ping exporter.")
+    ping_port: int = _setting(9427, "Port of the ping exporter, or 0 if this host runs none.", ge=0, le=65535)
     exporter_tls: _Flag = _setting("0", "Set to 1 on every host if the exporters serve HTTPS.")
     data_addresses: Annotated[tuple[str, ...], BeforeValidator(_addresses)] = _setting(
         "", "Comma-separated IP addresses of this host on the data network, besides those of its cards."
@@ -244,6 +260,13 @@ class ClusterSettings(Settings):
         return self.certificate_seconds / DAY_SECONDS
 
     @property
+    def listen_address(self) -> str:
+        return self.configured_listen_address or self.address
+
+    def listen_endpoint(self, port: int) -> HostPort:
+        return HostPort(self.listen_address, port)
+
+    @property
     def api_endpoint(self) -> str:
         return str(HostPort(self.address, self.api_port))
 
@@ -253,8 +276,8 @@ class ClusterSettings(Settings):
 
     @property
     def ping_endpoint(self) -> str:
-        """ADDRESS:PORT of the host's ping exporter; empty for a witness without a data address."""
-        if self.witness and not self.data_addresses:
+        """ADDRESS:PORT of the host's ping exporter, if any. A witness needs a data address for one."""
+        if not self.ping_port or (self.witness and not self.data_addresses):
             return ""
         return str(HostPort(self.address, self.ping_port))
 
@@ -271,6 +294,14 @@ class ClusterSettings(Settings):
         return HostPort(self.address, self.etcd_peer_port).url(self._scheme)
 
     @property
+    def listen_client_url(self) -> str:
+        return self.listen_endpoint(self.etcd_client_port).url(self._scheme)
+
+    @property
+    def listen_peer_url(self) -> str:
+        return self.listen_endpoint(self.etcd_peer_port).url(self._scheme)
+
+    @property
     def addresses(self) -> dict[str, str]:
         """The endpoints that this host advertises in its etcd record."""
         return {
@@ -284,6 +315,9 @@ class ClusterSettings(Settings):
         }
 
     def problems(self) -> Iterator[str]:
+        # A name is not resolved for binding: at startup, DNS may still have the host's previous address.
+        if not is_ip_address(self.listen_address):
+            yield f"AWC_ADDRESS: {self.address} is a name; set AWC_LISTEN_ADDRESS to this host's IP address"
         yield from _port_problems(self)
         for key, directory in (("AWC_STATE_DIR", self.state_dir), ("AWC_PKI_DIR", self.pki_dir)):
             if directory.is_relative_to(self.data_dir):
@@ -342,11 +376,13 @@ def _security_problems(settings: ClusterSettings) -> Iterator[str]:
         return
     if settings.exporter_tls:
         yield "AWC_EXPORTER_TLS: 1 requires AWC_SECURITY=mtls; change one of them"
-    if not is_loopback(settings.address):
-        yield (
-            f"AWC_ADDRESS: {settings.address} is not a loopback address, and AWC_SECURITY=insecure-loopback "
-            "serves without encryption; use an address of 127.0.0.0/8 or ::1, or AWC_SECURITY=mtls"
-        )
+    for key, address in (("AWC_ADDRESS", settings.address), ("AWC_LISTEN_ADDRESS", settings.listen_address)):
+        if not is_loopback(address):
+            yield (
+                f"{key}: {address} is not a loopback address, and AWC_SECURITY=insecure-loopback serves "
+                "without encryption; use an address of 127.0.0.0/8 or ::1, or AWC_SECURITY=mtls"
+            )
+            break
 
 
 def _statefulset_problems(settings: ClusterSettings) -> Iterator[str]:

@@ -25,6 +25,7 @@ from controlplane.base.backoff import Clock
 from controlplane.base.files import NotReadableError, read_bounded
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import MAX_BYTES, PingTarget, PingTargets, PingTargetsError, parse_targets
+from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.tasks import wait_for_event
 
 NO_SOCKET = (
@@ -193,6 +194,7 @@ class Pinger:
         self.file = file
         self.error: str | None = "no ping sent yet"
         self.windows: dict[PingTarget, LossWindow] = {}
+        self._addresses: dict[PingTarget, str] = {}
         self._probe = probe
         self._options = options
         self.clock = clock
@@ -209,6 +211,7 @@ class Pinger:
         self.file.refresh()
         targets = self.file.targets.targets if self.file.targets is not None else ()
         self.windows = {target: self.windows.get(target) or self._new_window() for target in targets}
+        self._addresses = {target: self._addresses.get(target, target.address) for target in targets}
         errors = await asyncio.gather(*(self._probe_target(target) for target in targets))
         self._set_error(next(filter(None, errors), None))
 
@@ -216,7 +219,15 @@ class Pinger:
         """Ping one target. Returns an error message if the probe could not be sent."""
         window = self.windows[target]
         try:
-            window.record(self.clock(), await self._probe(target.address, self._options.timeout))
+            address = min(await resolve(target.address, self._options.timeout))
+        except ResolveError:  # unknown, not lost
+            window.clear()
+            return None
+        if address != self._addresses[target]:
+            self._addresses[target] = address
+            window.clear()
+        try:
+            window.record(self.clock(), await self._probe(address, self._options.timeout))
         except ProbeError as error:
             # Do not keep exporting a stale measurement.
             window.clear()

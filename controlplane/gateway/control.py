@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -12,18 +12,19 @@ from pathlib import Path
 from akv.v1 import dataplane_pb2
 
 from controlplane.base.backoff import Backoff
-from controlplane.base.config.gateway import ConfigError, GatewayConfig
+from controlplane.base.config.gateway import ConfigError, GatewayConfig, StorageDevice
 from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine, check_validity
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
+from controlplane.base.nvme import CardPath
 from controlplane.base.probes import Watchdog, serve_probes
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.base.tasks import until_first, wait_for_event
+from controlplane.gateway.card_names import CardResolver
 from controlplane.gateway.clears import relay_clears
 from controlplane.gateway.cluster_secret import ClusterSecret
 from controlplane.gateway.dataplane import CALL_SECONDS, DataplaneClient, DataplaneError
-from controlplane.gateway.fixed_list import FixedList
 from controlplane.gateway.members import MAX_MEMBERS, MemberSource
 from controlplane.gateway.metrics import GatewayStatus
 from controlplane.gateway.pusher import PlanPusher
@@ -32,8 +33,9 @@ from controlplane.gateway.reporter import GatewayReporter
 from controlplane.gateway.saved_plan import SavedPlan
 from controlplane.gateway.state import StateDir, StateError
 from controlplane.gateway.status import IDLE_SECONDS, StatusWriter
+from controlplane.model.cards import RegistryEntry
 from controlplane.model.debounce import PollLimits
-from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan
+from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan, fixed_plan
 from controlplane.model.view import Decision, GatewayView
 from controlplane.renewal import CertificateRenewer
 from controlplane.store.snapshot import SnapshotPoller
@@ -78,7 +80,7 @@ class ControlProcess:
         )
         # `accept_cluster_uuid` overrides the pinned cluster.
         self._view = GatewayView(_limits(config), config.num_dbs, config.accept_cluster_uuid or self._pinned)
-        self._fixed: FixedList | None = None
+        self._resolver = CardResolver(self._publish)
         self._plan: GatewayPlan | None = None
         self._saved = SavedPlan(Path(config.state_dir))
         self._watchdog = Watchdog(self.clock)
@@ -104,15 +106,15 @@ class ControlProcess:
             )
             served = await self._served_plan()
             work = [
+                self._resolver.run(),
                 self._pusher.run(),
                 self._status.run(),
                 self._saved.run(),
                 self.source.watch(self._reload),
             ]
             if config.storage_devices:
-                previous = served or self._saved.load()
-                self._fixed = FixedList(config.storage_devices, config.num_dbs, previous, self._publish)
-                work.append(self._fixed.run())
+                self._resolver.remember(served or self._saved.load())
+                self._use_fixed_list(config)
             else:
                 self._resume(served)
                 work.append(self._follow_secret() if config.cluster_secret else self._follow_cluster())
@@ -134,13 +136,20 @@ class ControlProcess:
             saved = replace(saved, num_dbs=self.config.num_dbs)
             self._view.adopt(saved)
             log.info("Saved plan restored", fingerprint=saved.fingerprint, cards=len(saved.cards))
-        self._publish(self._view.plan)
+        if self._view.plan is not None:
+            self._resolver.set_plan(self._view.plan)
+        self._status.touch()
+
+    def _use_fixed_list(self, config: GatewayConfig) -> None:
+        plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
+        log.info("Using a fixed list of cards", cards=len(plan.cards), fingerprint=plan.fingerprint)
+        self._resolver.set_plan(plan)
 
     async def _reload(self, config: GatewayConfig) -> None:
         if problems := check_machine(config, (*CONTROL_CHECKS, check_validity)):
             raise ConfigError(self.source.path.name, problems)
-        if self._fixed is not None and config.storage_devices:
-            self._fixed.set_devices(config.storage_devices)
+        if config.storage_devices and config.storage_devices != self.config.storage_devices:
+            self._use_fixed_list(config)
         self._certificate_expiry = _certificate_expiry(config)
         # Open connections would keep the old certificate, which may be revoked next.
         self._reconnect = config.cluster_credentials() is not None
@@ -210,8 +219,8 @@ class ControlProcess:
         if decision.stale is None:
             self._last_answer = time.time()
             self._pin()
-        if decision.changed:
-            self._publish(self._view.plan)
+        if decision.changed and self._view.plan is not None:
+            self._resolver.set_plan(self._view.plan)
         if decision.events:
             self._status.touch()
 
@@ -233,16 +242,18 @@ class ControlProcess:
             self._pin_error = error
             log.error("Cluster can't be pinned", error=error)
 
-    def _publish(self, plan: GatewayPlan | None) -> None:
-        if plan is not None:
-            self._plan = plan
-            self._pusher.set_plan(plan)
-            self._saved.save(plan)
+    def _publish(self, plan: GatewayPlan) -> None:
+        self._plan = plan
+        self._pusher.set_plan(plan)
+        self._saved.save(plan)
         self._status.touch()
 
     def _on_status(self, response: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
         self._pusher.on_status(response)
-        if self._view.plan is not None and not isinstance(response, DataplaneError):
+        if isinstance(response, DataplaneError):
+            return
+        self._resolver.set_connected(card.serial for card in response.cards if card.state == "live")
+        if self._view.plan is not None:
             self._reporter.update(response, self._view.plan)
 
     def _plan_changed(self) -> None:
@@ -266,6 +277,16 @@ class ControlProcess:
             started=self._started,
             written=time.time(),
         )
+
+
+def plan_for_devices(devices: Sequence[StorageDevice], num_dbs: int) -> GatewayPlan:
+    """Build the plan for `storage_devices`, in which entries with one serial are the paths of one card."""
+    nqns = {device.serial: device.nqn for device in devices}
+    cards = []
+    for number, (serial, nqn) in enumerate(nqns.items()):
+        paths = (CardPath(d.transport, d.traddr, d.trsvcid) for d in devices if d.serial == serial)
+        cards.append((RegistryEntry(serial, nqn, "", number), tuple(dict.fromkeys(paths))))
+    return fixed_plan(cards, num_dbs)
 
 
 def _certificate_expiry(config: GatewayConfig) -> dict[str, float]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import socket
+import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,6 +15,7 @@ from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
 from controlplane.base.logging import get_logger
+from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.security.credentials import CredentialsValidityError
 from controlplane.base.security.tls import TLS_OPTIONS
 from controlplane.store.endpoints import CredentialsSource
@@ -192,13 +193,8 @@ async def _call(
     credentials: CredentialsSource | None,
     rpc: Callable[[grpc.aio.Channel], Awaitable[T]],
 ) -> T:
-    secure = credentials is not None
-    try:
-        async with asyncio.timeout(seconds):
-            address = await _resolve(host, secure=secure)
-    except TimeoutError:
-        raise MembersError(f"its name was not resolved within {seconds:g} s") from None
-    async with _channel(str(address), credentials) as channel:
+    target = await _target(host, seconds, secure=credentials is not None)
+    async with _channel(target, credentials) as channel:
         try:
             return await rpc(channel)
         except grpc.aio.AioRpcError as error:
@@ -231,17 +227,23 @@ def _describe_unavailable(details: str) -> str:
     return "connection closed by the host; check that it accepts cluster_cert"
 
 
-async def _resolve(host: HostPort, *, secure: bool) -> HostPort:
-    """Resolve a host. Without TLS, all its addresses must be loopback."""
+async def _target(host: HostPort, seconds: float, *, secure: bool) -> str:
+    """Resolve a host to a gRPC target. Without TLS, all its addresses must be loopback.
+
+    A name may stand for several hosts. gRPC uses the first that accepts a connection, and the random order
+    gets past one that accepts but cannot answer.
+    """
     try:
-        infos = await asyncio.get_running_loop().getaddrinfo(host.host, host.port, type=socket.SOCK_STREAM)
-    except OSError as error:
-        raise MembersError(f"its name can't be resolved: {error.strerror}") from error
-    addresses = [str(info[4][0]) for info in infos]
+        addresses = await resolve(host.host, seconds)
+    except ResolveError as error:
+        raise MembersError(str(error)) from error
     remote = [address for address in addresses if not is_loopback(address)]
     if remote and not secure:
         raise MembersError(f"{remote[0]} is not a loopback address, as insecure-loopback demands")
-    return HostPort(addresses[0], host.port)
+    ipv6 = ":" in addresses[0]  # a target has only one family
+    endpoints = [str(HostPort(address, host.port)) for address in addresses if (":" in address) == ipv6]
+    random.shuffle(endpoints)
+    return endpoints[0] if len(endpoints) == 1 else f"{'ipv6' if ipv6 else 'ipv4'}:{','.join(endpoints)}"
 
 
 def _endpoints(response: cluster_pb2.GetMembersResponse, *, secure: bool) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff, Random
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialsValidityError
-from controlplane.base.security.tls import TLS_OPTIONS
+from controlplane.base.security.tls import host_options
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.store.errors import Refusal, classify_error
 
@@ -101,7 +101,9 @@ class Endpoint:
         except CredentialsValidityError:
             # Calls fail as for a member that is down, until `renew` finds a valid certificate.
             return grpc.aio.insecure_channel(_NO_VALID_CERTIFICATE, options=_OPTIONS)
-        return grpc.aio.secure_channel(self.address, credentials, options=(*_OPTIONS, *TLS_OPTIONS))
+        return grpc.aio.secure_channel(
+            self.address, credentials, options=(*_OPTIONS, *host_options(self.address))
+        )
 
     def _open(self) -> None:
         self.channel = self._new_channel()
@@ -113,7 +115,7 @@ class Endpoint:
         self.maintenance: MaintenanceAsyncStub = etcd_pb2_grpc.MaintenanceStub(self.channel)
 
     async def renew(self) -> None:
-        """Drop the connection, which may be half-open, and start with a fresh channel."""
+        """Start with a fresh channel. The old one may be half-open, or back off from DNS for minutes."""
         old = self.channel
         self._open()
         await old.close()

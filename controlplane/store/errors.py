@@ -178,8 +178,8 @@ _BY_CODE: dict[grpc.StatusCode, ErrorPolicy] = {
     grpc.StatusCode.PERMISSION_DENIED: _refused(Refusal.PERMISSION_DENIED),
 }
 
-# gRPC reports this only before it has sent anything.
-_NEVER_SENT = "failed to connect to all addresses"
+# gRPC reports these only before it has sent anything.
+_NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
 
 
 def classify_error(code: grpc.StatusCode, details: str) -> ErrorPolicy:

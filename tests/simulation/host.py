@@ -96,6 +96,7 @@ class Host:
 
     Attributes:
         side: Hosts reach each other if they are on the same side.
+        resolves: DNS has an address for the host.
         etcd: The data on which etcd is running, or None.
         staged: Restored data that is not in place yet.
         admitted: A quorum has added a member for this host since its data was last archived.
@@ -119,6 +120,7 @@ class Host:
         self.service: Service | None = Service(State(self.config))
         self.admitted = False
         self.side = 0
+        self.resolves = True
         self.faults: dict[str, float] = {}
         self.next_cycle_at = 0.0
 
@@ -279,6 +281,8 @@ class Host:
             return Probe(MemberState.NOT_STARTED)
         other = self.world.hosts[action.member.name]
         status = other.status() if other.side == self.side else None
+        if status is None and not other.resolves:
+            return Probe(MemberState.UNRESOLVED)
         if status is None or status.member_id != action.member.id:
             raise CallError("unresponsive")
         return Probe(MemberState.STARTED, status)

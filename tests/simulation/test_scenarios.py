@@ -306,3 +306,16 @@ def test_nospace_backs_off_and_is_reported_once_if_live_data_fills_the_quota(
     assert logged(world, "Disarm") == []
     (problem,) = logged(world, "etcd alarm not cleared")
     assert "raise AWC_ETCD_QUOTA_BYTES" in problem
+
+
+def test_voter_is_not_replaced_while_its_name_does_not_resolve() -> None:
+    world = formed_cluster(4)
+    assert world.newest is not None
+    _, voter = leader_and_voting_follower(world)
+    members = set(world.newest.members)
+    voter.resolves, voter.side = False, voter.side + 1
+    run_for(world, 300)
+    assert set(world.newest.members) == members
+    voter.resolves = True
+    run_for(world, 60)
+    assert set(world.newest.members) < members

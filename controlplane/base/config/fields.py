@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from controlplane.base.addresses import canonical_address
+from controlplane.base.addresses import canonical_address, canonical_host
 
 _UNIX_PATH_BYTES = 107
 
@@ -19,6 +19,13 @@ def ip_address(text: str) -> str:
         return canonical_address(text)
     except ValueError:
         raise ValueError("is not an IP address; write an IPv4 or IPv6 address") from None
+
+
+def _address_or_name(text: str) -> str:
+    try:
+        return canonical_host(text)
+    except ValueError:
+        raise ValueError("is not an IP address or a host name; write one, without a port") from None
 
 
 def absolute_path(text: str) -> str:
@@ -39,6 +46,7 @@ def socket_path(text: str) -> str:
 
 
 Address = Annotated[str, AfterValidator(ip_address)]
+AddressOrName = Annotated[str, AfterValidator(_address_or_name)]
 AbsolutePath = Annotated[str, AfterValidator(absolute_path)]
 Port = Annotated[int, Field(ge=1, le=65535)]
 Security = Literal["mtls", "insecure-loopback"]

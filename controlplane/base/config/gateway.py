@@ -18,13 +18,12 @@ from pydantic_settings import SettingsConfigDict
 from controlplane.base.addresses import (
     AddressError,
     canonical_address,
-    canonical_host,
     canonical_port,
     parse_host_port,
 )
 from controlplane.base.config.cluster_client import ClusterClientSettings
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.config.fields import AbsolutePath, Address, Port, socket_path
+from controlplane.base.config.fields import AbsolutePath, Address, AddressOrName, Port, socket_path
 from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.namespaces import check_namespace_name
@@ -35,13 +34,6 @@ __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config
 MAX_CPU = 4095
 CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
-
-
-def _address_or_name(text: str) -> str:
-    try:
-        return canonical_host(text)
-    except ValueError:
-        raise ValueError("is not an IP address or a host name; write one, without a port") from None
 
 
 def _service_id(value: object) -> object:
@@ -116,8 +108,8 @@ class StorageDevice(Section):
     transport: Literal["tcp", "rdma"] = Field(
         default="tcp", description="NVMe-oF transport. A card's RDMA paths are preferred."
     )
-    traddr: Annotated[str, AfterValidator(_address_or_name)] = Field(
-        description="IP address or host name of the card. A name is resolved again every 5 seconds."
+    traddr: AddressOrName = Field(
+        description="IP address or host name of the card. A name is resolved again at every reconnect."
     )
     trsvcid: Annotated[str, BeforeValidator(_service_id)] = Field(
         default="4420", description="Port of the card's NVMe-oF listener."

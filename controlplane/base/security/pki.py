@@ -22,6 +22,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from controlplane.base.addresses import is_ip_address
+
 CA_DAYS = 3650
 CERTIFICATE_DAYS = 365
 MAX_DAYS = 825
@@ -255,7 +257,7 @@ def issue(
         identity: Role and name of the holder.
         now: Time of issue.
         days: Lifetime of up to `MAX_DAYS`, cut off at the CA's expiry.
-        addresses: IP SANs, which etcd peers verify. Allowed only for hosts.
+        addresses: IP addresses or DNS names, which peers verify. Allowed only for hosts.
     """
     checked_name(identity.name)
     if not 0 < days <= MAX_DAYS:
@@ -295,9 +297,18 @@ def _gateway_serial(name: str) -> int:
 
 
 def addresses_of(certificate: x509.Certificate) -> frozenset[str]:
-    """Return a certificate's IP SANs in canonical form."""
+    """Return the IP addresses and DNS names that a host's certificate was issued for."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return frozenset(str(address) for address in names.get_values_for_type(x509.IPAddress))
+    found = (*names.get_values_for_type(x509.IPAddress), *names.get_values_for_type(x509.DNSName))
+    return frozenset(map(str, found)) - {HOST_DNS_NAME}
+
+
+def server_name(address: str) -> str:
+    """Return the name to verify in the certificate of the host that advertises `address`.
+
+    DNS may still return an IP address that has since passed to another host, so a name must match exactly.
+    """
+    return HOST_DNS_NAME if is_ip_address(address) else address
 
 
 @lru_cache(maxsize=1024)
@@ -386,7 +397,10 @@ def _alternative_names(identity: Identity, addresses: Sequence[str]) -> x509.Sub
         names.append(x509.DNSName(GATEWAY_DNS_NAME))
     if identity.role is Role.HOST:
         names.append(x509.DNSName(HOST_DNS_NAME))
-        names += [x509.IPAddress(ipaddress.ip_address(address)) for address in dict.fromkeys(addresses)]
+        names += [
+            x509.IPAddress(ipaddress.ip_address(address)) if is_ip_address(address) else x509.DNSName(address)
+            for address in dict.fromkeys(addresses)
+        ]
     elif addresses:
         raise PkiError(f"addresses in the certificate of a {identity.role}: only hosts may have addresses")
     return x509.SubjectAlternativeName(names)

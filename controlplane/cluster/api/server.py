@@ -119,6 +119,7 @@ class Listeners:
         enrollment: EnrollServer,
     ) -> None:
         self._settings = settings
+        self._api_endpoint = str(settings.listen_endpoint(settings.api_port))
         self._credentials = host_credentials
         self._make_server = make_server
         self._enrollment = enrollment
@@ -138,7 +139,7 @@ class Listeners:
             CredentialsError: The certificate files are invalid.
         """
         if not self._credentials.secure:
-            await self._serve(self._settings.api_endpoint, None)
+            await self._serve(self._api_endpoint, None)
             return
         self._credentials.renew_when_due()
         await self._serve_socket(self._settings.admin_socket)
@@ -180,7 +181,7 @@ class Listeners:
     async def _open_to_network(self) -> None:
         """Open the API and enrollment ports unless they are already open."""
         if not self._serves_api:
-            await self._serve(self._settings.api_endpoint, server_credentials(self._credentials.files))
+            await self._serve(self._api_endpoint, server_credentials(self._credentials.files))
             self._serves_api = True
         if not self._serves_enrollment:
             await self._enrollment.start()

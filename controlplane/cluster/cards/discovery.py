@@ -68,6 +68,15 @@ def to_record(host: str, card: ListedCard, serials: Mapping[str, str]) -> CardRe
     )
 
 
+def advertised_paths(paths: Iterable[CardPath], settings: ClusterSettings) -> tuple[CardPath, ...]:
+    """Replace the host's listen address with the address under which others reach it."""
+    advertised = (
+        replace(path, traddr=settings.address) if path.traddr == settings.listen_address else path
+        for path in paths
+    )
+    return tuple(dict.fromkeys(advertised))
+
+
 def plan_cards(
     host: str,
     listed: Iterable[CardRecord],
@@ -280,6 +289,7 @@ class CardDiscovery:
     def _verify(self, record: CardRecord, duplicate: CardRecord | None) -> SerialVerdict:
         results = self._checker.results(record)
         verdict = verify_serial(record, results)
+        verdict = replace(verdict, usable=advertised_paths(verdict.usable, self._settings))
         if duplicate is None:
             return verdict
         remote_results = self._checker.results(duplicate)

@@ -90,17 +90,21 @@ def blocked_alarms(state: State) -> list[Alarm]:
 
 
 def _count_cycle(cycle: Cycle, view: ClusterView, probes: Mapping[int, Probe], term: Term) -> Term:
-    """Advance the strikes and timers by one cycle. A leader that is warming up gives no strikes."""
+    """Advance the strikes and timers by one cycle. A leader that is warming up gives no strikes.
+
+    Both start over for a member whose name does not resolve.
+    """
     members, now = member_views(view.members, probes, view.reports), cycle.now
     strike = int(term.membership_cycles >= cycle.config.warmup_cycles)
     even = sum(not member.learner for member in members) % 2 == 0
+    judged = [member for member in members if probes[member.member_id].conclusive]
     return replace(
         term,
         membership_cycles=term.membership_cycles + 1,
         planned_at=now,
-        strikes={m.member_id: term.strikes.get(m.member_id, 0) + strike for m in members if not m.responsive},
+        strikes={m.member_id: term.strikes.get(m.member_id, 0) + strike for m in judged if not m.responsive},
         behind_since={
-            m.member_id: term.behind_since.get(m.member_id, now) for m in members if m.learner and not m.ready
+            m.member_id: term.behind_since.get(m.member_id, now) for m in judged if m.learner and not m.ready
         },
         even_since=(now if term.even_since is None else term.even_since) if even else None,
     )
@@ -152,6 +156,8 @@ def _quorum_view(cycle: Cycle, view: ClusterView, probes: Mapping[int, Probe], t
             overdue=not member.ready
             and now - term.behind_since.get(member.member_id, now) >= config.learner_seconds,
         )
+        if probes[member.member_id].conclusive
+        else member
         for member in member_views(view.members, probes, view.reports)
     )
     joins = tuple(

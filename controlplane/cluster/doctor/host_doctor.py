@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2 as pb
 
-from controlplane.base.addresses import HostPort
+from controlplane.base.addresses import is_ip_address
 from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.base.security.credentials import CredentialFiles
@@ -23,7 +23,7 @@ from controlplane.cluster.doctor.local_checks import (
     check_port,
     check_runner,
 )
-from controlplane.cluster.doctor.peer_checks import check_before_joining, check_cluster
+from controlplane.cluster.doctor.peer_checks import check_before_joining, check_cluster, check_own_name
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.security.host_credentials import HostCredentials
@@ -64,6 +64,8 @@ class HostDoctor:
         join_token = self._read_token(token, via)
         settings, membership = self._settings, self._local.membership
         findings = self._ports(membership is not None)
+        if not is_ip_address(settings.address):
+            findings.append(await check_own_name(settings))
         findings += await self._monitoring()
         findings.append(await asyncio.to_thread(check_runner, settings))
         findings += await asyncio.to_thread(check_disk, settings.data_dir)
@@ -144,7 +146,7 @@ class HostDoctor:
             return [skipped("etcd-ports", "in use by this host's etcd member")]
         ports = {"etcd clients": settings.etcd_client_port, "etcd peers": settings.etcd_peer_port}
         return [
-            check_port(f"port-{port}", HostPort(settings.address, port), purpose)
+            check_port(f"port-{port}", settings.listen_endpoint(port), purpose)
             for purpose, port in ports.items()
         ]
 

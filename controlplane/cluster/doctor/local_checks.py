@@ -38,7 +38,7 @@ def check_port(name: str, endpoint: HostPort, service: str) -> Finding:
         except OSError as error:
             remedy = f"stop the process that uses it (see ss -ltnp), or choose another port for {service}"
             if error.errno == errno.EADDRNOTAVAIL:
-                remedy = "correct AWC_ADDRESS: it must be an address of this host"
+                remedy = "correct AWC_ADDRESS or AWC_LISTEN_ADDRESS: it must be an address of this host"
             return failed(name, f"cannot bind {endpoint} for {service}: {error.strerror}", remedy)
     return ok(name, f"{endpoint} is free for {service}")
 

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2 as pb
 
-from controlplane.base.addresses import AddressError, HostPort, parse_host_port
+from controlplane.base.addresses import AddressError, HostPort, is_ip_address, parse_host_port
 from controlplane.base.card_cli import ListedCard
 from controlplane.base.request_errors import InvalidRequest, RequestError
+from controlplane.base.resolver import ResolveError, resolve
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.local_checks import connect_error
 from controlplane.cluster.membership import peer_client
@@ -35,7 +36,7 @@ async def check_peer(own_host: str, request: pb.CheckPeerRequest) -> pb.CheckPee
     reasons = await asyncio.gather(*(connect_error(endpoint) for endpoint in request.endpoints))
     return pb.CheckPeerResponse(
         host=own_host,
-        resolved=await resolve(request.host),
+        resolved=await _addresses_of(request.host, next(iter(request.endpoints), "")),
         unreachable=[
             pb.UnreachableEndpoint(endpoint=endpoint, reason=reason)
             for endpoint, reason in zip(request.endpoints, reasons, strict=True)
@@ -87,15 +88,27 @@ async def _request_probe(
     )
 
 
-async def resolve(name: str) -> list[str]:
-    """Resolve a host name. Return an empty list on failure."""
-    loop = asyncio.get_running_loop()
+async def _addresses_of(host: str, endpoint: str) -> list[str]:
+    """Resolve the name in a host's `endpoint`, or else the host's own name. Return nothing on failure."""
+    address = endpoint.rpartition(":")[0]
+    name = address if address and not is_ip_address(address) else host
     try:
-        async with asyncio.timeout(RESOLVE_SECONDS):
-            infos = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError, TimeoutError):
+        return sorted(await resolve(name, RESOLVE_SECONDS))
+    except ResolveError:
         return []
-    return sorted({str(info[4][0]) for info in infos})
+
+
+async def check_own_name(settings: ClusterSettings) -> Finding:
+    """Check that the DNS name in AWC_ADDRESS leads to the address that this host listens on."""
+    name, remedy = settings.address, "correct the DNS record, or wait until a changed one has spread"
+    try:
+        addresses = await resolve(name, RESOLVE_SECONDS)
+    except ResolveError as error:
+        return failed("address", str(error), remedy)
+    text = f"{name} is {', '.join(addresses)}"
+    if settings.listen_address in addresses or ip_address(settings.listen_address).is_unspecified:
+        return ok("address", text)
+    return warning("address", f"{text}, but this host listens on {settings.listen_address}", remedy)
 
 
 async def check_cluster(
@@ -114,7 +127,7 @@ async def check_cluster(
     findings = _check_conflicts(settings, via, cluster, cards)
     own = HostPort(settings.address, settings.api_port)
     etcd = [] if is_member else _etcd_endpoints(settings)
-    async with _placeholder_listeners(etcd):
+    async with _placeholder_listeners(settings, etcd):
         endpoints = [
             *map(str, (own, *_etcd_endpoints(settings))),
             *await _reachable(_exporter_endpoints(settings)),
@@ -143,7 +156,7 @@ async def check_before_joining(
     listen_addresses += [HostPort(settings.address, settings.enroll_port), *_exporter_endpoints(settings)]
     endpoints = list(map(str, listen_addresses))
     try:
-        async with _placeholder_listeners(listen_addresses):
+        async with _placeholder_listeners(settings, listen_addresses):
             preflight = await request_preflight(parse_host_port(via).host, token, settings.host, endpoints)
     except RequestError as error:
         remedy = "specify a running host of the cluster and a valid token (clustercli pki token)"
@@ -239,12 +252,14 @@ async def _reachable(listen_addresses: Iterable[HostPort]) -> list[str]:
 
 
 @contextlib.asynccontextmanager
-async def _placeholder_listeners(listen_addresses: Iterable[HostPort]) -> AsyncIterator[None]:
+async def _placeholder_listeners(
+    settings: ClusterSettings, listen_addresses: Iterable[HostPort]
+) -> AsyncIterator[None]:
     """Listen on the ports of services that are not running yet, so that peers can probe them."""
     async with contextlib.AsyncExitStack() as stack:
         for address in listen_addresses:
             with contextlib.suppress(OSError):  # the port already has a listener
-                server = await asyncio.start_server(_close_connection, address.host, address.port)
+                server = await asyncio.start_server(_close_connection, settings.listen_address, address.port)
                 await stack.enter_async_context(server)
         yield
 
@@ -282,7 +297,7 @@ async def _evaluate_probes(
             check_clock_skew(host.host, probe.clock_difference + clock_offset, probe.round_trip + uncertainty)
         )
         findings.append(_check_inbound(host.host, probe.response, endpoints))
-        resolved_locally = await resolve(host.host)
+        resolved_locally = await _addresses_of(host.host, host.addresses.get("api", ""))
         findings.append(
             check_name_resolution(settings.host, host.host, resolved_locally, list(probe.response.resolved))
         )

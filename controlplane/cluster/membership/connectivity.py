@@ -13,7 +13,7 @@ from itertools import combinations
 
 import aiohttp
 
-from controlplane.base.security.http_tls import HttpTls
+from controlplane.base.security.http_tls import HttpTls, new_connector
 from controlplane.store.host_reports import HostReport
 from controlplane.store.membership import Member
 
@@ -30,16 +30,18 @@ class Link(Enum):
     REJECTED = auto()
 
 
-async def probe_peer(member: Member, tls: HttpTls | None) -> Link:
-    """Connect to a member's peer URL. Raises CredentialsError."""
+async def probe_peer(member: Member, tls: HttpTls | None) -> Link | None:
+    """Connect to a member's peer URL. Return None if its name does not resolve. Raises CredentialsError."""
     context = tls.context() if tls is not None else True
     url, timeout = f"{member.peer_urls[0]}/version", aiohttp.ClientTimeout(total=PROBE_SECONDS)
     try:
         async with (
-            aiohttp.ClientSession(timeout=timeout) as session,
+            aiohttp.ClientSession(connector=new_connector(PROBE_SECONDS / 2), timeout=timeout) as session,
             session.get(url, ssl=context, allow_redirects=False) as response,
         ):
             return Link.OPEN if response.ok else Link.BLOCKED
+    except aiohttp.ClientConnectorDNSError:
+        return None
     except aiohttp.ClientSSLError:
         return Link.REJECTED
     except (aiohttp.ClientConnectorError, TimeoutError):

@@ -6,9 +6,11 @@ import asyncio
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from urllib.parse import urlsplit
 
 from controlplane.base.backoff import Clock
 from controlplane.base.request_errors import Unavailable
+from controlplane.base.resolver import ResolveError, resolve
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.connectivity import Reports, tolerated_failures
@@ -26,6 +28,7 @@ READ_SECONDS = 3.0
 DOWN_SECONDS = 3.0
 RECHECK_SECONDS = 1.0
 RETRY_SECONDS = 0.2
+RESOLVE_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +126,8 @@ class QuorumMonitor:
                 return probe
             self._silent_since.setdefault(member.id, started_at)
             if self._clock() >= down_at:
-                return probe
+                unresolved = probe.state is MemberState.UNREACHABLE and not await _resolves(member)
+                return Probe(MemberState.UNRESOLVED) if unresolved else probe
             await asyncio.sleep(RETRY_SECONDS)
 
     async def observe(self, membership: Membership) -> QuorumState:
@@ -158,3 +162,11 @@ class QuorumMonitor:
         if status.member_id != member.id:
             return Probe(MemberState.FOREIGN)
         return Probe(MemberState.STARTED, status) if status.leader_id else Probe(MemberState.NO_LEADER)
+
+
+async def _resolves(member: Member) -> bool:
+    try:
+        await resolve(urlsplit(member.client_urls[0]).hostname or "", RESOLVE_SECONDS)
+    except ResolveError:
+        return False
+    return True

@@ -9,7 +9,7 @@ import grpc
 from akv.v1 import cluster_pb2, cluster_pb2_grpc, recovery_pb2, recovery_pb2_grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
+from controlplane.base.addresses import AddressError, HostPort, is_ip_address, is_loopback, parse_host_port
 from controlplane.base.request_errors import (
     InvalidRequest,
     NotFound,
@@ -44,8 +44,7 @@ def parse_via(text: str, default_port: int, *, secure: bool) -> HostPort:
         raise InvalidRequest(f"{error}; specify a host of the cluster as HOST or HOST:PORT") from None
     if secure:
         return via
-    literal = via.host.replace(".", "").isdigit() or ":" in via.host
-    if literal and not is_loopback(via.host):
+    if is_ip_address(via.host) and not is_loopback(via.host):
         raise InvalidRequest(
             f"{via.host} is not a loopback address, which AWC_SECURITY=insecure-loopback requires"
         )
@@ -184,7 +183,7 @@ async def _call(
     target: str,
     call: Callable[[cluster_pb2_grpc.ClusterServiceAsyncStub], Awaitable[T]],
 ) -> T:
-    async with host_credentials.channel(target) as channel:
+    async with host_credentials.channel(target, any_host=True) as channel:
         stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
         try:
             return await call(stub)

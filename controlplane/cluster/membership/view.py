@@ -49,12 +49,17 @@ class ClusterView:
 
 
 class MemberState(StrEnum):
-    """Result of a status probe. FOREIGN means that another member responded at the address."""
+    """Result of a status probe.
+
+    FOREIGN means that another member responded at the address. UNRESOLVED means that DNS has no address for
+    the member, which says nothing about the member itself.
+    """
 
     STARTED = "started"
     NOT_STARTED = "not started"
     NO_LEADER = "no leader"
     UNREACHABLE = "unreachable"
+    UNRESOLVED = "unresolved"
     FOREIGN = "foreign"
 
 
@@ -68,6 +73,11 @@ class Probe:
     @property
     def responsive(self) -> bool:
         return self.status is not None
+
+    @property
+    def conclusive(self) -> bool:
+        """False if the probe must not count against the member."""
+        return self.state is not MemberState.UNRESOLVED
 
     @property
     def alarms(self) -> frozenset[str]:

@@ -12,15 +12,16 @@ import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
+from urllib.parse import urlsplit
 
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
-from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.card_cli import drive_error_text
 from controlplane.base.security.credentials import CredentialsError
-from controlplane.base.security.http_tls import HttpTls
-from controlplane.base.security.pki import HOST_DNS_NAME
+from controlplane.base.security.http_tls import HttpTls, new_connector
+from controlplane.base.security.pki import server_name
 from controlplane.cluster.monitoring.scrape_config import CARD_JOB, PING_JOB
 
 STATUS_METRIC = "xdp_service_status"
@@ -125,7 +126,10 @@ class HttpReader:
             timeout = aiohttp.ClientTimeout(total=self._timeout)
             # Compression is disabled to rule out decompression bombs.
             self._session = aiohttp.ClientSession(
-                timeout=timeout, headers={"Accept-Encoding": "identity"}, auto_decompress=False
+                connector=new_connector(self._timeout / 2),
+                timeout=timeout,
+                headers={"Accept-Encoding": "identity"},
+                auto_decompress=False,
             )
         try:
             async with self._session.get(
@@ -136,9 +140,11 @@ class HttpReader:
                 return await self._read_bounded(response.content)
         except TimeoutError:
             raise HttpReadError(f"timed out after {self._timeout:g} s") from None
+        except aiohttp.ClientConnectorDNSError:
+            raise HttpReadError("has a name that does not resolve") from None
         except (aiohttp.ClientSSLError, ssl.SSLError):
             raise HttpReadError(
-                "failed the TLS handshake: it is not a host of this cluster, or it rejected our certificate"
+                "failed the TLS handshake: another host has its address, or it rejected our certificate"
             ) from None
         except CredentialsError:
             raise HttpReadError("cannot be queried: this host has no certificate") from None
@@ -148,7 +154,7 @@ class HttpReader:
     def _tls_options(self, url: str) -> dict[str, Any]:
         if self._tls is None or not url.startswith("https:"):
             return {}
-        return {"ssl": self._tls.context(), "server_hostname": HOST_DNS_NAME}
+        return {"ssl": self._tls.context(), "server_hostname": server_name(urlsplit(url).hostname or "")}
 
     async def close(self) -> None:
         if self._session is not None:
@@ -260,7 +266,7 @@ def path_loss(host: str, labels: Mapping[str, str], value: float) -> PathLoss | 
     if labels.get("source") != host or not labels.get("destination") or not 0 <= value <= 100:
         return None
     try:
-        return PathLoss(host, labels["destination"], canonical_address(labels.get("address", "")), value)
+        return PathLoss(host, labels["destination"], canonical_host(labels.get("address", "")), value)
     except AddressError:
         return None
 

@@ -16,7 +16,6 @@ from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import HOST_DNS_NAME
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterSnapshot, HostRecord
@@ -76,12 +75,14 @@ scrape_configs:{jobs}"""
 
 
 def _tls_config(files: CredentialFiles) -> str:
-    """Render a job's tls_config. The `__scheme__` label selects HTTPS per target."""
+    """Render a job's tls_config. The `__scheme__` label selects HTTPS per target.
+
+    Without `server_name` Prometheus verifies each target's own address, so no host is mistaken for another.
+    """
     return f"""    tls_config:
       ca_file: {json.dumps(str(files.ca))}
       cert_file: {json.dumps(str(files.certificate))}
       key_file: {json.dumps(str(files.key))}
-      server_name: {HOST_DNS_NAME}
 """
 
 

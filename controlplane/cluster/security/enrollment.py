@@ -224,7 +224,7 @@ async def enroll(via_host: str, token: JoinToken, host: str, address: str) -> En
         via_host: A host of the cluster. The port comes from the token.
         token: The join token, which is consumed.
         host: This host's name.
-        address: This host's IP address.
+        address: This host's IP address or DNS name.
 
     Raises:
         Unavailable: The other host or its etcd is unavailable.

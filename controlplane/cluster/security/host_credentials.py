@@ -13,6 +13,7 @@ from datetime import datetime
 
 import grpc
 
+from controlplane.base.addresses import AddressError
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security import pki
@@ -25,7 +26,12 @@ from controlplane.base.security.credentials import (
     write_credentials,
     write_file,
 )
-from controlplane.base.security.tls import TLS_OPTIONS, ReloadingCredentials, channel_credentials
+from controlplane.base.security.tls import (
+    TLS_OPTIONS,
+    ReloadingCredentials,
+    channel_credentials,
+    host_options,
+)
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import MTLS, ClusterSettings
 from controlplane.model.alarms import CLOCK_WRONG, Alarm
@@ -108,12 +114,24 @@ class HostCredentials:
                 f"{self._host} cannot sign: {self._ca_key}: {error}; use another host of the cluster"
             ) from error
 
-    def channel(self, target: str) -> grpc.aio.Channel:
-        """Open a channel to another host's API. Raises RequestError if the credentials are unusable."""
+    def channel(self, target: str, *, any_host: bool = False) -> grpc.aio.Channel:
+        """Open a channel to another host's API.
+
+        Args:
+            target: The ADDRESS:PORT that the host advertises.
+            any_host: Accept any host of the cluster, so that `target` may be an alias.
+
+        Raises:
+            RequestError: The credentials are unusable, or `target` is malformed.
+        """
         if not self.secure:
             return grpc.aio.insecure_channel(target, options=_CHANNEL_OPTIONS)
         credentials = channel_credentials(self.load())
-        return grpc.aio.secure_channel(target, credentials, options=(*_CHANNEL_OPTIONS, *TLS_OPTIONS))
+        try:
+            verification = TLS_OPTIONS if any_host else host_options(target)
+        except AddressError as error:
+            raise RequestError(str(error)) from error
+        return grpc.aio.secure_channel(target, credentials, options=(*_CHANNEL_OPTIONS, *verification))
 
     def etcd_credentials(self) -> CredentialsSource | None:
         """Return reloading credentials for the etcd client, or None without TLS."""
@@ -202,8 +220,9 @@ def write_revocation_list(files: CredentialFiles, names: Iterable[str]) -> None:
 def etcd_tls_flags(files: CredentialFiles) -> dict[str, str]:
     """Return etcd flags that admit only hosts as peers, and only hosts and gateways as clients.
 
-    Peer source addresses are not verified, because a multi-homed host may connect from any of them. The JSON
-    gateway is disabled, because it would call etcd with the member's own certificate.
+    Peer source addresses are not verified, because a multi-homed host may connect from any of them, and a
+    DNS name would need a current reverse lookup. The JSON gateway is disabled, because it would call etcd
+    with the member's own certificate.
 
     Raises:
         OSError: The revocation list is missing and cannot be created. etcd would refuse every client.

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from akv.v1 import pki_pb2
 
-from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (
     InvalidRequest,
@@ -165,7 +165,7 @@ class Issuer:
             token_id: The token's public ID.
             secret: The token's secret, in base64.
             host: The new host's name.
-            address: The new host's IP address.
+            address: The new host's IP address or DNS name.
             request_pem: PKCS #10 request.
 
         Returns:
@@ -182,7 +182,7 @@ class Issuer:
         )
         try:
             pki.checked_name(host)
-            literal = canonical_address(address)
+            address = canonical_host(address)
         except (PkiError, AddressError) as error:
             raise InvalidRequest(str(error)) from error
         try:
@@ -192,11 +192,11 @@ class Issuer:
                 f"cannot consume join token {token_id[:12]}: etcd: {error}; try again"
             ) from error
         certificate = pki.issue(
-            authority, key, identity, self._now(), self._settings.certificate_days, [literal]
+            authority, key, identity, self._now(), self._settings.certificate_days, [address]
         )
         await self._register(identity, certificate)
         await self._grant_access(identity)
-        log.info("host enrolled", host=host, address=literal, by=token_id)
+        log.info("host enrolled", host=host, address=address, by=token_id)
         return pki.to_pem(certificate).decode(), pki.key_pem(authority.key).decode()
 
     async def register_host(self, certificate_pem: bytes) -> None:

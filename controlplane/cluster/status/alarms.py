@@ -64,6 +64,11 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
         elif result is MemberState.NO_LEADER:
             text = "its etcd member is running but has no Raft leader"
             yield Alarm("warning", "member-down", host, text, "check its connections to the other members")
+        elif result is MemberState.UNRESOLVED:
+            text = f"the name in {url} does not resolve, so its etcd member is not replaced automatically"
+            yield Alarm(
+                "warning", "member-down", host, text, "start the host, repair DNS, or run remove_node"
+            )
         elif result is not MemberState.STARTED:
             yield Alarm("warning", "member-down", host, f"its etcd member is {result}", _HOST_REMEDY)
     for record in state.snapshot.hosts if state.snapshot is not None else ():

@@ -118,8 +118,8 @@ class ClusterFixture:
         for gateway in self.gateways:
             gateway.start()
 
-    def new_gateway(self, name: str) -> Gateway:
-        """Create a gateway without starting it."""
+    def new_gateway(self, name: str, **overrides: Any) -> Gateway:
+        """Create a gateway without starting it. `overrides` are keys of gateway.yaml."""
         directory = self.directory / name
         settings: dict[str, Any] = {
             "cluster_hostname": ",".join(host.api for host in self.members),
@@ -129,7 +129,7 @@ class ClusterFixture:
         }
         if self.secure:
             settings |= self._gateway_certificate(name, directory / "pki")
-        gateway = Gateway(self.network.add(name), directory, settings)
+        gateway = Gateway(self.network.add(name), directory, settings | overrides)
         self.gateways.append(gateway)
         return gateway
 
@@ -315,10 +315,11 @@ def empty_cluster(
     monitored: bool = False,
     secure: bool = False,
     settings: Mapping[str, str] | None = None,
+    etc: Path | None = None,
 ) -> Iterator[ClusterFixture]:
-    """Create a network with only the console. All processes are killed on exit."""
+    """Create a network with only the console. All processes are killed on exit. See `NetHost.etc`."""
     with ExitStack() as stack:
-        network = stack.enter_context(host_network())
+        network = stack.enter_context(host_network(etc))
         console = Console(network.add("operator"))
         stack.callback(console.close)
         cluster = ClusterFixture(network, directory, console, intervals, monitored, secure, settings or {})

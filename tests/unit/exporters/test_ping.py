@@ -18,6 +18,7 @@ from controlplane.base.ping_targets import (
 )
 from controlplane.exporters.ping import PingCollector
 from controlplane.exporters.pinger import LossWindow, Pinger, PingOptions, ProbeError, TargetsFile
+from tests.support.dns import FakeDns
 
 A, B = PingTarget("storage-2", "192.0.2.2"), PingTarget("storage-3", "2001:db8::3")
 
@@ -70,7 +71,7 @@ def test_targets_round_trip() -> None:
         (b'{"version": 1, "source": "a"}', "no list"),
         (b'{"version": 1, "source": "a b", "targets": []}', "not a host name"),
         (b'{"version": 1, "source": "a", "targets": [{"host": "b"}]}', "without an address"),
-        (b'{"version": 1, "source": "a", "targets": [{"host": "b", "address": "x"}]}', "not an IPv4"),
+        (b'{"version": 1, "source": "a", "targets": [{"host": "b", "address": "-"}]}', "neither an IP"),
         (b'{"version": 1, "source": "a", "targets": [{"host": 7, "address": "::1"}]}', "not a host name"),
     ],
 )
@@ -136,6 +137,20 @@ async def test_rounds_measure_each_target_and_reload_file(tmp_path: Path) -> Non
     await pinger.round()
     assert ("ping_sent_total", "storage-3") not in samples(pinger)
     assert samples(pinger)["ping_sent_total", "storage-2"] == 7
+
+
+async def test_name_is_followed_and_has_no_loss_while_unresolved(tmp_path: Path, dns: FakeDns) -> None:
+    path, network = tmp_path / "targets.json", FakeNetwork()
+    write(path, PingTarget("storage-2", "storage-2.test"))
+    network.outcomes["192.0.2.1"] = None
+    pinger = Pinger(TargetsFile(path), network.probe, PingOptions(), network.clock)
+    losses = []
+    for addresses in (["192.0.2.1"], ["192.0.2.2"], []):
+        dns.records["storage-2.test"] = addresses
+        for _ in range(6):
+            await pinger.round()
+        losses.append(samples(pinger).get(("ping_loss_percent", "storage-2")))
+    assert losses == [100, 0, None]
 
 
 async def test_invalid_or_missing_file_keeps_last_targets(tmp_path: Path) -> None:

@@ -134,7 +134,7 @@ BAD = [
     (schema.card_key("h", "x"), changed(CARD, paths=[LONG_PATH | {"transport": "fc"}]), "transport:"),
     (
         schema.card_key("h", "x"),
-        changed(CARD, paths=[LONG_PATH | {"trsvcid": "1", "traddr": "host"}]),
+        changed(CARD, paths=[LONG_PATH | {"trsvcid": "1", "traddr": "a host"}]),
         "'host'",
     ),
     (schema.health_key("h", "x"), changed(HEALTH, health_xdp=3), "health_xdp:"),

@@ -51,7 +51,7 @@ def test_valid_list_is_normalized_and_sorted() -> None:
         {"addresses": None},
         {"addresses": ["tcp"]},
         {"addresses": [{"transport": "fc", "traddr": "127.0.0.1", "trsvcid": "1"}]},
-        {"addresses": [{"transport": "tcp", "traddr": "host", "trsvcid": "1"}]},
+        {"addresses": [{"transport": "tcp", "traddr": "a host", "trsvcid": "1"}]},
         {"addresses": [{"transport": "tcp", "traddr": "127.0.0.1", "trsvcid": "0"}]},
         {"addresses": [{"transport": "tcp", "traddr": "127.0.0.1", "trsvcid": "70000"}]},
         {"addresses": [{"transport": "tcp", "traddr": "127.0.0.1", "trsvcid": "1" * 5000}]},

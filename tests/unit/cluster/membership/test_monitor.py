@@ -15,15 +15,18 @@ from controlplane.cluster.membership.monitor import DOWN_SECONDS, QuorumMonitor,
 from controlplane.cluster.membership.view import MemberState, member_views
 from controlplane.store.errors import StoreError, StoreUnavailable
 from controlplane.store.membership import Member
+from tests.support.dns import FakeDns
 from tests.support.manual_clock import ManualClock
 
 Response = pb.StatusResponse | StoreError
 TIMEOUT = StoreUnavailable("timeout")
-MEMBERS = tuple(Member(n, f"h{n}", (f"http://h{n}:2380",), (f"h{n}:2379",), False) for n in (1, 2, 3))
+MEMBERS = tuple(Member(n, f"h{n}", (f"http://h{n}:2380",), (f"http://h{n}:2379",), False) for n in (1, 2, 3))
 
 
 @pytest.fixture(autouse=True)
-def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_pause(monkeypatch: pytest.MonkeyPatch, dns: FakeDns) -> None:
+    dns.records = {f"h{n}": [f"192.0.2.{n}"] for n in (1, 2, 3)}
+    monkeypatch.setattr(monitor, "RESOLVE_SECONDS", 60.0)
     monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.0)
 
 
@@ -37,9 +40,10 @@ class ScriptedMembers:
         self.monitor = QuorumMonitor(connection, self.clock)
 
     async def call_member(self, endpoint: str, *_: Any) -> pb.StatusResponse:
-        script = self.responses[endpoint.partition(":")[0]]  # like the real client, KeyError if unknown
+        name = endpoint.removeprefix("http://").partition(":")[0]
+        script = self.responses[name]  # like the real client, KeyError if unknown
         response = script.pop(0) if len(script) > 1 else script[0]
-        if response != status(int(endpoint[1])):
+        if response != status(int(name[1])):
             self.clock.now += 0.5
         if isinstance(response, StoreError):
             raise response
@@ -86,6 +90,13 @@ async def test_failed_foreign_or_leaderless_member_is_unresponsive(
     probe = await members.monitor.probe(MEMBERS[1])
     assert (probe.state, probe.responsive) == (state, False)
     assert members.clock.now - started_at == DOWN_SECONDS
+
+
+async def test_probe_is_inconclusive_only_if_the_member_is_silent_and_unresolved(dns: FakeDns) -> None:
+    dns.records.clear()
+    probes = await ScriptedMembers(h1=[status(1)], h2=[TIMEOUT]).monitor.probe_all(MEMBERS[:2])
+    assert [probe.state for probe in probes.values()] == [MemberState.STARTED, MemberState.UNRESOLVED]
+    assert [probe.conclusive for probe in probes.values()] == [True, False]
 
 
 async def test_members_are_probed_while_the_read_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:

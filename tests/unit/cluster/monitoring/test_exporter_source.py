@@ -67,7 +67,7 @@ def test_loss_is_read_by_source_and_address() -> None:
     [
         loss_line("another-host", "b", "192.0.2.2", "100"),
         loss_line("a", "", "192.0.2.2", "100"),
-        loss_line("a", "b", "storage-2", "100"),
+        loss_line("a", "b", "storage 2", "100"),
         loss_line("a", "b", "192.0.2.2", "NaN"),
         loss_line("a", "b", "192.0.2.2", "101"),
         loss_line("a", "b", "192.0.2.2", "-1"),

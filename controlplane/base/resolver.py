@@ -1,0 +1,61 @@
+"""DNS lookups with a deadline and without a cache.
+
+`getaddrinfo` cannot be cancelled, and blocks for tens of seconds in a DNS outage. Each name therefore gets a
+thread of its own, which concurrent callers share. asyncio's small pool would fill up and stall other work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from concurrent.futures import Future
+
+from controlplane.base.addresses import is_ip_address
+
+MAX_LOOKUPS = 256
+
+_lookups: dict[str, Future[tuple[str, ...]]] = {}
+
+
+class ResolveError(OSError):
+    """A name has no address, or DNS did not answer. The message is stable for a given cause."""
+
+
+async def resolve(host: str, seconds: float) -> tuple[str, ...]:
+    """Return the IP addresses of a name in the resolver's order. An IP address is returned as it is.
+
+    Raises:
+        ResolveError: There was no address within `seconds`.
+    """
+    if is_ip_address(host):
+        return (host,)
+    lookup = _lookups.get(host) or _start_lookup(host)
+    try:
+        async with asyncio.timeout(seconds):
+            return await asyncio.wrap_future(lookup)
+    except TimeoutError:
+        raise ResolveError(f"{host} was not resolved within {seconds:g} s") from None
+
+
+def _start_lookup(name: str) -> Future[tuple[str, ...]]:
+    if len(_lookups) >= MAX_LOOKUPS:
+        raise ResolveError(f"{name} was not resolved: {MAX_LOOKUPS} lookups are waiting for DNS")
+    lookup: Future[tuple[str, ...]] = Future()
+    lookup.set_running_or_notify_cancel()  # so that one caller's timeout does not cancel it for the others
+    _lookups[name] = lookup
+    threading.Thread(target=_look_up, args=(name, lookup), name="resolver", daemon=True).start()
+    return lookup
+
+
+def _look_up(name: str, lookup: Future[tuple[str, ...]]) -> None:
+    try:
+        try:
+            answers = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        finally:
+            del _lookups[name]
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not a host name"
+        lookup.set_exception(ResolveError(f"{name} can't be resolved: {reason}"))
+    else:
+        lookup.set_result(tuple(dict.fromkeys(str(answer[4][0]) for answer in answers)))
