@@ -269,7 +269,10 @@ class HostsAdmin:
         if member is None:
             return
         probes = await self._monitor.probe_all(tuple(members))
-        if removal_keeps_quorum(member_views(members, probes, {}), member.id):
+        views = member_views(members, probes, await read_reports(client))
+        # The leader promotes a ready learner before it removes the only voter.
+        has_successor = len(views) == 2 and all(view.ready for view in views)
+        if has_successor or removal_keeps_quorum(views, member.id):
             return
         raise RequestError(
             f"cannot remove {record.host}: the quorum would be lost because too few other etcd members "

@@ -185,3 +185,19 @@ def test_removed_host_can_rejoin_under_another_name(hosts: list[ClusterHost]) ->
     assert set(roles(first)) == {"host-1", "host-2", "host-9"}
     assert cli_json(first, "remove_node", "-n", "host-3")["forgotten_serials"] == []
     assert set(roles(first)) == {"host-1", "host-2", "host-9"}, "removing the old name has no effect"
+
+
+def test_learner_takes_over_when_the_only_voter_is_removed(hosts: list[ClusterHost]) -> None:
+    cli_json(hosts[0], "remove_node", "-n", "host-9", "--forget-cards")
+    wait_until(partial(_has_learner, hosts[0]), "one of them is a learner", 60.0)
+    wait_voters(hosts[0], 1)
+    survivor, voter = sorted(hosts[:2], key=lambda host: roles(hosts[0])[host.name])
+
+    def remove() -> bool:
+        """The request is refused until both hosts have reported that they reach each other."""
+        return run_cli("--host", survivor.api, "remove_node", "-n", voter.name).returncode == 0
+
+    wait_until(remove, "the voter is removed", 60.0, every=0.5)
+    wait_until(partial(_has_single_voter, survivor), "the survivor has a quorum", 30.0)
+    assert roles(survivor) == {survivor.name: "voter"}
+    wait_until(lambda: not voter.member_file.exists(), "the host has noticed its removal", 30.0)
