@@ -123,6 +123,9 @@ class Dataplane:
     def namespace_metrics(self) -> dict[bytes, dict[str, int]]:
         """Counters of the first 64 namespaces. Later ones are summed under `__other__`."""
 
+    def set_dhchap_secret(self, secret: str) -> None:
+        """Replace the DH-HMAC-CHAP secret for new connections to cards."""
+
     def set_secrets(self, secrets: dict[str, bytes]) -> None:
         """Replace the namespace secrets and end the sessions whose secret was changed or removed.
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 import grpc
-from akv.v1 import dataplane_pb2_grpc
+from akv.v1 import dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.addresses import unix_target
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
@@ -81,6 +81,8 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
 
 def _dhchap_secret(config: GatewayConfig, key: str) -> str:
     path = getattr(config, key)
+    if key == "dhchap_secret_file" and config.cluster_secret and path and not os.path.exists(path):
+        return ""  # akv-gateway has not fetched it yet
     try:
         return "" if path is None else read_dhchap_secret(path)
     except ValueError as error:
@@ -137,7 +139,15 @@ def _stalled_worker(dataplane: Dataplane) -> str | None:
     return f"a worker thread has been stalled for {seconds:.0f} s" if seconds > STALL_SECONDS else None
 
 
+def _reload_dhchap_secret(dataplane: Dataplane, config: GatewayConfig) -> None:
+    try:
+        dataplane.set_dhchap_secret(_dhchap_secret(config, "dhchap_secret_file"))
+    except HostSetupError as error:
+        raise ConfigError("dhchap_secret_file", [str(error)]) from error
+
+
 async def _reload_secrets(dataplane: Dataplane, config: GatewayConfig) -> None:
+    _reload_dhchap_secret(dataplane, config)
     if config.namespace_secrets is None:
         return
     secrets = load_namespace_secrets(Path(config.namespace_secrets))
@@ -188,13 +198,20 @@ async def _control_socket(
         options=(("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", MAX_PLAN_BYTES))
     )
     config = source.config
+
+    def before_plan(plan: plan_pb2.Plan) -> None:
+        paths.check(plan)
+        # The first plan follows the fetched key at once, and the next reload would be too late for its cards.
+        with suppress(ConfigError):  # that reload reports it
+            _reload_dhchap_secret(dataplane, config)
+
     servicer = DataplaneServicer(
         dataplane,
         generations,
         config.storage_backend,
         host_uuid(Path(config.state_dir)),
         lambda: source.reload_failed,
-        paths.check,
+        before_plan,
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket

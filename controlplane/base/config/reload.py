@@ -41,7 +41,8 @@ class ConfigSource:
         # Versions are taken before the files are read, so that no change is missed.
         self._versions = {path: file_version(path)}
         self.config = config = load_gateway_config(path)
-        named = (config.namespace_secrets, config.cluster_ca, config.cluster_cert, config.cluster_key)
+        credentials = (config.cluster_ca, config.cluster_cert, config.cluster_key)
+        named = (config.namespace_secrets, config.dhchap_secret_file, *credentials)
         self._versions |= {Path(name): file_version(Path(name)) for name in named if name}
 
     def configure_logging(self) -> None:

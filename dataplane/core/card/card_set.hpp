@@ -6,9 +6,11 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "base/reactor.hpp"
@@ -157,6 +159,26 @@ using transport::DigestPolicy;
 // Returns the factory for the admin queues of one subsystem.
 using Driver = std::function<transport::QueuePairFactory(const std::string& subsystem_nqn)>;
 
+// A secret that any thread may replace. Copies share one value.
+class SharedSecret {
+ public:
+  [[nodiscard]] std::string get() const {
+    const std::scoped_lock lock(state_->mutex);
+    return state_->text;
+  }
+  void set(std::string text) {
+    const std::scoped_lock lock(state_->mutex);
+    state_->text = std::move(text);
+  }
+
+ private:
+  struct State {
+    std::mutex mutex;
+    std::string text;
+  };
+  std::shared_ptr<State> state_ = std::make_shared<State>();
+};
+
 struct NvmeCardConfig {
   Driver driver;                                    // empty selects the built-in initiator
   std::string host_nqn;                             // at most 223 bytes
@@ -179,7 +201,7 @@ struct NvmeCardConfig {
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the card.
-  std::string dhchap_secret;
+  SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
 };
 

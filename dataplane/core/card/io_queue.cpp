@@ -72,7 +72,7 @@ transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const 
           .sgl_support = params.info.sgl_support,
           .header_digest = config.header_digest,
           .data_digest = config.data_digest,
-          .dhchap_secret = config.dhchap_secret,
+          .dhchap_secret = config.dhchap_secret.get(),
           .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
 }
 

@@ -61,7 +61,7 @@ std::shared_ptr<transport::QueuePair> NvmeCard::make_admin_queue(
                .depth = kAdminDepth,
                .header_digest = config->header_digest,
                .data_digest = config->data_digest,
-               .dhchap_secret = config->dhchap_secret,
+               .dhchap_secret = config->dhchap_secret.get(),
                .dhchap_ctrl_secret = config->dhchap_ctrl_secret},
               listener);
 }

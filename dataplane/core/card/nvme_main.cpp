@@ -73,20 +73,6 @@ akv::card::SubsystemInfo identify_subsystem(const Arguments& arguments) {
   return bring_up.subsystem();
 }
 
-// Makes a secret from the hexadecimal key in `path`, or from random bytes if `path` is empty.
-dhchap::Secret generate_secret(const std::string& path) {
-  if (path.empty()) return dhchap::Secret(dhchap::random_bytes(32));
-  std::string digits;
-  std::ifstream(path) >> digits;
-  if (digits.empty() || digits.size() % 2 != 0 ||
-      digits.find_first_not_of("0123456789abcdefABCDEF") != std::string::npos)
-    throw std::invalid_argument(path + " must be a readable file with 64, 96 or 128 hexadecimal digits");
-  dhchap::Bytes key;
-  for (std::size_t i = 0; i < digits.size(); i += 2)
-    key.push_back(static_cast<std::byte>(std::stoi(digits.substr(i, 2), nullptr, 16)));
-  return dhchap::Secret(std::move(key));
-}
-
 std::string hex(const std::array<std::uint8_t, 16>& bytes) {
   std::string text;
   for (const std::uint8_t byte : bytes) {
@@ -154,9 +140,8 @@ int main(int argc, char** argv) {
   identify.add_flag("--json", arguments.json, "Print JSON");
   identify.add_option("--dhchap-secret-file", arguments.dhchap_secret_file,
                       "File with the host's DH-HMAC-CHAP secret");
-  std::string key_file;
-  auto& generate = *app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
-  generate.add_option("--secret-file", key_file, "File with the key in hexadecimal (default: a random key)");
+  const auto& generate =
+      *app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
@@ -164,7 +149,7 @@ int main(int argc, char** argv) {
   }
   try {
     if (generate.parsed()) {
-      std::cout << generate_secret(key_file).text() << "\n";
+      std::cout << dhchap::Secret(dhchap::random_bytes(32)).text() << "\n";
       return 0;
     }
     print(identify_subsystem(arguments), arguments.json);

@@ -47,7 +47,7 @@ struct DataplaneConfig {
   bool start_clean{false};  // no card is used until erase_some() has emptied it
   Limits limits{};
   // As in card::NvmeCardConfig.
-  std::string dhchap_secret{};
+  card::SharedSecret dhchap_secret{};
   std::string dhchap_ctrl_secret{};
 };
 
@@ -87,6 +87,8 @@ class Dataplane {
   // Ends the sessions whose secret was changed or removed. Throws std::runtime_error if a worker does not
   // respond.
   void set_secrets(Secrets secrets);
+  // Applies to new connections. Open ones stay.
+  void set_dhchap_secret(std::string secret) { config_.dhchap_secret.set(std::move(secret)); }
   // Returns how long a worker has left the previous heartbeat unanswered. If all have answered, sends the
   // next one and returns zero. Never blocks.
   std::chrono::nanoseconds heartbeat();

@@ -102,7 +102,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("inline_memory_size", config.limits.inline_bytes);
   config.limits.gateway_seed = std::random_device{}();
   settings.read("worker_cores", config.cores);
-  settings.read("dhchap_secret", config.dhchap_secret);
+  config.dhchap_secret.set(settings.get<std::string>("dhchap_secret"));
   settings.read("dhchap_ctrl_secret", config.dhchap_ctrl_secret);
   settings.read("host_nqn", config.host_nqn);
   settings.read("host_uuid", config.host_uuid);
@@ -268,6 +268,7 @@ void bind_dataplane(nb::module_& module) {
       .def("latency", &Dataplane::latency)
       .def("namespace_metrics", &namespace_metrics)
       .def("set_secrets", &set_secrets, "secrets"_a)
+      .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)
       .def("stop", &stop, "timeout_ms"_a);

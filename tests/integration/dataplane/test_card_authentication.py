@@ -15,6 +15,7 @@ import pytest
 
 from controlplane.base.identify import CardIdentifier, IdentifyError, find_program
 from controlplane.base.nvme import CardPath
+from controlplane.cluster.kubernetes.pod import new_card_key
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.nvme_tcp import Queue
@@ -37,8 +38,8 @@ def write_private(path: Path, text: str, mode: int = 0o440) -> str:
     return str(path)
 
 
-def generate(*arguments: str) -> str:
-    command = [find_program("akv-nvme"), "gen-dhchap-key", *arguments]
+def generate() -> str:
+    command = [find_program("akv-nvme"), "gen-dhchap-key"]
     return subprocess.check_output(command, text=True, timeout=DEFAULT_TIMEOUT)
 
 
@@ -102,6 +103,21 @@ def test_only_cards_with_matching_secrets_enter_service(
             assert "DHHC-1" not in program.tail(10_000)
 
 
+def test_a_fetched_secret_may_appear_and_change_after_the_start(
+    tmp_path: Path, secrets: Secrets, cards: dict[str, Card], backend: str
+) -> None:
+    file = tmp_path / "fetched"
+    cluster = {"cluster_hostname": "storage", "cluster_security": "mtls", "cluster_secret": "akv/gateway"}
+    with Dataplane(
+        tmp_path, None, storage_backend=backend, dhchap_secret_file=str(file), **cluster
+    ) as dataplane:
+        write_private(file, Path(secrets["host"]).read_text(), 0o640)
+        dataplane.apply([TestCard.of(cards[serial]) for serial in ("MUTUAL", "FOREIGN")], wait_active=False)
+        dataplane.wait_active({"MUTUAL"})
+        write_private(file, Path(secrets["other"]).read_text(), 0o640)
+        dataplane.wait_active({"MUTUAL", "FOREIGN"})
+
+
 def test_an_unauthenticated_host_can_do_nothing_and_is_disconnected(tmp_path: Path, secrets: Secrets) -> None:
     extra = ["--dhchap-secret-file", secrets["host"], "--handshake-timeout-ms", "3000"]
     with Card(tmp_path, "127.0.0.1", extra=extra) as card, Queue(card.address) as admin:
@@ -143,9 +159,10 @@ async def test_the_serial_check_authenticates(secrets: Secrets, cards: dict[str,
             await CardIdentifier(timeout=30, dhchap_secret_file=file).identify(path, card.nqn)
 
 
-def test_generated_secrets_have_the_format_of_nvme_cli(tmp_path: Path) -> None:
-    key = os.urandom(32)
-    assert generate("--secret-file", write_private(tmp_path / "hex", key.hex())) == encode_secret(key)
+def test_generated_secrets_have_the_format_of_nvme_cli() -> None:
+    for text in (generate(), new_card_key()):
+        key = base64.b64decode(text.split(":")[2])[:32]
+        assert text == encode_secret(key)
     assert generate() != generate()
 
 

@@ -29,7 +29,6 @@ spdk_nvme_ctrlr_opts controller_options(const NvmeCardConfig& config, std::size_
   options.data_digest = config.data_digest != DigestPolicy::off;
   options.disable_error_logging = true;  // every miss is an error status
   options.disable_read_ana_log_page = true;
-  options.dhchap_key = add_key(config.dhchap_secret);
   options.dhchap_ctrlr_key = add_key(config.dhchap_ctrl_secret);
   return options;
 }
@@ -41,7 +40,9 @@ Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_
   return [options = controller_options(config, workers), busy_poll](const std::string& nqn) {
     return [=](Reactor& reactor, const transport::QueuePairConfig& queue,
                transport::QueuePairListener& listener) {
-      return std::make_shared<AdminQueue>(reactor, Target{queue.address, nqn, options}, busy_poll, listener);
+      spdk_nvme_ctrlr_opts current = options;
+      current.dhchap_key = add_key(queue.dhchap_secret);
+      return std::make_shared<AdminQueue>(reactor, Target{queue.address, nqn, current}, busy_poll, listener);
     };
   };
 }

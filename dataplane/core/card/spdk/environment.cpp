@@ -8,12 +8,12 @@
 #include <spdk/sock.h>
 
 #include <array>
-#include <atomic>
 #include <cerrno>
 #include <cstdarg>
 #include <cstdint>
 #include <cstdio>
 #include <future>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -138,13 +138,16 @@ void initialize(std::size_t workers, std::chrono::milliseconds connect_timeout) 
 
 spdk_key* add_key(const std::string& secret) {
   if (secret.empty()) return nullptr;
-  static std::atomic<unsigned> count{0};
-  const std::string name = "akv-" + std::to_string(count++);
+  static std::mutex mutex;
+  static std::map<std::string, spdk_key*> keys;
+  const std::scoped_lock lock(mutex);
+  if (const auto known = keys.find(secret); known != keys.end()) return known->second;
+  const std::string name = "akv-" + std::to_string(keys.size());
   std::string context = secret;
   const spdk_key_opts options{
       .size = sizeof options, .name = name.c_str(), .module = &memory_keyring(), .ctx = &context};
   check(spdk_keyring_add_key(&options), "add a secret to SPDK's keyring");
-  return spdk_keyring_get_key(name.c_str());
+  return keys[secret] = spdk_keyring_get_key(name.c_str());
 }
 
 transport::TransportError logged_error(DisconnectReason fallback) {
