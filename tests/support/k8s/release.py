@@ -62,7 +62,8 @@ class Pod:
     def containers(self) -> dict[str, Any]:
         """Return the status of each container."""
         status = self._namespace.get("pod", self.name)["status"]
-        return {item["name"]: item for item in status["initContainerStatuses"] + status["containerStatuses"]}
+        statuses = status.get("initContainerStatuses", []) + status["containerStatuses"]
+        return {item["name"]: item for item in statuses}
 
     def restarts(self) -> dict[str, int]:
         return {name: status["restartCount"] for name, status in self.containers().items()}
