@@ -38,7 +38,7 @@ class Decision:
 
     Attributes:
         enabled: A quorum has just confirmed that this host is in the cluster.
-        not_ready: The reason that no other host should be restarted now for this host's sake, or None.
+        not_ready: The reason that the quorum cannot rely on this host's member, or None.
     """
 
     state: State
@@ -84,7 +84,6 @@ def decide(state: State, observation: Observation, now: float) -> Decision:
 
 
 def _unready_reason(cycle: Cycle) -> str | None:
-    """Return the reason that the local member does not add to the failures that the quorum tolerates."""
     status, view = cycle.local_status(), cycle.view
     if status is None or view is None:
         return cycle.state.problem or "its etcd member has no quorum"
@@ -95,9 +94,10 @@ def _unready_reason(cycle: Cycle) -> str | None:
         return None if len(voters) % 2 else "its etcd member is not a voter yet"
     for voter in voters:
         probe, report = cycle.probe(voter), view.reports.get(voter.id)
-        if voter.id == status.member_id or probe is None or not probe.responsive:
+        # A host that has just started, or reaches nobody, must not make all others unready.
+        if voter.id == status.member_id or not (probe and probe.responsive and report and report.reachable):
             continue
-        if report is None or status.member_id not in report.reachable:
+        if status.member_id not in report.reachable:
             return f"{voter.name} has not reached its etcd member yet"  # it may have a stale DNS record
     return None
 
