@@ -1,0 +1,46 @@
+# One vLLM on two nodes. It uses the DaemonSet of the akv release `akv` in the namespace `akv`.
+# See docs/deploy/kubernetes-gateways.md.
+apiVersion: leaderworkerset.x-k8s.io/v1
+kind: LeaderWorkerSet
+metadata:
+  name: vllm
+spec:
+  replicas: 1
+  leaderWorkerTemplate:
+    size: 2
+    # Without a leaderTemplate, the leader uses this one too. Every pod needs the socket and the client.
+    workerTemplate:
+      spec:
+        initContainers:
+          - name: akv-client
+            image: registry.example.com/akv:0.1.0
+            command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
+            volumeMounts:
+              - {name: akv-client, mountPath: /out}
+        containers:
+          - name: vllm
+            image: vllm/vllm-openai:v0.35.0
+            command:
+              - sh
+              - -ec
+              - |
+                [ "$LWS_WORKER_INDEX" = 0 ] || set -- --headless
+                exec vllm serve HuggingFaceTB/SmolLM2-135M-Instruct "$@" --pipeline-parallel-size "$LWS_GROUP_SIZE" \
+                  --nnodes "$LWS_GROUP_SIZE" --node-rank "$LWS_WORKER_INDEX" --master-addr "$LWS_LEADER_ADDRESS" \
+                  --kv-transfer-config '{"kv_connector": "AkvConnector",
+                    "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
+            env:
+              - {name: PYTHONPATH, value: /opt/akv/python}
+            resources:
+              limits: {nvidia.com/gpu: 1}
+            volumeMounts:
+              - {name: akv-socket, mountPath: /run/akv, readOnly: true}
+              - {name: akv-client, mountPath: /opt/akv/python, readOnly: true}
+              - {name: shm, mountPath: /dev/shm}
+        volumes:
+          - name: akv-socket
+            hostPath: {path: /run/akv-node/akv/akv/socket, type: DirectoryOrCreate}
+          - name: akv-client
+            emptyDir: {}
+          - name: shm
+            emptyDir: {medium: Memory}

@@ -1,0 +1,33 @@
+# Values for vLLM's production-stack chart. They use the DaemonSet of the akv release `akv` in the namespace `akv`.
+# See docs/deploy/kubernetes-gateways.md.
+servingEngineSpec:
+  modelSpec:
+    - name: smol
+      repository: vllm/vllm-openai
+      tag: v0.35.0
+      modelURL: HuggingFaceTB/SmolLM2-135M-Instruct
+      replicaCount: 2
+      requestCPU: 4
+      requestMemory: 16Gi
+      requestGPU: 1
+      vllmConfig:
+        enablePrefixCaching: true
+        extraArgs:
+          - --kv-transfer-config
+          - '{"kv_connector": "AkvConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
+      env:
+        - {name: PYTHONPATH, value: /opt/akv/python}
+      initContainer:
+        name: akv-client
+        image: registry.example.com/akv:0.1.0
+        command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
+        extraVolumeMounts:
+          - {name: akv-client, mountPath: /out}
+      extraVolumes:
+        - name: akv-socket
+          hostPath: {path: /run/akv-node/akv/akv/socket, type: DirectoryOrCreate}
+        - name: akv-client
+          emptyDir: {}
+      extraVolumeMounts:
+        - {name: akv-socket, mountPath: /run/akv, readOnly: true}
+        - {name: akv-client, mountPath: /opt/akv/python, readOnly: true}
