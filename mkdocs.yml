@@ -28,6 +28,7 @@ nav:
   - Deploy:
       - deploy/plan.md
       - deploy/kubernetes.md
+      - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
       - deploy/install.md
       - deploy/security.md

@@ -32,3 +32,10 @@ def test_spdk_profile_is_valid_and_needs_the_privileged_level() -> None:
 def test_storage_with_its_options_is_restricted(example: str) -> None:
     options = ("dhchap.existingSecret=a", "gateway.namespaceSecrets=b", "storage.networkPolicy.enabled=true")
     dry_run(Namespace(example), example, *options)
+
+
+@pytest.mark.parametrize("mode", ["sidecar", "daemonset"])
+def test_rdma_profile_is_valid_with_a_plugin_and_with_a_host_mount(mode: str) -> None:
+    namespace = Namespace(f"rdma-{mode}", "privileged")
+    for resource in ("rdma/hca", ""):
+        dry_run(namespace, "card-cluster", "profile=rdma", f"gateway.mode={mode}", f"rdma.resource={resource}")

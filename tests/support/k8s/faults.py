@@ -1,4 +1,4 @@
-"""Faults of a gateway process. Each returns once the gateway serves blocks again."""
+"""Faults of a gateway process."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from contextlib import suppress
 
 import psutil
 
-from tests.support.k8s.commands import wait_for
+from tests.support.k8s.commands import TIMEOUT, wait_for
 from tests.support.k8s.release import Pod
+from tests.support.procs import wait_until
 
 
 def crash_loop(pod: Pod, container: str, times: int = 5) -> None:
-    """Kill the process, and each replacement as soon as it appears."""
+    """Kill the process, and each replacement as soon as it appears. Then wait for the recovery."""
     for _ in range(times):
         process = pod.process(container)
         process.kill()
@@ -20,11 +21,21 @@ def crash_loop(pod: Pod, container: str, times: int = 5) -> None:
 
 
 def hang(pod: Pod, container: str) -> None:
-    """Stop the process, and wait until the supervisor has killed it."""
+    """Stop the process, and wait until the supervisor has replaced it."""
     process = pod.process(container)
     process.suspend()
     _wait_gone(process)
     wait_recovered(pod)
+
+
+def stop_during_start(pod: Pod, container: str) -> psutil.Process:
+    """Kill the process, then stop and return its replacement, which is still importing modules."""
+    supervisor = pod.gateway.first_process(container)
+    [old] = supervisor.children()
+    old.kill()
+    [new] = wait_until(lambda: set(supervisor.children()) - {old}, f"{container} restarts", TIMEOUT)
+    new.suspend()
+    return new
 
 
 def wait_recovered(pod: Pod) -> None:

@@ -1,0 +1,165 @@
+"""Gateways fail in both modes while the engines are under verified load. The kubelet has its default back-off."""
+
+from __future__ import annotations
+
+import json
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.support.k8s.commands import TIMEOUT, Namespace, run, wait_for
+from tests.support.k8s.engine import BLOCKS
+from tests.support.k8s.faults import crash_loop, hang, stop_during_start, wait_recovered
+from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
+from tests.support.paths import REPO_ROOT
+
+MODES = ["sidecar", "daemonset"]
+NODE_FOLDER = Path("/run/akv-node/daemonset/akv")
+CAP_IPC_LOCK = 14
+
+
+@pytest.fixture(params=MODES)
+def release(request: pytest.FixtureRequest) -> Release:
+    found: Release = request.getfixturevalue(request.param)
+    return found
+
+
+@contextmanager
+def invalid_configuration(release: Release) -> Iterator[None]:
+    def write(text: str) -> None:
+        patch = json.dumps({"data": {"gateway.yaml": text}})
+        release.namespace.kubectl("patch", "configmap/akv-config", "--field-manager=helm", "--patch", patch)
+
+    valid = release.namespace.get("configmap/akv-config")["data"]["gateway.yaml"]
+    write(f"{valid}\nmisspelled: 1\n")
+    try:
+        release.wait_metric("xkv_gateway_config_last_reload_successful", 0)
+        yield
+    finally:
+        write(valid)
+
+
+@pytest.mark.parametrize("container", SIDECARS)
+def test_process_crash_loops(release: Release, container: str) -> None:
+    pod = release.pods()[0]
+    prompt, started = pod.store_prompt(), pod.metric("xkv_gateway_start_time_seconds")
+    with undisturbed(release):
+        crash_loop(pod, container)
+        pod.wait_hit(prompt)
+    assert pod.metric("xkv_gateway_start_time_seconds") != started, "AkvGatewayRestarting sees it"
+    assert not any(pod.gateway.restarts().values())
+
+
+@pytest.mark.parametrize("container", SIDECARS)
+def test_process_hangs(release: Release, container: str) -> None:
+    pod = release.pods()[1]
+    prompt = pod.store_prompt()
+    with undisturbed(release):
+        if container == "akv-control":
+            pod.process(container).suspend()
+            assert pod.call(f"/get/{prompt}") == BLOCKS
+        hang(pod, container)
+        pod.wait_hit(prompt)
+    assert not any(pod.gateway.restarts().values())
+
+
+def test_processes_hang_during_their_start(sidecar: Release) -> None:
+    pod = sidecar.pods()[0]
+    with undisturbed(sidecar):
+        hung = [stop_during_start(pod, container) for container in SIDECARS]
+        wait_for(lambda: not any(process.is_running() for process in hung), "both are killed")
+        wait_recovered(pod)
+
+
+def test_pods_start_with_an_invalid_configuration(release: Release) -> None:
+    prompt = release.pods()[0].store_prompt()
+
+    def crash_looping() -> bool:
+        logs = (release.namespace.kubectl("logs", pod.gateway.name, "-c", name) for name in SIDECARS)
+        return all("misspelled" in log and log.count('"exit_code": 2') >= 5 for log in logs)
+
+    with ExitStack() as broken:
+        broken.enter_context(invalid_configuration(release))
+        release.namespace.kubectl("delete", "pods", "--all")
+        wait_for(lambda: release.ready_endpoints() == 2, "the new engines are in their Service")
+        pod = release.pods()[0]
+        with undisturbed(release):
+            wait_for(crash_looping, "both processes have failed five times")
+            assert pod.call(f"/get/{prompt}") == 0
+            broken.close()
+            release.wait_cards(3)
+            pod.wait_hit(prompt)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_engine_starts_without_a_cluster(daemonset: Release, log_dir: Path, mode: str) -> None:
+    """The engine also does not reach the gateway that another release has on its node."""
+    prompt = daemonset.pods()[0].store_prompt()
+    values = {"engine": TEST_ENGINE, "cluster": {"release": "absent"}, "gateway": {"mode": mode}}
+    with install(Release(Namespace(f"no-cluster-{mode}", "privileged")), values, log_dir) as release:
+        release.wait_metric("xkv_gateway_cluster_answered", 0)
+        [pod] = release.pods()
+        assert release.ready_endpoints() == 1
+        assert pod.call(f"/get/{prompt}") == 0
+    daemonset.pods()[1].wait_hit(prompt)
+
+
+def test_nodes_gateway_is_replaced_under_running_engines(daemonset: Release) -> None:
+    pod = daemonset.pods()[0]
+    prompt, old_gateway = pod.store_prompt(), pod.gateway.name
+    state = (NODE_FOLDER / "state/host_uuid").read_text()
+    with undisturbed(daemonset):
+        daemonset.upgrade("gateway.config.io_timeout_strikes=4")
+        daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
+        assert pod.gateway.name != old_gateway
+        pod.wait_hit(prompt)
+        # The next pod starts while this one still runs.
+        daemonset.namespace.kubectl("delete", "pod", pod.gateway.name, "--force")
+        wait_for(lambda: running_pods(daemonset.namespace, "akv-gateway=akv"), "there is a new gateway")
+        daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
+        pod.wait_hit(prompt)
+    assert (NODE_FOLDER / "state/host_uuid").read_text() == state
+
+
+def test_only_pods_that_mount_the_folder_reach_the_nodes_gateway(daemonset: Release) -> None:
+    folder = NODE_FOLDER.stat()
+    assert (folder.st_uid, stat.S_IMODE(folder.st_mode)) == (0, 0o700)
+    assert [path.name for path in (NODE_FOLDER / "socket").iterdir()] == ["gateway.sock"]
+    assert [daemonset.pods()[0].process(name).uids().effective for name in SIDECARS] == [10001, 10001]
+
+
+def test_restricted_pod_of_another_namespace_uses_the_nodes_gateway(daemonset: Release) -> None:
+    namespace = Namespace("engines")
+    claim = (REPO_ROOT / "deploy/kubernetes/socket-volume.yaml").read_text()
+    for manifest in yaml.safe_load_all(claim.replace("/run/akv-node/akv/akv", str(NODE_FOLDER))):
+        namespace.apply(manifest)
+    spec = daemonset.namespace.get("deployment/akv")["spec"]["template"]["spec"] | {"securityContext": {}}
+    spec["volumes"][0] = {"name": "akv-socket", "persistentVolumeClaim": {"claimName": "akv-socket"}}
+    metadata = {"name": "engine", "labels": {"app": "engine"}}
+    try:
+        namespace.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+        namespace.kubectl("wait", "--for=condition=Ready", "pod/engine", f"--timeout={TIMEOUT}s")
+        [pod] = running_pods(namespace, "app=engine")
+        pod.wait_hit(daemonset.pods()[0].store_prompt())
+    finally:
+        namespace.kubectl("delete", "namespace/engines", "pv/akv-socket-engines", "--wait=false")
+
+
+def test_rdma_profile_can_lock_memory_and_falls_back_to_tcp(daemonset: Release) -> None:
+    """The node advertises the resource, but has no device."""
+    [node] = daemonset.namespace.get("nodes")["items"]
+    patch = json.dumps({"status": {"capacity": {"example.com/rdma": "1"}}})
+    run("kubectl", "patch", "node", node["metadata"]["name"], "--subresource=status", "--patch", patch)
+    pod = daemonset.pods()[0]
+    prompt = pod.store_prompt()
+    with undisturbed(daemonset):
+        for settings, capabilities in [("profile=rdma", 1 << CAP_IPC_LOCK), ("profile=tcp", 0)]:
+            daemonset.upgrade(f"{settings},rdma.resource=example.com/rdma")
+            daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
+            status = Path(f"/proc/{pod.process('akv-dataplane').pid}/status").read_text()
+            assert f"CapEff:\t{capabilities:016x}" in status
+            pod.wait_hit(prompt)
