@@ -38,4 +38,6 @@ def test_storage_with_its_options_is_restricted(example: str) -> None:
 def test_rdma_profile_is_valid_with_a_plugin_and_with_a_host_mount(mode: str) -> None:
     namespace = Namespace(f"rdma-{mode}", "privileged")
     for resource in ("rdma/hca", ""):
-        dry_run(namespace, "card-cluster", "profile=rdma", f"gateway.mode={mode}", f"rdma.resource={resource}")
+        dry_run(
+            namespace, "card-cluster", "profile=rdma", f"gateway.mode={mode}", f"rdma.resource={resource}"
+        )

@@ -1,4 +1,4 @@
-"""Gateways fail in both modes while the engines are under verified load. The kubelet has its default back-off."""
+"""Gateways fail in both modes, under verified load and with the default back-off of the kubelet."""
 
 from __future__ import annotations
 
