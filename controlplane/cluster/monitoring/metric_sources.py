@@ -144,7 +144,8 @@ class HttpReader:
             raise HttpReadError("has a name that does not resolve") from None
         except (aiohttp.ClientSSLError, ssl.SSLError):
             raise HttpReadError(
-                "failed the TLS handshake: another host has its address, or it rejected our certificate"
+                "failed the TLS handshake: it is not a host of this cluster, its name leads to another host, "
+                "or it rejected our certificate"
             ) from None
         except CredentialsError:
             raise HttpReadError("cannot be queried: this host has no certificate") from None

@@ -11,11 +11,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.addresses import AddressError, canonical_address, is_ip_address
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.pki import HOST_DNS_NAME
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.cards import ClusterSnapshot, HostRecord
@@ -44,12 +45,15 @@ class HostTargets:
     tls: bool = False
 
 
-def prometheus_config(scrape_seconds: float, tls: CredentialFiles | None = None) -> str:
+def prometheus_config(
+    scrape_seconds: float, tls: CredentialFiles | None = None, *, named: bool = False
+) -> str:
     """Render prometheus.yml. Target paths are relative, so the directory can be mounted anywhere.
 
     Args:
         scrape_seconds: Scrape interval.
         tls: Credentials for exporters that serve HTTPS. These paths are absolute.
+        named: Hosts have DNS names. Prometheus then verifies each one, so no host is mistaken for another.
     """
     interval, timeout = round(scrape_seconds * 1000), round(scrape_seconds * 800)
     jobs = "".join(
@@ -61,7 +65,7 @@ def prometheus_config(scrape_seconds: float, tls: CredentialFiles | None = None)
     file_sd_configs:
       - files: [{file}]
         refresh_interval: 30s
-{_tls_config(tls) if tls is not None else ""}"""
+{_tls_config(tls, named) if tls is not None else ""}"""
         for job, file in _JOBS.items()
     )
     return f"""# Written by awide-cluster: changes are overwritten. Put rules of your own into rules/*.yml.
@@ -74,16 +78,14 @@ rule_files: [rules/*.yml]
 scrape_configs:{jobs}"""
 
 
-def _tls_config(files: CredentialFiles) -> str:
-    """Render a job's tls_config. The `__scheme__` label selects HTTPS per target.
-
-    Without `server_name` Prometheus verifies each target's own address, so no host is mistaken for another.
-    """
+def _tls_config(files: CredentialFiles, named: bool) -> str:
+    """Render a job's tls_config. The `__scheme__` label selects HTTPS per target."""
+    server_name = "" if named else f"      server_name: {HOST_DNS_NAME}\n"
     return f"""    tls_config:
       ca_file: {json.dumps(str(files.ca))}
       cert_file: {json.dumps(str(files.certificate))}
       key_file: {json.dumps(str(files.key))}
-"""
+{server_name}"""
 
 
 def host_targets(snapshot: ClusterSnapshot, previous: Iterable[HostTargets]) -> tuple[HostTargets, ...]:
@@ -183,7 +185,7 @@ class ScrapeConfigWriter:
         pings = encode_targets(ping_targets(own, ping_destinations(own, self._targets))).decode()
         settings = self._settings
         tls = CredentialFiles.in_directory(settings.pki_dir) if settings.exporter_tls else None
-        config = prometheus_config(settings.scrape_seconds, tls)
+        config = prometheus_config(settings.scrape_seconds, tls, named=not is_ip_address(settings.address))
         return {**scrape_files(self._targets), PING_FILE: pings, CONFIG_FILE: config}
 
 
