@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import stat
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.support.k8s.commands import TIMEOUT, Namespace, run, wait_for
+from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, run, wait_for
 from tests.support.k8s.engine import BLOCKS
 from tests.support.k8s.faults import crash_loop, hang, stop_during_start, wait_recovered
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
@@ -30,11 +30,15 @@ def release(request: pytest.FixtureRequest) -> Release:
 
 @contextmanager
 def invalid_configuration(release: Release) -> Iterator[None]:
-    def write(text: str) -> None:
-        patch = json.dumps({"data": {"gateway.yaml": text}})
-        release.namespace.kubectl("patch", "configmap/akv-config", "--field-manager=helm", "--patch", patch)
+    current = release.namespace.get("configmap/akv-config")
+    metadata = {key: current["metadata"][key] for key in ("name", "labels", "annotations")}
+    valid = current["data"]["gateway.yaml"]
 
-    valid = release.namespace.get("configmap/akv-config")["data"]["gateway.yaml"]
+    def write(text: str) -> None:
+        # Any other field manager would conflict with a later `helm upgrade`.
+        manifest = current | {"metadata": metadata, "data": {"gateway.yaml": text}}
+        release.namespace.apply(manifest, "--server-side", "--field-manager=helm")
+
     write(f"{valid}\nmisspelled: 1\n")
     try:
         release.wait_metric("xkv_gateway_config_last_reload_successful", 0)
@@ -79,8 +83,10 @@ def test_pods_start_with_an_invalid_configuration(release: Release) -> None:
     prompt = release.pods()[0].store_prompt()
 
     def crash_looping() -> bool:
-        logs = (release.namespace.kubectl("logs", pod.gateway.name, "-c", name) for name in SIDECARS)
-        return all("misspelled" in log and log.count('"exit_code": 2') >= 5 for log in logs)
+        with suppress(CommandError):  # The DaemonSet's containers may start after the engines.
+            logs = (release.namespace.kubectl("logs", pod.gateway.name, "-c", name) for name in SIDECARS)
+            return all("misspelled" in log and log.count('"exit_code": 2') >= 5 for log in logs)
+        return False
 
     with ExitStack() as broken:
         broken.enter_context(invalid_configuration(release))
@@ -117,10 +123,10 @@ def test_nodes_gateway_is_replaced_under_running_engines(daemonset: Release) -> 
         daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
         assert pod.gateway.name != old_gateway
         pod.wait_hit(prompt)
-        # The next pod starts while this one still runs.
+        dataplane = pod.process("akv-dataplane")
+        # The next pod may start while this one still runs.
         daemonset.namespace.kubectl("delete", "pod", pod.gateway.name, "--force")
-        wait_for(lambda: running_pods(daemonset.namespace, "akv-gateway=akv"), "there is a new gateway")
-        daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
+        wait_for(lambda: not dataplane.is_running(), "the old dataplane has exited")
         pod.wait_hit(prompt)
     assert (NODE_FOLDER / "state/host_uuid").read_text() == state
 

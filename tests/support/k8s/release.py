@@ -161,7 +161,7 @@ class Release:
     def ready_endpoints(self) -> int:
         """Return the number of pods in the engine's Service."""
         slices = self.namespace.get("endpointslices", "--selector=kubernetes.io/service-name=akv")["items"]
-        return sum(endpoint["conditions"]["ready"] for item in slices for endpoint in item["endpoints"])
+        return sum(endpoint["conditions"]["ready"] for item in slices for endpoint in item["endpoints"] or ())
 
     def wait_metric(self, name: str, value: float) -> None:
         pods = self.pods()
