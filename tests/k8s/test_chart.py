@@ -179,6 +179,12 @@ def test_setting_leaves_the_storage_pods_running(setting: str) -> None:
     assert storage_pod("shared-cache", setting) == storage_pod("shared-cache")
 
 
+def test_longest_release_name_leaves_room_for_the_revision_label() -> None:
+    manifests = render("shared-cache", release="r" * 53).values()
+    [name] = (item["metadata"]["name"] for item in manifests if item["kind"] == "StatefulSet")
+    assert len(f"{name}-0123456789") <= 63
+
+
 def test_cluster_has_at_most_64_cards() -> None:
     with pytest.raises(CommandError, match="cardsPerHost"):
         render("shared-cache", "storage.cardsPerHost=22")

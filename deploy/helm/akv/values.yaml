@@ -128,7 +128,7 @@ engine:
   # With false, the chart renders a patch that adds the sidecars to a Deployment of your own.
   enabled: true
   name: engine  # of the container
-  # Copy akv_client from the gateway image and set PYTHONPATH. Turn it off if the engine's image has akv-client.
+  # Copy akv_client from the akv image and set PYTHONPATH. Turn it off if the engine's image has akv-client.
   injectClient: true
   image: ""
   imagePullPolicy: IfNotPresent

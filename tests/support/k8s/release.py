@@ -38,10 +38,10 @@ _TEST_VALUES = {
 }
 
 
-def render(example: str, *settings: str) -> dict[str, Any]:
+def render(example: str, *settings: str, release: str = "akv") -> dict[str, Any]:
     """Render an example with `--set` overrides. Returns the manifests by `Kind/name`."""
     options = [f"--set={setting}" for setting in settings]
-    output = run("helm", "template", "akv", CHART, f"--values={CHART}/examples/{example}.yaml", *options)
+    output = run("helm", "template", release, CHART, f"--values={CHART}/examples/{example}.yaml", *options)
     return {f"{item['kind']}/{item['metadata']['name']}": item for item in yaml.safe_load_all(output) if item}
 
 

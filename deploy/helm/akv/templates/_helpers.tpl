@@ -1,7 +1,7 @@
-{{/* A valid Service name, short enough for the suffixes of a StatefulSet's pods and revisions. */}}
+{{/* A valid Service name. With `-storage` it fits the 52 characters that a StatefulSet's revision label leaves. */}}
 {{- define "akv.name" -}}
 {{- $release := regexReplaceAll "^([0-9])" (replace "." "-" .Release.Name) "akv-${1}" -}}
-{{- ternary $release (printf "%s-akv" $release) (contains "akv" $release) | trunc 45 | trimSuffix "-" -}}
+{{- ternary $release (printf "%s-akv" $release) (contains "akv" $release) | trunc 44 | trimSuffix "-" -}}
 {{- end }}
 
 {{- define "akv.selectorLabels" -}}
@@ -16,7 +16,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
-{{/* Fields of every container that runs the gateway image. */}}
+{{/* Fields of every container that runs the akv image. */}}
 {{- define "akv.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
