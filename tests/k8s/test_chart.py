@@ -185,6 +185,13 @@ def test_longest_release_name_leaves_room_for_the_revision_label() -> None:
     assert len(f"{name}-0123456789") <= 63
 
 
+@pytest.mark.parametrize(("engine", "kept"), [("true", set()), ("false", {"ServiceAccount/akv-gateway"})])
+def test_uninstall_keeps_the_service_account_of_a_patched_deployment(engine: str, kept: set[str]) -> None:
+    manifests = render("shared-cache", f"engine.enabled={engine}")
+    annotations = {name: item["metadata"].get("annotations", {}) for name, item in manifests.items()}
+    assert {name for name in manifests if "helm.sh/resource-policy" in annotations[name]} == kept
+
+
 def test_cluster_has_at_most_64_cards() -> None:
     with pytest.raises(CommandError, match="cardsPerHost"):
         render("shared-cache", "storage.cardsPerHost=22")

@@ -13,6 +13,11 @@ metadata:
   name: {{ . }}
   namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "akv.labels" $ | nindent 4 }}
+  {{- if not (or (eq . $storage) $.Values.engine.enabled (include "akv.gateway.perNode" $)) }}
+  annotations:
+    # A patched Deployment outlives the release, and could create no pod without its service account.
+    helm.sh/resource-policy: keep
+  {{- end }}
 automountServiceAccountToken: false
 {{- end }}
 ---
