@@ -170,9 +170,11 @@ subPath: dhchap
 {{- end }}
 {{- end }}
 
-{{/* Takes (list NAME CLASS MODE SIZE). */}}
+{{/* Takes (list NAME CLASS MODE SIZE). The API server adds the kind, so Argo CD would see a change without it. */}}
 {{- define "akv.storage.claim" -}}
-- metadata:
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata:
     name: {{ index . 0 }}
   spec:
     accessModes: [ReadWriteOnce]
