@@ -159,8 +159,14 @@ class StoragePod:
         """A read-only file is an administrator's own key, and takes precedence."""
         directory = self._key_file.parent
         directory.mkdir(parents=True, exist_ok=True)
-        if self._card_key() != key and os.access(directory, os.W_OK):
-            write_atomically(self._key_file, key, 0o640, durable=True)
+        if os.access(directory, os.W_OK):
+            if self._card_key() != key:
+                write_atomically(self._key_file, key, 0o640, durable=True)
+        elif not self._key_file.exists():
+            raise RequestError(
+                f"the cards' key {self._key_file} is missing, and its directory is read-only: store it under "
+                f"`{self._key_file.name}` in the Secret of dhchap.existingSecret, or check the volume's owner"
+            )
 
 
 def new_card_key() -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -61,6 +62,14 @@ async def test_a_deleted_secret_is_restored_from_the_volume(api: FakeKubernetes,
 async def test_a_new_cluster_keeps_only_the_key_of_the_cards(api: FakeKubernetes, tmp_path: Path) -> None:
     lost, new = await settle(api, tmp_path / "lost"), await settle(api, tmp_path / "new")
     assert [before == after for before, after in zip(lost, new, strict=True)] == [False, False, True]
+
+
+async def test_a_missing_key_in_a_read_only_directory_is_reported(
+    api: FakeKubernetes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "access", lambda *_: False)  # root may write anywhere
+    with pytest.raises(RequestError, match="existingSecret"):
+        await settle(api, tmp_path)
 
 
 async def test_a_foreign_secret_permits_no_cluster(api: FakeKubernetes, tmp_path: Path) -> None:
