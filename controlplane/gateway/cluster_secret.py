@@ -88,7 +88,7 @@ class ClusterSecret:
                     "check cluster.release and cluster.namespace"
                 )
         if problem is not None and problem != self._problem:
-            log.warning("Credentials not fetched", secret=f"{self._namespace}/{self._name}", reason=problem)
+            log.warning("Credentials not fetched", source=f"{self._namespace}/{self._name}", reason=problem)
         self._problem = problem
 
     async def _copy(self) -> None:

@@ -76,7 +76,7 @@ class StoragePod:
             except (KubernetesError, RequestError, StoreError, pki.PkiError, OSError) as error:
                 problem = str(error)
             if self._problem.changed(problem) and problem is not None:
-                log.warning("waiting", reason=problem, secret=self._secret_name)
+                log.warning("waiting", reason=problem, record=self._secret_name)
             await asyncio.sleep(self.settings.cycle_seconds if self.is_enabled() else POLL_SECONDS)
 
     async def _remember_joined(self) -> None:
