@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 import grpc
 from akv.etcd import etcd_pb2, etcd_pb2_grpc
@@ -120,10 +120,10 @@ class Endpoint:
         self._open()
         await old.close()
 
-    async def close(self, grace: float | None = None) -> None:
-        """Reject new calls and give pending ones `grace` seconds to finish."""
+    async def close(self) -> None:
+        """Reject new calls and cancel pending ones."""
         self.closed = True
-        await self.channel.close(grace)
+        await self.channel.close()
 
     async def probe(self) -> str | None:
         """Return None if the member responds and has a leader, otherwise the error text.
@@ -161,7 +161,7 @@ class EndpointPool:
         self._endpoints: dict[str, Endpoint] = {}
         self._preferred = 0
         self._wake = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._removed: dict[Endpoint, asyncio.Task[None]] = {}
         self.replace(addresses)
         self._prober = asyncio.create_task(self._probe_forever(), name="etcd-probe")
 
@@ -186,7 +186,9 @@ class EndpointPool:
         }
         self._preferred = desired.index(current) if current in desired else 0
         for address in before.keys() - self._endpoints.keys():
-            self._background(before[address].close(CLOSE_GRACE_SECONDS))
+            removed = before[address]
+            removed.closed = True
+            self._removed[removed] = asyncio.create_task(self._close_later(removed))
 
     def candidates(self) -> list[Endpoint]:
         """All endpoints, best first."""
@@ -221,8 +223,8 @@ class EndpointPool:
 
     async def close(self) -> None:
         """Stop probing and close all channels, cancelling pending calls."""
-        await cancel_and_wait(self._prober, *self._tasks)
-        await asyncio.gather(*(endpoint.close() for endpoint in self._endpoints.values()))
+        await cancel_and_wait(self._prober, *self._removed.values())
+        await asyncio.gather(*(endpoint.close() for endpoint in (*self._endpoints.values(), *self._removed)))
 
     def _release(self, endpoint: Endpoint) -> None:
         endpoint.quarantined = False
@@ -230,10 +232,11 @@ class EndpointPool:
             endpoint.failed_probes = 0
             log.info("etcd endpoint recovered", endpoint=endpoint.address)
 
-    def _background(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    async def _close_later(self, endpoint: Endpoint) -> None:
+        # gRPC's own grace period cannot be cut short: if it is cancelled, the channel reconnects for ever.
+        await asyncio.sleep(CLOSE_GRACE_SECONDS)
+        await endpoint.close()
+        del self._removed[endpoint]
 
     async def _probe_forever(self) -> None:
         backoff = Backoff(0.1, 1.0, uniform=self._uniform)
