@@ -1,15 +1,15 @@
 """A session's staging memory."""
 
-import fcntl
 import mmap
 import os
 
+from akv_client._memory.memfd import is_sealed
 from akv_client.errors import ProtocolError
 
 
 def map_arena(fd: int, size: int) -> mmap.mmap:
     """Map the gateway's memfd: the whole file, because hugepages cannot be unmapped in part."""
     # Touching a page beyond the end of the file would kill this process with SIGBUS.
-    if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK or os.fstat(fd).st_size < size:
+    if not is_sealed(fd) or os.fstat(fd).st_size < size:
         raise ProtocolError(f"the arena is not a sealed memfd of {size} bytes")
     return mmap.mmap(fd, 0)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import fcntl
 import mmap
 import os
 import weakref
@@ -12,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from akv_client._memory.buffers import pin_buffer
+from akv_client._memory.memfd import create_sealed
 from akv_client.values import Buffer
 
 
@@ -42,9 +42,7 @@ class Region:
 def allocate_region(size: int) -> tuple[Region, SharedFile]:
     if size < 1:
         raise ValueError(f"region size must be positive, not {size}")
-    with open(os.memfd_create("akv-region", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "r+b", 0) as file:
-        file.truncate(size)
-        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+    with open(create_sealed("akv-region", size), "r+b", 0) as file:
         view, address, _ = pin_buffer(mmap.mmap(file.fileno(), size), True)
         return Region(view), SharedFile(os.dup(file.fileno()), 0, address, size)
 

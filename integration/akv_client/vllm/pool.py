@@ -7,7 +7,6 @@ depend on the size of /dev/shm, and it disappears with the engine's processes.
 from __future__ import annotations
 
 import copy
-import fcntl
 import mmap
 import os
 from contextlib import suppress
@@ -29,6 +28,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 
+from akv_client._memory.memfd import create_sealed
 from akv_client.vllm.identity import UnsupportedError
 
 logger = init_logger("vllm.akv")
@@ -64,9 +64,7 @@ class Pool:
     @classmethod
     def create(cls, chunks: int, chunk_bytes: int, **fields: Any) -> Pool:
         """Allocate a pool for the rest of this process's life."""
-        fd = os.memfd_create("akv-pool", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        os.ftruncate(fd, chunks * round_up(chunk_bytes, mmap.PAGESIZE))
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        fd = create_sealed("akv-pool", chunks * round_up(chunk_bytes, mmap.PAGESIZE))
         return cls(f"/proc/{os.getpid()}/fd/{fd}", chunks, chunk_bytes, **fields)
 
     def map(self, slot: int | None = None, slots: int = 1, **options: Any) -> SharedOffloadRegion:
