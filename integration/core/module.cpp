@@ -7,6 +7,7 @@
 
 #include <unordered_map>
 
+#include "portability.hpp"
 #include "transport.hpp"
 
 // Py_buffer joined the stable ABI only in 3.11. These two have always been in it, although newer headers omit
