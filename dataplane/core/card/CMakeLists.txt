@@ -9,10 +9,9 @@ target_compile_definitions(akv-nvme PRIVATE AKV_VERSION="${PROJECT_VERSION}")
 
 # kv-spdk. SPDK is not instrumented, so sanitizer builds leave it out.
 if(NOT AKV_SANITIZE AND NOT AKV_FUZZ)
-  pkg_check_modules(SPDK QUIET spdk_nvme spdk_env_dpdk spdk_sock_posix libibverbs openssl uuid)
+  include(spdk/find_spdk.cmake)
 endif()
 if(SPDK_FOUND)
-  message(STATUS "kv-spdk: using SPDK in ${SPDK_LIBRARY_DIRS}")
   add_library(akv_spdk STATIC spdk/admin_queue.cpp spdk/attachment.cpp spdk/driver.cpp spdk/environment.cpp
               spdk/io_queue_pair.cpp spdk/rdma_memory.cpp)
   target_include_directories(akv_spdk SYSTEM PRIVATE ${SPDK_INCLUDE_DIRS})
@@ -21,6 +20,4 @@ if(SPDK_FOUND)
   list(JOIN SPDK_LDFLAGS " " libraries)
   target_link_libraries(akv_spdk PUBLIC akv_card
                         PRIVATE "-Wl,--push-state,--no-as-needed ${libraries} -Wl,--pop-state" ${rpaths})
-else()
-  message(STATUS "kv-spdk: not built")
 endif()

@@ -31,7 +31,7 @@ def test_backend_must_be_built_in_and_support_the_digest_policy() -> None:
     spdk = GatewayConfig(storage_backend="kv-spdk")
     assert not backend_problems(spdk, ["kv-spdk"])
     [problem] = backend_problems(spdk, ["kv-nvme"])
-    assert "kv-nvme, or build where pkg-config finds spdk_nvme" in problem
+    assert "kv-nvme, or build with AKV_SPDK=on" in problem
     [problem] = backend_problems(spdk.model_copy(update={"nvme_tcp_digests": "require"}), ["kv-spdk"])
     assert problem.startswith("nvme_tcp_digests")
 
