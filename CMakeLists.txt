@@ -1,5 +1,7 @@
 cmake_minimum_required(VERSION 3.25)
-project(akv VERSION 0.1.0 LANGUAGES CXX)
+file(STRINGS pyproject.toml version_line REGEX "^version = ")
+string(REGEX MATCH "[0-9.]+" akv_version "${version_line}")
+project(akv VERSION ${akv_version} LANGUAGES CXX)
 
 option(AKV_PYTHON "Build the Python extension" ON)
 option(AKV_TESTS "Build the native tests" OFF)

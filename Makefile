@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: images test-chart test-k8s
+.PHONY: dist images test-chart test-k8s
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -22,7 +22,7 @@ DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: ## Install system packages (as root), development tools and the native build
+setup: ## Install system packages (as root), development tools and the native build (AKV_SPDK=on requires kv-spdk)
 	@tools/setup
 
 setup-run: ## The same without development tools
@@ -39,7 +39,7 @@ demo-vllm: setup-run ## Restore a long prompt in real vLLM after a restart (down
 	@tools/setup-engines
 	@$(BIN)/python -m bench.vllm.demo
 
-lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs
+lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs, actionlint
 	@tools/lint
 
 docs: setup ## Regenerate the reference pages, and build the manual into build/site
@@ -81,7 +81,11 @@ test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd,
 	@AKV_TEST_MODEL=$(if $(MODEL),build/k8s/model) \
 	  tools/sandbox $(BIN)/python -m pytest -v -raP --durations 12 --timeout 1200 tests/k8s
 
-images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker)
+dist: setup ## Build a release into dist/: both wheels, the chart and checksums (AKV_SPDK=on requires kv-spdk)
+	@tools/setup-k8s helm
+	@PATH="$(CURDIR)/$(BIN):$$PATH:$(CURDIR)/build/k8s/bin" tools/dist
+
+images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker AKV_SPDK=on)
 	@tools/images
 
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer

@@ -31,6 +31,7 @@ nav:
       - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
       - deploy/install.md
+      - deploy/release.md
       - deploy/security.md
       - deploy/threat-model.md
       - deploy/rdma.md

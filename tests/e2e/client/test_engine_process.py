@@ -1,7 +1,6 @@
-"""The client in an engine's environment: installation, forks, signals, other users and PID namespaces."""
+"""The client in an engine's environment: forks, signals, other users and PID namespaces."""
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,7 +15,6 @@ from tests.hosts import namespace_skip_reason
 from tests.support.blocks import MISS
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy, patch_frame
-from tests.support.paths import REPO_ROOT
 from tests.support.procs import Program, wait_until
 
 SCENARIOS = Path(__file__).with_name("engine_scenarios.py")
@@ -57,24 +55,6 @@ def test_blocking_call_takes_the_gil_back_once_and_submit_keeps_it(
         dataplane.client_socket,
         env=os.environ | {"LD_PRELOAD": str(counter)},
     )
-
-
-def test_wheel_uses_the_stable_abi_and_only_the_standard_library(
-    dataplane: Dataplane, tmp_path: Path
-) -> None:
-    source, target = tmp_path / "source", tmp_path / "site"
-    shutil.copytree(
-        REPO_ROOT / "integration", source, ignore=shutil.ignore_patterns("*.so", "build", "*.egg-info")
-    )
-    options = ["--no-index", "--no-build-isolation", "--target", str(target)]
-    run_python(
-        "-m", "pip", "install", *options, source, env=os.environ | {"CXXFLAGS": "-Wall -Wextra -Werror"}
-    )
-    assert "Tag: cp310-abi3-" in next(target.glob("*.dist-info/WHEEL")).read_text()
-    for name in ("_native.abi3.so", "_native.pyi", "py.typed", "vllm/__init__.py"):
-        assert (target / "akv_client" / name).exists()
-    # -S hides site-packages, which leaves only the standard library.
-    run_python("-S", SCENARIOS, "installed", dataplane.client_socket, env={"PYTHONPATH": str(target)})
 
 
 @pytest.mark.root

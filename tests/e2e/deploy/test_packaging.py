@@ -1,4 +1,4 @@
-"""Both distributions install into a fresh virtual environment and work without the source tree."""
+"""The release that `make dist` builds installs into clean environments and works without the source tree."""
 
 import os
 import shutil
@@ -6,16 +6,26 @@ import subprocess
 import sys
 import tomllib
 import venv
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
+from tests.support.akv_command import START_TIMEOUT
 from tests.support.containerfile import copy_sources
 from tests.support.paths import REPO_ROOT
+from tests.support.procs import Program
 
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
+VERSION = PROJECT["version"]
 COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme"]
+CLIENT_WHEEL = f"akv_client-{VERSION}-cp310-abi3-manylinux_2_28_x86_64.whl"
+AKV_WHEEL = "akv-{0}-cp{1}{2}-cp{1}{2}-linux_x86_64.whl".format(VERSION, *sys.version_info)
+CHART = f"akv-{VERSION}.tgz"
+TOOLS = Path(sys.executable).parent
+SCENARIOS = REPO_ROOT / "tests/e2e/client/engine_scenarios.py"
 
 pytestmark = [pytest.mark.timeout(900)]
 
@@ -25,51 +35,115 @@ def clean_environment() -> dict[str, str]:
     dropped = {"PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV"}
     kept = {name: value for name, value in os.environ.items() if name not in dropped}
     path = [part for part in kept["PATH"].split(os.pathsep) if not Path(part).is_relative_to(REPO_ROOT)]
-    # Match the compiler, flags and folder depth of the development build, so that ccache hits.
-    same_build = {
-        "SKBUILD_BUILD_DIR": "build/wheel",
-        "SKBUILD_CMAKE_DEFINE": "AKV_WERROR=ON",
-        "CXX": kept.get("CXX", "c++"),
-    }
-    return {**kept, **same_build, "PATH": os.pathsep.join(path)}
+    return {**kept, "PATH": os.pathsep.join(path)}
 
 
-def run(command: list[str | Path], folder: Path) -> subprocess.CompletedProcess[str]:
+def run(command: list[str | Path], folder: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+    environment = clean_environment() | variables
     return subprocess.run(
-        command, cwd=folder, env=clean_environment(), capture_output=True, text=True, timeout=840, check=False
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=840, check=False
     )
 
 
-def pip(environment: Path, folder: Path, *arguments: str | Path) -> None:
-    """Run this interpreter's pip against another virtual environment."""
-    command: list[str | Path] = [sys.executable, "-m", "pip", "--python", environment / "bin/python"]
-    result = run([*command, "--disable-pip-version-check", *arguments], folder)
+def output_of(command: list[str | Path], folder: Path, **variables: str) -> str:
+    result = run(command, folder, **variables)
     assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
-def build_wheel(sources: Path) -> Path:
-    """Build the akv wheel with only the [build-system] requirements installed.
-
-    The build environment is .venv rather than pip's random directory, which would defeat ccache.
-    """
-    builder, dist = sources / ".venv", sources / "build/dist"
-    venv.create(builder)
-    pip(builder, sources, "install", "-q", *PYPROJECT["build-system"]["requires"])
-    pip(builder, sources, "wheel", "-q", "--no-build-isolation", "--no-deps", "-w", dist, ".")
-    [wheel] = dist.iterdir()
-    return wheel
+def pip_install(environment: Path, *arguments: str | Path) -> None:
+    """Run this interpreter's pip against another virtual environment."""
+    pip: list[str | Path] = [sys.executable, "-m", "pip", "--python", environment / "bin/python"]
+    output_of([*pip, "--disable-pip-version-check", "install", "-q", "--no-compile", *arguments], environment)
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The bin folder of an installation built from the files that deploy/Containerfile copies."""
-    home = tmp_path_factory.mktemp("install")
+def tools_path() -> str:
+    """The PATH that `make dist` sets."""
+    output_of([REPO_ROOT / "tools/setup-k8s", "helm"], REPO_ROOT)
+    return f"{TOOLS}:{clean_environment()['PATH']}:{REPO_ROOT / 'build/k8s/bin'}"
+
+
+@pytest.fixture(scope="module")
+def dist(tmp_path_factory: pytest.TempPathFactory, tools_path: str) -> Path:
+    """A release built from the files that deploy/Containerfile copies, with only the declared build tools."""
+    home = tmp_path_factory.mktemp("release")
     sources = home / "sources"
     copy_sources(sources)
-    venv.create(home / "venv")
-    pip(home / "venv", home, "install", "-q", "--no-compile", build_wheel(sources), sources / "integration")
+    shutil.copy(REPO_ROOT / "tools/dist", sources / "tools")
+    shutil.copytree(REPO_ROOT / "deploy/helm", sources / "deploy/helm")
+    venv.create(sources / ".venv")
+    client = tomllib.loads((sources / "integration/pyproject.toml").read_text())
+    pip_install(
+        sources / ".venv", *PYPROJECT["build-system"]["requires"], *client["build-system"]["requires"]
+    )
+    output_of([sources / "tools/dist"], sources, PATH=tools_path)
+    shutil.move(sources / "dist", home)
     shutil.rmtree(sources)
-    return home / "venv/bin"
+    return home / "dist"
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory, dist: Path) -> Path:
+    """The bin folder of a virtual environment with both wheels."""
+    environment = tmp_path_factory.mktemp("venv")
+    venv.create(environment)
+    pip_install(environment, dist / AKV_WHEEL, dist / CLIENT_WHEEL)
+    return environment / "bin"
+
+
+@pytest.fixture
+def gateway_socket(installed: Path, short_path: Path) -> Iterator[Path]:
+    """The socket of a cluster that runs only installed programs, and etcd."""
+    (installed / "etcd").symlink_to(TOOLS / "etcd")
+    options: list[str | Path] = ["--dir", short_path, "--cards", "1", "--capacity", "64M"]
+    with Program(
+        ["env", "--chdir", short_path, installed / "akv", "up", *options], env=clean_environment()
+    ) as up:
+        up.wait_line("Ready", START_TIMEOUT)
+        yield short_path / "gateway.sock"
+
+
+def test_checksums_cover_the_release(dist: Path) -> None:
+    files = {AKV_WHEEL, CLIENT_WHEEL, CHART}
+    assert {path.name for path in dist.iterdir()} == {*files, "SHA256SUMS"}
+    checked = output_of(["sha256sum", "--check", "--strict", "SHA256SUMS"], dist, LC_ALL="C")
+    assert set(checked.splitlines()) == {f"{name}: OK" for name in files}
+
+
+def test_chart_package_renders_like_its_source(dist: Path, tools_path: str) -> None:
+    def helm(*arguments: str | Path) -> str:
+        return output_of(["helm", *arguments], dist, PATH=tools_path)
+
+    metadata = yaml.safe_load(helm("show", "chart", CHART))
+    assert (metadata["version"], metadata["appVersion"]) == (VERSION, VERSION)
+    source = REPO_ROOT / "deploy/helm/akv"
+    values = ["--set", "engine.enabled=false,cluster.hosts={192.0.2.10},cluster.tlsSecret=tls"]
+    rendered = helm("template", "release", CHART, *values)
+    assert f"/akv:{VERSION}" in rendered
+    assert rendered == helm("template", "release", source, *values)
+
+
+def test_clients_store_and_load_through_the_installed_gateway(
+    dist: Path, installed: Path, gateway_socket: Path, tmp_path: Path
+) -> None:
+    output_of([installed / "python", SCENARIOS, "installed", gateway_socket], tmp_path)
+
+    # The oldest Python and glibc that the wheel's tag promises, and a libstdc++ of that time.
+    oldest = REPO_ROOT / "build/oldest-python"
+    packages = ["python=3.10", "sysroot_linux-64=2.28", "libstdcxx-ng=9.5"]
+    output_of([REPO_ROOT / "tools/conda-env", oldest, *packages], REPO_ROOT)
+    site = tmp_path / "site"
+    pip_install(oldest, "--no-index", "--target", site, dist / CLIENT_WHEEL)
+    for name in ("_native.abi3.so", "_native.pyi", "py.typed", "vllm/__init__.py"):
+        assert (site / "akv_client" / name).exists()
+    glibc = oldest / "x86_64-conda-linux-gnu/sysroot/lib64"
+    loader, libraries = glibc / "ld-linux-x86-64.so.2", f"{glibc}:{oldest / 'lib'}"
+    python: list[str | Path] = [loader, "--library-path", libraries, oldest / "bin/python"]
+    script = "import os; print(os.confstr('CS_GNU_LIBC_VERSION'))"
+    assert output_of([*python, "-c", script], tmp_path) == "glibc 2.28\n"
+    # -S hides site-packages, which leaves only the standard library.
+    output_of([*python, "-S", SCENARIOS, "installed", gateway_socket], tmp_path, PYTHONPATH=str(site))
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -80,7 +154,7 @@ def test_command_has_help_and_version(installed: Path, name: str) -> None:
     assert len(usage.stdout.splitlines()) > 3
     version = run([installed / name, "--version"], installed.parent)
     assert version.returncode == 0, version.stderr
-    assert PROJECT["version"] in version.stdout
+    assert VERSION in version.stdout
 
 
 def test_wheel_contains_native_module_and_protos(installed: Path) -> None:
