@@ -27,7 +27,7 @@ def run(*command: object, stdin: str = "") -> str:
     """Return a command's output. Raises CommandError if it fails."""
     words = [str(word) for word in command]
     result = subprocess.run(
-        words, input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT, check=False
+        words, input=stdin, capture_output=True, text=True, timeout=3 * TIMEOUT, check=False
     )
     if result.returncode:
         raise CommandError(f"{' '.join(words)}: status {result.returncode}\n{result.stdout}{result.stderr}")

@@ -136,7 +136,7 @@ class Release:
         self.namespace = namespace
 
     def helm(self, *arguments: object, stdin: str = "") -> str:
-        options = ["--namespace", self.namespace.name, "--wait", f"--timeout={TIMEOUT}s"]
+        options = ["--namespace", self.namespace.name, "--wait", f"--timeout={2 * TIMEOUT}s"]
         return run("helm", *arguments, *options, stdin=stdin)
 
     def install(self, values: dict[str, Any]) -> None:

@@ -24,6 +24,7 @@ ENVIRONMENT = {
     "LD_LIBRARY_PATH": "/python/lib",
     "PATH": "/files:/usr/bin",
     "PYTHONPATH": "/opt/akv/python:/packages",
+    "PYTHONPYCACHEPREFIX": "/home/engine/pycache",  # its processes compile the read-only packages only once
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
