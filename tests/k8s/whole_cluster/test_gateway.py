@@ -30,7 +30,7 @@ def release(request: pytest.FixtureRequest) -> Release:
 
 @contextmanager
 def invalid_configuration(release: Release) -> Iterator[None]:
-    current = release.namespace.get("configmap/akv-config")
+    current = release.namespace.get("configmap", "akv-config")
     metadata = {key: current["metadata"][key] for key in ("name", "labels", "annotations")}
     valid = current["data"]["gateway.yaml"]
 
@@ -143,7 +143,7 @@ def test_restricted_pod_of_another_namespace_uses_the_nodes_gateway(daemonset: R
     claim = (REPO_ROOT / "deploy/kubernetes/socket-volume.yaml").read_text()
     for manifest in yaml.safe_load_all(claim.replace("/run/akv-node/akv/akv", str(NODE_FOLDER))):
         namespace.apply(manifest)
-    spec = daemonset.namespace.get("deployment/akv")["spec"]["template"]["spec"] | {"securityContext": {}}
+    spec = daemonset.namespace.get("deployment", "akv")["spec"]["template"]["spec"] | {"securityContext": {}}
     spec["volumes"][0] = {"name": "akv-socket", "persistentVolumeClaim": {"claimName": "akv-socket"}}
     metadata = {"name": "engine", "labels": {"app": "engine"}}
     try:
@@ -157,7 +157,7 @@ def test_restricted_pod_of_another_namespace_uses_the_nodes_gateway(daemonset: R
 
 def test_rdma_profile_can_lock_memory_and_falls_back_to_tcp(daemonset: Release) -> None:
     """The node advertises the resource, but has no device."""
-    [node] = daemonset.namespace.get("nodes")["items"]
+    [node] = json.loads(run("kubectl", "get", "nodes", "--output=json"))["items"]
     patch = json.dumps({"status": {"capacity": {"example.com/rdma": "1"}}})
     run("kubectl", "patch", "node", node["metadata"]["name"], "--subresource=status", "--patch", patch)
     pod = daemonset.pods()[0]

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import ssl
 import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeVar
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
 from tests.support.procs import wait_until
 
@@ -47,6 +51,16 @@ def wait_for(probe: Callable[[], T | None], what: str) -> T:
     return wait_until(probe, what, TIMEOUT, every=1)
 
 
+def _read_api(path: str) -> Any:
+    config = json.loads(Path(os.environ["KUBECONFIG"]).read_text())
+    cluster, token = config["clusters"][0]["cluster"], config["users"][0]["user"]["token"]
+    context = ssl.create_default_context(cafile=cluster["certificate-authority"])
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
+    request = Request(f"{cluster['server']}/{path}", headers={"Authorization": f"Bearer {token}"})
+    with opener.open(request, timeout=TIMEOUT) as response:
+        return json.load(response)
+
+
 class Namespace:
     """A new Kubernetes namespace that enforces a Pod Security level."""
 
@@ -59,8 +73,11 @@ class Namespace:
     def kubectl(self, *arguments: object, stdin: str = "") -> str:
         return run("kubectl", "--namespace", self.name, *arguments, stdin=stdin)
 
-    def get(self, *arguments: str) -> Any:
-        return json.loads(self.kubectl("get", "--output=json", *arguments))
+    def get(self, kind: str, which: str = "") -> Any:
+        """Read objects by name or `--selector=LABELS`. This is polled, and kubectl takes too much CPU."""
+        group = {"endpointslices": "apis/discovery.k8s.io", "deployment": "apis/apps"}.get(kind, "api")
+        query = f"?labelSelector={which.removeprefix('--selector=')}" if "=" in which else f"/{which}"
+        return _read_api(f"{group}/v1/namespaces/{self.name}/{kind.removesuffix('s')}s{query}")
 
     def apply(self, manifest: dict[str, Any], *options: str) -> None:
         self.kubectl("apply", "--warnings-as-errors", "--filename=-", *options, stdin=json.dumps(manifest))

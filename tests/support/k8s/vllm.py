@@ -22,6 +22,7 @@ PAUSE_SECONDS = 4
 ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "LD_LIBRARY_PATH": "/python/lib",
+    "OMP_NUM_THREADS": "1",  # OpenMP spins, which is very slow on shared cores
     "PATH": "/files:/usr/bin",
     "PYTHONPATH": "/opt/akv/python:/packages",
     "PYTHONPYCACHEPREFIX": "/home/engine/pycache",  # its processes compile the read-only packages only once
