@@ -64,7 +64,7 @@ def test_pods_are_deleted(releases: list[Release], storage: Storage, pods: str) 
     cluster, sidecar, daemonset = releases
     members, addresses = storage.members(), storage.addresses()
     with undisturbed(*releases), keeps_blocks(sidecar, daemonset):
-        cluster.namespace.kubectl("delete", "pods", pods)
+        cluster.namespace.kubectl("delete", "--wait=false", "pods", pods)
         wait_settled(storage, releases)
     assert storage.addresses() != addresses
     assert storage.members() == members
@@ -76,7 +76,8 @@ def test_pod_loses_its_volumes(releases: list[Release], storage: Storage, volume
     identity, members = storage.identity(), storage.members()
     provision(volumes, 2)
     with undisturbed(*releases):
-        namespace.kubectl("delete", f"pvc/state-{pod}", f"pvc/card-0-{pod}", f"pod/{pod}")
+        # kubectl would wait for ever, because the StatefulSet creates objects of the same names.
+        namespace.kubectl("delete", "--wait=false", f"pvc/state-{pod}", f"pvc/card-0-{pod}", f"pod/{pod}")
         wait_settled(storage, releases)
     assert storage.identity(index) == identity
     assert {host for host, member in storage.members().items() if member != members[host]} == {pod}
