@@ -13,7 +13,9 @@ pytestmark = pytest.mark.usefixtures("kubernetes")
 def dry_run(namespace: Namespace, example: str, *settings: str) -> None:
     for manifest in render(example, *settings).values():
         manifest["metadata"]["namespace"] = namespace.name
-        namespace.apply(manifest, "--dry-run=server", "--validate=strict")
+        # A pod is admitted only if its service account exists.
+        mode = "none" if manifest["kind"] == "ServiceAccount" else "server"
+        namespace.apply(manifest, f"--dry-run={mode}", "--validate=strict")
 
 
 def test_spdk_profile_is_valid_and_needs_the_privileged_level() -> None:
