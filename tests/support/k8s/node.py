@@ -69,7 +69,8 @@ _KUBELET = {
     "enforceNodeAllocatable": [],
     "evictionHard": {"memory.available": "0%", "nodefs.available": "0%", "imagefs.available": "0%"},
     "failSwapOn": False,
-    "featureGates": {"KubeletInUserNamespace": True},
+    # Without pod cgroups, the kubelet panics when it tries to resize a pod that was deleted by force.
+    "featureGates": {"InPlacePodVerticalScaling": False, "KubeletInUserNamespace": True},
     "imageGCHighThresholdPercent": 100,
     "localStorageCapacityIsolation": False,
     "makeIPTablesUtilChains": False,
