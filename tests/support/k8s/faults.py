@@ -17,7 +17,7 @@ def crash_loop(pod: Pod, container: str, times: int = 5) -> None:
         process = pod.process(container)
         process.kill()
         _wait_gone(process)
-    wait_recovered(pod)
+    _wait_running(pod)
 
 
 def hang(pod: Pod, container: str) -> None:
@@ -39,13 +39,17 @@ def stop_during_start(pod: Pod, container: str) -> psutil.Process:
 
 
 def wait_recovered(pod: Pod) -> None:
+    _wait_running(pod)
+    pod.wait_hit(pod.store_prompt())
+
+
+def _wait_running(pod: Pod) -> None:
     def in_sync() -> bool:
         with suppress(ConnectionError):
             return pod.metric("xkv_gateway_dataplane_up") == pod.metric("xkv_gateway_plan_in_sync") == 1
         return False
 
     wait_for(in_sync, "both gateway processes run")
-    pod.wait_hit(pod.store_prompt())
 
 
 def _wait_gone(process: psutil.Process) -> None:
