@@ -9,7 +9,6 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -135,19 +134,25 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
         runner = web.AppRunner(application(render, tls), access_log=None)
         await runner.setup()
         assert runner.server is not None, "set by setup()"
-        start = partial(
-            asyncio.get_running_loop().connect_accepted_socket,
-            runner.server,
-            ssl=context,
-            ssl_handshake_timeout=HANDSHAKE_SECONDS if context is not None else None,
-        )
+        server = runner.server
+
+        async def start(connection: socket.socket) -> None:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                server,
+                connection,
+                ssl=context,
+                ssl_handshake_timeout=HANDSHAKE_SECONDS if context is not None else None,
+            )
+
         async with asyncio.TaskGroup() as tasks:
             accepting = tasks.create_task(accept_connections(listener, _make_room, start))
             port = listener.getsockname()[1]
             log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
             while not await wait_for_event(stop, TLS_POLL_SECONDS):
-                if tls is not None and context is not None:
-                    _reload_certificate(tls, context)
+                # A whole new context, because the CA changes too if the host joins another cluster.
+                if tls is not None and (current := tls.context()) is not context:
+                    context = current
+                    log.info("certificate reloaded", path=str(tls.files.certificate))
             accepting.cancel()
     await runner.cleanup()
 
@@ -164,18 +169,6 @@ async def _wait_for_certificate(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLCon
                 log.warning("no certificate yet", reason=last_error)
         await wait_for_event(stop, TLS_POLL_SECONDS)
     return None
-
-
-def _reload_certificate(tls: HttpTls, context: ssl.SSLContext) -> None:
-    """Load a renewed certificate into the running server's context."""
-    if not tls.changed():
-        return
-    try:
-        tls.context()
-        context.load_cert_chain(tls.files.certificate, tls.files.key)
-        log.info("certificate reloaded", path=str(tls.files.certificate))
-    except OSError as error:
-        log.warning("certificate reload failed", reason=str(error))
 
 
 async def _serve_until_signal(

@@ -67,10 +67,6 @@ class HttpTls:
                     raise CredentialsError(str(error)) from error
         return self._context
 
-    def changed(self) -> bool:
-        """Return True if the files changed since the context was built."""
-        return self._read_state() != self._state
-
     def _build_context(self) -> ssl.SSLContext:
         side = ssl.PROTOCOL_TLS_SERVER if self._server else ssl.PROTOCOL_TLS_CLIENT
         context = ssl.SSLContext(side)

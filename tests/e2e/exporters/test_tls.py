@@ -160,3 +160,16 @@ def test_prometheus_scrapes_with_generated_config(
         )
     finally:
         server.stop()
+
+
+def test_exporter_trusts_only_the_cluster_that_its_host_has_moved_to(
+    exporter: Exporter, tmp_path: Path
+) -> None:
+    old = exporter.authority.issue(Role.HOST, "s2")
+    exporter.authority = TestAuthority(tmp_path)
+    new, own = exporter.authority.issue(Role.HOST, "s1"), exporter.credentials
+    for source, target in ((new.ca, own.ca), (new.key, own.key), (new.certificate, own.certificate)):
+        target.write_bytes(source.read_bytes())
+    wait_until(lambda: exporter.read(own).status == {"L0P0": 1.0}, "the new cluster scrapes it", 30.0)
+    old.ca.write_bytes(old.ca.read_bytes() + new.ca.read_bytes())
+    assert not exporter.read(old).status
