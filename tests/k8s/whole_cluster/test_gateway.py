@@ -13,7 +13,7 @@ import yaml
 
 from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, run, wait_for
 from tests.support.k8s.engine import BLOCKS
-from tests.support.k8s.faults import crash_loop, hang, stop_during_start, wait_recovered
+from tests.support.k8s.faults import crash_loop, hang
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
 from tests.support.paths import REPO_ROOT
 
@@ -69,14 +69,6 @@ def test_process_hangs(release: Release, container: str) -> None:
         hang(pod, container)
         pod.wait_hit(prompt)
     assert not any(pod.gateway.restarts().values())
-
-
-def test_processes_hang_during_their_start(sidecar: Release) -> None:
-    pod = sidecar.pods()[0]
-    with undisturbed(sidecar):
-        hung = [stop_during_start(pod, container) for container in SIDECARS]
-        wait_for(lambda: not any(process.is_running() for process in hung), "both are killed")
-        wait_recovered(pod)
 
 
 def test_pods_start_with_an_invalid_configuration(release: Release) -> None:

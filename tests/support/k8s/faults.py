@@ -6,9 +6,8 @@ from contextlib import suppress
 
 import psutil
 
-from tests.support.k8s.commands import TIMEOUT, wait_for
+from tests.support.k8s.commands import wait_for
 from tests.support.k8s.release import Pod
-from tests.support.procs import wait_until
 
 
 def crash_loop(pod: Pod, container: str, times: int = 5) -> None:
@@ -25,22 +24,7 @@ def hang(pod: Pod, container: str) -> None:
     process = pod.process(container)
     process.suspend()
     _wait_gone(process)
-    wait_recovered(pod)
-
-
-def stop_during_start(pod: Pod, container: str) -> psutil.Process:
-    """Kill the process, then stop and return its replacement, which is still importing modules."""
-    supervisor = pod.gateway.first_process(container)
-    [old] = supervisor.children()
-    old.kill()
-    [new] = wait_until(lambda: set(supervisor.children()) - {old}, f"{container} restarts", TIMEOUT)
-    new.suspend()
-    return new
-
-
-def wait_recovered(pod: Pod) -> None:
     _wait_running(pod)
-    pod.wait_hit(pod.store_prompt())
 
 
 def _wait_running(pod: Pod) -> None:

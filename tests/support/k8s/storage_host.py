@@ -14,11 +14,13 @@ _OPTIONS = (
     *("--user=0", "--cap-drop=ALL", "--security-opt=no-new-privileges"),
 )
 _KEY_FILE = "/etc/adp/dhchap.key"
+_PKI_DIR = "/etc/adp/awide-cluster/state/pki"
 _SETTINGS = f"""
 AWC_HOST=storage-1
 AWC_ADDRESS={NODE_ADDRESS}
 AWC_CYCLE_SECONDS=2
 AWC_METRICS=exporters
+AWC_EXPORTER_TLS=1
 AWC_DHCHAP_SECRET_FILE={_KEY_FILE}
 """
 
@@ -38,7 +40,9 @@ class StorageHost:
         self._path(_KEY_FILE).touch(0o600)
         self._path(_KEY_FILE).write_text(self.dhchap_key)
         self._run(SERVICE, IMAGE, "awide-cluster")
-        self._run("exporter", IMAGE, "akv-card-exporter", f"--listen={NODE_ADDRESS}:7891")
+        self._run(
+            "exporter", IMAGE, "akv-card-exporter", f"--listen={NODE_ADDRESS}:7891", f"--tls-dir={_PKI_DIR}"
+        )
         socket = "/run/awide-cluster/admin.sock"
         wait_for(lambda: succeeds("podman", "exec", SERVICE, "test", "-S", socket), "the service listens")
         self.clustercli("create_cluster", "--name", "kv-cache")
