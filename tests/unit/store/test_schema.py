@@ -135,7 +135,7 @@ BAD = [
     (
         schema.card_key("h", "x"),
         changed(CARD, paths=[LONG_PATH | {"trsvcid": "1", "traddr": "a host"}]),
-        "'host'",
+        "traddr: 'a host'",
     ),
     (schema.health_key("h", "x"), changed(HEALTH, health_xdp=3), "health_xdp:"),
     (schema.health_key("h", "x"), changed(HEALTH, health_xdp=True), "health_xdp:"),
