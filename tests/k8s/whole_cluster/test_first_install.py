@@ -10,13 +10,17 @@ from urllib.request import urlopen
 import pytest
 
 from tests.support.k8s.commands import TIMEOUT, CommandError
+from tests.support.k8s.engine import PORT
 from tests.support.k8s.faults import crash_loop
 from tests.support.k8s.release import SIDECARS, Release, undisturbed
 from tests.support.k8s.storage import Storage
+from tests.support.k8s.vllm import VllmRelease
 
 
 def test_engines_share_a_prompt(cluster: Release, storage: Storage) -> None:
     cluster.assert_pods_share_blocks()
+    if isinstance(cluster, VllmRelease):
+        assert not any(pod.metric("vllm:akv_load_failed_blocks_total", PORT) for pod in cluster.pods())
     storage.wait_healthy(3)
     members = storage.clustercli("get_members")["members"]
     assert [member["peer_urls"] for member in sorted(members, key=lambda member: member["host"])] == [
