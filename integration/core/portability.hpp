@@ -20,9 +20,9 @@ char __libc_single_threaded = 0;  // NOLINT
 // New in the libstdc++ of GCC 11. Weak, because Red Hat's toolchains link their own copy.
 asm(".hidden _ZSt28__throw_bad_array_new_lengthv");
 namespace std {
-[[gnu::weak]] void __throw_bad_array_new_length() {
+[[gnu::weak]] void __throw_bad_array_new_length() {  // NOLINT
   throw bad_array_new_length();
-}  // NOLINT
+}
 }  // namespace std
 #endif
 #endif
