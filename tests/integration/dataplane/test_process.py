@@ -154,7 +154,7 @@ def test_version_lists_the_backends(capsys: pytest.CaptureFixture[str]) -> None:
 def test_kv_spdk_error_names_both_fixes(tmp_path: Path) -> None:
     line = startup_error(Dataplane(tmp_path, storage_backend="kv-spdk").command())
     assert "set storage_backend: kv-nvme" in line
-    assert "spdk_nvme" in line
+    assert "AKV_SPDK=on" in line
 
 
 def test_validate_config_starts_nothing(tmp_path: Path) -> None:
