@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import TracebackType
 from typing import Any, Self
 
@@ -138,8 +138,13 @@ class FleetHost:
 
 
 @contextlib.asynccontextmanager
-async def leading(etcd: EtcdCluster, **host: Any) -> AsyncIterator[FleetHost]:
-    """Run a leader. Keyword arguments go to FleetHost."""
+async def leading(etcd: EtcdCluster, *, stalls: bool = False, **host: Any) -> AsyncIterator[FleetHost]:
+    """Run a leader. Other keyword arguments go to FleetHost.
+
+    A manual clock may jump during any write, so writes time out on it only in a test of `stalls`.
+    """
+    if "clock" in host and not stalls:
+        host["timeouts"] = replace(host.get("timeouts") or FleetTimeouts(), write=1e9)
     leader = FleetHost("host-1", **host)
     await leader.start()
     await leader.lead(etcd.endpoints[0])

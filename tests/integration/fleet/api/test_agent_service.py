@@ -277,7 +277,7 @@ async def test_slow_reader_is_disconnected_without_affecting_others(
     monkeypatch.setattr(agent_service, "CLOSE_SECONDS", SECONDS)
     clock = ManualClock()
     async with (
-        leading(etcd, clock=clock, timeouts=NEVER_LOST) as host,
+        leading(etcd, stalls=True, clock=clock, timeouts=NEVER_LOST) as host,
         host.agent("slow") as slow,
         host.agent("quick") as quick,
     ):
@@ -301,7 +301,7 @@ async def test_connection_is_closed_if_final_status_is_not_read(
     monkeypatch.setattr(agent_service, "CLOSE_SECONDS", 0.2)
     clock = ManualClock()
     async with (
-        leading(etcd, clock=clock, timeouts=NEVER_LOST) as host,
+        leading(etcd, stalls=True, clock=clock, timeouts=NEVER_LOST) as host,
         host.agent("deaf") as deaf,
         host.agent("quick") as quick,
     ):
