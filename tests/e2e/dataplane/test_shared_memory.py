@@ -34,13 +34,14 @@ client.put(["new"], [bytes(4096)])
 """
 
 
-@pytest.fixture(scope="module")
+# Not shared, because a probe of the card that one test provokes would use up the next test's faults.
+@pytest.fixture
 def card(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Card]:
     with Card(tmp_path_factory.mktemp("card"), LoopbackNet.pick().host(2)) as running:
         yield running
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def dataplane(tmp_path_factory: pytest.TempPathFactory, card: Card) -> Iterator[Dataplane]:
     with Dataplane(tmp_path_factory.mktemp("dataplane"), io_timeout_ms=30_000) as process:
         process.apply([TestCard.of(card)])
