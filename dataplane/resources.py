@@ -193,9 +193,8 @@ def raise_memlock_limit() -> int:
 
 def memlock_problems(config: GatewayConfig, cards: int, limit: int, root: Path = _ROOT) -> list[str]:
     """Check that `limit` bytes are enough to register every arena and the cards' queues with one device."""
-    pinned_cards = (
-        MAX_CARD_LIMIT if config.storage_backend == "kv-spdk" else cards
-    )  # SPDK pins its whole heap.
+    # SPDK pins its whole heap.
+    pinned_cards = MAX_CARD_LIMIT if config.storage_backend == "kv-spdk" else cards
     needed = config.shared_memory_size + _initiator_bytes(config, pinned_cards)
     status = (root / "proc/self/status").read_text(encoding="utf-8")
     capabilities = int(status.partition("CapEff:")[2].split()[0], 16)

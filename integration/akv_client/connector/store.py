@@ -80,7 +80,7 @@ class _Call(Generic[_T]):
         if self._request is not None:
             try:
                 result = await completion(self._request)
-            except Exception:
+            except Exception:  # Even a client bug must be a miss, not a failed engine request.
                 logger.exception("akv %s failed", self._operation)
             self.seconds = time.monotonic() - self._started
             failed = result is None or self.seconds >= self._timeout or not self._store.available

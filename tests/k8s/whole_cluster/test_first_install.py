@@ -1,4 +1,4 @@
-"""What one `helm install` provides."""
+"""The cluster, engines and tools of a single `helm install`."""
 
 from __future__ import annotations
 
