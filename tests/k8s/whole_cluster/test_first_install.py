@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import uuid
 from contextlib import ExitStack
 from urllib.request import urlopen
 
@@ -14,7 +15,7 @@ from tests.support.k8s.engine import PORT
 from tests.support.k8s.faults import crash_loop
 from tests.support.k8s.release import SIDECARS, Release, undisturbed
 from tests.support.k8s.storage import Storage
-from tests.support.k8s.vllm import VllmRelease
+from tests.support.k8s.vllm import VllmRelease, complete
 
 
 def test_engines_share_a_prompt(cluster: Release, storage: Storage) -> None:
@@ -33,6 +34,17 @@ def test_engine_serves_while_its_gateway_crash_loops(cluster: Release) -> None:
     with undisturbed(cluster):
         for container in SIDECARS:
             crash_loop(cluster.pods()[1], container)
+
+
+def test_vllm_recomputes_a_prompt_while_its_dataplane_hangs(cluster: Release) -> None:
+    if not isinstance(cluster, VllmRelease):
+        pytest.skip("needs a model")
+    writer, reader = cluster.pods()
+    salt = uuid.uuid4().hex
+    computed = complete(writer, salt)
+    reader.process("akv-dataplane").suspend()
+    assert complete(reader, salt) == computed
+    cluster.assert_pods_share_blocks()
 
 
 @pytest.mark.parametrize("name", ["sidecar", "daemonset"])

@@ -52,6 +52,9 @@ def test_process_crash_loops(release: Release, container: str) -> None:
     pod = release.pods()[0]
     prompt, started = pod.store_prompt(), pod.metric("xkv_gateway_start_time_seconds")
     with undisturbed(release):
+        if container == "akv-control":
+            pod.process(container).kill()
+            assert pod.call(f"/get/{prompt}") == BLOCKS
         crash_loop(pod, container)
         pod.wait_hit(prompt)
     assert pod.metric("xkv_gateway_start_time_seconds") != started, "AkvGatewayRestarting sees it"
