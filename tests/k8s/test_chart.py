@@ -55,6 +55,10 @@ def test_default_image_tag_is_the_project_version() -> None:
         "storage.persistence.volumeMode=Raw",
         "storage.allowedNamespaces={*}",
         "storage.misspelled=1",
+        "storage.allowedNamespaces={team}",
+        "storage.networkPolicy.enabled=true",
+        "storage.affinity=null",
+        "cluster.namespace=other",
     ],
 )
 def test_invalid_value_is_named(setting: str) -> None:
@@ -179,10 +183,20 @@ def test_setting_leaves_the_storage_pods_running(setting: str) -> None:
     assert storage_pod("shared-cache", setting) == storage_pod("shared-cache")
 
 
-def test_longest_release_name_leaves_room_for_the_revision_label() -> None:
-    manifests = render("shared-cache", release="r" * 53).values()
-    [name] = (item["metadata"]["name"] for item in manifests if item["kind"] == "StatefulSet")
-    assert len(f"{name}-0123456789") <= 63
+def test_longest_release_names_stay_distinct_and_leave_room_for_the_revision_label() -> None:
+    manifests = [item for end in "ab" for item in render("shared-cache", release="r" * 52 + end).values()]
+    first, second = (item["metadata"]["name"] for item in manifests if item["kind"] == "StatefulSet")
+    assert first != second
+    assert len(f"{first}-0123456789") <= 63
+
+
+def test_helm_test_runs_on_a_node_with_a_gateway() -> None:
+    manifests = render("daemonset-rdma", "podSpec.nodeSelector.pool=other")
+    test, gateway = (
+        manifests["Pod/akv-test"]["spec"],
+        manifests["DaemonSet/akv-gateway"]["spec"]["template"]["spec"],
+    )
+    assert (test["nodeSelector"], test["tolerations"]) == (gateway["nodeSelector"], gateway["tolerations"])
 
 
 @pytest.mark.parametrize(("engine", "kept"), [("true", set()), ("false", {"ServiceAccount/akv-gateway"})])

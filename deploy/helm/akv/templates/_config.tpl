@@ -2,6 +2,15 @@
 {{- define "akv.managedConfig" -}}
 {{- if ne 1 (list .Values.storage.enabled .Values.cluster.release .Values.cluster.hosts .Values.storageDevices | compact | len) }}
 {{- fail "choose one source of cards: set exactly one of storage.enabled, cluster.release, cluster.hosts and storageDevices" }}
+{{- end }}
+{{- if and .Values.cluster.tlsSecret (not .Values.cluster.hosts) }}
+{{- fail "cluster.tlsSecret applies only to cluster.hosts; remove it" }}
+{{- end }}
+{{- if and .Values.cluster.namespace (not .Values.cluster.release) }}
+{{- fail "cluster.namespace applies only to cluster.release; remove it" }}
+{{- end }}
+{{- if and (or .Values.storage.allowedNamespaces .Values.storage.networkPolicy.enabled) (not .Values.storage.enabled) }}
+{{- fail "set storage.allowedNamespaces and storage.networkPolicy.enabled in the release that has storage.enabled" }}
 {{- end -}}
 client_socket: /run/akv/gateway.sock
 client_socket_group: {{ int64 .Values.podSecurityContext.fsGroup }}

@@ -42,7 +42,7 @@ serviceAccountName: {{ include "akv.name" . }}-gateway
 {{- if $fetched }}
 {{- $release := dict "Name" (.Values.cluster.release | default .Release.Name) }}
 {{- $storage := printf "%s-storage" (include "akv.name" (dict "Release" $release)) }}
-{{- $namespace := and .Values.cluster.release .Values.cluster.namespace | default .Release.Namespace }}
+{{- $namespace := .Values.cluster.namespace | default .Release.Namespace }}
 cluster_hostname: {{ $storage }}.{{ $namespace }}.svc.{{ .Values.clusterDomain }}
 cluster_secret: {{ $namespace }}/{{ $storage }}-gateway-{{ .Release.Namespace }}
 {{- else if .Values.cluster.hosts }}

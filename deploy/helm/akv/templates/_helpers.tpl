@@ -1,7 +1,12 @@
 {{/* A valid Service name. With `-storage` it fits the 52 characters that a StatefulSet's revision label leaves. */}}
 {{- define "akv.name" -}}
 {{- $release := regexReplaceAll "^([0-9])" (replace "." "-" .Release.Name) "akv-${1}" -}}
-{{- ternary $release (printf "%s-akv" $release) (contains "akv" $release) | trunc 44 | trimSuffix "-" -}}
+{{- $name := ternary $release (printf "%s-akv" $release) (contains "akv" $release) -}}
+{{- if gt (len $name) 44 -}}
+{{- /* The hash keeps apart releases that differ only at the end. */ -}}
+{{- $name = printf "%s-%s" (trunc 37 $name | trimSuffix "-") (sha256sum .Release.Name | trunc 6) -}}
+{{- end -}}
+{{- $name -}}
 {{- end }}
 
 {{- define "akv.selectorLabels" -}}

@@ -12,7 +12,13 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   restartPolicy: Never
-  {{- merge (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec | toYaml | nindent 2 }}
+  {{- $spec := merge (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec }}
+  {{- if include "akv.gateway.perNode" . }}
+  {{- /* Only the DaemonSet's nodes have a gateway. */}}
+  {{- $placement := pick .Values.gateway.daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}
+  {{- $spec = merge $placement (omit $spec "nodeSelector" "affinity" "tolerations") }}
+  {{- end }}
+  {{- toYaml $spec | nindent 2 }}
   containers:
     - name: test
       {{- include "akv.initContainer" . | nindent 6 }}
