@@ -18,6 +18,7 @@ nav:
       - get-started/three-hosts.md
   - Evaluate:
       - models.md
+      - deploy/size.md
       - performance.md
       - hardware-status.md
   - Connect an engine:

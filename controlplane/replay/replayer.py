@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from hashlib import blake2b
 from itertools import takewhile
@@ -26,9 +26,9 @@ def block_value(key: bytes, size: int) -> bytes:
     return digest + _NOISE[offset : offset + size - len(digest)]
 
 
-def unlimited_cache_hits(prompts: Iterable[Prompt]) -> list[int]:
+def unlimited_cache_hits(prompts: Iterable[Sequence[Hashable]]) -> list[int]:
     """Return the number of leading blocks of each prompt that a single unlimited cache would hit."""
-    stored: set[bytes] = set()
+    stored: set[Hashable] = set()
     hits = []
     for keys in prompts:
         hits.append(len(list(takewhile(stored.__contains__, keys))))

@@ -12,10 +12,12 @@ import math
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import islice
 from pathlib import Path
 
-from controlplane.replay.trace import BLOCK_TOKENS, TraceError, TraceRow, read_trace
+from controlplane.replay.trace import BLOCK_TOKENS, TraceRow, block_key
+from controlplane.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 
 BURST_MS = 3000
 # Mean number of new conversations per burst. With follow-up turns, a burst has about ten requests.
@@ -144,15 +146,19 @@ class TraceGenerator:
         return count
 
 
-def load_prompts(trace: Path | None, requests: int) -> list[list[bytes]]:
-    """Return the keys of the first `requests` prompts of a trace file, or of a synthetic trace for None.
+def load_workload(trace: Path | None, requests: int, concurrency: int = DEFAULT_CONCURRENCY) -> Workload:
+    """Return the first `requests` requests of a trace, or of a synthetic trace for None.
 
     Raises:
         TraceError: The file is malformed or empty.
         OSError: The file cannot be read.
     """
-    rows = read_trace(trace) if trace else TraceGenerator(seed=1).rows()
-    prompts = [row.keys for row in islice(rows, requests)]
-    if not prompts:
-        raise TraceError(f"{trace} is empty")
-    return prompts
+    if trace:
+        return read_workload(trace, concurrency, limit=requests)
+    return Workload.from_rows(islice(TraceGenerator(seed=1).rows(), requests))
+
+
+def load_prompts(trace: Path | None, requests: int) -> list[list[bytes]]:
+    """Return the keys of the prompts of `load_workload`."""
+    shared_key = cache(block_key)
+    return [list(map(shared_key, request.block_ids)) for request in load_workload(trace, requests).requests]

@@ -1,4 +1,4 @@
-"""Request traces in the JSON Lines format of the Mooncake FAST'25 release."""
+"""Trace files in JSON Lines: a request per line as in Mooncake's FAST'25 release, or a conversation."""
 
 from __future__ import annotations
 
@@ -6,15 +6,27 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Self, TypeVar
 
-from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt, ValidationError, model_validator
+from pydantic import BaseModel, Field, NonNegativeInt, ValidationError, model_validator
 
 BLOCK_TOKENS = 512
+CONVERSATION_BLOCK_TOKENS = 64
+MAX_PROMPT_TOKENS = 1 << 24
+LOCAL_IDS = 1 << 32
+
+_Line = TypeVar("_Line", bound=BaseModel)
+_PromptTokens = Annotated[int, Field(gt=0, le=MAX_PROMPT_TOKENS)]
+_LocalId = Annotated[int, Field(ge=0, lt=LOCAL_IDS)]
 
 
 class TraceError(ValueError):
     """A trace is malformed or too short."""
+
+
+def block_key(block_id: int) -> bytes:
+    """Return the 32-byte cache key of a block."""
+    return blake2b(block_id.to_bytes(8, "little"), digest_size=32).digest()
 
 
 class TraceRow(BaseModel, strict=True, frozen=True):
@@ -28,14 +40,14 @@ class TraceRow(BaseModel, strict=True, frozen=True):
     """
 
     timestamp: NonNegativeInt
-    input_length: PositiveInt
+    input_length: _PromptTokens
     output_length: NonNegativeInt
     hash_ids: tuple[Annotated[int, Field(ge=0, lt=1 << 64)], ...] = Field(min_length=1)
 
     @property
     def keys(self) -> list[bytes]:
         """The 32-byte cache keys of the blocks, in prompt order."""
-        return [blake2b(hash_id.to_bytes(8, "little"), digest_size=32).digest() for hash_id in self.hash_ids]
+        return [block_key(hash_id) for hash_id in self.hash_ids]
 
     @model_validator(mode="after")
     def _check_block_count(self) -> Self:
@@ -45,17 +57,56 @@ class TraceRow(BaseModel, strict=True, frozen=True):
         return self
 
 
+class Turn(BaseModel, strict=True, frozen=True):
+    """One request of a conversation.
+
+    Attributes:
+        t: Seconds since the conversation began.
+        input_length: Prompt length in tokens.
+        hash_ranges: The ids of the prompt's blocks in order, as half-open ranges.
+    """
+
+    t: float = Field(ge=0, allow_inf_nan=False)
+    input_length: _PromptTokens
+    hash_ranges: tuple[tuple[_LocalId, _LocalId], ...] = Field(min_length=1)
+
+    @model_validator(mode="after")
+    def _check_ranges(self) -> Self:
+        lengths = [stop - start for start, stop in self.hash_ranges]
+        blocks = -(-self.input_length // CONVERSATION_BLOCK_TOKENS)
+        if min(lengths) <= 0:
+            raise ValueError("hash_ranges has a range that does not end after its start")
+        if sum(lengths) > blocks:
+            raise ValueError(f"hash_ranges has {sum(lengths)} blocks but input_length fills only {blocks}")
+        return self
+
+
+class Conversation(BaseModel, strict=True, frozen=True):
+    """The requests of one conversation. Its block ids mean nothing in other conversations."""
+
+    requests: tuple[Turn, ...] = Field(min_length=1)
+
+
 def read_trace(path: Path, *, limit: int | None = None) -> Iterator[TraceRow]:
-    """Yield the first `limit` rows of a trace (default: all).
+    """Yield the first `limit` rows of a Mooncake trace (default: all).
 
     Raises:
         TraceError: A line is malformed. The message starts with the file name and line number.
         OSError: The file cannot be read.
     """
+    return _read_lines(path, TraceRow, limit)
+
+
+def read_conversations(path: Path) -> Iterator[Conversation]:
+    """Yield the conversations of an agentic trace, with the errors of `read_trace`."""
+    return _read_lines(path, Conversation, None)
+
+
+def _read_lines(path: Path, model: type[_Line], limit: int | None) -> Iterator[_Line]:
     with path.open("rb") as lines:
         for number, line in enumerate(islice(lines, limit), start=1):
             try:
-                yield TraceRow.model_validate_json(line)
+                yield model.model_validate_json(line)
             except ValidationError as error:
                 first = error.errors()[0]
                 field = "".join(f"{name}: " for name in first["loc"][:1])

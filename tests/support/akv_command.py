@@ -46,3 +46,14 @@ def write_trace(path: Path, prompts: Sequence[Sequence[int]]) -> Path:
     )
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
+
+
+def write_conversations(path: Path, *conversations: Sequence[tuple[float, list[list[int]]]]) -> Path:
+    """Write an agentic trace. Each request is given as its time and its ranges of block ids."""
+
+    def request(time: float, ranges: list[list[int]]) -> dict[str, object]:
+        return {"t": time, "input_length": 64 * sum(b - a for a, b in ranges), "hash_ranges": ranges}
+
+    lines = (json.dumps({"requests": [request(*turn) for turn in turns]}) for turns in conversations)
+    path.write_text("".join(line + "\n" for line in lines))
+    return path

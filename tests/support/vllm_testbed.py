@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -12,6 +12,11 @@ from uuid import uuid4
 from bench.vllm.server import Completion, VllmServer, connector_config
 from controlplane.local import LocalCard, LocalCluster
 from controlplane.local.process import WaitTimeoutError
+from controlplane.replay.workload import Request
+from controlplane.sizing.config_file import read_config
+from controlplane.sizing.curve import UNLIMITED, compute_curve
+from controlplane.sizing.layout import Engine, plan_layout
+from controlplane.sizing.model import parse_model
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
 
 BLOCK = 32
@@ -113,6 +118,20 @@ class VllmTestbed(EngineTestbed):
         with suppress(WaitTimeoutError):
             self.cluster.wait_until(lambda: metrics(server, *expected) == expected, "the metrics")
         assert metrics(server, *expected) == expected
+
+    def predict(
+        self, server: VllmServer, requests: Sequence[Request], ranks: int = 1
+    ) -> tuple[int, dict[str, int]]:
+        """Return the cached tokens and the metrics that `akv size` expects. Each id stands for one token."""
+        name = self._models[server]
+        dtype = str(_MODEL_FLAGS.get(name, {}).get("dtype", "float32"))
+        model = parse_model(read_config(str(self.directory / name)))
+        layout = plan_layout(model, Engine(dtype, ranks, BLOCK, CHECKPOINT_INTERVAL))
+        [totals] = compute_curve(requests, 1, layout, [UNLIMITED])
+        return totals.hit_tokens, {
+            "store_bytes_total": totals.written_chunks * layout.chunk_bytes,
+            "load_bytes_total": totals.read_chunks * layout.chunk_bytes,
+        }
 
     @contextmanager
     def during_load(self, server: VllmServer, prompt: list[int]) -> Iterator[LocalCard]:

@@ -1,4 +1,4 @@
-"""The `akv` command: a local cluster (`up`), the fault demo (`demo`) and trace replay (`replay`)."""
+"""The `akv` command: cache sizing, a local cluster, the fault demo and trace replay."""
 
 import importlib.util
 import sys

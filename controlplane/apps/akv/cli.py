@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import signal
 import sys
@@ -11,11 +12,14 @@ from pathlib import Path
 
 from akv_client import ClientError
 
-from controlplane.apps.akv import demo, replay, up
+from controlplane.apps.akv import demo, replay, size, up
 from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.version import program_version
 from controlplane.local import LocalClusterError
 from controlplane.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
+from controlplane.replay.workload import DEFAULT_CONCURRENCY
+from controlplane.sizing.layout import DTYPE_BYTES, Engine
+from controlplane.sizing.report import Deployment
 
 _EXIT_ERROR, _EXIT_INTERRUPTED = 2, 130
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -43,9 +47,13 @@ def _interrupt_once(*_: object) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser("akv", description="Run and exercise a card cluster on one machine.")
+    parser = argparse.ArgumentParser("akv", description="Size a cache, or try a card cluster on one machine.")
     parser.add_argument("--version", action="version", version=program_version("akv"))
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
+
+    command = commands.add_parser("size", help="size the cache for a model", description=size.__doc__)
+    command.set_defaults(run=size.run)
+    _add_size_options(command)
 
     command = commands.add_parser("up", help="run a local cluster until Ctrl-C", description=up.__doc__)
     command.set_defaults(run=up.run)
@@ -86,6 +94,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     command.set_defaults(run=replay.run)
     _add_trace_options(command, 1)
+    _add_concurrency_option(command)
     command.add_argument(
         "--socket", help="gateway socket (default: $AKV_GATEWAY_SOCKET, or /run/akv/gateway.sock)"
     )
@@ -104,6 +113,73 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _add_size_options(command: argparse.ArgumentParser) -> None:
+    command.add_argument("model", metavar="MODEL", help="Hugging Face name, model folder or config.json")
+    source = command.add_mutually_exclusive_group()
+    source.add_argument("--trace", type=Path, metavar="FILE", help="Mooncake or agentic trace")
+    source.add_argument(
+        "--workload", choices=("agent", "chat"), default="agent", help="built-in trace (default: %(default)s)"
+    )
+    _add_concurrency_option(command)
+    command.add_argument(
+        "--request-rate",
+        type=_rate,
+        metavar="N",
+        help="requests per second of all engines together (default: that of the workload)",
+    )
+    command.add_argument(
+        "--prefill-rate",
+        type=_rate,
+        default=Deployment.prefill_rate,
+        metavar="N",
+        help="tokens per second that one engine prefills (default: %(default)s)",
+    )
+    command.add_argument(
+        "--cards",
+        type=_integer(1, MAX_CARD_LIMIT),
+        default=Deployment.cards,
+        metavar="N",
+        help="number of cards that share the capacity (default: %(default)s)",
+    )
+    command.add_argument("--json", action="store_true", help="print JSON instead of text")
+    command.add_argument("--svg", type=Path, metavar="FILE", help="also save the report as an image")
+
+    engine = command.add_argument_group("vLLM's settings")
+    engine.add_argument(
+        "--kv-cache-dtype", choices=DTYPE_BYTES, default=Engine.kv_cache_dtype, help="(default: %(default)s)"
+    )
+    engine.add_argument(
+        "--tensor-parallel-size",
+        type=_integer(1, 1024),
+        default=Engine.tensor_parallel_size,
+        metavar="N",
+        help="matters only with recurrent layers (default: %(default)s)",
+    )
+    engine.add_argument(
+        "--block-size",
+        type=_integer(1, 1 << 16),
+        default=Engine.block_size,
+        metavar="TOKENS",
+        help="raised as in vLLM for recurrent layers (default: %(default)s)",
+    )
+    engine.add_argument(
+        "--prefix-cache-retention-interval",
+        type=_integer(0, 1 << 24),
+        metavar="TOKENS",
+        help="distance between stored windows or states, or 0 for none (default: 1024, in whole blocks)",
+    )
+
+
+def _add_concurrency_option(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "--concurrency",
+        type=_integer(1, 10**6),
+        default=DEFAULT_CONCURRENCY,
+        metavar="N",
+        help="agentic conversations that are open at a time (default: %(default)s)",
+    )
+
+
 def _add_backend_option(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--backend",
@@ -118,7 +194,7 @@ def _add_trace_options(command: argparse.ArgumentParser, min_requests: int) -> N
         "--trace",
         type=Path,
         metavar="FILE",
-        help="JSON Lines trace (default: Mooncake's conversation trace if present, or a synthetic one)",
+        help="Mooncake or agentic trace (default: Mooncake's conversations if present, or synthetic ones)",
     )
     command.add_argument(
         "--requests",
@@ -143,6 +219,13 @@ def _integer(low: int, high: int) -> Callable[[str], int]:
         return int(text)
 
     return parse
+
+
+def _rate(text: str) -> float:
+    rate = float(text) if re.fullmatch(r"\d*\.?\d+", text) else math.nan
+    if not 0.001 <= rate <= 10**9:
+        raise argparse.ArgumentTypeError(f"expected a positive number such as 0.5 or 8000, got {text!r}")
+    return rate
 
 
 def _capacity(text: str) -> int:

@@ -11,16 +11,17 @@ from pathlib import Path
 
 import akv_client
 
+from controlplane.apps.akv.progress import with_progress
 from controlplane.replay.replayer import Replayer, ReplayStats, unlimited_cache_hits
-from controlplane.replay.synthetic import load_prompts
-from controlplane.replay.trace import locate_trace
+from controlplane.replay.synthetic import load_workload
+from controlplane.replay.trace import block_key, locate_trace
 
 _EXIT_WRONG_BLOCK, _EXIT_DEGRADED = 1, 3
 _CALL_TIMEOUT = 30.0
 
 
 def run(options: argparse.Namespace) -> int:
-    prompts = load_prompts(options.trace or locate_trace(), options.requests)
+    requests = load_workload(options.trace or locate_trace(), options.requests, options.concurrency).requests
     with akv_client.connect(
         options.socket,
         namespace=options.namespace,
@@ -33,12 +34,13 @@ def run(options: argparse.Namespace) -> int:
         replayer = Replayer(client, options.block_bytes)
         try:
             with suppress(KeyboardInterrupt):
-                for keys in cycle(prompts) if options.loop else prompts:
-                    replayer.serve(keys)
+                for request in cycle(requests) if options.loop else with_progress(requests, "Replaying"):
+                    replayer.serve([block_key(block_id) for block_id in request.block_ids])
         except akv_client.ClientError as error:
             print(f"akv: {error}", file=sys.stderr)
             replayer.totals.client_errors += 1
-    expected = sum(unlimited_cache_hits(prompts)) / sum(map(len, prompts))
+    hits = sum(unlimited_cache_hits(request.block_ids for request in requests))
+    expected = hits / sum(len(ids) for request in requests for ids in request.ranges)
     print(
         json.dumps(replayer.totals.summary(options.block_bytes) | {"expected_hit_ratio": expected}, indent=2)
     )

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
+from controlplane.replay.workload import Request
 from tests.support.engine_process import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
@@ -83,6 +84,8 @@ def test_mla_blocks_are_written_once_for_all_ranks(
         assert_same_output(warm, cold)
         size = 4 * BLOCK * 2 * 576 * 4  # 2 layers x 576 dimensions x float32.
         testbed.expect_metrics(server, store_bytes_total=size, load_bytes_total=reads_per_write * size)
+        predicted = testbed.predict(server, [Request(len(prompt), (range(len(prompt)),))] * 2, ranks=2)
+        assert predicted == (warm.cached_tokens, {"store_bytes_total": size, "load_bytes_total": size})
 
 
 def multi_connector(**options: object) -> dict[str, object]:

@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from bench.vllm.server import VllmServer, connector_config
+from controlplane.replay.workload import Request
 from tests.support.engine_testbed import TIMEOUTS, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics
@@ -161,6 +162,21 @@ def test_chunked_prefill_is_restored_and_counted_in_metrics(testbed: VllmTestbed
     prompt = testbed.stored_prompt(engine, blocks=30)  # Five steps of 200 tokens, which end inside blocks.
     assert testbed.verify(engine, prompt).cached_tokens == 30 * BLOCK
     testbed.expect_metrics(engine, **{name: before[name] + expected[name] for name in expected})
+
+
+@all_engines
+def test_akv_size_predicts_the_hits_and_bytes(testbed: VllmTestbed, engine: VllmServer) -> None:
+    # A chat that grows, two others that branch off it between checkpoints, and a repeated prompt.
+    tokens, chat = testbed.tokens(1200), [(range(length),) for length in (70, 300, 430, 750)]
+    branches = [(range(360), range(start, start + 150)) for start in (800, 1000)]
+    requests = [Request(sum(map(len, ranges)), ranges) for ranges in (*chat, *branches, chat[-1])]
+    before, cached = metrics(engine, "store_bytes_total", "load_bytes_total"), 0
+    for request in requests:
+        cached += engine.complete([tokens[at] for at in request.block_ids], max_tokens=1).cached_tokens
+        testbed.evict(engine)
+    hit_tokens, predicted = testbed.predict(engine, requests)
+    assert cached == hit_tokens
+    testbed.expect_metrics(engine, **{name: before[name] + predicted[name] for name in predicted})
 
 
 def test_load_continues_a_local_hit(testbed: VllmTestbed, engine: VllmServer) -> None:

@@ -13,7 +13,7 @@ from controlplane.local import LocalCluster
 from controlplane.replay.replayer import Replayer, block_value, unlimited_cache_hits
 from controlplane.replay.synthetic import load_prompts
 from controlplane.replay.traffic import Traffic
-from tests.support.akv_command import run_akv, start_akv, write_trace
+from tests.support.akv_command import run_akv, start_akv, write_conversations, write_trace
 
 BLOCK_BYTES = 4096
 Replay = Callable[..., tuple[object, dict[str, Any]]]
@@ -75,6 +75,14 @@ def test_hits_equal_those_of_one_cache(cluster: LocalCluster, replay: Replay, tc
     assert code == 0
     assert totals["hit_ratio"] == totals["expected_hit_ratio"] == 9 / 17
     assert totals["put_blocks"] == totals["stored_blocks"] == 8, "only new blocks are stored"
+
+
+def test_agentic_conversations_share_no_blocks(replay: Replay, trace: Path) -> None:
+    turns = [(0.0, [[1, 5]]), (9.0, [[1, 4], [5, 8]])]
+    write_conversations(trace, turns, turns)
+    code, totals = replay()
+    assert (code, totals["stored_blocks"]) == (0, 14)
+    assert totals["hit_ratio"] == totals["expected_hit_ratio"] == 6 / 20
 
 
 def test_wrong_block_fails_the_run(cluster: LocalCluster, replay: Replay, trace: Path) -> None:

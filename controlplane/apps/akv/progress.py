@@ -1,0 +1,17 @@
+"""The progress bar of commands that work through a trace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TypeVar
+
+from rich.console import Console
+from rich.progress import track
+
+_Item = TypeVar("_Item")
+
+
+def with_progress(items: Sequence[_Item], description: str) -> Iterable[_Item]:
+    """Yield the items, and meanwhile show a bar on standard error if that is a terminal."""
+    console = Console(stderr=True)
+    return track(items, description, console=console, transient=True) if console.is_terminal else items

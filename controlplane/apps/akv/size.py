@@ -1,0 +1,136 @@
+"""Show the prefill that a cache saves at each capacity, with the bandwidth and drive writes that it needs."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+from collections.abc import Iterator
+from dataclasses import asdict
+from functools import partial
+
+from rich.console import Console, Group, RenderableType
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+
+from controlplane.apps.akv.progress import with_progress
+from controlplane.replay.synthetic import load_workload
+from controlplane.replay.synthetic_agents import generate_agents
+from controlplane.replay.workload import Workload, read_workload
+from controlplane.sizing.config_file import read_config
+from controlplane.sizing.layout import Engine
+from controlplane.sizing.model import Model, parse_model
+from controlplane.sizing.report import (
+    MIN_CONVERSATIONS_PER_CARD,
+    SUGGESTED_SHARE,
+    Deployment,
+    Report,
+    build_report,
+)
+
+_CHAT_REQUESTS = 12_000  # About an hour.
+_MAX_WIDTH = 100
+
+
+def run(options: argparse.Namespace) -> int:
+    model = parse_model(read_config(options.model))
+    engine = Engine(
+        options.kv_cache_dtype,
+        options.tensor_parallel_size,
+        options.block_size,
+        options.prefix_cache_retention_interval,
+    )
+    deployment = Deployment(options.request_rate, options.prefill_rate, options.cards)
+    progress = partial(with_progress, description="Computing the curve")
+    report = build_report(model, engine, _workload(options), deployment, progress)
+
+    page = Group(*_render(options, model, report))
+    if options.json:
+        print(json.dumps(asdict(report), indent=2))
+    else:
+        console = Console(markup=False, highlight=False)
+        console.print(page, width=min(console.width, _MAX_WIDTH))
+    if options.svg:
+        canvas = Console(file=io.StringIO(), width=_MAX_WIDTH, record=True, markup=False, highlight=False)
+        canvas.print(page)
+        canvas.save_svg(options.svg, title="akv size")
+    return 0
+
+
+def _workload(options: argparse.Namespace) -> Workload:
+    if options.trace:
+        return read_workload(options.trace, options.concurrency)
+    if options.workload == "chat":
+        return load_workload(None, _CHAT_REQUESTS)
+    return Workload.from_conversations(generate_agents(), options.concurrency)
+
+
+def _render(options: argparse.Namespace, model: Model, report: Report) -> Iterator[RenderableType]:
+    layers = ", ".join(f"{count} {kind}" for kind, count in model.layers.items())
+    stored = f"{_size(report.bytes_per_token)} per token"
+    if report.checkpoint_bytes:
+        stored += f", and up to {_size(report.checkpoint_bytes)} per request for its last window or state"
+    source = options.trace.name if options.trace else f"built-in {options.workload}"
+    yield _labelled(
+        ("Model", f"{options.model}: {layers} layers{' with MLA' if model.is_mla else ''}"),
+        ("Stores", stored),
+        (
+            "Workload",
+            f"{source}: {report.requests:,} requests at {report.requests_per_s:,.2f}/s, "
+            f"mean prompt {report.mean_prompt_tokens:,.0f} tokens",
+        ),
+    )
+    yield ""
+    yield _plot(report, options.cards)
+    yield ""
+    break_even = report.break_even_bytes_per_s / 1e9
+    yield _labelled(
+        ("Unlimited", f"saves {100 * report.unlimited_prefill_saved:.1f} % of the prompt tokens"),
+        ("Suggested", f"{_size(report.suggested_bytes)}, which gives {100 * SUGGESTED_SHARE:.0f} % of that"),
+        (
+            "Break-even",
+            f"{break_even:,.2f} GB/s ({8 * break_even:,.1f} Gbit/s) from one card to one engine; "
+            "above it, loading beats computing",
+        ),
+        ("", ""),
+        *(("Warning", warning) for warning in report.warnings),
+        *(("Assumes", assumption) for assumption in report.assumptions),
+    )
+
+
+def _plot(report: Report, cards: int) -> Table:
+    table = Table(box=None, pad_edge=False, expand=True)
+    table.add_column("\ncapacity", justify="right", no_wrap=True)
+    table.add_column("\nprefill saved", ratio=1)
+    for heading in ("\n%", "read\nGB/s", "write\nGB/s", "\nDWPD", "conversations\nper card"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    for point in report.curve:
+        few = cards > 1 and point.conversations_per_card < MIN_CONVERSATIONS_PER_CARD
+        table.add_row(
+            _size(point.capacity_bytes),
+            ProgressBar(1, point.prefill_saved, complete_style="cyan"),
+            f"{100 * point.prefill_saved:.1f}",
+            f"{point.read_bytes_per_s / 1e9:,.2f}",
+            f"{point.write_bytes_per_s / 1e9:,.2f}",
+            f"{point.drive_writes_per_day:,.1f}",
+            f"{'few: ' if few else ''}{point.conversations_per_card:,.1f}",
+            style="bold" if point.capacity_bytes == report.suggested_bytes else None,
+        )
+    return table
+
+
+def _labelled(*rows: tuple[str, str]) -> Table:
+    table = Table.grid(padding=(0, 2))
+    table.add_column(style="bold", min_width=10)
+    table.add_column(overflow="fold")
+    for row in rows:
+        table.add_row(*row)
+    return table
+
+
+def _size(size: float) -> str:
+    for unit in ("bytes", "KiB", "MiB", "GiB", "TiB"):
+        if size < 1024:
+            return f"{round(size, 1):g} {unit}"
+        size /= 1024
+    return f"{round(size, 1):g} PiB"

@@ -1,0 +1,194 @@
+"""Turns the curve into capacities, bandwidths and drive writes, and states what they assume."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from controlplane.replay.workload import Request, Workload
+from controlplane.sizing.curve import UNLIMITED, Totals, compute_curve
+from controlplane.sizing.layout import Engine, Layout, plan_layout
+from controlplane.sizing.model import Model
+
+# A value's envelope and a software card's charge per key.
+VALUE_OVERHEAD_BYTES = 64 + 128
+# Cards evict independently. With room for fewer conversations each, they fall measurably short of one LRU.
+MIN_CONVERSATIONS_PER_CARD = 10
+# The suggested capacity is the smallest with this share of an unlimited cache's hits.
+SUGGESTED_SHARE = 0.99
+_MAX_POINTS = 26
+_DAY_S = 86_400
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """The user's figures.
+
+    Attributes:
+        request_rate: Requests per second of all engines together, or None for that of the workload.
+        prefill_rate: Tokens per second that one engine prefills.
+    """
+
+    request_rate: float | None = None
+    prefill_rate: float = 10_000
+    cards: int = 4
+
+
+@dataclass(frozen=True)
+class Point:
+    """The prediction for one capacity. Rates are means over the workload.
+
+    Attributes:
+        prefill_saved: The share of prompt tokens that are loaded instead of computed.
+        conversations_per_card: The number of conversations of typical length that fit on one card.
+    """
+
+    capacity_bytes: int
+    prefill_saved: float
+    read_bytes_per_s: float
+    write_bytes_per_s: float
+    drive_writes_per_day: float
+    conversations_per_card: float
+
+
+@dataclass(frozen=True)
+class Report:
+    """The result of `akv size`.
+
+    Attributes:
+        checkpoint_bytes: The size of the windows or states from which a prompt resumes.
+        break_even_bytes_per_s: The bandwidth at which an engine loads a hit as fast as it would compute it.
+        suggested_bytes: The smallest capacity on the curve that is nearly as good as an unlimited one.
+    """
+
+    layout: Layout
+    bytes_per_token: float
+    checkpoint_bytes: int
+    requests: int
+    requests_per_s: float
+    mean_prompt_tokens: float
+    unlimited_prefill_saved: float
+    break_even_bytes_per_s: float
+    suggested_bytes: int
+    curve: list[Point]
+    assumptions: list[str]
+    warnings: list[str]
+
+
+def build_report(
+    model: Model,
+    engine: Engine,
+    workload: Workload,
+    deployment: Deployment,
+    progress: Callable[[Sequence[Request]], Iterable[Request]] = iter,
+) -> Report:
+    """Size the cache. `progress` wraps the requests of the pass that computes the curve.
+
+    Raises:
+        ValueError: The engine's settings do not suit the model, or the workload has no duration or no reuse.
+    """
+    layout, requests = plan_layout(model, engine), workload.requests
+    if not workload.seconds:
+        raise ValueError("all requests of the trace arrive at once; rates need their real arrival times")
+    [unlimited] = compute_curve(requests, workload.block_tokens, layout, [UNLIMITED])
+    if not unlimited.hit_tokens:
+        raise ValueError(f"no cache would help: no prompt reuses a block of {layout.block_tokens} tokens")
+
+    # Another rate means more or fewer users of the same kind, so that sizes and traffic grow in proportion.
+    request_rate = deployment.request_rate or len(requests) / workload.seconds
+    scale = request_rate * workload.seconds / len(requests)
+    stored_bytes = (layout.chunk_bytes + VALUE_OVERHEAD_BYTES) * scale
+    tokens = sum(request.tokens for request in requests)
+    # Long conversations hold most of the tokens, so the mean is weighted by length.
+    typical_tokens = sum(request.tokens**2 for request in requests) / tokens
+    conversation_bytes = typical_tokens * layout.bytes_per_token + layout.checkpoint_bytes
+
+    def point(capacity: int, totals: Totals) -> Point:
+        write_rate = totals.written_chunks * stored_bytes / workload.seconds
+        return Point(
+            capacity,
+            prefill_saved=totals.hit_tokens / tokens,
+            read_bytes_per_s=totals.read_chunks * layout.chunk_bytes * scale / workload.seconds,
+            write_bytes_per_s=write_rate,
+            drive_writes_per_day=write_rate * _DAY_S / capacity,
+            conversations_per_card=capacity / deployment.cards / conversation_bytes,
+        )
+
+    capacities = _capacities(2 * conversation_bytes * scale, unlimited.written_chunks * stored_bytes)
+    chunks = [int(capacity / stored_bytes) for capacity in capacities]
+    totals = compute_curve(progress(requests), workload.block_tokens, layout, chunks)
+    curve = list(map(point, capacities, totals))
+    best = unlimited.hit_tokens / tokens
+    loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
+    return Report(
+        layout,
+        layout.bytes_per_token,
+        layout.checkpoint_bytes,
+        len(requests),
+        request_rate,
+        mean_prompt_tokens=tokens / len(requests),
+        unlimited_prefill_saved=best,
+        break_even_bytes_per_s=deployment.prefill_rate * loaded_bytes_per_token,
+        suggested_bytes=next(p.capacity_bytes for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best),
+        curve=curve,
+        assumptions=list(_assumptions(engine, layout, workload, deployment, scale)),
+        warnings=list(_warnings(model, workload, deployment, curve)),
+    )
+
+
+def _capacities(smallest: float, largest: float) -> list[int]:
+    """Return round sizes that cover a span: two per doubling, or one if that gives too many."""
+    last = max(math.ceil(math.log2(largest)), 1)
+    exponents = range(min(max(math.ceil(math.log2(smallest)), 1), last), last)
+    factors = (2, 3) if 2 * len(exponents) < _MAX_POINTS else (2,)
+    return [factor << exponent - 1 for exponent in exponents for factor in factors] + [1 << last]
+
+
+def _assumptions(
+    engine: Engine, layout: Layout, workload: Workload, deployment: Deployment, scale: float
+) -> Iterator[str]:
+    interval = layout.interval_blocks * layout.block_tokens
+    yield (
+        f"vLLM runs with --kv-cache-dtype {engine.kv_cache_dtype} --tensor-parallel-size "
+        f"{engine.tensor_parallel_size} --block-size {layout.block_tokens}"
+        + (f" --prefix-cache-retention-interval {interval}" if layout.trailing_groups else "")
+        + ", and without pipeline parallelism or a draft model."
+    )
+    if workload.conversations:
+        yield (
+            f"The workload has no start times. {workload.concurrency} conversations are open at a time, "
+            "pauses included (--concurrency). They share no system prompt; sharing one would save more."
+        )
+    if deployment.request_rate:
+        yield f"There are {scale:.3g} times as many users as in the workload (--request-rate)."
+    else:
+        yield "The load is that of the workload. Sizes and traffic grow in proportion to --request-rate."
+    yield f"One engine prefills {deployment.prefill_rate:,.0f} tokens/s (--prefill-rate); measure yours."
+    yield (
+        "Every hit is read from the cards. The engines' own caches lower the reads, and with perfect routing "
+        "they alone save about as much as the row of their total size."
+    )
+    yield "The cache is one LRU that starts empty. A reply counts as new tokens of the next prompt."
+    yield (
+        "Rates are means. Drive writes per day (DWPD) are for drives of exactly that capacity, before write "
+        "amplification."
+    )
+
+
+def _warnings(model: Model, workload: Workload, deployment: Deployment, curve: list[Point]) -> Iterator[str]:
+    if deployment.cards > 1 and curve[0].conversations_per_card < MIN_CONVERSATIONS_PER_CARD:
+        yield (
+            f"Cards that hold fewer than {MIN_CONVERSATIONS_PER_CARD} conversations each can save less than "
+            f"shown, because each of the {deployment.cards} (--cards) evicts on its own."
+        )
+    if 4 * workload.concurrency > workload.conversations:
+        yield (
+            f"{workload.conversations} conversations are too few to keep {workload.concurrency} open, "
+            "so the curve is optimistic. Lower --concurrency and raise --request-rate."
+        )
+    if model.context and (too_long := sum(request.tokens > model.context for request in workload.requests)):
+        yield (
+            f"{too_long:,} prompts exceed the {model.context:,} tokens of the model's "
+            "max_position_embeddings. They are counted in full."
+        )

@@ -1,0 +1,140 @@
+"""`akv size` from its arguments to its output."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from controlplane.sizing.config_file import read_config
+from tests.support.akv_command import run_akv, write_conversations, write_trace
+from tests.support.model_configs import CONFIGS
+
+LLAMA = CONFIGS["Llama-3.3-70B"]
+BLOCK_BYTES = 64 * 320 * 1024
+Size = Callable[..., str]
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA))
+    return tmp_path
+
+
+@pytest.fixture
+def size(model: Path, capsys: pytest.CaptureFixture[str]) -> Size:
+    """Size 40 conversations, 8 at a time, each of which repeats its 100 blocks after 10 seconds."""
+    trace = write_conversations(model / "trace", *[[(0.0, [[0, 100]]), (10.0, [[0, 100]])]] * 40)
+
+    def run(*options: object) -> str:
+        assert run_akv("size", model, "--trace", trace, "--concurrency", 8, *options) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def test_figures_follow_from_the_workload(size: Size) -> None:
+    report = json.loads(size("--json", "--prefill-rate", 5000))
+    assert (report["requests_per_s"], report["unlimited_prefill_saved"]) == (1.6, 0.5)
+    assert report["break_even_bytes_per_s"] == 5000 * 320 * 1024
+    assert report["suggested_bytes"] == 16 << 30, "eight conversations take 15.6 GiB"
+    smallest, *_, largest = report["curve"]
+    assert smallest["prefill_saved"] == smallest["read_bytes_per_s"] == 0
+    assert smallest["write_bytes_per_s"] == pytest.approx(160 * (BLOCK_BYTES + 192))
+    assert largest["read_bytes_per_s"] == pytest.approx(80 * BLOCK_BYTES)
+    assert largest["drive_writes_per_day"] == pytest.approx(80 * (BLOCK_BYTES + 192) * 86_400 / (128 << 30))
+
+
+def test_capacity_follows_the_rate_and_the_dtype(size: Size) -> None:
+    assert json.loads(size("--json", "--request-rate", 6.4))["suggested_bytes"] == 64 << 30
+    assert json.loads(size("--json", "--kv-cache-dtype", "fp8"))["suggested_bytes"] == 8 << 30
+
+
+def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) -> None:
+    text = size("--svg", tmp_path / "size.svg")
+    rows = {" ".join(line.split()[:2]): line for line in text.splitlines()}
+    assert rows["4 GiB"].count("━") == 0 < rows["16 GiB"].count("━")
+    assert "few" in rows["16 GiB"]
+    assert "few" not in rows["128 GiB"]
+    assert "evicts on its own" in " ".join(text.split())
+    assert "few" not in size("--cards", 1)
+    assert "Suggested" in "".join(ElementTree.parse(tmp_path / "size.svg").getroot().itertext())
+
+
+def test_warns_of_too_few_conversations_and_too_long_prompts(size: Size, model: Path) -> None:
+    (model / "config.json").write_text(json.dumps(LLAMA | {"max_position_embeddings": 4096}))
+    few, long = json.loads(size("--json", "--cards", 1, "--concurrency", 20))["warnings"]
+    assert "--concurrency" in few
+    assert "80 prompts exceed" in long
+
+
+@pytest.mark.parametrize(("workload", "saved"), [("chat", 0.37), ("agent", 0.96)])
+def test_built_in_workloads(
+    model: Path, capsys: pytest.CaptureFixture[str], workload: str, saved: float
+) -> None:
+    assert run_akv("size", model / "config.json", "--workload", workload, "--json") == 0
+    shares = [point["prefill_saved"] for point in json.loads(capsys.readouterr().out)["curve"]]
+    assert shares == sorted(shares)
+    assert shares[0] < saved / 2
+    assert shares[-1] == pytest.approx(saved, abs=0.02)
+
+
+def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def error(*arguments: object) -> str:
+        assert run_akv("size", *arguments) == 2
+        return capsys.readouterr().err
+
+    assert "neither a file" in error(model / "missing")
+    assert "neither a file" in error("missing/config.json")
+    trace = write_trace(model / "trace", [[0], [0]])
+    assert "not a JSON object" in error(trace)
+    assert "arrive at once" in error(model, "--trace", trace)
+    write_conversations(trace, [(0.0, [[0, 1]]), (1.0, [[1, 2]])])
+    assert "no cache would help" in error(model, "--trace", trace)
+    assert "positive number" in error(model, "--request-rate", "nan")
+
+
+class Hub(BaseHTTPRequestHandler):
+    """Has one gated model, behind a redirect as on Hugging Face."""
+
+    def do_GET(self) -> None:
+        statuses = {"/org/gated/resolve/main/config.json": 307, "/cached": 200}
+        self.send_response(
+            statuses.get(self.path, 404) if self.headers["Authorization"] == "Bearer t" else 401
+        )
+        self.send_header("Location", "/cached")
+        self.end_headers()
+        self.wfile.write(json.dumps(LLAMA).encode())
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@pytest.fixture
+def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[HTTPServer]:
+    with HTTPServer(("127.0.0.1", 0), Hub) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}/")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.delenv("HF_TOKEN", raising=False)
+        yield server
+        server.shutdown()
+
+
+def test_name_is_downloaded_from_the_hub(hub: HTTPServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ValueError, match=r"401 for org/gated: .*HF_TOKEN"):
+        read_config("org/gated")
+    monkeypatch.setenv("HF_TOKEN", "t")
+    assert read_config("org/gated") == LLAMA
+    with pytest.raises(ValueError, match="404 for org/missing: check the name"):
+        read_config("org/missing")
+    hub.shutdown()
+    hub.server_close()
+    with pytest.raises(ValueError, match=r"cannot download org/gated .*config\.json"):
+        read_config("org/gated")

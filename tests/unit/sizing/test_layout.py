@@ -1,0 +1,97 @@
+"""Bytes per token from `config.json`. `tests/engines/vllm` compares them with what vLLM stores."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from controlplane.sizing.layout import Engine, Layout, plan_layout
+from controlplane.sizing.model import Layer, UnsupportedModelError, parse_model
+from tests.support.model_configs import CONFIGS
+
+KIB = 1024
+LLAMA = CONFIGS["Llama-3.3-70B"]
+
+
+def layout_of(name: str, **settings: Any) -> Layout:
+    return plan_layout(parse_model(CONFIGS[name]), Engine(**settings))
+
+
+@pytest.mark.parametrize(
+    ("name", "bytes_per_token", "checkpoint_bytes"),
+    [
+        ("Llama-3.3-70B", 320 * KIB, 0),
+        ("Qwen2.5-7B", 56 * KIB, 0),
+        ("Qwen3-235B", 188 * KIB, 0),
+        ("DeepSeek-V3", 61 * 576 * 2, 0),
+        ("Kimi-K2", 61 * 576 * 2, 0),
+        ("Mistral-7B-v0.1", 128 * KIB, 4096 * 128 * KIB),
+        # 52 window layers are padded to six groups of 10, and 29 to six groups of 5.
+        ("gemma-3-27b", 70 * 8 * KIB, 1024 * 60 * 8 * KIB),
+        ("gemma-3-4b", 35 * 4 * KIB, 1024 * 30 * 4 * KIB),
+        ("gpt-oss-120b", 36 * KIB * 9 / 8, 128 * 36 * KIB),
+        # Each state is padded to a block of 576 tokens, and every second block has one.
+        ("Qwen3-Next-80B", 24 * KIB * 5 / 2, 36 * 576 * 2 * KIB),
+    ],
+)
+def test_known_models(name: str, bytes_per_token: float, checkpoint_bytes: int) -> None:
+    layout = layout_of(name)
+    assert (layout.bytes_per_token, layout.checkpoint_bytes) == (bytes_per_token, checkpoint_bytes)
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "block_tokens"),
+    [
+        ("Qwen3-Next-80B", {"block_size": 16}, 544),
+        ("Qwen3-Next-80B", {"block_size": 16, "kv_cache_dtype": "fp8"}, 1072),
+        ("Qwen3-Next-80B", {"block_size": 16, "tensor_parallel_size": 4}, 272),
+        ("Qwen3.5-35B", {"block_size": 16}, 1056),
+        ("Nemotron-H-8B", {"block_size": 16}, 1040),
+        ("granite-4.0-h-small", {"block_size": 16}, 528),
+    ],
+)
+def test_block_grows_to_hold_a_state(name: str, settings: dict[str, Any], block_tokens: int) -> None:
+    assert layout_of(name, **settings).block_tokens == block_tokens
+
+
+def test_replicated_heads_are_stored_once_except_beside_states() -> None:
+    for name in ("Qwen3-235B", "DeepSeek-V3", "gemma-3-4b"):
+        assert layout_of(name, tensor_parallel_size=8) == layout_of(name)
+    replicated = layout_of("Qwen3-Next-80B", tensor_parallel_size=8, retention_interval=0)
+    assert replicated.bytes_per_token == 4 * 24 * KIB
+
+
+def test_settings_that_vllm_refuses() -> None:
+    with pytest.raises(ValueError, match="multiple of the block size, 576"):
+        layout_of("Qwen3-Next-80B", retention_interval=1024)
+    with pytest.raises(ValueError, match="must divide the 32 heads"):
+        layout_of("Qwen3-Next-80B", tensor_parallel_size=3)
+
+
+def test_window_applies_only_where_it_is_used() -> None:
+    qwen = CONFIGS["Qwen2.5-7B"] | {"use_sliding_window": True, "max_window_layers": 20}
+    assert parse_model(qwen).layers == {Layer.FULL: 20, Layer.WINDOW: 8}
+    assert parse_model(LLAMA | {"model_type": "phi3", "sliding_window": 262144}).layers == {Layer.FULL: 80}
+
+
+@pytest.mark.parametrize(
+    ("config", "named"),
+    [
+        (CONFIGS["DeepSeek-V3"] | {"index_topk": 2048}, "deepseek_v3: it has sparse attention"),
+        ({"text_config": {"model_type": "gemma3n_text", "num_kv_shared_layers": 15}}, "share their KV"),
+        ({"text_config": {"model_type": "llama4_text", "attention_chunk_size": 8192}}, "chunked attention"),
+        ({"is_encoder_decoder": True, "text_config": LLAMA}, "an encoder and a decoder"),
+        (LLAMA | {"model_type": "jamba"}, "model type jamba"),
+        (LLAMA | {"layer_types": ["full_attention", "conv"]}, "layers of type conv"),
+        (LLAMA | {"layer_types": ["mamba", "sliding_attention"]}, "both sliding-window and recurrent"),
+        (LLAMA | {"layer_types": ["mamba"]}, "no attention layers"),
+        (LLAMA | {"model_type": "granitemoehybrid"}, "does not list"),
+        (LLAMA | {"num_hidden_layers": "80"}, "num_hidden_layers"),
+        (LLAMA | {"num_key_value_heads": [8, 4]}, "num_key_value_heads"),
+        ({}, "model type None"),
+    ],
+)
+def test_other_models_are_refused_by_name(config: dict[str, Any], named: str) -> None:
+    with pytest.raises(UnsupportedModelError, match=named):
+        parse_model(config)
