@@ -40,6 +40,7 @@ nav:
       - reference/softcard.md
   - Operate:
       - operate/clustercli.md
+      - operate/cache-stats.md
       - operate/cluster.md
       - operate/health.md
       - operate/gateway.md

@@ -26,6 +26,7 @@ from clustercli.commands import (
     nodes,
     pki,
     recovery,
+    stats,
 )
 from clustercli.output import escape_controls
 from clustercli.session import Output, Session
@@ -38,6 +39,7 @@ COMMAND_MODULES = (
     cluster,
     cards,
     namespaces,
+    stats,
     diagnostics,
     dashboard,
     recovery,

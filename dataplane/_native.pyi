@@ -40,6 +40,9 @@ class CardView:
     @property
     def metrics(self) -> dict[str, int]:
         """The known values of the metrics in CARD_METRIC_HELP."""
+    @property
+    def lookup_latency(self) -> list[int]:
+        """Exist commands per bucket, like `LatencySnapshot.counts`."""
 
 class LatencySnapshot:
     @property
@@ -120,8 +123,8 @@ class Dataplane:
     def status(self) -> list[CardView]: ...
     def counters(self) -> dict[str, int]: ...
     def latency(self) -> list[LatencySnapshot]: ...
-    def namespace_metrics(self) -> dict[bytes, dict[str, int]]:
-        """Counters of the first 64 namespaces. Later ones are summed under `__other__`."""
+    def namespace_metrics(self) -> dict[bytes, tuple[dict[str, int], list[int]]]:
+        """Counters and lookup latency of the first 64 namespaces. Later ones are summed under `__other__`."""
 
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""

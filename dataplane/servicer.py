@@ -110,8 +110,10 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             gauge_names=sorted(counters.keys() - COUNTER_NAMES),
             latency=map(_histogram, self._dataplane.latency()),
             namespaces={
-                name.decode(errors="backslashreplace"): dataplane_pb2.NamespaceStatus(counters=values)
-                for name, values in self._dataplane.namespace_metrics().items()
+                name.decode(errors="backslashreplace"): dataplane_pb2.NamespaceStatus(
+                    counters=values, lookup_latency=latency
+                )
+                for name, (values, latency) in self._dataplane.namespace_metrics().items()
             },
             worker_stall_seconds=self._dataplane.heartbeat(),
             reload_failed=self._reload_failed(),
@@ -209,6 +211,7 @@ def _card_status(card: CardView) -> dataplane_pb2.CardStatus:
         path=card.path,
         fault=card.fault,
         metrics=card.metrics,
+        lookup_latency=card.lookup_latency,
     )
 
 

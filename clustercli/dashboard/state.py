@@ -14,15 +14,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from akv.v1 import cluster_pb2, fleet_pb2
+from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2
 from google.protobuf.message import Message
 
 from clustercli.call import CallError
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import escape_document, to_document
+from clustercli.render.traffic import eviction_text, period_text, rates_text, traffic_warnings
 from clustercli.session import Session
 
 REFRESH_SECONDS = 1.5
+TRAFFIC_REFRESH_SECONDS = 3.0
 SLOW_REFRESH_SECONDS = 5.0
 # Time a request waits for calls in progress, before it returns their previous results.
 WAIT_SECONDS = 1.0
@@ -70,12 +72,13 @@ class DashboardState:
             "members": cluster_pb2.GetMembersRequest(probe=True),
             "cluster": cluster_pb2.GetClusterRequest(),
             "cards": cluster_pb2.ListCardsRequest(),
-            "usage": cluster_pb2.GetCardUsageRequest(),
             "events": cluster_pb2.ListEventsRequest(limit=EVENTS),
             "nodes": fleet_pb2.ListNodesRequest(),
             "shards": fleet_pb2.ListShardsRequest(),
         }
         self._sources = {name: _Source(partial(self._call, request)) for name, request in requests.items()}
+        self._sources["usage"] = _Source(self._usage)
+        self._sources["traffic"] = _Source(self._traffic, TRAFFIC_REFRESH_SECONDS)
         self._sources["fabrics"] = _Source(self._fabrics, SLOW_REFRESH_SECONDS)
         self._pool = ThreadPoolExecutor(len(self._sources))
 
@@ -91,6 +94,18 @@ class DashboardState:
 
     def _call(self, request: Message) -> Document:
         return to_document(self._session.call("dashboard", request))
+
+    def _usage(self) -> Document:
+        document = self._call(cluster_pb2.GetCardUsageRequest())
+        for card in document["cards"]:
+            card["eviction_text"] = eviction_text(card)
+        return document
+
+    def _traffic(self) -> Document:
+        document = self._call(cache_pb2.GetTrafficRequest())
+        for series in (document["cluster"], *document["namespaces"], *document["cards"]):
+            series["text"] = rates_text(series["current"])
+        return {**document, "period": period_text(document), "warnings": traffic_warnings(document)}
 
     def _fabrics(self) -> Document:
         document = self._call(fleet_pb2.ListFabricsRequest())

@@ -24,6 +24,15 @@ class IdentifyError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
+class Eviction:
+    """A software card's eviction age. The fields are those of `CardEviction` in cluster.proto."""
+
+    idle_seconds: float | None = None
+    age_seconds: float = 0.0
+    lower_bound: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class SubsystemIdentity:
     """Identify data of an NVMe subsystem. `namespaces` holds sorted UUIDs or NGUIDs."""
 
@@ -34,6 +43,7 @@ class SubsystemIdentity:
     # Totals of the KV namespaces. They are not part of the identity.
     capacity_bytes: int = field(default=0, compare=False)
     used_bytes: int = field(default=0, compare=False)
+    eviction: Eviction | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +110,7 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
             tuple(sorted(map(str, names))),
             _total(document, "capacity_bytes"),
             _total(document, "used_bytes"),
+            _eviction(document),
         )
     except (ValueError, KeyError, TypeError, RecursionError):
         raise IdentifyError("akv-nvme printed invalid JSON") from None
@@ -108,6 +119,16 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
 def _total(document: dict[str, Any], key: str) -> int:
     """Sum a size over the namespaces, saturating at the range of a uint64."""
     return min(sum(int(entry.get(key, 0)) for entry in document["namespaces"]), 2**64 - 1)
+
+
+def _eviction(document: dict[str, Any]) -> Eviction | None:
+    reports = (entry.get("eviction") for entry in document["namespaces"])
+    report = next((report for report in reports if report is not None), None)
+    if report is None:
+        return None
+    if not report:
+        return Eviction()
+    return Eviction(report["idle_ms"] / 1000, report["ms_since_eviction"] / 1000, bool(report["lower_bound"]))
 
 
 def _text(document: dict[str, Any], key: str) -> str:

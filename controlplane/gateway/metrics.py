@@ -38,6 +38,8 @@ _DESCRIPTIONS = {
     "bytes_written": "Bytes stored for clients.",
     "exists_keys": "Blocks looked up.",
     "exists_present": "Blocks that a lookup found.",
+    "prompt_blocks": "Blocks of prompts that were looked up.",
+    "prompt_hits": "Blocks of prompts that were found.",
     "busy": "Requests refused for lack of credits or memory.",
     "busy_ns": "Time that workers spent neither sleeping nor polling.",
     "no_memory": "Sessions that got less shared memory than they requested.",

@@ -1,8 +1,10 @@
-"""Reports the gateway's namespaces, drain progress and card faults to the cluster."""
+"""Reports the gateway's namespaces, traffic, drain progress and card faults to the cluster."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import time
 
 import grpc
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
@@ -11,6 +13,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.gateway.members import MembersError, MemberSource
+from controlplane.gateway.traffic import Reading, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
@@ -59,13 +62,16 @@ class GatewayReporter:
     def __init__(self) -> None:
         self._builder = ReportBuilder()
         self._report = cache_pb2.ReportGatewayRequest()
+        self._reading: Reading | None = None
+        self._sampler = TrafficSampler()
         self._changed = asyncio.Event()
 
     def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan) -> None:
         if not status.plan_sequence:  # The dataplane is between two plans.
             return
         previous, self._report = self._report, self._builder.build(status, plan)
-        if self._report != previous and (_has_content(previous) or _has_content(self._report)):
+        self._reading = Reading(status, time.monotonic())
+        if self._report != previous:
             self._changed.set()
 
     async def run(self, hosts: MemberSource) -> None:
@@ -73,7 +79,7 @@ class GatewayReporter:
         backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
         failing = False
         while True:
-            repeat = REPORT_SECONDS if _has_content(self._report) else None
+            repeat = REPORT_SECONDS if self._reading is not None else None
             await take_event(self._changed, backoff.next() if failing else repeat)
             try:
                 await hosts.call_current(self._send)
@@ -82,14 +88,22 @@ class GatewayReporter:
                     log.warning("Gateway report failed", error=str(error))
                 failing = True
             else:
+                if failing:  # The sample was an old one, and the traffic since then is still unreported.
+                    self._changed.set()
                 failing = False
                 backoff.reset()
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     async def _send(self, channel: grpc.aio.Channel) -> None:
+        reading, now = self._reading, time.monotonic()
+        assert reading is not None, "the first report waits for the first status"
+        report = cache_pb2.ReportGatewayRequest(
+            hostname=socket.gethostname(),
+            clients=sum(reading.clients.values()),
+            status_age_seconds=now - reading.time,
+            traffic=self._sampler.sample(reading, now),
+        )
+        report.MergeFrom(self._report)
         stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
-        await stub.ReportGateway(self._report, timeout=CALL_SECONDS)
-
-
-def _has_content(report: cache_pb2.ReportGatewayRequest) -> bool:
-    return bool(report.namespaces or report.draining_serials or report.card_faults)
+        await stub.ReportGateway(report, timeout=CALL_SECONDS)
+        self._sampler.acknowledge()

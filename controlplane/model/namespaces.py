@@ -46,6 +46,11 @@ class GatewayReport:
     copies_pending: _Count
     copies_failed: _Count
     card_faults: Annotated[dict[_Serial, _Fault], Field(max_length=MAX_CARD_LIMIT)]
+    hostname: Annotated[str, Field(max_length=64)]
+    clients: int
+    status_age_seconds: Annotated[float, Field(ge=0, le=1e9)]
+    # The ID of the latest `TrafficSample`.
+    sample_id: int
 
     @property
     def serials(self) -> set[str]:

@@ -107,9 +107,9 @@ class FrameCodec {
 
   Limits limits;
   Arena arena;
-  std::map<uint16_t, Region> regions;               // Registered ones, by id.
-  size_t staged_in_flight = 0;                      // Staged frames that await a reply.
-  uint64_t hits_discarded = 0, puts_too_large = 0;  // Increments for the next REPORT.
+  std::map<uint16_t, Region> regions;                                 // Registered ones, by id.
+  size_t staged_in_flight = 0;                                        // Staged frames that await a reply.
+  uint64_t hits_discarded = 0, puts_too_large = 0, keys_skipped = 0;  // Increments for the next REPORT.
 
  private:
   static constexpr size_t min_frame_bytes = 1 << 20, max_frame_bytes = 8 << 20;
@@ -245,7 +245,7 @@ class FrameCodec {
     }
   }
 
-  static void decode_exists(const Frame& frame, const wire::Reply& reply) {
+  void decode_exists(const Frame& frame, const wire::Reply& reply) {
     constexpr size_t bitmap_offset = 8;
     Operation& op = *frame.operation;
     reply.check_length(bitmap_offset + (frame.count + 7) / 8);
@@ -261,6 +261,7 @@ class FrameCodec {
     }
     if (op.matches_prefix()) {
       op.results[0] += prefix;
+      keys_skipped += prefix < frame.count ? op.count - frame.start - frame.count : 0;
       return;
     }
     for (size_t i = 0; i < frame.count; ++i) {

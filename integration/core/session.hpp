@@ -158,8 +158,9 @@ class Session {
   }
 
   void queue_report() {
-    if (codec_.hits_discarded > 0 || codec_.puts_too_large > 0) {
-      const std::array body{std::exchange(codec_.hits_discarded, 0), std::exchange(codec_.puts_too_large, 0)};
+    if (codec_.hits_discarded > 0 || codec_.puts_too_large > 0 || codec_.keys_skipped > 0) {
+      const std::array body{std::exchange(codec_.hits_discarded, 0), std::exchange(codec_.puts_too_large, 0),
+                            std::exchange(codec_.keys_skipped, 0)};
       wire::store(connection_->queue({.length = sizeof body, .opcode = wire::report}), body);
       shared_.diagnostics.count(Counter::hits_discarded, body[0]);
     }

@@ -67,7 +67,7 @@ def _inline_steps() -> list[Step]:
         _hello(0),
         _call("put", wire.PUT, 2, put, u32(wire.OK, wire.OK), prefix_count=1),
         _call("get", wire.GET, 3, get, u32(wire.OK, 5, wire.MISS, 0, wire.OK, 5) + values),
-        _step("report", frame(wire.REPORT, struct.pack("<QQ", 2, 0)), b""),
+        _step("report", frame(wire.REPORT, struct.pack("<QQQ", 2, 0, 0)), b""),
         _call("exists", wire.EXISTS, 3, b"".join(keys), u32(1, 0) + b"\x05"),
         _call("longest prefix", wire.EXISTS, 3, b"".join(keys), u32(1, 0) + b"\x01", status=1),
         _call("delete", wire.DELETE, 2, KEY_A + KEY_C, u32(wire.OK, wire.OK)),

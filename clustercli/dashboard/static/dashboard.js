@@ -10,6 +10,14 @@ const TONES = {
   muted: ["stopped", "disabled"],
 };
 const BOX = { width: 116, height: 34, gap: 10, rowPitch: 92, characters: 16 };
+const HISTORY_STEPS = 30;
+// Heading, key of the current value's text, and the field that is plotted.
+const MEASURES = [
+  ["Hit ratio", "hit_ratio", "hit_ratio"],
+  ["Read", "read", "read_bytes_per_second"],
+  ["Write", "write", "written_bytes_per_second"],
+  ["Lookup p50 / p99", "latency", "lookup_p99_seconds"],
+];
 
 // --- Elements ---
 
@@ -77,6 +85,63 @@ function bytes(value) {
   return `${Number((value / 1024 ** power).toFixed(1))} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power]}`;
 }
 
+// --- Traffic ---
+
+// Plots from zero, with the newest step at the right edge. A step without lookups is a gap.
+function plot(history, field) {
+  const values = history.map((rates) => rates[field]);
+  const top = field === "hit_ratio" ? 1 : Math.max(...values) || 1;
+  let [line, area] = ["", ""];
+  values.forEach((value, index) => {
+    if (value === null) return;
+    const [x, y] = [HISTORY_STEPS - values.length + index, (100 - (100 * value) / top).toFixed(1)];
+    line += `${(values[index - 1] ?? null) === null ? "M" : "L"}${x} ${y}h1`;
+    area += `M${x} 100V${y}h1V100z`;
+  });
+  return svg(
+    "svg",
+    { class: "plot", viewBox: `0 0 ${HISTORY_STEPS} 100`, preserveAspectRatio: "none", "aria-hidden": true },
+    svg("path", { class: "area", d: area }),
+    svg("path", { class: "line", d: line }),
+  );
+}
+
+const measureCells = ({ text, history }) =>
+  MEASURES.map(([, key, field]) => [text[key], plot(history, field)]);
+
+function cache({ cluster, namespaces, period, warnings }) {
+  const charts = MEASURES.map(([title, key, field]) =>
+    html("div", "", small(title), html("strong", "", cluster.text[key]), plot(cluster.history, field)),
+  );
+  const rows = namespaces.map((series) => [html("b", "name", series.name), ...measureCells(series)]);
+  return [
+    warnings.map((text) => notice("warn", text)),
+    html("div", "charts", charts),
+    small(`${period} The plots span 5 min.`),
+    html("div", "rows", table(["Namespace", ...MEASURES.map(([title]) => title)], rows, "No namespace is in use.")),
+  ];
+}
+
+function cardTraffic(serial, { data, stale }) {
+  if (stale || !data?.window_seconds) return MEASURES.map(() => html("span", "empty", "unknown"));
+  const series = data.cards.find(({ name }) => name === serial);
+  return series ? measureCells(series) : MEASURES.map(() => "–");
+}
+
+function gateways({ gateways, gateway_count }) {
+  const rows = gateways.map((gateway) => [
+    html("b", "name", gateway.hostname),
+    gateway.gateway_id.slice(0, 8),
+    gateway.certificate,
+    gateway.late ? "unknown" : gateway.clients,
+    [`${duration(gateway.age_seconds)} ago `, gateway.late && badge("late")],
+  ]);
+  return [
+    gateway_count > rows.length && small(`${rows.length} of ${gateway_count} are listed.`),
+    table(["Host", "ID", "Certificate", "Clients", "Last report"], rows, "No gateway has reported."),
+  ];
+}
+
 // --- Panels ---
 
 function alarms({ alarms, gateways_unknown }) {
@@ -110,14 +175,16 @@ function cardStates(card, place, { status }) {
   return health === "sick" ? [health, place.state] : [place.state];
 }
 
-function fill(serial, source) {
+// Returns the cells for the fill and the eviction age.
+function cardUsage(serial, source) {
   const usage = source.data?.cards.find((card) => card.xdp_serial === serial);
   if (!usage?.capacity_bytes || source.stale) {
-    return Object.assign(small("unknown"), { title: source.error ?? usage?.error ?? "" });
+    const title = source.error ?? usage?.error ?? "";
+    return [0, 1].map(() => Object.assign(html("span", "empty", "unknown"), { title }));
   }
   const share = percent(usage.used_bytes, usage.capacity_bytes);
   const bar = svg("svg", { class: "fill", width: 130 }, svg("rect", { width: share, height: 6 }));
-  return [bar, small(`${share} of ${bytes(usage.capacity_bytes)}`)];
+  return [[bar, small(`${share} of ${bytes(usage.capacity_bytes)}`)], usage.eviction_text];
 }
 
 function cards({ cards }, state) {
@@ -133,11 +200,14 @@ function cards({ cards }, state) {
         card.slot < 0 ? "none" : card.slot,
         place && `${place.host} ${place.device}`,
         [states.map(badge), card.draining && badge("draining"), reason && small(reason)],
-        fill(card.xdp_serial, state.usage),
+        ...cardTraffic(card.xdp_serial, state.traffic),
+        ...cardUsage(card.xdp_serial, state.usage),
       ];
     }),
   );
-  return table(["Serial", "Slot", "Host", "Health", "Fill"], rows, "No host reports a card.");
+  const measures = ["Part of hit ratio", ...MEASURES.slice(1).map(([title]) => title)];
+  const headings = ["Serial", "Slot", "Host", "Health", ...measures, "Fill", "Evicts after"];
+  return table(headings, rows, "No host reports a card.");
 }
 
 const nodeState = (node) => (node.state === "ready" && !node.connected ? "disconnected" : node.state);
@@ -287,6 +357,11 @@ function fillTile({ cards }) {
   return total ? [percent(used, total), `${bytes(used)} of ${bytes(total)}`, ""] : ["unknown", "", "muted"];
 }
 
+function gatewaysTile({ gateway_count: all, late_gateway_count: late, window_seconds }) {
+  if (!window_seconds) return ["unknown", "the leader is new", "muted"];
+  return all ? [`${all - late} of ${all}`, "reporting", late ? "warn" : "good"] : ["none", "", "muted"];
+}
+
 const nodesTile = ({ nodes }) => ratio(nodes, (node) => nodeState(node) === "ready", "ready");
 const shardsTile = (data) =>
   ratio([...data.shards, ...data.unplaced], (one) => one.state === "running", "running");
@@ -299,12 +374,15 @@ const TILES = [
   ["Quorum", "members", quorumTile],
   ["Cards", "cards", cardsTile],
   ["Cache fill", "usage", fillTile],
+  ["Gateways", "traffic", gatewaysTile],
   ["Nodes", "nodes", nodesTile],
   ["Shards", "shards", shardsTile],
 ];
 const PANELS = {
   alarms: ["Alarms", "status", alarms],
+  cache: ["Cache", "traffic", cache],
   cards: ["Cards", "cards", cards],
+  gateways: ["Gateways", "traffic", gateways],
   quorum: ["Quorum", "members", quorum],
   fabrics: ["Fabrics", "fabrics", fabrics],
   events: ["Recent events", "events", events],

@@ -1,4 +1,4 @@
-"""CacheService: namespace clears and card drains. The RPCs are documented in `protos/akv/v1/cache.proto`."""
+"""CacheService: namespace clears, card drains and traffic. See `protos/akv/v1/cache.proto` for the RPCs."""
 
 from __future__ import annotations
 
@@ -68,6 +68,13 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
 
     async def GetDrain(self, request: Any, context: Any) -> pb.GetDrainResponse:
         return await self._run(context, partial(self._get_drain, request.xdp_serial))
+
+    async def GetTraffic(self, request: Any, context: Any) -> pb.GetTrafficResponse:
+        async def operation(_: float) -> pb.GetTrafficResponse:
+            require_cluster(self._local.membership)
+            return await self._reports.traffic(forwarded=request.forwarded)
+
+        return await self._runner.run(context, READ_SECONDS, operation)
 
     async def ReportGateway(self, request: Any, context: Any) -> pb.ReportGatewayResponse:
         async def operation(_: float) -> pb.ReportGatewayResponse:

@@ -67,6 +67,13 @@ class GatewayReports:
             return pb.ReportSummary(complete=False)
         return response.summary
 
+    async def traffic(self, *, forwarded: bool) -> pb.GetTrafficResponse:
+        """Return the leader's view of the traffic. Raises Unavailable if there is no leader to ask."""
+        if forwarded or self._election().leads:
+            return self._current_table().traffic(self._clock(), self._election().revoked)
+        request = pb.GetTrafficRequest(forwarded=True)
+        return await self._call_leader(lambda stub: stub.GetTraffic(request, timeout=FORWARD_SECONDS))
+
     def store(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
         """Store a report on this host. Raises Unavailable on a follower, or like `ReportTable.add`."""
         self._current_table().add(certificate, report, self._clock())

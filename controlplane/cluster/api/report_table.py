@@ -11,6 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.cluster.api.traffic_history import TrafficHistory, parse_sample
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS, GatewayReport
 
 # The quota of each certificate name, which all replicas of a deployment may share.
@@ -19,6 +20,7 @@ MAX_GATEWAYS = 5000
 MAX_NAMESPACE_ENTRIES = 100_000
 # Different namespace generations and card serials. It bounds the size of the summary.
 MAX_SUBJECTS = 4096
+MAX_LISTED_GATEWAYS = 1000
 
 T = TypeVar("T")
 _REPORT = TypeAdapter(GatewayReport)
@@ -60,6 +62,14 @@ class _CertificateReports:
                 return
             self._remove(gateway_id)
 
+    def ages(self, now: float) -> list[tuple[float, str]]:
+        """Return the age of each gateway's dataplane status with the gateway's ID, oldest first."""
+        ages = (
+            (now - expiry + REPORT_TTL_SECONDS + report.status_age_seconds, gateway_id)
+            for gateway_id, (expiry, report) in self.reports.items()
+        )
+        return sorted(ages, reverse=True)
+
     def _remove(self, gateway_id: str) -> None:
         if gateway_id in self.reports:
             _, report = self.reports.pop(gateway_id)
@@ -73,6 +83,7 @@ class ReportTable:
     def __init__(self, started_at: float) -> None:
         self._certificates: defaultdict[str, _CertificateReports] = defaultdict(_CertificateReports)
         self._complete_at = started_at + REPORT_WARMUP_SECONDS
+        self._history = TrafficHistory(started_at)
 
     def add(self, certificate: str, request: pb.ReportGatewayRequest, now: float) -> None:
         """Replace a gateway's report. Its ID counts only within the name of its `certificate`.
@@ -81,23 +92,53 @@ class ReportTable:
             InvalidRequest: The report is malformed or too large.
             ResourceExhausted: The certificate has used up its quota. The summary names it until that stops.
         """
-        self._certificates[certificate].add(request.gateway_id, _parse(request), now)
+        sent = self._certificates[certificate]
+        report = _parse(request)
+        sample = parse_sample(request.traffic) if request.HasField("traffic") else None
+        _, previous = sent.reports.get(request.gateway_id, (0.0, None))
+        sent.add(request.gateway_id, report, now)
+        if sample is not None and (previous is None or previous.sample_id != report.sample_id):
+            self._history.add(certificate, sample, now)
+
+    def traffic(self, now: float, revoked: Container[str] = ()) -> pb.GetTrafficResponse:
+        """Return the recent traffic and the gateways, and drop the reports of `revoked` names."""
+        self._expire(now, revoked)
+        response = self._history.summary(now)
+        response.over_quota.extend(self._over_quota(now))
+        # Sorted by rank within the certificate, so that none can displace the gateways of the others.
+        gateways = sorted(
+            (rank, name, gateway_id, age)
+            for name, sent in self._certificates.items()
+            for rank, (age, gateway_id) in enumerate(sent.ages(now))
+        )
+        response.gateway_count = len(gateways)
+        response.late_gateway_count = sum(age > REPORT_WARMUP_SECONDS for *_, age in gateways)
+        for _, name, gateway_id, age in gateways[:MAX_LISTED_GATEWAYS]:
+            _, report = self._certificates[name].reports[gateway_id]
+            response.gateways.add(
+                gateway_id=gateway_id,
+                hostname=report.hostname,
+                certificate=name,
+                clients=report.clients,
+                age_seconds=age,
+                late=age > REPORT_WARMUP_SECONDS,
+            )
+        response.gateways.sort(key=lambda row: (not row.late, row.hostname, row.gateway_id))
+        return response
 
     def summary(
         self, now: float, revoked: Container[str] = (), *, cards_only: bool = False
     ) -> pb.ReportSummary:
         """Sum up the reports that have not expired, and drop those of `revoked` names."""
-        for name in [name for name in self._certificates if name in revoked]:
-            del self._certificates[name]
+        self._expire(now, revoked)
         reports: list[GatewayReport] = []
         users: Counter[tuple[str, str]] = Counter()
         for sent in self._certificates.values():
-            sent.expire(now)
             reports += (report for _, report in sent.reports.values())
             users.update({} if cards_only else sent.users)
         summary = pb.ReportSummary(
             complete=now >= self._complete_at,
-            over_quota=[name for name, sent in self._certificates.items() if now < sent.over_quota_until],
+            over_quota=self._over_quota(now),
             gateways_with_clients=sum(bool(report.namespaces) for report in reports),
         )
         faults = Counter(entry for report in reports for entry in report.card_faults.items())
@@ -114,6 +155,15 @@ class ReportTable:
                 drain.progress.copies_pending += report.copies_pending
                 drain.progress.copies_failed += report.copies_failed
         return summary
+
+    def _expire(self, now: float, revoked: Container[str]) -> None:
+        for name in [name for name in self._certificates if name in revoked]:
+            del self._certificates[name]
+        for sent in self._certificates.values():
+            sent.expire(now)
+
+    def _over_quota(self, now: float) -> list[str]:
+        return [name for name, sent in self._certificates.items() if now < sent.over_quota_until]
 
 
 def _discard(counter: Counter[T], keys: Iterable[T]) -> None:
@@ -133,6 +183,10 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "copies_pending": request.progress.copies_pending,
         "copies_failed": request.progress.copies_failed,
         "card_faults": dict(request.card_faults),
+        "hostname": request.hostname,
+        "clients": request.clients,
+        "status_age_seconds": request.status_age_seconds,
+        "sample_id": request.traffic.id,
     }
     try:
         return _REPORT.validate_python(fields)

@@ -1,8 +1,9 @@
-"""Reads the cards' fill on request. It changes constantly, so it is not stored in etcd."""
+"""Reads the cards' fill and eviction age on request. They change too often to be stored in etcd."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import asdict
 
 from akv.v1 import cluster_pb2 as pb
 
@@ -59,5 +60,8 @@ class CardUsageReader:
                 xdp_serial=card.xdp_serial, error=f"card {found.serial} answers at its address"
             )
         return pb.CardUsage(
-            xdp_serial=card.xdp_serial, capacity_bytes=found.capacity_bytes, used_bytes=found.used_bytes
+            xdp_serial=card.xdp_serial,
+            capacity_bytes=found.capacity_bytes,
+            used_bytes=found.used_bytes,
+            eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
         )

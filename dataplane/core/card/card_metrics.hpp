@@ -3,8 +3,11 @@
 
 #include <array>
 #include <atomic>
+#include <cstddef>
 #include <cstdint>
 #include <string_view>
+
+#include "base/latency_buckets.hpp"
 
 namespace akv::card {
 
@@ -16,6 +19,7 @@ namespace akv::card {
   X(errors, "errors_total", "Commands that failed with an unexpected NVMe status.")                  \
   X(retrieves, "gets_total", "Blocks requested from the card.")                                      \
   X(hits, "hits_total", "Blocks found on the card.")                                                 \
+  X(prompt_hits, "prompt_hits_total", "Blocks of prompts that lookups found on the card.")           \
   X(stores, "puts_total", "Blocks written to the card.")                                             \
   X(bytes_in, "read_bytes_total", "Bytes received from the card.")                                   \
   X(bytes_out, "written_bytes_total", "Bytes sent to the card.")                                     \
@@ -45,6 +49,7 @@ class Counter {
 template <typename Value>
 struct CardMetricFields {
   AKV_CARD_METRICS(AKV_CARD_METRIC_FIELD)
+  LatencyBuckets<Value> lookup_latency{};  // Exist commands, by the time until their answer or timeout
 };
 #undef AKV_CARD_METRIC_FIELD
 
@@ -68,6 +73,8 @@ inline constexpr std::array kCardMetrics{AKV_CARD_METRICS(AKV_CARD_METRIC_INFO)}
 inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept {
   for (const CardMetricInfo& metric : kCardMetrics)
     sums.*metric.value += (counters.*metric.counter).get();
+  for (std::size_t i = 0; i < sums.lookup_latency.size(); ++i)
+    sums.lookup_latency[i] += counters.lookup_latency[i].get();
 }
 
 // False for the size and fill of a card that has not reported them yet.

@@ -83,6 +83,8 @@ class IoQueue {
   // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls lead to a
   // probe of the card.
   virtual void report_corrupt() noexcept = 0;
+  // Adds to the card's metric of that name.
+  virtual void count_prompt_hits(std::uint64_t /*blocks*/) noexcept {}
 };
 
 }  // namespace akv::card

@@ -76,7 +76,8 @@ transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const 
           .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
 }
 
-void count_completion(CardCounters& counters, const Tracker& tracker, const IoResult& result) noexcept {
+void count_completion(CardCounters& counters, const Tracker& tracker, const IoResult& result,
+                      TimePoint now) noexcept {
   const IoOp op = tracker.request->op;
   const bool ok = result.status == IoStatus::ok;
   if (result.status == IoStatus::error) counters.errors.add();
@@ -87,6 +88,8 @@ void count_completion(CardCounters& counters, const Tracker& tracker, const IoRe
   } else if (op == IoOp::store && ok) {
     counters.stores.add();
     counters.bytes_out.add(tracker.bytes);
+  } else if (op == IoOp::exist) {
+    counters.lookup_latency[latency_bucket(now - tracker.sent_at)].add();
   }
 }
 
@@ -309,7 +312,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
     }
     record_health(tracker, response, result);
-    if (tracker.request != &probe_) count_completion(counters_, tracker, result);
+    if (tracker.request != &probe_) count_completion(counters_, tracker, result, reactor_.now());
     finish(tag, result);
   }
   if (next_to_send_ != kNoIndex) dispatch_.request();
@@ -449,6 +452,8 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
     next_to_send_ = tracker.next;
     return finish(index, {IoStatus::timeout, 0, 0});
   }
+  if (tracker.request->op == IoOp::exist)
+    counters_.lookup_latency[latency_bucket(now - tracker.sent_at)].add();
   const std::uint32_t limit = card_.config->io_timeout_strikes;
   const bool struck_out = card_.health.on_timeout(kind_of(tracker.request->op));
   // The next probe has to wait for this one's buffers, and closing the connection frees them.

@@ -41,6 +41,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   }
   [[nodiscard]] std::chrono::microseconds round_trip() const noexcept override;
   void report_corrupt() noexcept override;
+  void count_prompt_hits(std::uint64_t blocks) noexcept override { counters_.prompt_hits.add(blocks); }
   [[nodiscard]] const CardCounters& counters() const noexcept { return counters_; }
 
   // Starts connecting. Reports the result to Controller::on_queue_open() or on_queue_lost().

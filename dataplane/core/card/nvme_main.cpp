@@ -83,6 +83,16 @@ std::string hex(const std::array<std::uint8_t, 16>& bytes) {
   return text;
 }
 
+// Null for a card that reports nothing, and empty for one that has not evicted.
+Json to_json(const akv::nvme::EvictionReport& report) {
+  using Report = akv::nvme::EvictionReport;
+  if (report.signature != Report::kSignature) return {};
+  if ((report.flags & Report::kHasEvicted) == 0) return Json::object();
+  return {{"idle_ms", report.idle_ms},
+          {"ms_since_eviction", report.ms_since_eviction},
+          {"lower_bound", (report.flags & Report::kLowerBound) != 0}};
+}
+
 Json to_json(const akv::card::SubsystemInfo& info) {
   Json namespaces = Json::array();
   for (const auto& entry : info.namespaces) {
@@ -90,6 +100,7 @@ Json to_json(const akv::card::SubsystemInfo& info) {
     namespaces.push_back({{"nsid", entry.nsid},
                           {"capacity_bytes", entry.capacity_bytes},
                           {"used_bytes", entry.used_bytes},
+                          {"eviction", to_json(entry.eviction)},
                           {"csi", ids.csi ? Json(*ids.csi) : Json()},
                           {"uuid", ids.uuid ? Json(akv::nvme::format_uuid(*ids.uuid)) : Json()},
                           {"nguid", ids.nguid ? Json(hex(*ids.nguid)) : Json()}});

@@ -78,7 +78,7 @@ class Dataplane {
   [[nodiscard]] std::vector<CardView> status() const;
   [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> counters() const;
   [[nodiscard]] std::vector<LatencySnapshot> latency() const { return shared_.latency.snapshot(); }
-  [[nodiscard]] std::map<std::string, CounterValues> namespace_metrics() const {
+  [[nodiscard]] std::map<std::string, NamespaceSnapshot> namespace_metrics() const {
     return shared_.namespace_metrics.snapshot();
   }
   // Deletes some of a card's keys and returns their number. If there are none, puts the card into service.

@@ -145,6 +145,10 @@ void Worker::submit(const std::string& serial, const std::shared_ptr<Batch>& bat
   start(serial, batch);
 }
 
+void Worker::count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept {
+  if (card::IoQueue* const queue = cards_->queue(index_, serial)) queue->count_prompt_hits(blocks);
+}
+
 // A card may grant fewer queues than there are workers. If no worker has one, the local channel fails the
 // batch.
 void Worker::start(const std::string& serial, const std::shared_ptr<Batch>& batch) {

@@ -57,6 +57,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   [[nodiscard]] UsableCards usable_cards() override;
   void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) override;
   void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) override;
+  void count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept override;
   void batch_finished(const std::shared_ptr<Batch>& batch) noexcept override;
   void batch_released(const std::shared_ptr<Batch>& batch) noexcept override;
 

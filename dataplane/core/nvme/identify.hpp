@@ -156,6 +156,18 @@ struct KvFormat {
 };
 static_assert(sizeof(KvFormat) == 16);
 
+// A software card's use of the vendor-specific bytes of IdentifyKvNamespace (docs/reference/softcard.md).
+struct EvictionReport {
+  static constexpr std::uint64_t kSignature = 0x5443'4956'4556'4B41;  // "AKVEVICT"
+  static constexpr std::uint64_t kHasEvicted = 1;
+  static constexpr std::uint64_t kLowerBound = 2;
+
+  std::uint64_t signature{0};
+  std::uint64_t flags{0};
+  std::uint64_t idle_ms{0};
+  std::uint64_t ms_since_eviction{0};
+};
+
 // CNS 05h with CSI 1 (KV 1.0, 4.1.5.1). Sizes in bytes.
 struct IdentifyKvNamespace {
   std::uint64_t nsze{0};
@@ -177,13 +189,16 @@ struct IdentifyKvNamespace {
   std::uint8_t nguid[16]{};
   std::uint8_t eui64[8]{};
   KvFormat formats[16]{};
-  std::uint8_t reserved328[3768]{};
+  std::uint8_t reserved328[3512]{};
+  EvictionReport eviction{};
+  std::uint8_t vendor_specific3872[224]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }
 };
 static_assert(sizeof(IdentifyKvNamespace) == kIdentifyBytes);
 static_assert(offsetof(IdentifyKvNamespace, kvfc) == 29 && offsetof(IdentifyKvNamespace, nguid) == 48);
-static_assert(offsetof(IdentifyKvNamespace, formats) == 72);
+static_assert(offsetof(IdentifyKvNamespace, formats) == 72 &&
+              offsetof(IdentifyKvNamespace, eviction) == 3840);
 
 // CNS 08h (5.17.2.8).
 struct IdentifyNamespaceIndependent {

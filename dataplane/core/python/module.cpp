@@ -1,5 +1,6 @@
 // Python bindings (dataplane._native), documented in dataplane/_native.pyi. Blocking calls release the GIL.
 #include <nanobind/nanobind.h>
+#include <nanobind/stl/array.h>
 #include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/pair.h>
@@ -141,7 +142,7 @@ nb::dict counters(const Dataplane& dataplane) {
 nb::dict namespace_metrics(const Dataplane& dataplane) {
   nb::dict all;
   for (const auto& [name, values] : dataplane.namespace_metrics())
-    all[nb::bytes(name.data(), name.size())] = values;
+    all[nb::bytes(name.data(), name.size())] = nb::make_tuple(values.counters, values.lookup_latency);
   return all;
 }
 
@@ -238,6 +239,7 @@ void bind_card(nb::module_& module) {
       .def_prop_ro("last_error", [](const CardView& view) { return view.card.last_error; })
       .def_prop_ro("path", [](const CardView& view) { return view.card.path; })
       .def_ro("needs_erase", &CardView::needs_erase)
+      .def_prop_ro("lookup_latency", [](const CardView& view) { return view.card.lookup_latency; })
       .def_prop_ro("metrics", &card_metrics);
   nb::dict help;
   for (const card::CardMetricInfo& metric : card::kCardMetrics)
@@ -250,8 +252,7 @@ void bind_metrics(nb::module_& module) {
       .def_ro("operation", &gateway::LatencySnapshot::operation)
       .def_ro("counts", &gateway::LatencySnapshot::counts)
       .def_ro("sum_seconds", &gateway::LatencySnapshot::sum_seconds);
-  module.attr("LATENCY_BOUNDS") =
-      std::vector<double>(gateway::kLatencyBounds.begin(), gateway::kLatencyBounds.end());
+  module.attr("LATENCY_BOUNDS") = std::vector<double>(kLatencyBounds.begin(), kLatencyBounds.end());
   module.attr("COUNTER_NAMES") =
       std::vector<std::string>(gateway::kCounterNames.begin(), gateway::kCounterNames.end());
 }

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
@@ -19,13 +20,17 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from controlplane.local import LocalCluster
-from tests.support.cli import cli, run_cli
+from controlplane.replay.replayer import Replayer, unlimited_cache_hits
+from controlplane.replay.synthetic import load_prompts
+from tests.support.blocks import store_blocks
+from tests.support.cli import cli, query, run_cli
 from tests.support.ibsim import simulated_fabric
 from tests.support.procs import Program, python_module, suspend, wait_until
 
 HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
 HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
 HOSTILE_FABRIC = "<script>alert(1)</script>"
+HOSTILE_NAMESPACE = "<img src=x>[red]"
 
 expect.set_options(timeout=90_000)
 
@@ -185,3 +190,42 @@ def test_old_data_is_marked_with_its_age(cluster: LocalCluster, dashboard: Progr
     assert dashboard.stop() == 0
     expect(page.locator("#connection")).to_contain_text("no response")
     expect(cards).to_contain_text(stale)
+
+
+def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, page: Page) -> None:
+    prompts, block_bytes = load_prompts(None, 200), 256
+    blocks, hits = sum(map(len, prompts)), sum(unlimited_cache_hits(prompts))
+    wait_until(lambda: cli(cluster, "stats").returncode == 0, "a leader")
+    expect(page.locator("#cards tr", has_text="L0P0")).to_contain_text("no evictions yet")
+
+    def replayed_totals() -> list[int]:
+        stats = query(cluster, "stats")
+        steps = [
+            step for row in stats["namespaces"] if row["name"] == HOSTILE_NAMESPACE for step in row["history"]
+        ]
+        fields = ("blocks_per_second", "read_bytes_per_second", "written_bytes_per_second")
+        return [round(stats["step_seconds"] * sum(step[field] for step in steps)) for field in fields]
+
+    with cluster.gateway.connect(HOSTILE_NAMESPACE, timeout=60) as client:
+        # A sample that began before the leader's term counts only in part.
+        wait_until(
+            lambda: any(row["name"] == HOSTILE_NAMESPACE for row in query(cluster, "stats")["namespaces"]),
+            "a sample in this term",
+            every=1.0,
+        )
+        replayer = Replayer(client, block_bytes)
+        for keys in prompts:
+            replayer.serve(keys)
+        with cluster.gateway.connect("filler", timeout=60) as filler:
+            store_blocks(filler, 160, 1 << 20)
+        expected = [blocks, hits * block_bytes, (blocks - hits) * block_bytes]
+        wait_until(lambda: replayed_totals() == expected, f"the history to sum to {expected}", 120, every=1.0)
+
+        ratio, table = f"{hits / blocks:.1%}", cli(cluster, "stats").stdout
+        assert re.search(rf"{re.escape(HOSTILE_NAMESPACE)} +{ratio} ", table)
+        assert re.search(r"filler +no lookups", table)
+        assert re.search(r"L0P0 .* \d+ (s|min) idle", table)
+        expect(page.locator("#cache tr", has_text=HOSTILE_NAMESPACE)).to_contain_text(ratio)
+        expect(page.locator("#cache .charts")).to_contain_text(ratio)
+        expect(page.locator("#cards tr", has_text="L0P0")).to_contain_text(re.compile(r"\d (s|min) idle"))
+        expect(page.locator("#gateways")).to_contain_text(socket.gethostname())

@@ -193,13 +193,14 @@ def test_a_tenant_sees_only_its_own_counters(dataplane: Dataplane) -> None:
     assert_victim_is_served(dataplane)
     with dataplane.client("hostile", secret=SECRETS["hostile"]) as hostile:
         assert hostile.exists(["key"]) == [False]
-        assert {name: value for name, value in hostile.stats().items() if value} == {"exists_keys": 1}
+        nonzero = {name: value for name, value in hostile.stats().items() if value}
+        assert nonzero == {"exists_keys": 1, "prompt_blocks": 1}
 
 
 def test_a_report_cannot_wrap_a_counter(dataplane: Dataplane, attacker: Attacker) -> None:
     assert_victim_is_served(dataplane)
     before, connection = dataplane.counter("puts"), attacker.log_in()
-    connection.sendall(wire.encode_frame(wire.REPORT, 0, struct.pack("<QQ", 0, 2**64 - 1)))
+    connection.sendall(wire.encode_frame(wire.REPORT, 0, struct.pack("<QQQ", 0, 2**64 - 1, 2**64 - 1)))
     wait_until(lambda: dataplane.counter("puts") > before, "the report to be counted")
 
 

@@ -36,8 +36,9 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     assert nonzero["a"] == {
         **{"puts": 3, "stored": 3, "bytes_written": 3000},
         **{"gets": 3, "hits": 3, "bytes_read": 3000},
-        **{"exists_keys": 4, "exists_present": 3},
+        **{"exists_keys": 4, "exists_present": 3, "prompt_blocks": 4, "prompt_hits": 3},
     }
+    assert [sum(status.namespaces[name].lookup_latency) for name in "ab"] == [1, 0]
     latency = {histogram.operation: histogram for histogram in status.latency}
     assert {name: sum(histogram.counts) for name, histogram in latency.items()} == {
         "get": 6,
@@ -53,6 +54,39 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     assert set(reported.metrics) == set(status.card_metric_help)
     assert "sessions" in status.gauge_names
     assert "gets" not in status.gauge_names
+
+
+def test_hit_ratio_counts_whole_prompts_and_credits_their_cards(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    with (
+        Card(tmp_path / "fast", loopback_net.host(2), serial="FAST") as fast,
+        Card(tmp_path / "slow", loopback_net.host(3), serial="SLOW") as slow,
+        Dataplane(tmp_path, lookup_timeout_ms=30_000) as dataplane,
+        dataplane.client("hybrid") as hybrid,
+        dataplane.client("plain") as plain,
+    ):
+        dataplane.apply([TestCard.of(fast)])
+        on_fast = list(store_blocks(hybrid, 5, 1000))
+        dataplane.apply([TestCard.of(slow)])
+        on_slow = list(store_blocks(plain, 2, 1000))
+        dataplane.apply([TestCard.of(fast), TestCard.of(slow)])
+        before = dataplane.card("SLOW").lookup_latency
+        slow.fault("exist", "delay", "ms=30")
+
+        # The client sends only the first frame of this prompt.
+        assert hybrid.match_prefix([*on_fast, *random_keys(9995)]) == 5
+        assert sum(hybrid.exists([*on_fast, *random_keys(3)])) == 5  # a probe for recurrent states
+        assert sum(plain.exists([*on_slow, *random_keys(1)])) == 2
+        status = dataplane.status()
+
+    counters = {name: entry.counters for name, entry in status.namespaces.items()}
+    ratios = {name: (values["prompt_hits"], values["prompt_blocks"]) for name, values in counters.items()}
+    assert ratios == {"hybrid": (5, 10_000), "plain": (2, 3)}
+    cards = {card.serial: card for card in status.cards}
+    assert [cards[serial].metrics["prompt_hits_total"] for serial in ("FAST", "SLOW")] == [5, 2]
+    delayed = list(status.latency[0].bounds).index(0.05)
+    assert sum(cards["SLOW"].lookup_latency[delayed:]) >= sum(before[delayed:]) + 2
 
 
 def test_hung_command_shows_as_queue_depth_and_a_strike(tmp_path: Path, loopback_net: LoopbackNet) -> None:

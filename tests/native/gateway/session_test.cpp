@@ -122,7 +122,7 @@ std::vector<BadRequest> bad_requests() {
       {"truncated ANCHOR", with_prefix_count(frame(Opcode::anchor, key, 1, 9), 1), FrameStatus::bad_request},
       {"a status in DELETE", frame(Opcode::remove, key, 1, 9, 1), FrameStatus::bad_request},
       {"CANCEL with a body", frame(Opcode::cancel, Bytes(1), 0, 9), FrameStatus::bad_request},
-      {"truncated REPORT", frame(Opcode::report, Bytes(15), 0, 9), FrameStatus::bad_request},
+      {"truncated REPORT", frame(Opcode::report, Bytes(23), 0, 9), FrameStatus::bad_request},
       {"prefix in a GET", with_prefix_count(inline_get({1}, 1, 9), 1), FrameStatus::bad_request},
       {"truncated prefix", with_prefix_count(inline_put({1}, 1, 9, {2}), 2), FrameStatus::bad_request},
       {"prefix above the limit", inline_put({1}, 1, 9, Keys(wire::kMaxPrefix + 1)), FrameStatus::bad_request},
@@ -393,6 +393,7 @@ TEST(GatewaySession, ReportAndUnknownCancelHaveNoReply) {
   Bytes report;
   append(report, std::uint64_t{3});
   append(report, std::uint64_t{5});
+  append(report, std::uint64_t{0});
   client.send(frame(Opcode::report, report, 0, 1));
   client.send(cancel_frame(2));
   EXPECT_TRUE(client.call(frame(Opcode::stats, {}, 0, 3))->is(Opcode::stats));

@@ -46,6 +46,48 @@ class Policy : public testing::Test {
   std::map<std::uint64_t, EvictionPolicy::Handle> handles;
 };
 
+double idle_seconds(const EvictionPolicy& policy) {
+  return std::chrono::duration<double>(policy.eviction_age().value().idle).count();
+}
+
+TEST_F(Policy, EvictionAgeCountsFromTheLastUseEvenWithoutWrites) {
+  add(1);
+  add(2);
+  now += std::chrono::seconds(100);
+  read(2);
+  now += std::chrono::seconds(400);
+  EXPECT_FALSE(policy.eviction_age());
+  EXPECT_EQ(evict(1), Blocks{1});
+  EXPECT_EQ(idle_seconds(policy), 500);
+  EXPECT_EQ(evict(1), Blocks{2});
+  EXPECT_EQ(idle_seconds(policy), (500 + 400) / 2);
+}
+
+TEST_F(Policy, EvictionAgeFollowsTheRecentEvictionsOverDays) {
+  std::uint64_t block = 0;
+  for (const std::size_t capacity : {100'000U, 600U}) {
+    if (handles.size() > capacity) evict(handles.size() - capacity);
+    for (int second = 0; second < 150'000; ++second) {
+      now += std::chrono::seconds(1);
+      add(++block);
+      if (handles.size() > capacity) evict(1);
+    }
+    EXPECT_NEAR(idle_seconds(policy) / static_cast<double>(capacity), 1, 0.035);
+    EXPECT_EQ(policy.eviction_age().value().last_eviction, now);
+  }
+}
+
+TEST_F(Policy, EvictionAgeOfRecoveredValuesIsALowerBound) {
+  add(1);
+  policy.end_recovery();
+  add(2);
+  for (const bool lower_bound : {true, false}) {
+    now += std::chrono::minutes(10);
+    evict(1);
+    EXPECT_EQ(policy.eviction_age().value().lower_bound, lower_bound);
+  }
+}
+
 TEST_F(Policy, EvictsAChainFromItsEndInAnyOrderOfArrival) {
   Blocks order{1, 2, 3, 4, 5};
   do {

@@ -35,6 +35,7 @@ class RequestSink {
 struct Request {
   wire::Header header;
   Op op{Op::get};
+  bool prompt_lookup{false};  // an EXISTS that counts towards the hit ratio
   std::uint64_t session_id{0};
   std::shared_ptr<const Keyspace> keyspace;
   TimePoint received;

@@ -190,7 +190,21 @@ class ExistsOperation final : public RequestOperation {
         past_prefix = prefix_only();
       }
     }
+    if (request().prompt_lookup && request().sink != nullptr) credit_cards();
     RequestOperation::on_finished(abort_reason);
+  }
+
+  // A block with several copies counts for the card that answered first.
+  void credit_cards() {
+    std::array<std::uint32_t, kSlots> hits{};
+    for (std::size_t i = 0; i < entries().size(); ++i) {
+      if (entries()[i].outcome != Outcome::ok) continue;
+      if (const auto slot = lookup().holder(i)) ++hits[*slot];
+    }
+    for (Slot slot = 0; slot < kSlots; ++slot) {
+      if (hits[slot] != 0)
+        context().dispatcher.count_prompt_hits(*cards().routing->routable[slot], hits[slot]);
+    }
   }
 };
 

@@ -112,7 +112,8 @@ ReportBody decode_report(const Frame& frame) {
   check_header(frame.header);
   check_body_size(frame, wire::kReportBytes);
   return {.hits_discarded = load_le<std::uint64_t>(frame.body.data()),
-          .puts_too_large = load_le<std::uint64_t>(frame.body.data() + 8)};
+          .puts_too_large = load_le<std::uint64_t>(frame.body.data() + 8),
+          .keys_skipped = load_le<std::uint64_t>(frame.body.data() + 16)};
 }
 
 }  // namespace akv::gateway

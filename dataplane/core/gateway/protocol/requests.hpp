@@ -30,6 +30,7 @@ struct RegisterBody {
 struct ReportBody {
   std::uint64_t hits_discarded{0};
   std::uint64_t puts_too_large{0};
+  std::uint64_t keys_skipped{0};
 };
 
 [[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);

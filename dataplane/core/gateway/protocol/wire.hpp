@@ -39,7 +39,7 @@ inline constexpr std::size_t kTransferEntryBytes = 48;
 inline constexpr std::size_t kGetReplyEntryBytes = 8;
 inline constexpr std::size_t kExistsReplyBytes = 8;
 inline constexpr std::size_t kWelcomeBytes = 80;
-inline constexpr std::size_t kReportBytes = 16;
+inline constexpr std::size_t kReportBytes = 24;
 inline constexpr std::size_t kRegisterBytes = 16;
 inline constexpr std::size_t kRegionBytes = 8;  // reply to REGISTER
 

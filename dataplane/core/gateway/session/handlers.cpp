@@ -266,6 +266,13 @@ void Session::handle_keys(const Frame& frame, Op op) {
   for (std::size_t i = 0; i < frame.header.count; ++i)
     request->entries[i].key = keys[i];
   request->prefix.assign(keys.begin() + frame.header.count, keys.end());
+  if (op == Op::exists) {
+    // A client that matches prefixes uses other lookups to probe for windows and recurrent states. Most of
+    // those are never stored, so they say nothing about the share of a prompt that was found.
+    const bool prefix_only = frame.header.status == wire::kPrefixOnly;
+    matches_prefixes_ = matches_prefixes_ || prefix_only;
+    request->prompt_lookup = prefix_only || (frame.header.status == 0 && !matches_prefixes_);
+  }
   start(request, 0);
 }
 
@@ -281,6 +288,7 @@ void Session::handle_report(const Frame& frame) {
   context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
   context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
+  namespace_counters_->count_skipped(std::min<std::uint64_t>(report.keys_skipped, limits().max_keys));
 }
 
 void Session::handle_clear(const Frame& frame) {
@@ -423,8 +431,9 @@ void Session::request_finished(Request& request) {
                        request.header.request_id);
   }
   if (request.counted()) {
-    context_.shared.latency.observe(request.op, Clock::now() - request.received);
-    namespace_counters_->count(request);
+    const auto duration = Clock::now() - request.received;
+    context_.shared.latency.observe(request.op, duration);
+    namespace_counters_->count(request, duration);
   }
   regions_.quarantine(request);
   append_result(request, output_);

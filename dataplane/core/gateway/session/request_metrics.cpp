@@ -1,14 +1,10 @@
 #include "gateway/session/request_metrics.hpp"
 
-#include <algorithm>
-
 namespace akv::gateway {
 
 void RequestLatency::observe(Op op, std::chrono::nanoseconds duration) noexcept {
   const auto add = [duration](Histogram& histogram) {
-    const double seconds = std::chrono::duration<double>(duration).count();
-    const auto bucket = std::ranges::lower_bound(kLatencyBounds, seconds) - kLatencyBounds.begin();
-    histogram.counts[static_cast<std::size_t>(bucket)].fetch_add(1, std::memory_order_relaxed);
+    histogram.counts[latency_bucket(duration)].fetch_add(1, std::memory_order_relaxed);
     histogram.sum_ns.fetch_add(static_cast<std::uint64_t>(duration.count()), std::memory_order_relaxed);
   };
   if (op == Op::get) add(get_);
@@ -40,17 +36,31 @@ void NamespaceCounters::Totals::add(const Request& request) noexcept {
   bytes.fetch_add(ok_bytes, std::memory_order_relaxed);
 }
 
-void NamespaceCounters::count(const Request& request) noexcept {
+void NamespaceCounters::count(const Request& request, std::chrono::nanoseconds duration) noexcept {
   if (request.op == Op::get) get_.add(request);
   if (request.op == Op::put) put_.add(request);
-  if (request.op == Op::exists) exists_.add(request);
+  if (request.op != Op::exists) return;
+  exists_.add(request);
+  if (request.prompt_lookup) prompt_.add(request);
+  lookup_latency_[latency_bucket(duration)].fetch_add(1, std::memory_order_relaxed);
 }
 
-CounterValues NamespaceCounters::snapshot() const {
-  return {{"gets", get_.entries.load()},           {"hits", get_.succeeded.load()},
-          {"bytes_read", get_.bytes.load()},       {"puts", put_.entries.load()},
-          {"stored", put_.succeeded.load()},       {"bytes_written", put_.bytes.load()},
-          {"exists_keys", exists_.entries.load()}, {"exists_present", exists_.succeeded.load()}};
+void NamespaceCounters::count_skipped(std::uint64_t blocks) noexcept {
+  prompt_.entries.fetch_add(blocks, std::memory_order_relaxed);
+}
+
+NamespaceSnapshot NamespaceCounters::snapshot() const {
+  return {.counters = {{"gets", get_.entries.load()},
+                       {"hits", get_.succeeded.load()},
+                       {"bytes_read", get_.bytes.load()},
+                       {"puts", put_.entries.load()},
+                       {"stored", put_.succeeded.load()},
+                       {"bytes_written", put_.bytes.load()},
+                       {"exists_keys", exists_.entries.load()},
+                       {"exists_present", exists_.succeeded.load()},
+                       {"prompt_blocks", prompt_.entries.load()},
+                       {"prompt_hits", prompt_.succeeded.load()}},
+          .lookup_latency = std::vector<std::uint64_t>(lookup_latency_.begin(), lookup_latency_.end())};
 }
 
 NamespaceCounters& NamespaceMetrics::counters(const std::string& name, bool has_secret) {
@@ -59,9 +69,9 @@ NamespaceCounters& NamespaceMetrics::counters(const std::string& name, bool has_
   return entries_[own_entry ? name : kOverflowName];
 }
 
-std::map<std::string, CounterValues> NamespaceMetrics::snapshot() const {
+std::map<std::string, NamespaceSnapshot> NamespaceMetrics::snapshot() const {
   const std::lock_guard lock(mutex_);
-  std::map<std::string, CounterValues> values;
+  std::map<std::string, NamespaceSnapshot> values;
   for (const auto& [name, entry] : entries_)
     values.emplace(name, entry.snapshot());
   return values;

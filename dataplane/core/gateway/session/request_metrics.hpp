@@ -1,7 +1,6 @@
 // Latency histograms and per-namespace counters of client requests.
 #pragma once
 
-#include <array>
 #include <atomic>
 #include <chrono>
 #include <cstddef>
@@ -11,13 +10,10 @@
 #include <string>
 #include <vector>
 
+#include "base/latency_buckets.hpp"
 #include "gateway/placement/request.hpp"
 
 namespace akv::gateway {
-
-// Inclusive upper bounds of the histogram buckets, in seconds.
-inline constexpr std::array kLatencyBounds{50e-6, 100e-6, 250e-6, 500e-6, 0.001, 0.0025, 0.005, 0.01, 0.025,
-                                           0.05,  0.1,    0.25,   0.5,    1.0,   2.5,    5.0,   10.0};
 
 struct LatencySnapshot {
   std::string operation;
@@ -33,7 +29,7 @@ class RequestLatency {
 
  private:
   struct Histogram {
-    std::array<std::atomic<std::uint64_t>, kLatencyBounds.size() + 1> counts{};
+    LatencyBuckets<std::atomic<std::uint64_t>> counts{};
     std::atomic<std::uint64_t> sum_ns{0};
   };
   Histogram get_;
@@ -43,11 +39,18 @@ class RequestLatency {
 
 using CounterValues = std::map<std::string, std::uint64_t>;
 
-// Thread-safe. The names mean the same as in counters.hpp.
+struct NamespaceSnapshot {
+  CounterValues counters;
+  std::vector<std::uint64_t> lookup_latency;  // EXISTS requests per bucket
+};
+
+// Thread-safe. docs/reference/protocol.md defines the names.
 class NamespaceCounters {
  public:
-  void count(const Request& request) noexcept;
-  [[nodiscard]] CounterValues snapshot() const;
+  void count(const Request& request, std::chrono::nanoseconds duration) noexcept;
+  // Counts blocks of a prompt that the client did not look up, because an earlier one was missing.
+  void count_skipped(std::uint64_t blocks) noexcept;
+  [[nodiscard]] NamespaceSnapshot snapshot() const;
 
  private:
   struct Totals {
@@ -60,6 +63,8 @@ class NamespaceCounters {
   Totals get_;
   Totals put_;
   Totals exists_;
+  Totals prompt_;
+  LatencyBuckets<std::atomic<std::uint64_t>> lookup_latency_{};
 };
 
 // Thread-safe. Without secrets, clients choose the names, so all after the first kLimit share one entry.
@@ -70,7 +75,7 @@ class NamespaceMetrics {
 
   // The reference stays valid as long as the table.
   [[nodiscard]] NamespaceCounters& counters(const std::string& name, bool has_secret);
-  [[nodiscard]] std::map<std::string, CounterValues> snapshot() const;
+  [[nodiscard]] std::map<std::string, NamespaceSnapshot> snapshot() const;
 
  private:
   mutable std::mutex mutex_;

@@ -137,6 +137,7 @@ class Session final : private FdHandler, private RequestSink {
 
   std::string namespace_name_;
   NamespaceCounters* namespace_counters_{nullptr};
+  bool matches_prefixes_{false};  // has sent an EXISTS with kPrefixOnly
   kv::Secret secret_{};
   Budgets budgets_;
   std::shared_ptr<const Keyspace> keyspace_;

@@ -72,7 +72,7 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
 std::string stats_json(const SharedState& state, const NamespaceCounters& own) {
   auto stats = collect_stats(state);
   if (state.has_tenants()) {
-    const CounterValues values = own.snapshot();
+    const CounterValues values = own.snapshot().counters;
     stats.assign(values.begin(), values.end());
   }
   std::string text = "{";

@@ -41,6 +41,7 @@ EvictionPolicy::EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds
 
 EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Lineage& lineage,
                                               std::uint32_t bytes, Time now) noexcept {
+  age_meter_.advance(position(clock_, tie_break_), now);
   const bool tracked = namespaces_.size() < kMaxNamespaces || namespaces_.contains(lineage.namespace_id);
   const std::uint32_t namespace_id = tracked ? lineage.namespace_id : 0;
   Namespace& space = namespaces_[namespace_id];
@@ -93,6 +94,7 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   namespaces_[node.namespace_id].last_use = now;
   // An engine looks up all the windows and states of a dialog, but needs only those that it reads.
   if (node.trailing && use == Use::lookup) return;
+  age_meter_.advance(position(clock_, tie_break_), now);
   dequeue(handle);
   stamp(node);
   enqueue(handle);
@@ -107,7 +109,9 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
 
 nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
   const Handle victim = choose_victim(now);
-  const nvme::KvKey key = nodes_[victim].key;
+  const Node& node = nodes_[victim];
+  const nvme::KvKey key = node.key;
+  age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
   // Only an orphan is evicted before its children, and they get no grace period of their own.
   remove(victim, /*missing_since=*/0);
   return key;

@@ -5,12 +5,14 @@
 #include <cstdint>
 #include <deque>
 #include <map>
+#include <optional>
 #include <set>
 #include <span>
 #include <tuple>
 #include <vector>
 
 #include "nvme/kv.hpp"
+#include "softcard/store/eviction_age.hpp"
 #include "softcard/store/lineage.hpp"
 
 namespace akv::softcard {
@@ -43,7 +45,10 @@ class EvictionPolicy {
   void erase(Handle handle) noexcept { remove(handle, clock_); }
   // Removes the least valuable value and returns its key. Requires size() > 0.
   [[nodiscard]] nvme::KvKey evict(Time now) noexcept;
+  // Declares that the values inserted so far come from the drive, so that their last use is unknown.
+  void end_recovery() noexcept { age_meter_.set_recovered(position(clock_, tie_break_)); }
 
+  [[nodiscard]] std::optional<EvictionAge> eviction_age() const noexcept { return age_meter_.age(); }
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
 
@@ -80,6 +85,11 @@ class EvictionPolicy {
     std::uint64_t age{0};  // the highest is evicted
   };
 
+  // Tie breaks count down.
+  [[nodiscard]] static EvictionAgeMeter::Position position(std::uint64_t clock,
+                                                           std::uint32_t tie_break) noexcept {
+    return {clock, 0U - tie_break};
+  }
   [[nodiscard]] Handle choose_victim(Time now) const noexcept;
   [[nodiscard]] Candidate candidate_of(const Namespace& space) const noexcept;
   void stamp(Node& node) noexcept;
@@ -108,6 +118,7 @@ class EvictionPolicy {
   std::uint32_t tie_break_{0};
   std::uint64_t size_{0};
   std::uint64_t bytes_{0};
+  EvictionAgeMeter age_meter_;
 };
 
 }  // namespace akv::softcard

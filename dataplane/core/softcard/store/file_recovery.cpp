@@ -93,6 +93,7 @@ void FileStore::recover() {
       segment.table.reset();
     }
   }
+  policy_.end_recovery();
   // Skip ahead so that the unknown sequence numbers of segments with corrupt headers are not reused.
   last_sequence_ += segments_.size() + std::random_device{}();
   const bool writable = in_use_.empty() ? open_segment(0) : !free_.empty() || reclaim();

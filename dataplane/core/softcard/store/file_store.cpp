@@ -49,7 +49,8 @@ StoreStats FileStore::stats() const noexcept {
           .index_bytes = index_.memory_bytes() + policy_.memory_bytes(),
           .max_keys = max_keys_,
           .file_bytes_written = bytes_written_,
-          .io_engine = file_.ring() != nullptr ? "io_uring" : "threads"};
+          .io_engine = file_.ring() != nullptr ? "io_uring" : "threads",
+          .eviction_age = policy_.eviction_age()};
 }
 
 void FileStore::flush() {

@@ -83,7 +83,8 @@ StoreStats MemoryStore::stats() const noexcept {
           .bytes = bytes_,
           .capacity = capacity_,
           .evictions = evictions_,
-          .index_bytes = policy_.memory_bytes()};
+          .index_bytes = policy_.memory_bytes(),
+          .eviction_age = policy_.eviction_age()};
 }
 
 MemoryStore::Entries::node_type MemoryStore::extract(Entries::iterator entry) {

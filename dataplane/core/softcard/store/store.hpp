@@ -10,6 +10,7 @@
 #include "nvme/kv.hpp"
 #include "nvme/status.hpp"
 #include "softcard/common/value.hpp"
+#include "softcard/store/eviction_age.hpp"
 
 namespace akv::softcard {
 
@@ -36,6 +37,7 @@ struct StoreStats {
   std::uint64_t max_keys{0};            // 0: limited only by capacity
   std::uint64_t file_bytes_written{0};  // records appended since startup, including moves
   std::string_view io_engine{"none"};   // of a file: "io_uring" or "threads"
+  std::optional<EvictionAge> eviction_age{};
 };
 
 // Applies the Store options (KV 1.0, 3.2.5). Returns kSuccess, kKvKeyDoesNotExist or kKvKeyExists.

@@ -1,6 +1,8 @@
 // Identify handlers (NVMe Base 2.0, 5.17) for the controller and its single KV namespace.
 #include <algorithm>
+#include <chrono>
 #include <cstring>
+#include <optional>
 #include <utility>
 
 #include "base/bytes.hpp"
@@ -66,6 +68,16 @@ nvme::IdentifyNamespace describe_common(const Target& target) {
   return id;
 }
 
+nvme::EvictionReport describe_eviction(const std::optional<EvictionAge>& age) {
+  using Report = nvme::EvictionReport;
+  if (!age) return {.signature = Report::kSignature};
+  const auto since = std::chrono::steady_clock::now() - age->last_eviction;
+  return {.signature = Report::kSignature,
+          .flags = Report::kHasEvicted | (age->lower_bound ? Report::kLowerBound : 0),
+          .idle_ms = static_cast<std::uint64_t>(age->idle.count()),
+          .ms_since_eviction = static_cast<std::uint64_t>(since / std::chrono::milliseconds(1))};
+}
+
 nvme::IdentifyKvNamespace describe_kv(const Target& target) {
   const auto stats = target.store().stats();
   nvme::IdentifyKvNamespace id;
@@ -74,6 +86,7 @@ nvme::IdentifyKvNamespace describe_kv(const Target& target) {
   id.nmic = 1;
   id.formats[0] = {.key_max_bytes = nvme::kKvKeyMaxBytes,
                    .value_max_bytes = target.store().max_value_bytes()};
+  id.eviction = describe_eviction(stats.eviction_age);
   return id;
 }
 

@@ -113,6 +113,28 @@ async def test_reports_reach_the_leader_without_a_call_to_etcd(hosts: Hosts) -> 
             assert (drain.gateways, drain.gateways_behind, drain.HasField("progress")) == (0, 1, True)
 
 
+async def test_every_host_shows_the_leaders_traffic_without_etcd_and_none_without_a_leader(
+    hosts: Hosts,
+) -> None:
+    leader, follower = hosts
+    await leader.lead(follower)
+    leader.skew = 10
+    counts = pb.TrafficCounts(name="chat", prompt_blocks=4, prompt_hits=3, lookup_latency=[0] * 18)
+    calls = [host.client.counts.calls for host in hosts]
+    await follower.report(hostname="gpu-1", traffic=pb.TrafficSample(id=1, seconds=10, namespaces=[counts]))
+    leader.skew = 40
+    for host in hosts:
+        traffic = await host.stub.GetTraffic(pb.GetTrafficRequest(), timeout=SECONDS)
+        assert traffic.cluster.current.hit_ratio == pytest.approx(0.75)
+        assert [gateway.hostname for gateway in traffic.gateways] == ["gpu-1"]
+    assert [host.client.counts.calls for host in hosts] == calls
+    await leader.resign()
+    for host in hosts:
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await host.stub.GetTraffic(pb.GetTrafficRequest(), timeout=SECONDS)
+        assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
 async def test_each_term_starts_unknown_and_empty(hosts: Hosts) -> None:
     first, second = hosts
     for leader, follower in (hosts, (second, first), hosts):

@@ -137,6 +137,8 @@ def test_a_certificate_cannot_replace_the_report_of_another_and_loses_its_own_wh
         {"card_faults": {"A": "run clustercli recover"}},
         {"card_faults": dict.fromkeys(map(str, range(65)), "hung")},
         {"progress": pb.DrainProgress(blocks_moved=2**63)},
+        {"hostname": "h" * 65},
+        {"status_age_seconds": float("nan")},
     ],
 )
 def test_malformed_reports_are_refused(fields: dict[str, Any]) -> None:

@@ -42,7 +42,7 @@ def test_gateway_permissions() -> None:
     assert may(GATEWAY) == GATEWAY_MAY
 
 
-@pytest.mark.parametrize("method", ["ForwardReport", "SummarizeReports"])
+@pytest.mark.parametrize("method", ["ForwardReport", "SummarizeReports", "GetTraffic"])
 def test_hosts_pass_on_gateway_reports_without_an_audit_entry(method: str) -> None:
     assert allowed_roles(f"/akv.v1.CacheService/{method}") == {ADMIN, HOST}
     assert not is_audited(f"/akv.v1.CacheService/{method}")

@@ -1,0 +1,27 @@
+"""The stats command."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import typer
+from akv.v1 import cache_pb2, cluster_pb2
+
+from clustercli.output import to_document
+from clustercli.render.traffic import stats_tables
+from clustercli.session import Watch, WatchEvery, WatchFlag, session_of
+
+
+def register(app: typer.Typer) -> None:
+    app.command("stats")(stats)
+
+
+def stats(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
+    """Show hit ratio, throughput and lookup latency, the cards' eviction age, and the gateways."""
+    session = session_of(context)
+
+    def fetch() -> dict[str, Any]:
+        usage = to_document(session.call("stats", cluster_pb2.GetCardUsageRequest()))
+        return {**to_document(session.call("stats", cache_pb2.GetTrafficRequest())), "usage": usage["cards"]}
+
+    session.present(fetch, stats_tables, Watch(watch, every))

@@ -1,0 +1,123 @@
+"""Output of the stats command. The dashboard shows the same texts, so the two cannot disagree."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from rich.console import Group, RenderableType
+
+from clustercli.render.common import new_table
+
+Document = dict[str, Any]
+
+# A card that has evicted nothing for this long is not evicting now.
+RECENT_EVICTION_SECONDS = 120
+_BARS = "▁▂▃▄▅▆▇█"
+_SPARKLINE_STEPS = 12
+# The key of each measure in `rates_text`, and the field that its history shows.
+_MEASURES = {
+    "hit_ratio": "hit_ratio",
+    "read": "read_bytes_per_second",
+    "write": "written_bytes_per_second",
+    "latency": "lookup_p99_seconds",
+}
+_HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
+
+
+def rates_text(rates: Document | None) -> dict[str, str]:
+    """Format a `TrafficRates`, or its absence under a new leader."""
+    if rates is None:
+        return dict.fromkeys(_MEASURES, "unknown")
+    ratio, median, tail = rates["hit_ratio"], rates["lookup_p50_seconds"], rates["lookup_p99_seconds"]
+    return {
+        "hit_ratio": "no lookups" if ratio is None else f"{ratio:.1%}",
+        "read": f"{_bytes(rates['read_bytes_per_second'])}/s",
+        "write": f"{_bytes(rates['written_bytes_per_second'])}/s",
+        "latency": "no lookups" if median is None else f"{_milliseconds(median)} / {_milliseconds(tail)} ms",
+    }
+
+
+def eviction_text(usage: Document) -> str:
+    """Describe the eviction age in a `CardUsage`."""
+    eviction = usage["eviction"]
+    if usage["error"]:
+        return "unknown"
+    if eviction is None:
+        return "not reported by this card"
+    if eviction["idle_seconds"] is None:
+        return "no evictions yet"
+    idle = f"{'at least ' if eviction['lower_bound'] else ''}{_duration(eviction['idle_seconds'])} idle"
+    if eviction["age_seconds"] > RECENT_EVICTION_SECONDS:
+        return f"none for {_duration(eviction['age_seconds'])} (was {idle})"
+    return idle
+
+
+def period_text(traffic: Document) -> str:
+    if not traffic["window_seconds"]:
+        return "The leader is new, and has the first numbers 25 s after its election."
+    return f"Averages over {traffic['window_seconds']:.0f} s, until {traffic['age_seconds']:.0f} s ago."
+
+
+def traffic_warnings(traffic: Document) -> list[str]:
+    """Name the reasons why traffic may be missing."""
+    warnings = []
+    if late := traffic["late_gateway_count"]:
+        warnings.append(
+            f"The recent traffic of late gateways is missing: {late} of {traffic['gateway_count']}."
+        )
+    if names := traffic["over_quota"]:
+        warnings.append(f"Traffic is missing from certificates over their quota: {', '.join(names)}.")
+    return warnings
+
+
+def stats_tables(document: Document) -> RenderableType:
+    namespaces = new_table("cache", ("namespace", *_HEADINGS))
+    namespaces.add_row("(all)", *_series_cells(document["cluster"]), end_section=True)
+    for series in document["namespaces"]:
+        namespaces.add_row(series["name"], *_series_cells(series))
+
+    by_serial = {series["name"]: series for series in document["cards"]}
+    cards = new_table("cards", ("serial", "part of hit ratio", *_HEADINGS[1:], "fill", "evicts after"))
+    absent = ["-" if document["window_seconds"] else "unknown"] * len(_MEASURES)
+    for usage in document["usage"]:
+        series, capacity = by_serial.get(usage["xdp_serial"]), usage["capacity_bytes"]
+        fill = f"{usage['used_bytes'] / capacity:.0%} of {_bytes(capacity)}" if capacity else "unknown"
+        cells = _series_cells(series) if series else absent
+        cards.add_row(usage["xdp_serial"], *cells, fill, eviction_text(usage))
+
+    title = f"gateways ({len(document['gateways'])} of {document['gateway_count']})"
+    gateways = new_table(title, ("host", "id", "certificate", "clients", "last report"))
+    for gateway in document["gateways"]:
+        age = f"{_duration(gateway['age_seconds'])} ago"
+        state = ("unknown", f"{age} (late)") if gateway["late"] else (str(gateway["clients"]), age)
+        gateways.add_row(gateway["hostname"], gateway["gateway_id"][:8], gateway["certificate"], *state)
+    period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
+    return Group(namespaces, cards, gateways, period, *traffic_warnings(document))
+
+
+def _series_cells(series: Document) -> list[str]:
+    texts, history = rates_text(series["current"]), series["history"][-_SPARKLINE_STEPS:]
+    return [f"{texts[key]}\n{_sparkline(history, field)}".rstrip() for key, field in _MEASURES.items()]
+
+
+def _sparkline(history: list[Document], field: str) -> str:
+    values = [rates[field] for rates in history]
+    top = 1 if field == "hit_ratio" else max(filter(None, values), default=1)
+    return "".join("·" if value is None else _BARS[round(value / top * (len(_BARS) - 1))] for value in values)
+
+
+def _bytes(value: float) -> str:
+    units = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
+    power = min(int(math.log2(max(value, 1)) // 10), len(units) - 1)
+    return f"{round(value / 1024**power, 1):g} {units[power]}"
+
+
+def _milliseconds(seconds: float) -> str:
+    return f"{seconds * 1000:.2g}" if seconds < 0.01 else f"{seconds * 1000:.0f}"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"

@@ -1,0 +1,190 @@
+"""The gateways' traffic over the last minutes, in steps of equal length. All times are monotonic seconds."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from akv.v1 import cache_pb2 as pb
+
+from controlplane.base.namespaces import is_namespace_name
+from controlplane.base.nvme import MAX_CARD_LIMIT, is_serial
+from controlplane.base.request_errors import InvalidRequest
+from controlplane.model.namespaces import REPORT_SECONDS
+
+STEP_SECONDS = 10
+HISTORY_STEPS = 30
+WINDOW_STEPS = 6
+# A step is shown once every gateway has had the time to read its counters and report them.
+SETTLE_SECONDS = REPORT_SECONDS + 5
+# Only the end of a longer sample is counted, which bounds the work per report.
+MAX_SAMPLE_SECONDS = 30
+MAX_SAMPLE_NAMESPACES = 2048
+MAX_COUNT = 2**48
+# Namespaces with a series of their own, and likewise cards. They bound the memory and the response.
+MAX_SERIES = 512
+MAX_SERIES_PER_CERTIFICATE = 128
+OTHER = "__other__"
+
+# The upper bounds of the dataplane's latency buckets, in seconds. One more bucket has the slower lookups.
+LATENCY_BOUNDS = (
+    50e-6, 100e-6, 250e-6, 500e-6, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
+    1.0, 2.5, 5.0, 10.0,
+)  # fmt: skip
+
+# The numbers of a TrafficCounts in the order of its fields.
+Counts = Sequence[float]
+_NO_TRAFFIC: Counts = (0.0,) * (4 + len(LATENCY_BOUNDS) + 1)
+
+
+class Sample(NamedTuple):
+    """A valid `TrafficSample`."""
+
+    seconds: float
+    age_seconds: float
+    namespaces: Mapping[str, Counts]
+    cards: Mapping[str, Counts]
+
+
+def parse_sample(sample: pb.TrafficSample) -> Sample:
+    """Validate a gateway's sample. Raises InvalidRequest if it is malformed or too large."""
+    if not (0 < sample.seconds <= 1e9 and 0 <= sample.age_seconds <= 1e9):
+        raise InvalidRequest("traffic: seconds or age_seconds is out of range")
+    if len(sample.namespaces) > MAX_SAMPLE_NAMESPACES or len(sample.cards) > MAX_CARD_LIMIT:
+        raise InvalidRequest(
+            f"traffic: more than {MAX_SAMPLE_NAMESPACES} namespaces or {MAX_CARD_LIMIT} cards"
+        )
+    namespaces = {row.name: _parse_counts(row, is_namespace_name) for row in sample.namespaces}
+    cards = {row.name: _parse_counts(row, is_serial) for row in sample.cards}
+    return Sample(sample.seconds, sample.age_seconds, namespaces, cards)
+
+
+def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Counts:
+    counts = [row.prompt_blocks, row.prompt_hits, row.read_bytes, row.written_bytes, *row.lookup_latency]
+    if not is_name(row.name) or len(counts) != len(_NO_TRAFFIC) or max(counts) >= MAX_COUNT:
+        raise InvalidRequest(f"traffic: invalid name or counts of {row.name[:40]!r}")
+    return counts
+
+
+class _SeriesTable:
+    """Counts by name and step. A name counts against the certificate that first reported it."""
+
+    def __init__(self) -> None:
+        self.series: dict[str, dict[int, Counts]] = {}
+        self._owners: dict[str, str] = {}
+        self._owned: Counter[str] = Counter()
+
+    def add(self, certificate: str, rows: Mapping[str, Counts], shares: Mapping[int, float]) -> None:
+        for name, counts in rows.items():
+            steps = self.series.setdefault(self._admit(certificate, name), {})
+            for step, share in shares.items():
+                totals = zip(steps.get(step, _NO_TRAFFIC), counts, strict=True)
+                steps[step] = [total + share * count for total, count in totals]
+
+    def drop_before(self, first: int) -> None:
+        for name, steps in list(self.series.items()):
+            self.series[name] = {step: counts for step, counts in steps.items() if step >= first}
+            if not self.series[name]:
+                del self.series[name]
+                if name != OTHER:
+                    self._owned[self._owners.pop(name)] -= 1
+
+    def _admit(self, certificate: str, name: str) -> str:
+        if name == OTHER or name in self._owners:
+            return name
+        if len(self._owners) >= MAX_SERIES or self._owned[certificate] >= MAX_SERIES_PER_CERTIFICATE:
+            return OTHER
+        self._owners[name] = certificate
+        self._owned[certificate] += 1
+        return name
+
+
+class TrafficHistory:
+    """The traffic since `started_at`, the beginning of a leader's term."""
+
+    def __init__(self, started_at: float) -> None:
+        self._started_at = started_at
+        self._shown = range(0)
+        self._namespaces = _SeriesTable()
+        self._cards = _SeriesTable()
+
+    def add(self, certificate: str, sample: Sample, now: float) -> None:
+        """Spread a sample evenly over the time that it covers, so that a late one causes no spike."""
+        self._advance(now)
+        end = now - sample.age_seconds - self._started_at
+        start = max(end - min(sample.seconds, MAX_SAMPLE_SECONDS), self._shown.start * STEP_SECONDS)
+        if start >= end:
+            return
+        shares = {}
+        for step in range(math.floor(start / STEP_SECONDS), math.ceil(end / STEP_SECONDS)):
+            overlap = min(end, (step + 1) * STEP_SECONDS) - max(start, step * STEP_SECONDS)
+            shares[step] = overlap / sample.seconds
+        self._namespaces.add(certificate, sample.namespaces, shares)
+        self._cards.add(certificate, sample.cards, shares)
+
+    def summary(self, now: float) -> pb.GetTrafficResponse:
+        """Return the rates of the settled steps, without the fields about gateways."""
+        self._advance(now)
+        namespaces, cards = self._namespaces.series, self._cards.series
+        cluster = {
+            step: _sum(steps[step] for steps in namespaces.values() if step in steps) for step in self._shown
+        }
+        return pb.GetTrafficResponse(
+            window_seconds=len(self._shown[-WINDOW_STEPS:]) * STEP_SECONDS,
+            age_seconds=now - self._started_at - self._shown.stop * STEP_SECONDS,
+            step_seconds=STEP_SECONDS,
+            cluster=self._series("", cluster, cluster),
+            namespaces=[self._series(name, steps, steps) for name, steps in sorted(namespaces.items())],
+            cards=[self._series(name, steps, cluster) for name, steps in sorted(cards.items())],
+        )
+
+    def _advance(self, now: float) -> None:
+        stop = max(0, math.floor((now - self._started_at - SETTLE_SECONDS) / STEP_SECONDS))
+        if stop > self._shown.stop:
+            self._shown = range(max(0, stop - HISTORY_STEPS), stop)
+            self._namespaces.drop_before(self._shown.start)
+            self._cards.drop_before(self._shown.start)
+
+    def _series(self, name: str, own: Mapping[int, Counts], asked: Mapping[int, Counts]) -> pb.TrafficSeries:
+        """Build the series of `own`, whose hits are a part of the blocks that were looked up in `asked`."""
+
+        def rates(steps: Sequence[int]) -> pb.TrafficRates:
+            blocks = sum(asked.get(step, _NO_TRAFFIC)[0] for step in steps)
+            return _rates(_sum(own[step] for step in steps if step in own), blocks, len(steps) * STEP_SECONDS)
+
+        current = rates(self._shown[-WINDOW_STEPS:]) if self._shown else None
+        return pb.TrafficSeries(name=name, current=current, history=[rates([step]) for step in self._shown])
+
+
+def _sum(rows: Iterable[Counts]) -> Counts:
+    return list(map(sum, zip(_NO_TRAFFIC, *rows, strict=True)))
+
+
+def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
+    blocks, hits, read, written, *latency = counts
+    return pb.TrafficRates(
+        # The dataplane's counters are not read at one instant, so hits can run ahead of their blocks.
+        hit_ratio=min(1.0, hits / blocks_asked) if blocks_asked else None,
+        blocks_per_second=blocks / seconds,
+        read_bytes_per_second=read / seconds,
+        written_bytes_per_second=written / seconds,
+        lookup_p50_seconds=_quantile(latency, 0.5),
+        lookup_p99_seconds=_quantile(latency, 0.99),
+    )
+
+
+def _quantile(buckets: Counts, fraction: float) -> float | None:
+    """Interpolate within a bucket, as Prometheus does. Returns None for an empty histogram."""
+    cumulative = list(accumulate(buckets))
+    rank = fraction * cumulative[-1]
+    if not rank:
+        return None
+    index = bisect_left(cumulative, rank)
+    if index == len(LATENCY_BOUNDS):
+        return LATENCY_BOUNDS[-1]
+    low, high = LATENCY_BOUNDS[index - 1] if index else 0.0, LATENCY_BOUNDS[index]
+    return high - (high - low) * (cumulative[index] - rank) / buckets[index]

@@ -1,0 +1,91 @@
+"""Turns the dataplane's counters into samples of traffic. All times are monotonic seconds."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+from akv.v1 import cache_pb2, dataplane_pb2
+
+from controlplane.model.namespaces import REPORT_TTL_SECONDS
+
+# The leader recognises a repeated sample only while it has the gateway's report.
+MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
+
+# The counters behind the fields of TrafficCounts, in their order. A card has no "prompt_blocks_total".
+_NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written")
+_CARD_COUNTERS = ("prompt_blocks_total", "prompt_hits_total", "read_bytes_total", "written_bytes_total")
+
+
+class Reading:
+    """The counters in a status that arrived at `time`."""
+
+    def __init__(self, status: dataplane_pb2.GetStatusResponse, time: float) -> None:
+        self.time = time
+        self.dataplane_start = status.start_time_seconds
+        self.clients = {state.name: state.sessions for state in status.namespace_states}
+        self.namespaces = {
+            name: [*(entry.counters.get(key, 0) for key in _NAMESPACE_COUNTERS), *entry.lookup_latency]
+            for name, entry in status.namespaces.items()
+        }
+        self.cards = {
+            card.serial: [*(card.metrics.get(key, 0) for key in _CARD_COUNTERS), *card.lookup_latency]
+            for card in status.cards
+        }
+
+
+class TrafficSampler:
+    """Cuts the traffic into consecutive samples, and offers each until it is acknowledged."""
+
+    def __init__(self) -> None:
+        self._sampled: Reading | None = None
+        self._pending: cache_pb2.TrafficSample | None = None
+
+    def sample(self, latest: Reading, now: float) -> cache_pb2.TrafficSample | None:
+        """Return the sample to send, or None without a new reading. The first reading is only a baseline."""
+        if self._sampled is None:
+            self._sampled = latest
+        if now - self._sampled.time > MAX_AGE_SECONDS:
+            self._pending = None
+        if self._pending is None and latest.time > self._sampled.time:
+            self._pending, self._sampled = _sample_between(self._sampled, latest), latest
+        if self._pending is not None:
+            self._pending.age_seconds = now - self._sampled.time
+        return self._pending
+
+    def acknowledge(self) -> None:
+        self._pending = None
+
+
+def _sample_between(before: Reading, after: Reading) -> cache_pb2.TrafficSample:
+    sample = cache_pb2.TrafficSample(id=secrets.randbits(64), seconds=after.time - before.time)
+    restarted = after.dataplane_start != before.dataplane_start
+    for name, values in after.namespaces.items():
+        increase = _increase(None if restarted else before.namespaces.get(name), values)
+        if any(increase) or name in after.clients:
+            sample.namespaces.append(_counts(name, increase))
+    for serial, values in after.cards.items():
+        increase = _increase(None if restarted else before.cards.get(serial), values)
+        if any(increase):
+            sample.cards.append(_counts(serial, increase))
+    return sample
+
+
+def _increase(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[int]:
+    """Subtract counters. Those of a card start from zero whenever it is added to the dataplane."""
+    if before is None:
+        return after
+    differences = [new - old for old, new in zip(before, after, strict=True)]
+    return after if min(differences) < 0 else differences
+
+
+def _counts(name: str, values: Sequence[int]) -> cache_pb2.TrafficCounts:
+    blocks, hits, read, written, *latency = values
+    return cache_pb2.TrafficCounts(
+        name=name,
+        prompt_blocks=blocks,
+        prompt_hits=hits,
+        read_bytes=read,
+        written_bytes=written,
+        lookup_latency=latency,
+    )

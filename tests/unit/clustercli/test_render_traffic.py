@@ -1,0 +1,69 @@
+"""The texts of `clustercli stats`, which the dashboard shows too."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from akv.v1 import cache_pb2 as pb
+from akv.v1 import cluster_pb2
+from rich.console import Console
+
+from clustercli.output import to_document
+from clustercli.render.traffic import eviction_text, rates_text, stats_tables
+
+
+def rendered(traffic: pb.GetTrafficResponse) -> str:
+    usage = to_document(cluster_pb2.CardUsage(xdp_serial="L0P0", capacity_bytes=4 << 30, used_bytes=1 << 30))
+    console = Console(width=200)
+    with console.capture() as capture:
+        console.print(stats_tables({**to_document(traffic), "usage": [usage]}))
+    return " ".join(capture.get().split())
+
+
+def test_no_lookups_differ_from_no_hits() -> None:
+    missing = pb.TrafficRates(
+        hit_ratio=0, written_bytes_per_second=3 << 19, lookup_p50_seconds=0.00042, lookup_p99_seconds=0.25
+    )
+    assert list(rates_text(to_document(missing)).values()) == ["0.0%", "0 B/s", "1.5 MiB/s", "0.42 / 250 ms"]
+    idle = rates_text(to_document(pb.TrafficRates()))
+    assert idle["hit_ratio"] == idle["latency"] == "no lookups"
+
+
+@pytest.mark.parametrize(
+    ("usage", "text"),
+    [
+        ({"error": "connection refused"}, "unknown"),
+        ({}, "not reported by this card"),
+        ({"eviction": {}}, "no evictions yet"),
+        ({"eviction": {"idle_seconds": 0}}, "0 s idle"),
+        ({"eviction": {"idle_seconds": 600, "lower_bound": True}}, "at least 10 min idle"),
+        ({"eviction": {"idle_seconds": 600, "age_seconds": 10800}}, "none for 3 h (was 10 min idle)"),
+    ],
+)
+def test_eviction_age(usage: dict[str, Any], text: str) -> None:
+    assert eviction_text(to_document(cluster_pb2.CardUsage(**usage))) == text
+
+
+def test_a_new_leader_shows_no_numbers() -> None:
+    text = rendered(pb.GetTrafficResponse(cluster=pb.TrafficSeries()))
+    assert "(all) unknown unknown unknown unknown" in text
+    assert "L0P0 unknown unknown unknown unknown 25% of 4 GiB" in text
+
+
+def test_history_late_gateways_and_invented_cards() -> None:
+    history = [pb.TrafficRates(hit_ratio=ratio) for ratio in (0, None, 1)]
+    late = pb.ConnectedGateway(hostname="gpu-1", certificate="pods", clients=3, age_seconds=40, late=True)
+    traffic = pb.GetTrafficResponse(
+        window_seconds=30,
+        cluster=pb.TrafficSeries(current=history[-1], history=history),
+        cards=[pb.TrafficSeries(name="INVENTED")],
+        gateways=[late],
+        gateway_count=1,
+        late_gateway_count=1,
+    )
+    text = rendered(traffic)
+    assert "▁·█" in text
+    assert "gpu-1 pods unknown 40 s ago (late)" in text
+    assert "late gateways is missing: 1 of 1" in text
+    assert "INVENTED" not in text
