@@ -98,6 +98,7 @@ def test_both_processes_restart_from_the_saved_plan_while_etcd_is_down(cluster: 
         cluster.wait_active()
         with gateway.connect(timeout=60) as client:
             assert count_hits(client, blocks) == 300
+            assert count_hits(client, store_blocks(client, 10)) == 10
         wait_metric(cluster, "cluster_answered", 0)
         assert probes(gateway) == {200}
     finally:
