@@ -23,6 +23,7 @@ from bench.suites import (
     initiator,
     lookup,
     restore,
+    serving,
     trace,
     transfer,
     vllm_ttft,
@@ -43,6 +44,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "idle": idle.run,
     "initiator": initiator.run,
     "vllm-ttft": vllm_ttft.run,
+    "serving": serving.run,
 }
 
 

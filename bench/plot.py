@@ -1,4 +1,4 @@
-"""Plots of throughput by block size and of hit ratio by capacity."""
+"""Plots of throughput by block size, of hit ratio by capacity, and of the serving benchmark."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from bench.results import Result
+from bench.suites import serving
 
-_SamplesBySize = dict[str, dict[str, list[float]]]
+_Samples = dict[str, dict[str, list[float]]]
+
+_SYSTEM_COLOURS = ("#8c959f", "#e69f00", "#0969da")
 
 
 def draw(result: Result, path: Path) -> None:
     """Write a reproducible image of a result whose cases have names like `GET 2 MiB x32`."""
-    panels: dict[str, _SamplesBySize] = {}
+    panels: dict[str, _Samples] = {}
     for case, systems in result.samples["GB/s"].items():
         operation, *size, batch = case.split()
         panels.setdefault(f"{operation}, {batch[1:]} per call", {})[" ".join(size)] = systems
@@ -36,7 +39,7 @@ def draw(result: Result, path: Path) -> None:
 
 def draw_hit_ratios(result: Result, path: Path) -> None:
     """Write a reproducible image of a result whose cases have names like `chats, 5 %`."""
-    panels: dict[str, _SamplesBySize] = {}
+    panels: dict[str, _Samples] = {}
     for case, systems in result.samples["% hits"].items():
         workload, size = case.rsplit(", ", 1)
         panels.setdefault(workload, {})[size] = {name: systems[name] for name in ("akv", "LRU", "optimum")}
@@ -54,7 +57,50 @@ def draw_hit_ratios(result: Result, path: Path) -> None:
         figure.savefig(path, metadata={"Date": None})
 
 
-def _draw_panel(axes: Axes, title: str, samples: _SamplesBySize) -> None:
+def draw_serving(result: Result, path: Path) -> None:
+    """Write a reproducible image of the serving benchmark. Its opaque background suits dark pages too."""
+    style = {"axes.spines.top": False, "axes.spines.right": False, "axes.spines.left": False}
+    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 9, **style}):
+        figure = Figure(figsize=(9, 2.8), layout="constrained")
+        latency, throughput, hits = figure.subplots(
+            1, 3, width_ratios=(5, 2.4, 4.2), gridspec_kw={"wspace": 0.08}
+        )
+        ttft = {name: result.samples[serving.TTFT][name] for name in serving.PERCENTILES}
+        _draw_bars(latency, "Time to first token, s (lower is better)", ttft, "{:.1f}", scale=1e-3)
+        rate = {"whole run": result.samples[serving.THROUGHPUT][serving.REQUEST_RATE]}
+        _draw_bars(throughput, "Throughput, requests/s", rate, "{:.2f}")
+        by_source = result.samples[serving.HITS]
+        external = by_source[serving.EXTERNAL]
+        local = {name: [sum(by_source[row][name][0] for row in serving.LOCAL_SOURCES)] for name in external}
+        ratios = {"replica's own caches": local, "external cache": external}
+        _draw_bars(hits, "Hit ratio, % of prompt tokens", ratios, "{:.0f}")
+        title = "SmolLM2-135M, a small model on CPU: {conversations} conversations of {turns} turns"
+        figure.suptitle(
+            f"{title.format(**result.conditions)}, round-robin over two vLLM replicas", size=10, weight="bold"
+        )
+        figure.legend(
+            *latency.get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False
+        )
+        path.parent.mkdir(exist_ok=True)
+        figure.savefig(path, metadata={"Date": None})
+
+
+def _draw_bars(axes: Axes, title: str, groups: _Samples, label: str, scale: float = 1.0) -> None:
+    """Draw one labelled bar per system in each group."""
+    width = 0.28
+    for index, (system, colour) in enumerate(zip(next(iter(groups.values())), _SYSTEM_COLOURS, strict=True)):
+        positions = [group + (index - 1) * width for group in range(len(groups))]
+        heights = [scale * statistics.median(systems[system]) for systems in groups.values()]
+        bars = axes.bar(positions, heights, 0.92 * width, color=colour, label=system)
+        axes.bar_label(bars, fmt=label, padding=1)
+    axes.set_title(title, size=9.5)
+    axes.set_xticks(range(len(groups)), list(groups))
+    axes.set_yticks([])
+    axes.tick_params(length=0)
+    axes.margins(y=0.12)
+
+
+def _draw_panel(axes: Axes, title: str, samples: _Samples) -> None:
     """Draw medians with their range."""
     for index, system in enumerate(next(iter(samples.values()))):
         colour = f"C{index}"

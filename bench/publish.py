@@ -49,12 +49,14 @@ def _section(name: str, docs: Path) -> str:
         body = "\n\n".join([*tables, f"![Throughput by block size](plots/{name}.svg)"])
     if name == "eviction":
         body += "\n\n![Hit ratio by capacity](plots/eviction.svg)"
+    if name == "serving":
+        body = f"![TTFT, throughput and hit ratio of a small model on CPU](plots/serving.svg)\n\n{body}"
     caption = "{started:.10}, {cores} cores of {cpu}, TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 
 
 def main() -> None:
-    from bench.plot import draw, draw_hit_ratios  # noqa: PLC0415 - matplotlib is optional
+    from bench.plot import draw, draw_hit_ratios, draw_serving  # noqa: PLC0415 - matplotlib is optional
 
     docs = REPO_ROOT / "docs"
     publish(REPO_ROOT / "build/bench", docs)
@@ -63,6 +65,8 @@ def main() -> None:
             draw(result, docs / "plots" / f"{name}.svg")
     if result := _load("eviction", docs):
         draw_hit_ratios(result, docs / "plots/eviction.svg")
+    if result := _load("serving", docs):
+        draw_serving(result, docs / "plots/serving.svg")
 
 
 if __name__ == "__main__":

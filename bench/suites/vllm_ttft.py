@@ -5,13 +5,11 @@ from __future__ import annotations
 import random
 import subprocess
 from contextlib import ExitStack
-from pathlib import Path
-from uuid import uuid4
 
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
-from bench.vllm.server import SMOLLM2, VllmServer, connector_config, offloading_config
+from bench.vllm.server import SMOLLM2, VllmServer, connector_config, fs_tier_config
 from controlplane.local import LocalCluster
 
 _BASELINE, _CONNECTOR, _FS_TIER = "no connector", "AkvConnector", "vLLM fs tier"
@@ -31,14 +29,10 @@ def run(options: Options, result: Result) -> None:
     result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 4}
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(cards=4, capacity=512 << 20, persistent=True))
-        engine_id, fs_tier = uuid4().hex, {"type": "fs", "root_dir": cluster.directory / "fs"}
-        tiering = offloading_config(_POOL_BYTES, spec_name="TieringOffloadingSpec", secondary_tiers=[fs_tier])
-        # vLLM leaves this pool behind when it exits.
-        stack.callback(Path(f"/dev/shm/vllm_offload_{engine_id}.mmap").unlink, missing_ok=True)  # noqa: S108
         configs = {
             _BASELINE: None,
             _CONNECTOR: connector_config(socket=cluster.gateway.socket, cpu_bytes_to_use=_POOL_BYTES),
-            _FS_TIER: tiering | {"engine_id": engine_id},
+            _FS_TIER: stack.enter_context(fs_tier_config(cluster.directory / "fs", _POOL_BYTES)),
         }
         engines = {
             name: stack.enter_context(VllmServer(name, SMOLLM2, cluster.log_dir, kv_transfer_config=config))

@@ -6,11 +6,12 @@ import http.client
 import json
 import secrets
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
+from uuid import uuid4
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -19,22 +20,23 @@ from controlplane.local.process import LocalClusterError, Process, free_port, wa
 _REPO_ROOT = Path(__file__).resolve().parents[2]
 ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
+HOST = "127.0.0.1"
 
-_HOST = "127.0.0.1"
 _START_TIMEOUT = 900.0
 _REQUEST_TIMEOUT = 300.0
 _ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
     "PYTHONDONTWRITEBYTECODE": "",
     "TORCHDYNAMO_DISABLE": "1",  # Otherwise the first request compiles sampling kernels for many seconds.
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # A single worker shares the scheduler's process, as on a GPU.
-    "VLLM_HOST_IP": _HOST,
+    "VLLM_HOST_IP": HOST,
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_SERVER_DEV_MODE": "1",  # For /pause and /sleep.
 }
 _FLAGS = {
-    "host": _HOST,
+    "host": HOST,
     "dtype": "float32",  # bfloat16 is emulated on most CPUs.
     "enforce_eager": True,
     "max_model_len": 8192,
@@ -49,7 +51,7 @@ def server_port() -> int:
 
     It is below the ephemeral range, because an engine binds many ephemeral ports before it starts its server.
     """
-    return free_port(_HOST, 20_000 + secrets.randbelow(10_000))
+    return free_port(HOST, 20_000 + secrets.randbelow(10_000))
 
 
 def connector_config(**options: object) -> dict[str, Any]:
@@ -69,6 +71,20 @@ def offloading_config(pool_bytes: int, **options: object) -> dict[str, Any]:
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"cpu_bytes_to_use": pool_bytes, **options},
     }
+
+
+@contextmanager
+def fs_tier_config(folder: Path, pool_bytes: int, **options: object) -> Iterator[dict[str, Any]]:
+    """Yield one engine's `--kv-transfer-config` for vLLM's filesystem tier, then delete the engine's pool."""
+    engine_id, tier = uuid4().hex, {"type": "fs", "root_dir": folder}
+    config = offloading_config(
+        pool_bytes, spec_name="TieringOffloadingSpec", secondary_tiers=[tier], **options
+    )
+    try:
+        yield config | {"engine_id": engine_id}
+    finally:
+        for path in Path("/dev/shm").glob(f"vllm_offload_{engine_id}*"):  # noqa: S108 - vLLM leaves it there
+            path.unlink(missing_ok=True)
 
 
 @dataclass
@@ -106,6 +122,7 @@ class VllmServer(Process):
         if not ENGINE_PYTHON.exists():
             raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
         self._port = server_port()
+        self.url = f"http://{HOST}:{self._port}"
         variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
         command = ["/usr/bin/env", *variables, ENGINE_PYTHON.with_name("vllm"), "serve", model]
         for flag, value in {**_FLAGS, "port": self._port, **flags}.items():
@@ -166,13 +183,14 @@ class VllmServer(Process):
                     )
         return completion
 
-    def metric(self, name: str) -> float:
-        """Return the sum of all series of `vllm:<name>`."""
+    def metric(self, name: str, **labels: str) -> float:
+        """Return the sum of the series of `vllm:<name>` that have these labels."""
         lines = [
             line for line in self._call("GET", "/metrics").splitlines() if line.startswith(f"vllm:{name}{{")
         ]
         families = text_string_to_metric_families("\n".join(lines))
-        return sum(sample.value for family in families for sample in family.samples)
+        samples = (sample for family in families for sample in family.samples)
+        return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
 
     def wait_idle(self) -> None:
         """Wait until the engine has no request and no transfer. It keeps its caches."""
@@ -193,7 +211,7 @@ class VllmServer(Process):
             return self._response(connection).read().decode()
 
     def _request(self, method: str, path: str, body: str | None = None) -> http.client.HTTPConnection:
-        connection = http.client.HTTPConnection(_HOST, self._port, timeout=_REQUEST_TIMEOUT)
+        connection = http.client.HTTPConnection(HOST, self._port, timeout=_REQUEST_TIMEOUT)
         connection.request(method, path, body, {"Content-Type": "application/json"})
         return connection
 

@@ -14,7 +14,7 @@ from controlplane.local import LocalCluster
 from controlplane.local.process import find_program
 
 
-@pytest.mark.parametrize("name", [name for name in SUITES if name not in ("peers", "vllm-ttft")])
+@pytest.mark.parametrize("name", [name for name in SUITES if name not in ("peers", "vllm-ttft", "serving")])
 def test_quick_run(name: str, tmp_path: Path) -> None:
     main([name, "--quick", "--output", str(tmp_path)])
     result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())
