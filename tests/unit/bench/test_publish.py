@@ -46,3 +46,14 @@ def test_plot_is_reproducible(tmp_path: Path) -> None:
     svg = (tmp_path / "first.svg").read_text()
     assert all(label in svg for label in ("GET, 32 per call", "2 MiB", "region"))
     assert svg == (tmp_path / "second.svg").read_text()
+
+
+def test_serving_plot_shows_the_committed_result_and_its_caveat(tmp_path: Path) -> None:
+    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
+    result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/serving.json").read_bytes())
+    plot.draw_serving(result, tmp_path / "serving.svg")
+    svg = (tmp_path / "serving.svg").read_text()
+    assert "small model on CPU" in svg
+    for system, [rate] in result.samples["throughput"]["requests/s"].items():
+        assert f">{system}<" in svg
+        assert f">{rate:.2f}<" in svg
