@@ -113,7 +113,7 @@ bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); witho
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \
 	  $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
 
-performance: ## Write tables and plots of docs/performance.md from the results in build/bench
+performance: ## Write tables and plots of the README and the manual from the results in build/bench
 	@tools/setup plots
 	@$(BIN)/python -m bench.publish
 

@@ -20,6 +20,7 @@ nav:
       - models.md
       - deploy/size.md
       - performance.md
+      - failures.md
       - hardware-status.md
   - Connect an engine:
       - vllm.md

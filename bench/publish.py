@@ -1,14 +1,18 @@
-"""Copy results from build/bench to docs/benchmarks, and regenerate docs/performance.md and its plots.
+"""Copy results from build/bench to docs/benchmarks, and regenerate the tables and plots that show them.
 
-The page marks each generated section with `<!-- benchmark NAME -->` and `<!-- end -->`.
+A page marks each generated section with `<!-- benchmark NAME -->` and `<!-- end -->`.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
-from bench.results import REPO_ROOT, Result
+from bench.failures import report
+from bench.results import REPO_ROOT, Result, require
+
+PAGES = ("README.md", "docs/performance.md", "docs/failures.md")
 
 _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 # These benchmarks get a plot of all cases and only some tables: by unit, a pattern that selects the rows.
@@ -18,20 +22,20 @@ _PLOTTED = {
 }
 
 
-def publish(source: Path, docs: Path) -> None:
+def publish(source: Path, docs: Path, pages: Iterable[Path]) -> None:
     for path in sorted(source.glob("*.json")):
         result = Result.model_validate_json(path.read_bytes())
         if result.quick:
             print(f"Skipping {path}: it is a --quick run")
         else:
             result.save(docs / "benchmarks")
-    page = docs / "performance.md"
-    page.write_text(render_page(docs))
+    for page in pages:
+        page.write_text(render_page(page, docs))
 
 
-def render_page(docs: Path) -> str:
-    page = (docs / "performance.md").read_text()
-    return _SECTION.sub(lambda match: f"{match[1]}{_section(match[2], docs)}\n{match[3]}", page)
+def render_page(page: Path, docs: Path) -> str:
+    render = _section if page.parent == docs else _readme_section
+    return _SECTION.sub(lambda match: f"{match[1]}{render(match[2], docs)}\n{match[3]}", page.read_text())
 
 
 def _load(name: str, docs: Path) -> Result | None:
@@ -39,11 +43,18 @@ def _load(name: str, docs: Path) -> Result | None:
     return Result.model_validate_json(path.read_bytes()) if path.exists() else None
 
 
+def _readme_section(name: str, docs: Path) -> str:
+    """Render the short form of the failure comparison, which is the README's only table."""
+    result = _load(name, docs)
+    require(name == "failures", f"the README cannot show the benchmark {name!r}")
+    return f"\n{report.short_summary(result)}\n" if result else _section(name, docs)
+
+
 def _section(name: str, docs: Path) -> str:
     result = _load(name, docs)
     if result is None:
         return f"No published result. Run `make bench WHAT={name}`."
-    body = result.markdown()
+    body = report.details(result) if name == "failures" else result.markdown()
     if name in _PLOTTED:
         tables = (result.table(unit, pattern) for unit, pattern in _PLOTTED[name].items())
         body = "\n\n".join([*tables, f"![Throughput by block size](plots/{name}.svg)"])
@@ -59,7 +70,7 @@ def main() -> None:
     from bench.plot import draw, draw_hit_ratios, draw_serving  # noqa: PLC0415 - matplotlib is optional
 
     docs = REPO_ROOT / "docs"
-    publish(REPO_ROOT / "build/bench", docs)
+    publish(REPO_ROOT / "build/bench", docs, [REPO_ROOT / page for page in PAGES])
     for name in _PLOTTED:
         if result := _load(name, docs):
             draw(result, docs / "plots" / f"{name}.svg")

@@ -73,8 +73,11 @@ class Result(BaseModel):
         cases = {case: row for case, row in self.samples[unit].items() if re.search(case_pattern, case)}
         systems = list(dict.fromkeys(system for row in cases.values() for system in row))
         rows = ([case, *(_median(row.get(system)) for system in systems)] for case, row in cases.items())
-        lines: Iterable[list[str]] = ([unit, *systems], ["---"] * (len(systems) + 1), *rows)
-        return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+        return markdown_table([unit, *systems], rows)
+
+
+def markdown_table(header: list[str], rows: Iterable[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
 
 
 def _median(values: list[float] | None) -> str:

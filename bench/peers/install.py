@@ -12,7 +12,7 @@ from bench.results import BenchmarkError
 
 # Mooncake's non-CUDA build needs no GPU driver, but still links libcudart.
 WHEELS = {
-    "mooncake": ("mooncake-transfer-engine-non-cuda==0.3.13", "nvidia-cuda-runtime-cu12", "requests"),
+    "mooncake": ("mooncake-transfer-engine-non-cuda==0.3.13.post1", "nvidia-cuda-runtime-cu12", "requests"),
     "lmcache-resp": ("torch==2.13.0", "numpy"),
     "redis-py": ("redis==8.1.0", "hiredis==3.5.0"),
 }
@@ -45,13 +45,17 @@ class Installation:
         return folder
 
     @property
-    def mooncake_master(self) -> Path:
-        [program] = (self.directory / "venv/lib").glob("python3*/site-packages/mooncake/mooncake_master")
-        return program
-
-    @property
     def debian(self) -> Path:
         return self.directory / "debian"
+
+    @property
+    def debian_libraries(self) -> str:
+        """A value for LD_LIBRARY_PATH."""
+        return ":".join(map(str, self.debian.glob("**/lib/*-linux-gnu")))
+
+    def mooncake_program(self, name: str) -> Path:
+        [program] = (self.directory / "venv/lib").glob(f"python3*/site-packages/mooncake/mooncake_{name}")
+        return program
 
 
 def install(directory: Path, peers: Sequence[str]) -> Installation:
@@ -66,13 +70,15 @@ def install(directory: Path, peers: Sequence[str]) -> Installation:
     if "lmcache-resp" in peers:
         run_command(str(installation.python), "-m", "pip", "install", "-q", "--no-deps", LMCACHE)
     if {"lmcache-resp", "redis-py"} & set(peers):
-        _unpack(installation, REDIS_PACKAGES)
+        _unpack(installation, "redis-server", REDIS_PACKAGES)
+    if "vllm-fs" in peers:
+        _unpack(installation, "bindfs", ("bindfs", "libfuse2"))
     return installation
 
 
-def _unpack(installation: Installation, packages: Sequence[str]) -> None:
+def _unpack(installation: Installation, program: str, packages: Sequence[str]) -> None:
     """Unpack Debian packages instead of installing them, so that no service starts."""
-    if (installation.debian / "usr/bin/redis-server").exists():
+    if (installation.debian / "usr/bin" / program).exists():
         return
     downloads = installation.directory / "packages"
     downloads.mkdir(exist_ok=True)

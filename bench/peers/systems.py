@@ -80,10 +80,9 @@ class Launcher:
 
     def _redis(self, name: str) -> System:
         peers, port = install(self.peers_dir, [name]), free_port(HOST)
-        libraries = ":".join(map(str, peers.debian.glob("usr/lib/*-linux-gnu")))
         flags = ["--bind", HOST, "--port", port, "--save", "", "--maxmemory", self.capacity]
         server = self._spawn(
-            name, f"LD_LIBRARY_PATH={libraries}", peers.debian / "usr/bin/redis-server", *flags
+            name, f"LD_LIBRARY_PATH={peers.debian_libraries}", peers.debian / "usr/bin/redis-server", *flags
         )
         wait_for_port(server, port)
         return self._worker(name, [peers.python], name.replace("-", "_"), [HOST, port], [server])
@@ -98,7 +97,7 @@ class Launcher:
             f"-http_metadata_server_host={HOST}",
             f"-http_metadata_server_port={http}",
         ]
-        master = self._spawn("mooncake-master", libraries, peers.mooncake_master, *flags)
+        master = self._spawn("mooncake-master", libraries, peers.mooncake_program("master"), *flags)
         wait_for_port(master, rpc)
         wait_for_port(master, http)
         python, addresses = (
@@ -131,9 +130,10 @@ class Launcher:
         return self.stack.enter_context(Process(name, command, self.directory / f"{name}.log"))
 
 
-def wait_for_port(server: Process, port: int) -> None:
-    def listening() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex((HOST, port)) == 0
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0
 
-    wait_until(listening, f"{server.name} to listen on port {port}", processes=[server])
+
+def wait_for_port(server: Process, port: int) -> None:
+    wait_until(lambda: is_listening(port), f"{server.name} to listen on port {port}", processes=[server])

@@ -13,16 +13,14 @@ from bench.peers.clients.base import CacheClient
 _LOCAL_BUFFER_BYTES = 64 << 20
 
 
-def _open_store(
-    segment_bytes: int, endpoint: str, metadata_url: str, master: str
-) -> MooncakeDistributedStore:
+def open_store(segment_bytes: int, endpoint: str, metadata_url: str, master: str) -> MooncakeDistributedStore:
     store = MooncakeDistributedStore()
     if code := store.setup(endpoint, metadata_url, segment_bytes, _LOCAL_BUFFER_BYTES, "tcp", "", master):
         raise OSError(f"Mooncake setup returned {code}")
     return store
 
 
-def _address(view: memoryview) -> int:
+def address_of(view: memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(view))
 
 
@@ -31,13 +29,13 @@ class Client(CacheClient):
 
     def __init__(self, memory_bytes: int, *addresses: str) -> None:
         super().__init__(memory_bytes)
-        self._store = _open_store(0, *addresses)
-        if code := self._store.register_buffer(_address(self.memory), memory_bytes):
+        self._store = open_store(0, *addresses)
+        if code := self._store.register_buffer(address_of(self.memory), memory_bytes):
             raise OSError(f"register_buffer returned {code}")
 
     def prepare(self, size: int, batch: int) -> None:
         super().prepare(size, batch)
-        self._addresses, self._sizes = list(map(_address, self.blocks)), [size] * batch
+        self._addresses, self._sizes = list(map(address_of, self.blocks)), [size] * batch
 
     def put(self, keys: list[str]) -> None:
         codes = self._store.batch_put_from(keys, self._addresses, self._sizes)
@@ -54,6 +52,6 @@ class Client(CacheClient):
 
 
 if __name__ == "__main__":
-    storage = _open_store(int(sys.argv[1]), *sys.argv[2:])
+    storage = open_store(int(sys.argv[1]), *sys.argv[2:])
     print("storage node ready", flush=True)
     signal.pause()

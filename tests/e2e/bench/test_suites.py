@@ -13,8 +13,10 @@ from bench.results import BenchmarkError, Result
 from controlplane.local import LocalCluster
 from controlplane.local.process import find_program
 
+_NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving")
 
-@pytest.mark.parametrize("name", [name for name in SUITES if name not in ("peers", "vllm-ttft", "serving")])
+
+@pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])
 def test_quick_run(name: str, tmp_path: Path) -> None:
     main([name, "--quick", "--output", str(tmp_path)])
     result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())

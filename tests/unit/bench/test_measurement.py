@@ -16,7 +16,7 @@ from bench.peers.spdk import total_mib_per_s
 from bench.peers.worker import run_case
 from bench.results import BenchmarkError, Result
 from bench.suites.eviction import optimal_hits
-from bench.suites.faults import PROBES_PER_SECOND, open_loop_latencies
+from bench.suites.isolation import PROBES_PER_SECOND, open_loop_latencies
 from bench.suites.transfer import add_speedups
 
 SIZE, BATCH = 4096, 3

@@ -1,4 +1,4 @@
-"""docs/performance.md shows exactly the committed raw results."""
+"""The README and the manual show exactly the committed raw results."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.publish import publish, render_page
+from bench.publish import PAGES, publish, render_page
 from bench.results import Result
 from tests.support.paths import REPO_ROOT
 
@@ -19,10 +19,10 @@ def example(*, quick: bool = False) -> Result:
     return result
 
 
-def test_page_matches_the_committed_results() -> None:
-    assert (REPO_ROOT / "docs/performance.md").read_text() == render_page(REPO_ROOT / "docs"), (
-        "run `make performance`"
-    )
+@pytest.mark.parametrize("name", PAGES)
+def test_page_matches_the_committed_results(name: str) -> None:
+    page = REPO_ROOT / name
+    assert page.read_text() == render_page(page, REPO_ROOT / "docs"), "run `make performance`"
 
 
 @pytest.mark.parametrize("quick", [False, True])
@@ -30,7 +30,7 @@ def test_only_full_runs_are_published(tmp_path: Path, quick: bool) -> None:
     page = tmp_path / "performance.md"
     page.write_text("before\n<!-- benchmark transfer -->\noutdated\n<!-- end -->\nafter\n")
     example(quick=quick).save(tmp_path / "build")
-    publish(tmp_path / "build", tmp_path)
+    publish(tmp_path / "build", tmp_path, [page])
     text = page.read_text()
     assert text.startswith("before\n")
     assert text.endswith("after\n")

@@ -1,0 +1,1 @@
+"""The failure comparison: the same faults applied to akv and to its alternatives."""

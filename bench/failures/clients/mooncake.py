@@ -1,0 +1,52 @@
+"""Mooncake Store over TCP with registered memory, called in the order of vLLM's connector for it."""
+
+from __future__ import annotations
+
+import mmap
+from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
+
+from mooncake.store import ReplicateConfig
+
+from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
+from bench.failures.workload import BLOCK_BYTES
+from bench.peers.clients.mooncake import address_of, open_store
+
+# The default `lookup_timeout_s` of vLLM's MooncakeStoreConnector. Without it, Mooncake would be blamed for
+# waits that an engine never sees. That connector has no timeout for loads.
+_LOOKUP_TIMEOUT = 1.0
+
+
+class Cache(PrefixCache):
+    """Contributes no segment, so every value travels to a storage node."""
+
+    def __init__(self, replicas: str, *addresses: str) -> None:
+        self.memory = memoryview(mmap.mmap(-1, MEMORY_BYTES))
+        self._store = open_store(0, *addresses)
+        if code := self._store.register_buffer(address_of(self.memory), MEMORY_BYTES):
+            raise OSError(f"register_buffer returned {code}")
+        self._replication = ReplicateConfig()
+        self._replication.replica_num = int(replicas)
+        self._lookups = ThreadPoolExecutor(SLOTS)
+
+    def load(self, keys: list[bytes], slot: int) -> int:
+        lookup = self._lookups.submit(self._store.batch_is_exist, [key.hex() for key in keys])
+        try:
+            count = _count_leading(lookup.result(_LOOKUP_TIMEOUT), 1)
+        except TimeoutError:
+            return 0
+        if not count:
+            return 0
+        lengths = self._store.batch_get_into_multi_buffers(*self._batch(keys[:count], slot))
+        return _count_leading(lengths, BLOCK_BYTES)
+
+    def store(self, keys: list[bytes], slot: int) -> bool:
+        return not any(self._store.batch_put_from_multi_buffers(*self._batch(keys, slot), self._replication))
+
+    def _batch(self, keys: list[bytes], slot: int) -> tuple[list[str], list[list[int]], list[list[int]]]:
+        addresses = [[address_of(buffer)] for buffer in self.buffers(slot)[: len(keys)]]
+        return [key.hex() for key in keys], addresses, [[BLOCK_BYTES]] * len(keys)
+
+
+def _count_leading(codes: list[int], success: int) -> int:
+    return len(list(takewhile(success.__eq__, codes)))

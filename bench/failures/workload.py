@@ -1,0 +1,53 @@
+"""The data that every system stores, and the outcome of a request. Standard library only."""
+
+from __future__ import annotations
+
+import hashlib
+import operator
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+
+BLOCK_BYTES = 128 << 10
+BLOCKS = 8  # Per conversation.
+CONVERSATION_BYTES = BLOCKS * BLOCK_BYTES
+WORKING_SET = range(60)  # Conversation numbers.
+NODES = 3
+NODE_BYTES = 64 << 20
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """One request for a conversation.
+
+    Attributes:
+        started: A `time.monotonic()` value, which all processes share.
+        ended: Likewise.
+        blocks: The number of leading blocks that the system reported as transferred.
+        wrong_bytes: The bytes of those blocks that differ from what was stored.
+    """
+
+    started: float
+    ended: float
+    blocks: int
+    wrong_bytes: int = 0
+
+
+def block_keys(conversation: int) -> list[bytes]:
+    return [hashlib.sha256(b"%d/%d" % (conversation, position)).digest() for position in range(BLOCKS)]
+
+
+@lru_cache(len(WORKING_SET) * BLOCKS)
+def block_value(key: bytes) -> bytes:
+    return random.Random(key).randbytes(BLOCK_BYTES)
+
+
+def count_wrong_bytes(key: bytes, value: bytes) -> int:
+    expected = block_value(key)
+    return 0 if value == expected else sum(map(operator.ne, value, expected))
+
+
+def hit_percent(outcomes: Sequence[Outcome], deadline: float = float("inf")) -> float:
+    """Return the share of the requested blocks that arrived before a `time.monotonic()` value."""
+    return 100 * sum(each.blocks for each in outcomes if each.ended < deadline) / (BLOCKS * len(outcomes))
