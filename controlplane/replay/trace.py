@@ -51,9 +51,7 @@ class TraceRow(BaseModel, strict=True, frozen=True):
 
     @model_validator(mode="after")
     def _check_block_count(self) -> Self:
-        blocks = -(-self.input_length // BLOCK_TOKENS)
-        if len(self.hash_ids) > blocks:
-            raise ValueError(f"hash_ids has {len(self.hash_ids)} blocks but input_length fills only {blocks}")
+        _check_blocks("hash_ids", len(self.hash_ids), self.input_length, BLOCK_TOKENS)
         return self
 
 
@@ -73,11 +71,9 @@ class Turn(BaseModel, strict=True, frozen=True):
     @model_validator(mode="after")
     def _check_ranges(self) -> Self:
         lengths = [stop - start for start, stop in self.hash_ranges]
-        blocks = -(-self.input_length // CONVERSATION_BLOCK_TOKENS)
         if min(lengths) <= 0:
             raise ValueError("hash_ranges has a range that does not end after its start")
-        if sum(lengths) > blocks:
-            raise ValueError(f"hash_ranges has {sum(lengths)} blocks but input_length fills only {blocks}")
+        _check_blocks("hash_ranges", sum(lengths), self.input_length, CONVERSATION_BLOCK_TOKENS)
         return self
 
 
@@ -85,6 +81,17 @@ class Conversation(BaseModel, strict=True, frozen=True):
     """The requests of one conversation. Its block ids mean nothing in other conversations."""
 
     requests: tuple[Turn, ...] = Field(min_length=1)
+
+
+def _check_blocks(field: str, count: int, tokens: int, block_tokens: int) -> None:
+    """Require an id for each block. That of a partial last block is optional."""
+    fewest, most = tokens // block_tokens, -(-tokens // block_tokens)
+    if count > most:
+        raise ValueError(f"{field} has {count} blocks but input_length fills only {most}")
+    if count < fewest:
+        raise ValueError(
+            f"{field} has {count} blocks but input_length needs {fewest} of {block_tokens} tokens"
+        )
 
 
 def read_trace(path: Path, *, limit: int | None = None) -> Iterator[TraceRow]:
@@ -104,12 +111,13 @@ def read_conversations(path: Path) -> Iterator[Conversation]:
 
 def _read_lines(path: Path, model: type[_Line], limit: int | None) -> Iterator[_Line]:
     with path.open("rb") as lines:
-        for number, line in enumerate(islice(lines, limit), start=1):
+        numbered = ((number, line) for number, line in enumerate(lines, start=1) if line.strip())
+        for number, line in islice(numbered, limit):
             try:
                 yield model.model_validate_json(line)
             except ValidationError as error:
                 first = error.errors()[0]
-                field = "".join(f"{name}: " for name in first["loc"][:1])
+                field = ".".join(map(str, first["loc"])) + ": " if first["loc"] else ""
                 raise TraceError(f"{path}:{number}: {field}{first['msg']}") from error
 
 

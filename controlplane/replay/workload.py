@@ -92,10 +92,10 @@ def read_workload(path: Path, concurrency: int = DEFAULT_CONCURRENCY, limit: int
     if path.is_dir():
         path /= "conversations.jsonl"
     with path.open("rb") as lines:
-        first = lines.readline()
+        first = next(filter(bytes.strip, lines), None)
     if not first:
         raise TraceError(f"{path} is empty")
-    if b'"hash_ranges"' not in first:
+    if b'"requests"' not in first:
         return Workload.from_rows(read_trace(path, limit=limit))
     workload = Workload.from_conversations(read_conversations(path), concurrency)
     kept = workload.requests[:limit]

@@ -77,6 +77,10 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
         token_bytes = max(model.kv_heads, ranks) * head_bytes
         # A block grows until a state fits into it.
         block_tokens *= _divide_up(_state_bytes(model.state, engine), block_tokens * token_bytes)
+    if model.kv_heads % ranks and ranks % model.kv_heads:
+        raise ValueError(
+            f"the tensor parallel size must be a divisor or a multiple of the {model.kv_heads} KV heads"
+        )
 
     fewest, most = min(model.layers.values()), max(model.layers.values())
     group_layers = most if most < 1.5 * fewest else fewest

@@ -182,7 +182,7 @@ def _warnings(model: Model, workload: Workload, deployment: Deployment, curve: l
             f"Cards that hold fewer than {MIN_CONVERSATIONS_PER_CARD} conversations each can save less than "
             f"shown, because each of the {deployment.cards} (--cards) evicts on its own."
         )
-    if 4 * workload.concurrency > workload.conversations:
+    if workload.concurrency > 1 and 4 * workload.concurrency > workload.conversations:
         yield (
             f"{workload.conversations} conversations are too few to keep {workload.concurrency} open, "
             "so the curve is optimistic. Lower --concurrency and raise --request-rate."

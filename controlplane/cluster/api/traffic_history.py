@@ -165,11 +165,11 @@ def _sum(rows: Iterable[Counts]) -> Counts:
 
 
 def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
-    blocks, hits, read, written, *latency = counts
+    _, hits, read, written, *latency = counts
     return pb.TrafficRates(
         # The dataplane's counters are not read at one instant, so hits can run ahead of their blocks.
         hit_ratio=min(1.0, hits / blocks_asked) if blocks_asked else None,
-        blocks_per_second=blocks / seconds,
+        blocks_per_second=blocks_asked / seconds,
         read_bytes_per_second=read / seconds,
         written_bytes_per_second=written / seconds,
         lookup_p50_seconds=_quantile(latency, 0.5),

@@ -35,6 +35,7 @@ def line(**overrides: object) -> str:
         (line(hash_ids=[1, "x"]), "hash_ids"),
         (line(hash_ids=[1 << 64]), "hash_ids"),
         (line(hash_ids=[1, 2, 3, 4]), "fills only 3"),
+        (line(hash_ids=[1]), "needs 2 of 512 tokens"),
     ],
 )
 def test_error_names_the_file_and_line(tmp_path: Path, bad_line: str, reason: str) -> None:

@@ -67,6 +67,8 @@ def test_settings_that_vllm_refuses() -> None:
         layout_of("Qwen3-Next-80B", retention_interval=1024)
     with pytest.raises(ValueError, match="must divide the 32 heads"):
         layout_of("Qwen3-Next-80B", tensor_parallel_size=3)
+    with pytest.raises(ValueError, match="4 KV heads"):
+        layout_of("Qwen2.5-7B", tensor_parallel_size=3)
 
 
 def test_window_applies_only_where_it_is_used() -> None:
