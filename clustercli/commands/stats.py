@@ -7,8 +7,7 @@ from typing import Any
 import typer
 from akv.v1 import cache_pb2, cluster_pb2
 
-from clustercli.output import to_document
-from clustercli.render.traffic import stats_tables
+from clustercli.render.traffic import stats_document, stats_tables
 from clustercli.session import Watch, WatchEvery, WatchFlag, session_of
 
 
@@ -21,7 +20,7 @@ def stats(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:
-        usage = to_document(session.call("stats", cluster_pb2.GetCardUsageRequest()))
-        return {**to_document(session.call("stats", cache_pb2.GetTrafficRequest())), "usage": usage["cards"]}
+        usage = session.call("stats", cluster_pb2.GetCardUsageRequest())
+        return stats_document(session.call("stats", cache_pb2.GetTrafficRequest()), usage)
 
     session.present(fetch, stats_tables, Watch(watch, every))

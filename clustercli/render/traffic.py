@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from akv.v1 import cache_pb2, cluster_pb2
 from rich.console import Group, RenderableType
 
+from clustercli.output import to_document
 from clustercli.render.common import new_table
 
 Document = dict[str, Any]
@@ -69,6 +71,12 @@ def traffic_warnings(traffic: Document) -> list[str]:
     if names := traffic["over_quota"]:
         warnings.append(f"Traffic is missing from certificates over their quota: {', '.join(names)}.")
     return warnings
+
+
+def stats_document(
+    traffic: cache_pb2.GetTrafficResponse, usage: cluster_pb2.GetCardUsageResponse
+) -> Document:
+    return {**to_document(traffic), "usage": to_document(usage)["cards"]}
 
 
 def stats_tables(document: Document) -> RenderableType:

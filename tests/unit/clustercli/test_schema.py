@@ -6,12 +6,13 @@ import re
 from typing import Any
 
 import pytest
+from akv.v1 import cache_pb2, pki_pb2
 from akv.v1 import cluster_pb2 as pb
-from akv.v1 import pki_pb2
 
 from clustercli.commands.pki import pki_document
 from clustercli.output import to_document
 from clustercli.render import cluster as render_cluster
+from clustercli.render.traffic import stats_document
 from tests.support.paths import REPO_ROOT
 
 PAGE = REPO_ROOT / "docs/operate/clustercli.md"
@@ -23,6 +24,8 @@ VALUES = frozenset(
     }
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
+RATES = cache_pb2.TrafficRates(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1)
+SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES])
 DOCUMENTS: dict[str, dict[str, Any]] = {
     "get_cluster": render_cluster.cluster_document(pb.GetClusterResponse(hosts=[HOST], card_problems=["p"])),
     "get_members": render_cluster.members_document(
@@ -36,6 +39,16 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
     "plan": to_document(pb.ShowPlanResponse(slots=[pb.PlanSlot()], surplus_serials=["s"])),
     "events": to_document(pb.ListEventsResponse(events=[pb.ClusterEvent()])),
     "alarms": to_document(pb.ListAlarmsResponse(alarms=[pb.Alarm()], age_seconds=1)),
+    "stats": stats_document(
+        cache_pb2.GetTrafficResponse(
+            cluster=SERIES,
+            namespaces=[SERIES],
+            cards=[SERIES],
+            gateways=[cache_pb2.ConnectedGateway()],
+            over_quota=["c"],
+        ),
+        pb.GetCardUsageResponse(cards=[pb.CardUsage(eviction=pb.CardEviction(idle_seconds=1))]),
+    ),
     "doctor": render_cluster.doctor_document(pb.CheckHostResponse(checks=[pb.HostCheck()])),
     "pki show": pki_document(
         pki_pb2.GetPkiResponse(certificates=[pki_pb2.IssuedCertificate()], tokens=[pki_pb2.OpenToken()])
@@ -68,6 +81,16 @@ TYPES = {
     "age_seconds": "float",
     **dict.fromkeys(("hosts", "cards", "places", "slots", "events", "checks"), "list of object"),
     **dict.fromkeys(("certificates", "tokens"), "list of object"),
+    **dict.fromkeys(("namespaces", "history", "gateways", "usage"), "list of object"),
+    **dict.fromkeys(("cluster", "current", "eviction"), "object"),
+    **dict.fromkeys(("window_seconds", "step_seconds", "idle_seconds", "hit_ratio"), "float"),
+    **dict.fromkeys(("blocks_per_second", "read_bytes_per_second", "written_bytes_per_second"), "float"),
+    **dict.fromkeys(("lookup_p50_seconds", "lookup_p99_seconds"), "float"),
+    **dict.fromkeys(("gateway_count", "late_gateway_count", "clients"), "int"),
+    **dict.fromkeys(("capacity_bytes", "used_bytes"), "int"),
+    **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
+    **dict.fromkeys(("late", "lower_bound"), "bool"),
+    "over_quota": "list of str",
 }
 # Keys whose type depends on their position.
 TYPES_BY_PATH = {
