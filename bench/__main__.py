@@ -61,6 +61,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             SUITES[name](options, result)
         except (BenchmarkError, LocalClusterError, ClientError, OSError, ValueError) as error:
             sys.exit(f"bench {name}: {error}")
+        except KeyboardInterrupt:
+            sys.exit(f"bench {name}: interrupted; its results were not saved")
         Console(width=160).print(Markdown(result.markdown()))
         print(f"Saved {result.save(output)}")
 
@@ -80,7 +82,11 @@ def _parser() -> argparse.ArgumentParser:
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator, drive)")
     add("--batches", type=_sizes, help="blocks per call or queue depths, such as 1,32")
-    add("--systems", type=lambda text: text.split(","), help="columns to measure (transfer, peers, backends)")
+    add(
+        "--systems",
+        type=lambda text: text.split(","),
+        help="columns to measure (transfer, peers, backends, failures)",
+    )
     add("--trace", type=Path, help="default: Mooncake's conversation trace if present, or a synthetic one")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
     add("--spdk", type=Path, help="a built SPDK source tree to compare with (initiator)")
