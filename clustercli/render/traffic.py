@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 from akv.v1 import cache_pb2, cluster_pb2
@@ -10,6 +9,7 @@ from rich.console import Group, RenderableType
 
 from clustercli.output import to_document
 from clustercli.render.common import new_table
+from controlplane.base.units import format_bytes
 
 Document = dict[str, Any]
 
@@ -34,8 +34,8 @@ def rates_text(rates: Document | None) -> dict[str, str]:
     ratio, median, tail = rates["hit_ratio"], rates["lookup_p50_seconds"], rates["lookup_p99_seconds"]
     return {
         "hit_ratio": "no lookups" if ratio is None else f"{ratio:.1%}",
-        "read": f"{_bytes(rates['read_bytes_per_second'])}/s",
-        "write": f"{_bytes(rates['written_bytes_per_second'])}/s",
+        "read": f"{format_bytes(rates['read_bytes_per_second'])}/s",
+        "write": f"{format_bytes(rates['written_bytes_per_second'])}/s",
         "latency": "no lookups" if median is None else f"{_milliseconds(median)} / {_milliseconds(tail)} ms",
     }
 
@@ -90,7 +90,7 @@ def stats_tables(document: Document) -> RenderableType:
     absent = ["-" if document["window_seconds"] else "unknown"] * len(_MEASURES)
     for usage in document["usage"]:
         series, capacity = by_serial.get(usage["xdp_serial"]), usage["capacity_bytes"]
-        fill = f"{usage['used_bytes'] / capacity:.0%} of {_bytes(capacity)}" if capacity else "unknown"
+        fill = f"{usage['used_bytes'] / capacity:.0%} of {format_bytes(capacity)}" if capacity else "unknown"
         cells = _series_cells(series) if series else absent
         cards.add_row(usage["xdp_serial"], *cells, fill, eviction_text(usage))
 
@@ -113,12 +113,6 @@ def _sparkline(history: list[Document], field: str) -> str:
     values = [rates[field] for rates in history]
     top = 1 if field == "hit_ratio" else max(filter(None, values), default=1)
     return "".join("·" if value is None else _BARS[round(value / top * (len(_BARS) - 1))] for value in values)
-
-
-def _bytes(value: float) -> str:
-    units = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-    power = min(int(math.log2(max(value, 1)) // 10), len(units) - 1)
-    return f"{round(value / 1024**power, 1):g} {units[power]}"
 
 
 def _milliseconds(seconds: float) -> str:

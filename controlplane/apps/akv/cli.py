@@ -142,7 +142,7 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         help="number of cards that share the capacity (default: %(default)s)",
     )
     command.add_argument("--json", action="store_true", help="print JSON instead of text")
-    command.add_argument("--svg", type=Path, metavar="FILE", help="also save the report as an image")
+    command.add_argument("--svg", type=_output_file, metavar="FILE", help="also save the report as an image")
 
     engine = command.add_argument_group("vLLM's settings")
     engine.add_argument(
@@ -219,6 +219,14 @@ def _integer(low: int, high: int) -> Callable[[str], int]:
         return int(text)
 
     return parse
+
+
+def _output_file(text: str) -> Path:
+    """Refuse a path now that would fail only after the long work."""
+    path = Path(text)
+    if path.is_dir() or not path.parent.is_dir():
+        raise argparse.ArgumentTypeError(f"expected a file in an existing folder, got {text!r}")
+    return path
 
 
 def _rate(text: str) -> float:

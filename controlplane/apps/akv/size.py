@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import re
 from collections.abc import Iterator
 from dataclasses import asdict
 from functools import partial
@@ -14,6 +15,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from controlplane.apps.akv.progress import with_progress
+from controlplane.base.units import format_bytes
 from controlplane.replay.synthetic import load_workload
 from controlplane.replay.synthetic_agents import generate_agents
 from controlplane.replay.workload import Workload, read_workload
@@ -51,10 +53,15 @@ def run(options: argparse.Namespace) -> int:
         console = Console(markup=False, highlight=False)
         console.print(page, width=min(console.width, _MAX_WIDTH))
     if options.svg:
-        canvas = Console(file=io.StringIO(), width=_MAX_WIDTH, record=True, markup=False, highlight=False)
-        canvas.print(page)
-        canvas.save_svg(options.svg, title="akv size")
+        options.svg.write_text(_svg(page), encoding="utf-8")
     return 0
+
+
+def _svg(page: RenderableType) -> str:
+    canvas = Console(file=io.StringIO(), width=_MAX_WIDTH, record=True, markup=False, highlight=False)
+    canvas.print(page)
+    # Rich's template would make each viewer download a font from a third party.
+    return re.sub(r"@font-face \{.*?\}", "", canvas.export_svg(title="akv size"), flags=re.DOTALL)
 
 
 def _workload(options: argparse.Namespace) -> Workload:
@@ -67,9 +74,11 @@ def _workload(options: argparse.Namespace) -> Workload:
 
 def _render(options: argparse.Namespace, model: Model, report: Report) -> Iterator[RenderableType]:
     layers = ", ".join(f"{count} {kind}" for kind, count in model.layers.items())
-    stored = f"{_size(report.bytes_per_token)} per token"
+    stored = f"{format_bytes(report.bytes_per_token)} per token"
     if report.checkpoint_bytes:
-        stored += f", and up to {_size(report.checkpoint_bytes)} per request for its last window or state"
+        stored += (
+            f", and up to {format_bytes(report.checkpoint_bytes)} per request for its last window or state"
+        )
     source = options.trace.name if options.trace else f"built-in {options.workload}"
     yield _labelled(
         ("Model", f"{options.model}: {layers} layers{' with MLA' if model.is_mla else ''}"),
@@ -86,7 +95,10 @@ def _render(options: argparse.Namespace, model: Model, report: Report) -> Iterat
     break_even = report.break_even_bytes_per_s / 1e9
     yield _labelled(
         ("Unlimited", f"saves {100 * report.unlimited_prefill_saved:.1f} % of the prompt tokens"),
-        ("Suggested", f"{_size(report.suggested_bytes)}, which gives {100 * SUGGESTED_SHARE:.0f} % of that"),
+        (
+            "Suggested",
+            f"{format_bytes(report.suggested_bytes)}, which gives {100 * SUGGESTED_SHARE:.0f} % of that",
+        ),
         (
             "Break-even",
             f"{break_even:,.2f} GB/s ({8 * break_even:,.1f} Gbit/s) from one card to one engine; "
@@ -107,7 +119,7 @@ def _plot(report: Report, cards: int) -> Table:
     for point in report.curve:
         few = cards > 1 and point.conversations_per_card < MIN_CONVERSATIONS_PER_CARD
         table.add_row(
-            _size(point.capacity_bytes),
+            format_bytes(point.capacity_bytes),
             ProgressBar(1, point.prefill_saved, complete_style="cyan"),
             f"{100 * point.prefill_saved:.1f}",
             f"{point.read_bytes_per_s / 1e9:,.2f}",
@@ -126,11 +138,3 @@ def _labelled(*rows: tuple[str, str]) -> Table:
     for row in rows:
         table.add_row(*row)
     return table
-
-
-def _size(size: float) -> str:
-    for unit in ("bytes", "KiB", "MiB", "GiB", "TiB"):
-        if size < 1024:
-            return f"{round(size, 1):g} {unit}"
-        size /= 1024
-    return f"{round(size, 1):g} PiB"

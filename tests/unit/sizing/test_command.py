@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -15,6 +16,7 @@ import pytest
 from controlplane.sizing.config_file import read_config
 from tests.support.akv_command import run_akv, write_conversations, write_trace
 from tests.support.model_configs import CONFIGS
+from tests.support.paths import REPO_ROOT
 
 LLAMA = CONFIGS["Llama-3.3-70B"]
 BLOCK_BYTES = 64 * 320 * 1024
@@ -65,6 +67,13 @@ def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) ->
     assert "evicts on its own" in " ".join(text.split())
     assert "few" not in size("--cards", 1)
     assert "Suggested" in "".join(ElementTree.parse(tmp_path / "size.svg").getroot().itertext())
+    assert 'url("http' not in (tmp_path / "size.svg").read_text()
+
+
+def test_json_keys_are_documented(size: Size) -> None:
+    report = json.loads(size("--json"))
+    section = (REPO_ROOT / "docs/deploy/size.md").read_text().partition("## JSON")[2].partition("\n## ")[0]
+    assert set(re.findall(r"`(\w+)`", section)) == {*report, *report["layout"], *report["curve"][0]}
 
 
 def test_warns_of_too_few_conversations_and_too_long_prompts(size: Size, model: Path) -> None:
@@ -98,6 +107,7 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
     write_conversations(trace, [(0.0, [[0, 1]]), (1.0, [[1, 2]])])
     assert "no cache would help" in error(model, "--trace", trace)
     assert "positive number" in error(model, "--request-rate", "nan")
+    assert "existing folder" in error(model, "--svg", model / "missing/size.svg")
 
 
 class Hub(BaseHTTPRequestHandler):
