@@ -64,6 +64,7 @@ TEST_F(Policy, EvictionAgeCountsFromTheLastUseEvenWithoutWrites) {
 }
 
 TEST_F(Policy, EvictionAgeFollowsTheRecentEvictionsOverDays) {
+  policy = EvictionPolicy(100'000, kDefaultShareTimeout);  // its hash table never grows
   std::uint64_t block = 0;
   for (const std::size_t capacity : {100'000U, 600U}) {
     if (handles.size() > capacity) evict(handles.size() - capacity);
