@@ -55,8 +55,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     names, output = parsed.pop("suites"), parsed.pop("output")
     parsed["repeats"] = parsed["repeats"] or (1 if parsed["quick"] else 5)
     options = Options(**parsed)
+    partial = bool(options.systems or options.sizes or options.batches)
     for name in names:
-        result = Result(suite=name, quick=options.quick)
+        result = Result(suite=name, quick=options.quick, partial=partial)
         try:
             SUITES[name](options, result)
         except (BenchmarkError, LocalClusterError, ClientError, OSError, ValueError) as error:

@@ -27,6 +27,8 @@ def publish(source: Path, docs: Path, pages: Iterable[Path]) -> None:
         result = Result.model_validate_json(path.read_bytes())
         if result.quick:
             print(f"Skipping {path}: it is a --quick run")
+        elif result.partial:
+            print(f"Skipping {path}: to publish it, rerun without --systems, --sizes and --batches")
         else:
             result.save(docs / "benchmarks")
     for page in pages:
@@ -78,6 +80,7 @@ def main() -> None:
         draw_hit_ratios(result, docs / "plots/eviction.svg")
     if result := _load("serving", docs):
         draw_serving(result, docs / "plots/serving.svg")
+    print("The text around the tables is not generated. Check it against `git diff README.md docs/*.md`.")
 
 
 if __name__ == "__main__":

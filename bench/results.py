@@ -46,10 +46,14 @@ def describe_machine() -> dict[str, Any]:
 
 
 class Result(BaseModel):
-    """One run of a benchmark. `samples[unit][case][system]` has one value per repeat."""
+    """One run of a benchmark. `samples[unit][case][system]` has one value per repeat.
+
+    A `partial` run measured only the systems, sizes or batches that its options selected.
+    """
 
     suite: str
     quick: bool = False
+    partial: bool = False
     machine: dict[str, Any] = Field(default_factory=describe_machine)
     conditions: dict[str, Any] = {}
     samples: dict[str, dict[str, dict[str, list[float]]]] = {}

@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from itertools import combinations
+from pathlib import Path
 
 import pytest
 
-from bench.__main__ import main
+from bench.__main__ import SUITES, main
 from bench.measure import LruCache, shuffled
 from bench.peers.clients.base import CacheClient
 from bench.peers.install import run_command
@@ -115,6 +116,19 @@ def test_spdk_total_is_parsed() -> None:
 def test_hung_command_times_out() -> None:
     with pytest.raises(BenchmarkError, match="timed out"):
         run_command("sleep", 60, timeout=0.1)
+
+
+@pytest.mark.parametrize("option", ["--repeats=1", "--systems=akv", "--sizes=64K", "--batches=1"])
+def test_selecting_cases_marks_the_result_as_partial(
+    option: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measure_nothing(*_: object) -> None:
+        """Stand in for a benchmark."""
+
+    monkeypatch.setitem(SUITES, "transfer", measure_nothing)
+    main(["transfer", option, f"--output={tmp_path}"])
+    result = Result.model_validate_json((tmp_path / "transfer.json").read_bytes())
+    assert result.partial == (option != "--repeats=1")
 
 
 @pytest.mark.parametrize("option", ["--repeats=0", "--sizes=64K,0", "--sizes=", "--batches=x"])

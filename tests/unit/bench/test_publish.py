@@ -11,8 +11,8 @@ from bench.results import Result
 from tests.support.paths import REPO_ROOT
 
 
-def example(*, quick: bool = False) -> Result:
-    result = Result(suite="transfer", quick=quick)
+def example(*, quick: bool = False, partial: bool = False) -> Result:
+    result = Result(suite="transfer", quick=quick, partial=partial)
     for case in ("PUT 1 MiB x32", "GET 1 MiB x32", "PUT 2 MiB x32", "GET 2 MiB x32"):
         for value in (1.0, 4.0, 2.0):
             result.add(case, "region", "GB/s", value)
@@ -25,18 +25,18 @@ def test_page_matches_the_committed_results(name: str) -> None:
     assert page.read_text() == render_page(page, REPO_ROOT / "docs"), "run `make performance`"
 
 
-@pytest.mark.parametrize("quick", [False, True])
-def test_only_full_runs_are_published(tmp_path: Path, quick: bool) -> None:
+@pytest.mark.parametrize("kind", ["full", "quick", "partial"])
+def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
     page = tmp_path / "performance.md"
     page.write_text("before\n<!-- benchmark transfer -->\noutdated\n<!-- end -->\nafter\n")
-    example(quick=quick).save(tmp_path / "build")
+    example(quick=kind == "quick", partial=kind == "partial").save(tmp_path / "build")
     publish(tmp_path / "build", tmp_path, [page])
     text = page.read_text()
     assert text.startswith("before\n")
     assert text.endswith("after\n")
     assert "outdated" not in text
-    assert ("| GET 2 MiB x32 | 2.00 |" in text) != quick
-    assert (tmp_path / "benchmarks/transfer.json").exists() != quick
+    assert ("| GET 2 MiB x32 | 2.00 |" in text) == (kind == "full")
+    assert (tmp_path / "benchmarks/transfer.json").exists() == (kind == "full")
 
 
 def test_plot_is_reproducible(tmp_path: Path) -> None:
