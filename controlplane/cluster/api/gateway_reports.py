@@ -20,6 +20,7 @@ T = TypeVar("T")
 
 # Leaves time for the etcd calls within the deadline of the caller's request.
 FORWARD_SECONDS = 2.0
+_RETRY = "retry in a few seconds, or see clustercli alarms"
 _REFUSALS = {error.code: error for error in (InvalidRequest, ResourceExhausted)}
 
 
@@ -100,7 +101,7 @@ class GatewayReports:
     async def _call_leader(self, rpc: Callable[[cache_pb2_grpc.CacheServiceAsyncStub], Awaitable[T]]) -> T:
         api = self._election().leader_api
         if not api:
-            raise Unavailable("no leader is elected: retry in a few seconds, or see clustercli alarms")
+            raise Unavailable(f"no leader is elected: {_RETRY}")
         if api != self._leader_api:
             await self.close()
         if self._channel is None:
@@ -114,4 +115,4 @@ class GatewayReports:
             # The connection may be half-open, or use a certificate that has been replaced since.
             if channel is self._channel:
                 await self.close()
-            raise Unavailable(f"the leader at {api} is unavailable ({failed.text})") from None
+            raise Unavailable(f"the leader at {api} is unavailable ({failed.text}): {_RETRY}") from None
