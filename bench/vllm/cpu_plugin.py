@@ -1,8 +1,8 @@
 """A vLLM plugin that runs the official release's Python code, with its offloading, on an x86 CPU.
 
 `tools/setup-engines` installs it beside the CPU kernels of an older release. It selects the model runner that
-needs no Triton, supplies the kernels that are newer than that release, and replaces CUDA's batched copy and
-its events. Sampling is always greedy, and speculative decoding does not work.
+needs no Triton, supplies the kernels that are newer than that release, and offloads with `memmove`.
+Sampling is always greedy, and speculative decoding does not work.
 """
 
 from __future__ import annotations
@@ -10,11 +10,16 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 import torch
+from typing_extensions import override
+from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStream
+from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
 
 
 def _requests(idx_mapping: Any, query_start_loc: Any) -> Iterator[tuple[int, int, int]]:
@@ -74,9 +79,93 @@ def gumbel_sample_cpu(logits: Any, *_randomness: Any) -> Any:
     return logits.argmax(-1)
 
 
-def _swap_blocks_batch(sources: Any, targets: Any, sizes: Any, _any_order: bool) -> None:
-    for source, target, size in zip(sources.tolist(), targets.tolist(), sizes.tolist(), strict=True):
-        ctypes.memmove(target, source, size)
+def chunk_gated_delta_rule_cpu(
+    checkpoint_offsets: Any = None, checkpoint_slots: Any = None, **arguments: Any
+) -> Any:
+    """Prefill a linear attention layer, and save each request's state after `checkpoint_offsets` tokens.
+
+    The older kernel saves only a final state, so each checkpoint takes another run over its prefix.
+    """
+    kernel = torch.ops._C.chunk_gated_delta_rule_cpu
+    states = arguments["initial_state"]
+    slots = arguments["initial_state_indices"]
+    starts = arguments["cu_seqlens"]
+    for request, length in enumerate(() if checkpoint_offsets is None else checkpoint_offsets.tolist()):
+        if not length:
+            continue
+        checkpoint = int(checkpoint_slots[request])
+        states[checkpoint] = states[slots[request]]
+        prefix = {
+            name: arguments[name].narrow(1, int(starts[request]), length).contiguous()
+            for name in ("query", "key", "value", "g", "beta")
+        }
+        prefix["cu_seqlens"] = starts.new_tensor([0, length])
+        prefix["initial_state_indices"] = slots.new_tensor([checkpoint])
+        kernel(**arguments | prefix)
+    return kernel(**arguments)
+
+
+class _MemmoveStream(CopyStream):
+    """Copies during `submit`, so there is never anything to wait for."""
+
+    _seconds = 0.0
+
+    @override
+    def submit(self, batch: CopyBatch, num_ops: int) -> None:
+        started = time.perf_counter()
+        columns = (column[:num_ops].tolist() for column in (batch.dst_ptrs, batch.src_ptrs, batch.sizes))
+        for target, source, size in zip(*columns, strict=True):
+            ctypes.memmove(target, source, size)
+        self._seconds = time.perf_counter() - started
+
+    @override
+    def done(self) -> bool:
+        return True
+
+    @override
+    def elapsed_seconds(self) -> float:
+        return self._seconds
+
+    @override
+    def wait_for(self, previous: CopyStream) -> None: ...
+
+    @override
+    def wait_for_compute(self) -> None: ...
+
+    @override
+    def make_compute_wait(self) -> None: ...
+
+    @override
+    def synchronize(self) -> None: ...
+
+    @override
+    def abort(self) -> None: ...
+
+
+class _MemmoveEngine(CopyEngine):
+    def __init__(self, device_to_cpu: bool) -> None:
+        self.device_to_cpu = device_to_cpu
+
+    @override
+    def new_stream(self) -> CopyStream:
+        return _MemmoveStream()
+
+    @override
+    def new_batch(self, num_ops: int) -> CopyBatch:
+        sources, targets = np.empty((2, num_ops), np.uint64)
+        return CopyBatch(sources, targets, np.empty(num_ops, np.int64))
+
+
+class MemmoveRuntime(DeviceRuntime):
+    """Lets vLLM offload from a "device" whose KV cache is in host memory."""
+
+    capabilities = RuntimeCapabilities(cpu_offload=True, shared_region=True)
+
+    @override
+    def create_copy_engine(
+        self, *, device_to_cpu: bool, host_memory_is_pinned: bool, page_sizes: Sequence[int]
+    ) -> CopyEngine:
+        return _MemmoveEngine(device_to_cpu)
 
 
 @functools.cache
@@ -85,8 +174,7 @@ def install() -> None:
     from vllm import _cpu_ops  # noqa: PLC0415
     from vllm.model_executor.layers import utils  # noqa: PLC0415
     from vllm.platforms.cpu import CpuPlatform  # noqa: PLC0415
-    from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec  # noqa: PLC0415
-    from vllm.v1.worker.cpu import shm  # noqa: PLC0415
+    from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
 
     for name, function in globals().items():
         if name.endswith("_cpu"):
@@ -95,24 +183,17 @@ def install() -> None:
     check_on_cpu = CpuPlatform.check_and_update_config
 
     def check_config(config: Any) -> None:
-        # The CPU platform insists on spawning, which imports everything again in each process.
+        # Unlike a GPU, the CPU platform insists on spawning its workers and on synchronous scheduling.
         method = os.environ.get("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
+        async_scheduling = config.scheduler_config.async_scheduling
         with patch("vllm.triton_utils.HAS_TRITON", True):
             check_on_cpu(config)
         os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = method
+        config.scheduler_config.async_scheduling = async_scheduling
 
     CpuPlatform.check_and_update_config = staticmethod(check_config)
-
-    schema = "(Tensor sources, Tensor targets, Tensor sizes, bool any_order) -> ()"
-    torch.library.define("_C_cache_ops::swap_blocks_batch", schema)
-    torch.library.impl("_C_cache_ops::swap_blocks_batch", "cpu", _swap_blocks_batch)
-    shm._EventPlaceholder.query = lambda _: True
-    shm._EventPlaceholder.elapsed_time = lambda *_: 1.0
-    CpuPlatform.Stream = shm._StreamPlaceholder
+    DeviceRuntimeFactory.register(CpuPlatform._enum, __name__, MemmoveRuntime.__name__)
 
     # As on a GPU, weights stay in their parameters, where a checksum can read them.
     pack_weight = utils.dispatch_cpu_unquantized_gemm
     utils.dispatch_cpu_unquantized_gemm = lambda layer, **_: pack_weight(layer, remove_weight=False)
-
-    # vLLM's own connector, for comparisons.
-    CPUOffloadingSpec.get_worker = lambda spec, kv_caches: spec.create_worker(kv_caches)

@@ -23,7 +23,6 @@ from torch.nn import functional
 UNUSED_PACKAGES = (
     "sgl_kernel",
     "soundfile",
-    "torchvision",
     "sglang.srt.multimodal.exact_gpu_image_preprocess",
 )
 
@@ -43,9 +42,8 @@ class UnusedPackageImporter:
 
 
 def replace_gpu_packages() -> None:
-    # These check once for optional packages, and must not find the substitutes.
+    # This checks once for optional packages, and must not find the substitutes.
     import_module("torch._dynamo")
-    import_module("transformers.utils").is_torchvision_available()
     sys.meta_path.insert(0, UnusedPackageImporter())
     # SGLang has its own substitutes for Triton and streams, which it installs only on Apple hardware.
     with (
