@@ -19,7 +19,7 @@ spec:
               - {name: akv-client, mountPath: /out}
         containers:
           - name: vllm
-            image: vllm/vllm-openai:v0.35.0
+            image: vllm/vllm-openai:v0.36.0
             command:
               - sh
               - -ec

@@ -4,7 +4,7 @@ servingEngineSpec:
   modelSpec:
     - name: smol
       repository: vllm/vllm-openai
-      tag: v0.35.0
+      tag: v0.36.0
       modelURL: HuggingFaceTB/SmolLM2-135M-Instruct
       replicaCount: 2
       requestCPU: 4

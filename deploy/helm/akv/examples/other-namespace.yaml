@@ -1,7 +1,7 @@
 # Two vLLM replicas that use the card cluster of the release `akv` in the namespace `kv-cache`.
 replicas: 2
 engine:
-  image: vllm/vllm-openai:v0.35.0
+  image: vllm/vllm-openai:v0.36.0
   model: HuggingFaceTB/SmolLM2-135M-Instruct
   resources:
     limits: {nvidia.com/gpu: 1}

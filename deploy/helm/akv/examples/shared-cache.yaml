@@ -1,7 +1,7 @@
 # Two vLLM replicas that share a card cluster of three storage pods.
 replicas: 2
 engine:
-  image: vllm/vllm-openai:v0.35.0
+  image: vllm/vllm-openai:v0.36.0
   model: HuggingFaceTB/SmolLM2-135M-Instruct
   args: [--enable-prompt-tokens-details]
   resources:

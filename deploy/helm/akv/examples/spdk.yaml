@@ -1,7 +1,7 @@
 # kv-spdk over RDMA. It needs an image built on a base with SPDK, and a namespace that allows privileged pods.
 profile: spdk
 engine:
-  image: vllm/vllm-openai:v0.35.0
+  image: vllm/vllm-openai:v0.36.0
   model: HuggingFaceTB/SmolLM2-135M-Instruct
   resources:
     limits: {nvidia.com/gpu: 1}
