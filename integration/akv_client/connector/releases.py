@@ -1,0 +1,55 @@
+"""The engine releases that the connectors are tested with.
+
+The connectors rely on their engines' internals, where a change can produce wrong blocks without any error.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+
+logger = logging.getLogger(__name__)
+
+# An "x" stands for any number. vLLM's patch releases only fix bugs; those of the others add features.
+TESTED_RELEASES = {"vLLM": "0.36.x", "SGLang": "1.0.1", "LMCache": "0.5.7.post1"}
+OVERRIDE_VARIABLE = "AKV_UNTESTED_RELEASE"
+
+
+def _release(version: str) -> str:
+    """Drop a build label such as "+cpu"."""
+    return version.partition("+")[0]
+
+
+def _is_tested(engine: str, version: str) -> bool:
+    pattern = re.escape(TESTED_RELEASES[engine]).replace("x", r"\d+")
+    return re.fullmatch(pattern, _release(version)) is not None
+
+
+def may_clear_namespace(engine: str, version: str) -> bool:
+    """Return False, with a warning, for an untested release, which may ask for that without an operator."""
+    if _is_tested(engine, version):
+        return True
+    logger.warning("akv: the untested %s %s may not clear the namespace; use clustercli", engine, version)
+    return False
+
+
+def check_release(engine: str, version: str) -> None:
+    """Refuse an untested release, unless `$AKV_UNTESTED_RELEASE` names it, as in `vllm==0.37.0`.
+
+    Args:
+        engine: A key of `TESTED_RELEASES`.
+        version: The installed version. A build label such as "+cpu" is ignored.
+
+    Raises:
+        ImportError: The release is neither tested nor named.
+    """
+    if _is_tested(engine, version):
+        return
+    name = f"{engine.lower()}=={_release(version)}"
+    if os.getenv(OVERRIDE_VARIABLE) != name:
+        raise ImportError(
+            f"akv supports {engine} {TESTED_RELEASES[engine]}, but {engine} {version} is installed; "
+            f"change the release, or set {OVERRIDE_VARIABLE}={name} to run it at the risk of wrong output"
+        )
+    logger.warning("akv: %s %s is untested, so its output may be wrong", engine, version)

@@ -1,0 +1,39 @@
+"""The connectors refuse untested releases of their engines."""
+
+import importlib
+import sys
+from types import SimpleNamespace
+
+import pytest
+from akv_client.connector.releases import (
+    OVERRIDE_VARIABLE,
+    TESTED_RELEASES,
+    check_release,
+    may_clear_namespace,
+)
+
+pytestmark = pytest.mark.parametrize("engine", TESTED_RELEASES)
+
+
+def test_untested_release_is_named_before_the_engine_is_used(
+    engine: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, engine.lower(), SimpleNamespace(__version__="9.1.0"))
+    with pytest.raises(ImportError, match=f"{engine} 9.1.0 is installed"):
+        importlib.import_module(f"akv_client.{engine.lower()}")
+
+
+def test_build_label_is_accepted_but_a_development_build_is_not(engine: str) -> None:
+    release = TESTED_RELEASES[engine].replace("x", "1")
+    check_release(engine, f"{release}+cpu")
+    assert may_clear_namespace(engine, release)
+    with pytest.raises(ImportError):
+        check_release(engine, f"{release}.dev5")
+
+
+def test_override_admits_one_release_which_cannot_clear(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(OVERRIDE_VARIABLE, f"{engine.lower()}==9.1.0")
+    check_release(engine, "9.1.0+cpu")
+    assert not may_clear_namespace(engine, "9.1.0")
+    with pytest.raises(ImportError):
+        check_release(engine, "9.2.0")
