@@ -185,6 +185,15 @@ class Driver:
         )
         role_switch._release_prefix_cache_for_role_switch(scheduler)
 
+    def clear(self) -> None:
+        """Clear the backend as a caller would that a later release of SGLang adds."""
+        self._backend.clear()
+
+    def fingerprint(self) -> dict[str, str]:
+        """Return the exported digests by part."""
+        [family] = REGISTRY.restricted_registry(["sglang:akv_fingerprint_info"]).collect()
+        return {sample.labels["part"]: sample.labels["digest"] for sample in family.samples if sample.value}
+
     def counter(self, name: str) -> float:
         return REGISTRY.get_sample_value(f"sglang:akv_{name}_total") or 0
 

@@ -1,13 +1,20 @@
 """Writes tiny random checkpoints into the directory given as argument. Runs in the engine's environment."""
 
 import json
+import shutil
 import sys
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
+from transformers import (
+    AutoConfig,
+    AutoModelForCausalLM,
+    LlavaConfig,
+    LlavaForConditionalGeneration,
+    PreTrainedTokenizerFast,
+)
 
 HIDDEN = 128
 COMMON = {
@@ -37,6 +44,19 @@ def layers(pattern: str) -> dict[str, object]:
     return {"num_hidden_layers": len(pattern), "layer_types": [names[letter] for letter in pattern]}
 
 
+def add_mtp_layer(source: Path, directory: Path) -> None:
+    """Copy a Qwen3-Next model, and add a layer for multi-token prediction that repeats its last layer."""
+    shutil.copytree(source, directory)
+    weights = load_file(source / "model.safetensors")
+    last_layer = f"model.layers.{AutoConfig.from_pretrained(source).num_hidden_layers - 1}."
+    for name in [name for name in weights if name.startswith(last_layer)]:
+        weights[name.replace(last_layer, "mtp.layers.0.")] = weights[name].clone()
+    for norm in ("norm", "pre_fc_norm_hidden", "pre_fc_norm_embedding"):
+        weights[f"mtp.{norm}.weight"] = weights["model.norm.weight"].clone()
+    weights["mtp.fc.weight"] = torch.eye(HIDDEN).repeat(1, 2)
+    save_file(weights, directory / "model.safetensors")
+
+
 def write_adapter(directory: Path, rank: int = 8) -> None:
     directory.mkdir()
     layer = "base_model.model.model.layers.0.self_attn.q_proj"
@@ -49,12 +69,46 @@ def write_adapter(directory: Path, rank: int = 8) -> None:
     (directory / "adapter_config.json").write_text(json.dumps(config))
 
 
-def write_tokenizer(directory: Path) -> None:
+def write_tokenizer(directory: Path, **special_tokens: str) -> None:
     """Write a tokenizer that spells token 7 as "<7>"."""
     vocabulary = {f"<{token}>": token for token in range(512)}
     tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="<0>"))
-    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(directory)
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer, **special_tokens).save_pretrained(directory)
     AutoConfig.for_model("llama").save_pretrained(directory)  # Without one, vLLM retries for seconds.
+
+
+def write_llava(directory: Path) -> None:
+    """Write a model that turns an image into 400 tokens. A chat's prompt is its image and one more token."""
+    torch.manual_seed(8)
+    vision = COMMON | {"model_type": "clip_vision_model", "image_size": 280, "patch_size": 14}
+    config = LlavaConfig(
+        vision_config=vision, text_config=COMMON | {"model_type": "llama"}, image_token_index=511
+    )
+    write_tokenizer(directory, image_token="<511>")
+    LlavaForConditionalGeneration(config).save_pretrained(directory)
+    # vLLM expects the names that published checkpoints have.
+    file = directory / "model.safetensors"
+    weights = {
+        name.replace("vision_tower.", "vision_tower.vision_model."): tensor.clone()
+        for name, tensor in load_file(file).items()
+    }
+    save_file(weights, file)
+    processor = {
+        "processor_class": "LlavaProcessor",
+        "patch_size": 14,
+        "num_additional_image_tokens": 1,
+        "vision_feature_select_strategy": "default",
+    }
+    images = {
+        "image_processor_type": "CLIPImageProcessor",
+        "size": 280,
+        "crop_size": 280,
+        "image_mean": [0.5] * 3,
+        "image_std": [0.25] * 3,
+    }
+    (directory / "processor_config.json").write_text(json.dumps(processor))
+    (directory / "preprocessor_config.json").write_text(json.dumps(images))
+    (directory / "chat_template.jinja").write_text("<511><7>")
 
 
 if __name__ == "__main__":
@@ -101,5 +155,7 @@ if __name__ == "__main__":
         shared_expert_intermediate_size=128,
         **layers("LLLF"),
     )
+    add_mtp_layer(root / "qwen3_next", root / "mtp/qwen3_next")
+    write_llava(root / "llava")
     write_adapter(root / "adapter")
     write_tokenizer(root / "tokenizer")

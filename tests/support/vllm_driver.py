@@ -2,30 +2,80 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
-from akv_client.connector.keys import AdapterFingerprints, fingerprint
+from akv_client.connector.keys import fingerprint_parts
 from akv_client.vllm import AkvConnector
-from akv_client.vllm.identity import describe_model, request_root
-from akv_client.vllm.pool import host_memory
+from akv_client.vllm.identity import describe_model
+from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.weights import checksum_weights
+from vllm import SamplingParams
+from vllm.config import SpeculativeConfig
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.engine.arg_utils import EngineArgs
+from vllm.lora.request import LoRARequest
 from vllm.model_executor.model_loader.reload import record_metadata_for_reloading
+from vllm.multimodal.inputs import (
+    MultiModalBatchedField,
+    MultiModalFeatureSpec,
+    MultiModalFieldElem,
+    MultiModalKwargsItem,
+    PlaceholderRange,
+)
+from vllm.utils.hashing import sha256
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.request import Request
+
+
+def make_request(adapter: str | None = None, image: str | None = None, **tensors: int) -> Request:
+    """Return a prompt of two blocks of four tokens. The second can be an image with this identifier."""
+    features = []
+    if image:
+        fields = {
+            name: MultiModalFieldElem(
+                torch.full([1024 if name == "pixels" else 3], value), MultiModalBatchedField()
+            )
+            for name, value in tensors.items()
+        }
+        features.append(
+            MultiModalFeatureSpec(MultiModalKwargsItem(fields), "image", image, PlaceholderRange(4, 4))
+        )
+    init_none_hash(sha256)
+    return Request(
+        "request",
+        [1] * 8,
+        SamplingParams(),
+        None,
+        mm_features=features,
+        lora_request=LoRARequest(Path(adapter).name, 1, adapter) if adapter else None,
+        block_hasher=get_request_block_hasher(4, sha256),
+    )
 
 
 class Driver:
     def _config(self, model: str, flags: dict[str, Any]) -> Any:
         return EngineArgs(model=model, skip_tokenizer_init=True, **flags).create_engine_config()
 
-    def fingerprint(self, model: str, flags: dict[str, Any]) -> str:
-        return fingerprint(describe_model(self._config(model, flags), None)).hex()
+    def fingerprint(self, model: str, flags: dict[str, Any]) -> dict[str, str]:
+        """Return the digests by part. `flags` may also have a "model_id" and an "environment"."""
+        model_id = flags.pop("model_id", None)
+        speculative = flags.pop("speculative_config", None)
+        with patch.dict(os.environ, flags.pop("environment", {})):
+            config = self._config(model, flags)
+            if speculative:  # Added afterwards, because vLLM refuses it on a CPU.
+                config.speculative_config = SpeculativeConfig(
+                    **speculative,
+                    target_model_config=config.model_config,
+                    target_parallel_config=config.parallel_config,
+                )
+            return fingerprint_parts(describe_model(config, model_id))
 
     def refusal(self, model: str, flags: dict[str, Any]) -> str | None:
         """Return the connector's error for these flags, if any."""
@@ -37,14 +87,18 @@ class Driver:
             return str(error)
         return None
 
-    def caches_media(self, model: str, flags: dict[str, Any], processor_cache_gb: int) -> bool:
-        config = self._config(model, flags)
-        config.model_config.multimodal_config = SimpleNamespace(mm_processor_cache_gb=processor_cache_gb)
-        request = SimpleNamespace(resumable=False, mm_features=["image"], lora_request=None)
-        return request_root(config, b"root", request, AdapterFingerprints()) is not None
-
-    def host_memory_mib(self, cgroup_root: str) -> list[int]:
-        return [size >> 20 for size in host_memory(Path(cgroup_root))]
+    def block_keys(self, model: str, flags: dict[str, Any], prompts: list[dict[str, Any]]) -> list[list[str]]:
+        """Give a new engine the prompts of `make_request`, and return their keys after a block of output."""
+        identifier = RequestIdentifier(self._config(model, flags))
+        running = []
+        for prompt in prompts:
+            request = make_request(**prompt)
+            keys = identifier.identify(b"engine", request)
+            assert keys is not None
+            assert len(keys.block_hashes()) == 2
+            request.append_output_token_ids([2] * 4)
+            running.append(keys)
+        return [[(keys.root + block).hex() for block in keys.block_hashes()] for keys in running]
 
     def checksums(self) -> list[str]:
         """Return a layer's checksum twice each: as loaded, with two rows swapped, and with hidden weights."""

@@ -20,7 +20,7 @@ class ConnectorOptions:
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
         secret_file: File with the namespace's secret in hex. A file, because engines log their options.
-        model_id: Identifies the weights in keys, in place of their Hub commit or content hash.
+        model_id: Stands for the model's large weight files in keys, so that they are not hashed.
         lookup_timeout: Seconds that a request may wait for its lookup.
         io_timeout: Seconds for one batch of reads or writes.
         transfer_timeout: Seconds for a whole load or store, including its time in the queue.

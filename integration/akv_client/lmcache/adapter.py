@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any, TypeVar
 
+import lmcache
 from lmcache.lmcache_native import Bitmap
 from lmcache.logging import init_logger
 from lmcache.v1.distributed.api import MemoryLayoutDesc, MemoryResidency, MemorySegment, MemoryTags, ObjectKey
@@ -19,11 +20,12 @@ from lmcache.v1.memory_management import MemoryObj
 
 from akv_client.connector.chains import ChainIndex
 from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.releases import may_clear_namespace
 from akv_client.connector.stats import COUNTERS
 from akv_client.connector.store import CONCURRENT_LOADS, BlockStore, memory_at
 from akv_client.connector.tasks import Task
 from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard, observe_windows
-from akv_client.lmcache.keys import KeyGroup, group_keys
+from akv_client.lmcache.keys import KeyGroup, ModelFingerprints, group_keys
 from akv_client.lmcache.tasks import TaskResults
 
 logger = init_logger(__name__)
@@ -58,7 +60,7 @@ class AkvL2Adapter(L2AdapterInterface):
                 'AkvL2Adapter needs the option "model_id", because LMCache does not pass it the revision, '
                 "quantization or config overrides of the model; choose a name that changes whenever they do"
             )
-        self._model_id = self._options.model_id
+        self._models = ModelFingerprints(self._options.model_id)
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._chains = ChainIndex()
         # The parts that lookups have named so far, by model and rank.
@@ -106,7 +108,7 @@ class AkvL2Adapter(L2AdapterInterface):
         self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc], deadline: float
     ) -> Bitmap:
         cache_keys, positions = [], []
-        for group in group_keys(self._model_id, keys, (layouts[key.object_group_id] for key in keys)):
+        for group in group_keys(self._models, keys, (layouts[key.object_group_id] for key in keys)):
             self._chains.record(group.hashes)  # Only lookups carry a whole prompt.
             self._parts.setdefault((group.first.model_name, group.first.kv_rank), set()).add(group.part)
             cache_keys += group.cache_keys()
@@ -194,7 +196,7 @@ class AkvL2Adapter(L2AdapterInterface):
         async def task() -> _T:
             try:
                 layouts = (MemoryLayoutDesc(obj.get_shapes(), obj.get_dtypes()) for obj in objects)
-                return await transfer(group_keys(self._model_id, keys, layouts), buffers, deadline)
+                return await transfer(group_keys(self._models, keys, layouts), buffers, deadline)
             finally:
                 if self._store.is_busy(buffers):
                     self._background.submit(release())
@@ -213,14 +215,16 @@ class AkvL2Adapter(L2AdapterInterface):
     def reset(self) -> None:
         """Switch to keys that nobody else has, because the engine may be about to load other weights."""
         self._flush_stores()
-        self._model_id = secrets.token_hex()
+        self._models = ModelFingerprints(secrets.token_hex())
         logger.info("akv: after a reset, this server shares no chunks until /cache/clear or a restart")
 
     def clear(self) -> None:
         """Clear the namespace, after the queued stores, which would otherwise bring old chunks back."""
+        if not may_clear_namespace("LMCache", lmcache.__version__):
+            return
         self._flush_stores()
         self._store.clear()
-        self._model_id = str(self._options.model_id)
+        self._models = ModelFingerprints(str(self._options.model_id))
 
     def _flush_stores(self) -> None:
         for queue in self._store_queues:
@@ -238,6 +242,7 @@ class AkvL2Adapter(L2AdapterInterface):
             "type": type(self).__name__,
             "is_healthy": True,  # LMCache keeps serving without the gateway.
             "gateway_connected": self._store.available,
+            "fingerprints": self._models.parts(),
             **self._totals,
             **self._store.client.counters,
         }

@@ -3,12 +3,54 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import lmcache
+from lmcache.logging import init_logger
 from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
 
-from akv_client.connector.keys import fingerprint, part_key
+from akv_client.connector.keys import fingerprint, fingerprint_parts, format_parts, part_key
+from akv_client.connector.sources import Sources
+
+logger = init_logger(__name__)
+
+
+class ModelFingerprints:
+    """Fingerprints of the models that a server's engines name, each computed at its first use.
+
+    The name counts even if it is a path, because nothing else tells apart two fine-tunes on one server.
+    """
+
+    def __init__(self, model_id: str) -> None:
+        self._model_id = model_id
+        self._fingerprints: dict[str, bytes] = {}
+        self._parts: dict[str, dict[str, str]] = {}
+
+    def get(self, name: str) -> bytes:
+        if name not in self._fingerprints:
+            description = {
+                "weights": self._model_id,
+                "name": name,
+                "files": self._describe_files(name),
+                "code": ["lmcache", lmcache.__version__],
+            }
+            self._fingerprints[name] = fingerprint(description)
+            self._parts[name] = fingerprint_parts(description)
+            logger.info("akv: fingerprint parts of %s: %s", name, format_parts(self._parts[name]))
+        return self._fingerprints[name]
+
+    def parts(self) -> dict[str, dict[str, str]]:
+        """Return the digests by model and part."""
+        return self._parts.copy()
+
+    def _describe_files(self, name: str) -> object:
+        """Describe the model's small files, if its name is a directory that this server can read too."""
+        with suppress(OSError):
+            if Path(name, "config.json").is_file():
+                return Sources(self._model_id, logger).files(name)
+        return None
 
 
 @dataclass
@@ -32,14 +74,14 @@ class KeyGroup:
 
 
 def group_keys(
-    model_id: str, keys: Sequence[ObjectKey], layouts: Iterable[MemoryLayoutDesc]
+    models: ModelFingerprints, keys: Sequence[ObjectKey], layouts: Iterable[MemoryLayoutDesc]
 ) -> list[KeyGroup]:
     """Group a batch by model, rank, object group, salt and layout, given one layout per key."""
     groups: dict[object, tuple[bytes, KeyGroup]] = {}
     for position, (key, layout) in enumerate(zip(keys, layouts, strict=True)):
         part = (key.kv_rank, key.object_group_id, tuple(map(tuple, layout.shapes)), tuple(layout.dtypes))
         if (common := (key.model_name, key.cache_salt, part)) not in groups:
-            root = fingerprint(["lmcache", lmcache.__version__, model_id, key.model_name, key.cache_salt])
+            root = fingerprint([models.get(key.model_name), key.cache_salt])
             groups[common] = root, KeyGroup(key, fingerprint(part))
         root, group = groups[common]
         group.positions.append(position)

@@ -9,17 +9,20 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any, NoReturn
 
+import sglang
 import torch
 from sglang.srt.mem_cache import hicache_storage as hicache
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
-from akv_client.connector.keys import fingerprint, part_key
+from akv_client.connector.keys import fingerprint, fingerprint_parts, format_parts, part_key
 from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.releases import may_clear_namespace
 from akv_client.connector.store import BlockStore
 from akv_client.sglang.guard import BATCH_SLOTS, Direction, PageGuard
-from akv_client.sglang.identity import WeightUpdates, describe_model, describe_rank
+from akv_client.sglang.identity import describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
 from akv_client.sglang.pool import HostPages
+from akv_client.sglang.updates import WeightUpdates
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +36,15 @@ _SGLANG_OPTIONS = {
     "file_storage_path",
 }
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
+
+
+def _serves_clear_request() -> bool:
+    """Return True inside the scheduler's handler of `/hicache/storage-backend/clear`.
+
+    SGLang also clears its backend for reasons of its own, as in a switch between prefill and decode, and
+    passes no reason. Any caller that is not recognized here counts as one of those.
+    """
+    return any(frame.name == "clear_hicache_storage_wrapped" for frame in traceback.extract_stack())
 
 
 def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[int]:
@@ -68,7 +80,9 @@ class AkvStorage(hicache.HiCacheStorage):
             {name: value for name, value in config.extra_config.items() if name not in _SGLANG_OPTIONS}
         )
         self._config = config
-        self._fingerprint = fingerprint(describe_model(self._options.model_id))
+        self._model = describe_model(self._options.model_id)
+        self._fingerprint = fingerprint(self._model)
+        self._announced_update: object = None
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
         self._pools: dict[str, HostPages] = {}
@@ -77,7 +91,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         super().register_mem_pool_host(mem_pool_host)
-        self._weight_updates = WeightUpdates(mem_pool_host)
+        self._weight_updates = WeightUpdates(mem_pool_host, self._model["weights"])
         self.register_mem_host_pool_v2(mem_pool_host, _KV)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
@@ -106,6 +120,15 @@ class AkvStorage(hicache.HiCacheStorage):
             name,
             transfers,
         )
+        self._announce_fingerprint(self._weight_updates.describe())
+
+    def _announce_fingerprint(self, update: object) -> None:
+        """Log and export the parts of this rank's keys."""
+        self._announced_update = update
+        layout = {name: pages.parts for name, pages in self._pools.items()}
+        parts = fingerprint_parts(self._model | {"update": update, "layout": layout})
+        self._metrics.set_fingerprint(parts)
+        logger.info("akv: fingerprint parts: %s", format_parts(parts))
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
@@ -151,16 +174,22 @@ class AkvStorage(hicache.HiCacheStorage):
         return self._transfer_all("store", transfers, prefix or ())
 
     def clear(self) -> None:
-        """Clear the namespace, unless SGLang asks only because this engine switches to prefill or decode."""
-        if not any(frame.filename.endswith("/role_switch.py") for frame in traceback.extract_stack()):
+        """Clear the namespace for all engines, but only if an operator asked for it."""
+        if not _serves_clear_request():
+            logger.info("akv: the namespace is kept; only /hicache/storage-backend/clear clears it")
+        elif may_clear_namespace("SGLang", sglang.__version__):
             self._store.clear()
 
     def close(self) -> None:
+        self._metrics.set_fingerprint({})
         self._store.close()
 
     def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
         """Return the pages' hashes, which are the same for every rank and pool."""
-        root = fingerprint([self._fingerprint, self._weight_updates.describe()])
+        update = self._weight_updates.describe()
+        if update != self._announced_update:
+            self._announce_fingerprint(update)
+        root = fingerprint([self._fingerprint, update])
         return [root + page.encode() for page in page_hashes]
 
     def _cache_keys(self, pool: str, hashes: Sequence[bytes]) -> list[bytes]:

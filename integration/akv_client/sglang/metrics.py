@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
 
-from prometheus_client import Counter, Histogram
+from prometheus_client import Counter, Gauge, Histogram
 
 from akv_client.connector.stats import COUNTERS, HISTOGRAMS, LATENCY_BUCKETS
 from akv_client.connector.store import BlockStore
@@ -31,12 +31,29 @@ def _recorders() -> dict[str, Callable[[float], None]]:
     }
 
 
+@cache
+def _fingerprint_gauge() -> Gauge:
+    text = "1 for the current digest of each part of the fingerprint. Engines share pages if all are equal."
+    return Gauge("sglang:akv_fingerprint_info", text, ["part", "digest"], multiprocess_mode="livemax")
+
+
 class MetricsExporter:
     def __init__(self, store: BlockStore) -> None:
         self._store = store
         self._recorders = _recorders()
         self._lock = threading.Lock()
         self._exported = store.client.counters
+        self._parts: Mapping[str, str] = {}
+
+    def set_fingerprint(self, parts: Mapping[str, str]) -> None:
+        """Replace the exported digests, by part. Thread-safe."""
+        with self._lock:
+            # A series cannot be removed from metrics that several processes share.
+            for part, digest in self._parts.items() - parts.items():
+                _fingerprint_gauge().labels(part, digest).set(0)
+            for part, digest in parts.items():
+                _fingerprint_gauge().labels(part, digest).set(1)
+            self._parts = parts
 
     def export(self) -> None:
         """Move the statistics recorded since the previous call into the metrics. Thread-safe."""

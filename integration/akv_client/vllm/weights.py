@@ -15,25 +15,32 @@ logger = init_logger("vllm.akv")
 
 _SLICE_BYTES = 4 << 20  # Bounds the temporary device memory to six times this.
 # Layers drop scalar scales after loading, and may quantize to as little as an eighth.
-_MIN_LAYER_BYTES, _MAX_COMPRESSION = 4096, 8
+_MIN_LAYER_BYTES = 4096
+_MAX_COMPRESSION = 8
 
 
 def _has_hidden_weights(layer: torch.nn.Module) -> bool:
     """Return True if a kernel moved the layer's weights out of its parameters."""
-    declared = sum(tensor.nbytes for tensor in LAYERWISE_INFO[layer].restore_metadata[0].values())
-    held = sum(tensor.nbytes for _, tensor in _weights(layer)) if declared > _MIN_LAYER_BYTES else declared
+    parameters, _buffers = LAYERWISE_INFO[layer].restore_metadata
+    declared = sum(tensor.nbytes for tensor in parameters.values())
+    if declared <= _MIN_LAYER_BYTES:
+        return False
+    held = sum(tensor.nbytes for _, tensor in _weights(layer))
     return bool(held * _MAX_COMPRESSION < declared)
 
 
 def _checksum(tensors: list[torch.Tensor]) -> bytes:
     """Hash a random linear combination, modulo 2^64, of each slice of each tensor's storage."""
-    generator, digest = torch.Generator().manual_seed(0), hashlib.sha256()
+    digest = hashlib.sha256()
+    generator = torch.Generator().manual_seed(0)
     factors = torch.randint(1 << 62, [_SLICE_BYTES // 4], generator=generator, device="cpu") * 2 + 1
     for tensor in tensors:
         data = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
-        aligned, factors = len(data) // 4 * 4, factors.to(tensor.device)
-        slices = [*data[:aligned].view(torch.int32).split(len(factors)), data[aligned:]]
-        digest.update(str(torch.stack([(s * factors[: len(s)]).sum() for s in slices]).tolist()).encode())
+        factors = factors.to(tensor.device)
+        aligned = len(data) // 4 * 4
+        slices = [*torch.split(data[:aligned].view(torch.int32), len(factors)), data[aligned:]]
+        sums = torch.stack([(words * factors[: len(words)]).sum() for words in slices])
+        digest.update(str(sums.tolist()).encode())
     return digest.digest()
 
 

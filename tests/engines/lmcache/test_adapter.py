@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from xmlrpc.client import Fault
 
@@ -143,6 +144,17 @@ def test_keys_cover_everything_that_changes_a_chunk(cache: Lmcache, prompt: list
             assert cache.serve(prompt, **fields) == hits, fields
     cache.open(model_id="v2")
     assert cache.retrieve(prompt) == 0
+
+
+def test_keys_cover_the_small_files_of_a_local_model(
+    cache: Lmcache, prompt: list[int], tmp_path: Path
+) -> None:
+    for file, hits in [("config.json", 0), ("README.md", 10), ("preprocessor_config.json", 0)]:
+        (tmp_path / file).write_text("{}")
+        cache.open()
+        assert cache.serve(prompt, model=str(tmp_path)) == hits
+        digest = cache.status("fingerprints")[str(tmp_path)]["files"]
+        assert f"files={digest}" in cache.read_log()
 
 
 def test_prefix_needs_every_rank(testbed: EngineTestbed, cache: Lmcache) -> None:

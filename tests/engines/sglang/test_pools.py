@@ -183,6 +183,36 @@ def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[
         assert backend.rpc.store(keys, [0, 1, 2]) == [True] * 3
 
 
+@pytest.mark.parametrize(
+    ("flags", "part"),
+    [
+        (["--model-path={}"], "files"),
+        (["--tokenizer-path={}"], "files"),
+        (["--quantization-param-path={}/settings.json"], "quantization"),
+        (["--lora-paths=tuned={}"], "adapters"),
+        (["--speculative-algorithm=STANDALONE", "--speculative-draft-model-path={}"], "draft"),
+    ],
+)
+def test_files_count_by_content_and_the_part_that_differs_is_shown(
+    backend: Backend, keys: list[str], models: Path, tmp_path: Path, flags: list[str], part: str
+) -> None:
+    def open_copy(name: str, settings: str) -> Any:
+        directory = shutil.copytree(models / "llama", tmp_path / name, dirs_exist_ok=True)
+        (directory / "settings.json").write_text(settings)
+        backend.open([flag.format(directory) for flag in flags], model_id="named")
+        return backend.rpc.fingerprint()
+
+    original = open_copy("original", "1")
+    backend.rpc.store(keys, [0, 1, 2])
+    assert open_copy("copy", "1") == original
+    assert backend.rpc.look_up(keys) == 3
+
+    edited = open_copy("original", "2")
+    assert backend.rpc.look_up(keys) == 0
+    assert [name for name in edited if edited[name] != original[name]] == [part]
+    assert f"{part}={edited[part]}" in backend.read_log()
+
+
 def test_same_weights_share_pages(backend: Backend, keys: list[str], models: Path, tmp_path: Path) -> None:
     backend.open()
     backend.rpc.store(keys[:2], [0, 1])
@@ -243,10 +273,11 @@ def test_pages_are_not_reused_while_the_gateway_may_access_them(
     wait_until(lambda: all(all(transfer(pool, free[pool])) for pool in pools), "transfers to resume")
 
 
-def test_role_switch_keeps_the_pages(backend: Backend, keys: list[str]) -> None:
+def test_clear_that_no_operator_asked_for_keeps_the_pages(backend: Backend, keys: list[str]) -> None:
     backend.open()
     backend.rpc.store(keys, [0, 1, 2])
     backend.rpc.switch_role()
+    backend.rpc.clear()
     assert backend.rpc.look_up(keys) == 3
 
 

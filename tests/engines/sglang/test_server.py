@@ -145,17 +145,24 @@ def test_weight_update_changes_the_keys(engine: SglangServer, prompt: StoredProm
     assert prompt.repeat() == 0
 
 
-def test_overwritten_checkpoint_gets_new_keys(
-    testbed: EngineTestbed, engine: SglangServer, models: Path, tmp_path: Path
+def test_updated_weights_count_by_content(
+    engine: SglangServer, prompt: StoredPrompt, models: Path, tmp_path: Path
 ) -> None:
-    chat = testbed.tokens(TOKENS + 5)
-    for weights in ("llama", "retrained/llama"):
-        shutil.copytree(models / weights, tmp_path, copy_function=shutil.copy, dirs_exist_ok=True)
-        engine.call("POST", "/update_weights_from_disk", {"model_path": str(tmp_path)})
-        for cached in (0, TOKENS):
-            assert engine.complete(chat).cached_tokens == cached
-            engine.evict()
-        engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
+    parts = engine.metric("akv_fingerprint_info")
+    updates = [
+        ("llama", "latest", TOKENS),
+        ("retrained/llama", "latest", 0),
+        ("retrained/llama", "copy", TOKENS),
+        ("llama", "copy", TOKENS),
+    ]
+    for weights, directory, cached in updates:
+        path = shutil.copytree(models / weights, tmp_path / directory, dirs_exist_ok=True)
+        engine.call("POST", "/update_weights_from_disk", {"model_path": str(path)})
+        completion = engine.complete(prompt.tokens)
+        assert completion.cached_tokens == cached
+        assert_same_output(completion, engine.complete(prompt.tokens, cache_salt=f"{weights} {directory}"))
+        assert engine.metric("akv_fingerprint_info") == parts > 0
+        engine.evict()
 
 
 def test_pages_of_old_weights_are_not_stored_under_new_keys(

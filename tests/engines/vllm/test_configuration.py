@@ -1,8 +1,6 @@
-"""Refusals, fingerprints and memory limits, with vLLM's own configuration classes but without a server."""
+"""Refusals, fingerprints and keys, with vLLM's own configuration classes but without a server."""
 
-import os
-import subprocess
-import sys
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,15 +16,6 @@ from tests.support.vllm_testbed import VllmTestbed
 def driver(testbed: VllmTestbed) -> Iterator[Any]:
     with EngineProcess(testbed, "vllm-driver", "tests.support.vllm_driver") as process:
         yield process.wait_ready().rpc
-
-
-def test_unsupported_vllm_release_is_named(tmp_path: Path) -> None:
-    (tmp_path / "vllm.py").write_text("__version__ = '0.31.0'")
-    command = [sys.executable, "-c", "import akv_client.vllm"]
-    result = subprocess.run(
-        command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, check=False
-    )
-    assert result.stderr.endswith(b"akv supports vLLM 0.35.x, but vLLM 0.31.0 is installed\n")
 
 
 @pytest.mark.parametrize(
@@ -49,37 +38,114 @@ def test_unsupported_configuration_is_refused_by_name(
     )
 
 
-def test_fingerprint_covers_what_changes_the_blocks(driver: Any, models: Path) -> None:
-    variants = [
-        ("llama", {}),
-        ("retrained/llama", {}),
-        ("llama", {"dtype": "float16"}),
-        ("llama", {"hf_overrides": {"rms_norm_eps": 0.1}}),
-        ("llama", {"load_format": "dummy"}),
-    ]
-    assert len({driver.fingerprint(str(models / model), flags) for model, flags in variants}) == len(variants)
+def differences(first: dict[str, str], second: dict[str, str]) -> set[str]:
+    return {part for part in first if first[part] != second[part]}
 
 
-@pytest.mark.parametrize(("prefix_caching", "processor_cache_gb"), [(True, 0), (False, 4), (False, 0)])
-def test_media_that_vllm_does_not_hash_bypasses_the_cache(
-    driver: Any, models: Path, prefix_caching: bool, processor_cache_gb: int
+@pytest.mark.parametrize(
+    ("model", "flags", "part"),
+    [
+        ("llama", {"dtype": "float16"}, "dtype"),
+        ("llama", {"hf_overrides": {"rms_norm_eps": 0.1}}, "config"),
+        ("llama", {"load_format": "dummy"}, "weights"),
+        ("llama", {"load_format": "pt"}, "weights"),
+        ("llama", {"quantization": "fp8_per_tensor"}, "quantization"),
+        ("llama", {"model_id": "named"}, "weights"),
+        ("llama", {"attention_config": {"indexer_kv_dtype": "fp8"}}, "dtype"),
+        ("llama", {"environment": {"VLLM_FLOAT32_MATMUL_PRECISION": "medium"}}, "environment"),
+        ("llava", {"mm_processor_kwargs": {"do_normalize": False}}, "processor"),
+        ("llama", {"load_format": "safetensors", "seed": 5, "max_model_len": 99, "max_num_seqs": 3}, None),
+    ],
+)
+def test_setting_changes_its_part_of_the_fingerprint(
+    driver: Any, models: Path, model: str, flags: dict[str, Any], part: str | None
 ) -> None:
-    cached = driver.caches_media(
-        str(models / "llama"), {"enable_prefix_caching": prefix_caching}, processor_cache_gb
-    )
-    assert cached == bool(prefix_caching or processor_cache_gb)
+    path = str(models / model)
+    changed = differences(driver.fingerprint(path, {}), driver.fingerprint(path, flags))
+    assert changed == ({part} if part else set())
+
+
+@pytest.mark.parametrize(
+    ("role", "file", "part"),
+    [
+        ("model", "model.safetensors", "weights"),
+        ("named model", "preprocessor_config.json", "files"),
+        ("tokenizer", "preprocessor_config.json", "files"),
+        ("hf_config_path", "modeling.py", "files"),
+        ("tower", "model.safetensors", "config"),
+        ("draft", "model.safetensors", "draft"),
+    ],
+)
+def test_directory_counts_by_content(
+    driver: Any, models: Path, tmp_path: Path, role: str, file: str, part: str
+) -> None:
+    def fingerprint(directory: Path) -> Any:
+        path = str(directory)
+        draft = {"method": "draft_model", "model": path, "num_speculative_tokens": 1}
+        flags = {
+            "model": {"speculative_config": {"method": "ngram", "num_speculative_tokens": 1}},
+            "named model": {"model_id": "named"},
+            "tokenizer": {"tokenizer": path},
+            "hf_config_path": {"hf_config_path": path},
+            "tower": {"hf_overrides": {"audio_model_id": path}},
+            "draft": {"speculative_config": draft, "model_id": "named"},
+        }
+        return driver.fingerprint(path if role.endswith("model") else str(models / "llama"), flags[role])
+
+    original = fingerprint(shutil.copytree(models / "llama", tmp_path / "original"))
+    copy = shutil.copytree(models / "llama", tmp_path / "copy")
+    assert fingerprint(copy) == original
+    if file == "model.safetensors":
+        shutil.copy(models / "retrained/llama" / file, copy)
+    else:
+        (copy / file).write_text("{}")
+    assert differences(fingerprint(copy), original) == {part}
+
+
+def shared_blocks(first: list[str], second: list[str]) -> int:
+    return len(set(first) & set(second))
+
+
+def test_adapter_counts_by_content(driver: Any, models: Path, tmp_path: Path) -> None:
+    prompts = [{"adapter": str(shutil.copytree(models / "adapter", tmp_path / name))} for name in "abc"]
+    (tmp_path / "c/adapter_config.json").write_text("{}")
+    model = str(models / "llama")
+    first, *others = driver.block_keys(model, {"enable_lora": True}, [*prompts, {}])
+    others += driver.block_keys(model, {"enable_lora": True, "lora_target_modules": ["o_proj"]}, prompts[:1])
+    assert [shared_blocks(first, other) for other in others] == [3, 0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "shared"),
+    [
+        ({"image": "content:a", "pixels": 1}, {"image": "uuid:b", "pixels": 1}, 3),
+        ({"image": "uuid:a", "pixels": 1}, {"image": "uuid:a", "pixels": 2}, 1),
+        # With processor options, vLLM passes a UUID off as a hash of the content.
+        ({"image": "content:a", "pixels": 1}, {"image": "content:a", "pixels": 2}, 1),
+        # A separate encoder has the pixels.
+        ({"image": "uuid:a", "grid": 1}, {"image": "uuid:b", "grid": 1}, 1),
+        # The pixels are in vLLM's shared memory cache.
+        ({"image": "content:a", "address": 1}, {"image": "content:a", "address": 2}, 3),
+        ({"image": "content:a", "address": 1}, {"image": "content:b", "address": 1}, 1),
+        ({"image": "uuid:a", "address": 1}, {"image": "uuid:a", "address": 1}, 1),
+    ],
+)
+def test_engines_share_an_image_by_content(
+    driver: Any, models: Path, first: object, second: object, shared: int
+) -> None:
+    keys = [driver.block_keys(str(models / "llava"), {}, [prompt])[0] for prompt in (first, second)]
+    assert shared_blocks(*keys) == shared
+
+
+def test_uuid_of_two_images_gets_the_keys_of_neither(driver: Any, models: Path) -> None:
+    prompts = [
+        {"image": f"uuid:{name}", "pixels": pixels} for name, pixels in zip("abcc", (1, 2, 1, 2), strict=True)
+    ]
+    first, second, *ambiguous = driver.block_keys(str(models / "llava"), {}, prompts)
+    assert [shared_blocks(keys, first + second) for keys in ambiguous] == [1, 1]
 
 
 def test_checksum_changes_with_the_weights_and_never_matches_if_some_are_hidden(driver: Any) -> None:
     loaded, loaded_again, swapped, swapped_again, hidden, hidden_again = driver.checksums()
     assert (loaded, swapped) == (loaded_again, swapped_again)
     assert len({loaded, swapped, hidden, hidden_again}) == 4
-
-
-def test_cgroup_limit_bounds_the_pool_and_page_cache_counts_as_free(driver: Any, tmp_path: Path) -> None:
-    (tmp_path / "memory").mkdir()
-    for name in ("memory.max", "memory/memory.limit_in_bytes"):
-        (tmp_path / name).write_text(f"{512 << 20}\n")
-    (tmp_path / "memory.stat").write_text(f"anon {100 << 20}\nfile {400 << 20}\nshmem {12 << 20}\n")
-    (tmp_path / "memory/memory.stat").write_text(f"total_rss {100 << 20}\ntotal_shmem {12 << 20}\n")
-    assert driver.host_memory_mib(str(tmp_path)) == [512, 400]

@@ -1,10 +1,12 @@
 """Blocks are shared only between requests and engines that would compute the same bytes."""
 
+import base64
+import json
 import shutil
 
 import pytest
 
-from bench.vllm.server import VllmServer, server_port
+from bench.vllm.server import Completion, VllmServer, server_port
 from controlplane.local import LocalClusterError
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
@@ -63,6 +65,51 @@ def test_engines_of_different_sizes_share_blocks_through_different_gateways(
         assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 6 * BLOCK
         testbed.expect_metrics(peer, load_bytes_total=6 * BLOCK_BYTES, store_bytes_total=3 * BLOCK_BYTES)
     assert testbed.verify(engine, prompt).cached_tokens == 9 * BLOCK
+
+
+def describe_image(server: VllmServer, pixels: bytes, uuid: str | None = None) -> Completion:
+    """Send an RGB image of 8 by 8 pixels."""
+    url = "data:image/x-portable-pixmap;base64," + base64.b64encode(b"P6 8 8 255 " + pixels).decode()
+    message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}, "uuid": uuid}]}
+    options = {
+        "max_tokens": 8,
+        "temperature": 0,
+        "ignore_eos": True,
+        "return_token_ids": True,
+        "logprobs": True,
+    }
+    reply = json.loads(server.post("/v1/chat/completions", {"messages": [message], **options}))
+    details = reply["usage"]["prompt_tokens_details"] or {}
+    [choice] = reply["choices"]
+    return Completion(
+        token_ids=choice["token_ids"],
+        logprobs=[token["logprob"] for token in choice["logprobs"]["content"]],
+        cached_tokens=details.get("cached_tokens", 0),
+    )
+
+
+def test_images_and_their_processor_count_by_content(testbed: VllmTestbed) -> None:
+    image, other_image = (testbed.random.randbytes(8 * 8 * 3) for _ in range(2))
+    model = shutil.copytree(testbed.directory / "llava", testbed.directory / "edited/llava")
+    with testbed.connector_server("llava", "edited/llava", tokenizer=None) as server:
+        original = describe_image(server.wait_ready(), image)
+        describe_image(server, image, uuid="photo")
+        testbed.evict(server)
+
+    config = model / "preprocessor_config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"image_mean": [0.1, 0.9, 0.1]}))
+    with (
+        testbed.connector_server("llava-edited", "edited/llava", tokenizer=None) as edited,
+        testbed.connector_server("llava-copy", "llava", tokenizer=None) as copy,
+    ):
+        recomputed = describe_image(edited.wait_ready(), image)
+        assert recomputed.cached_tokens == 0
+        assert recomputed.logprobs != pytest.approx(original.logprobs, abs=0.01)
+
+        restored = describe_image(copy.wait_ready(), image)
+        assert restored.cached_tokens == 12 * BLOCK
+        assert_same_output(restored, original)
+        assert describe_image(copy, other_image, uuid="photo").cached_tokens == 0
 
 
 def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: VllmServer) -> None:

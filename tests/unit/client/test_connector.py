@@ -1,20 +1,12 @@
 """Engine-neutral connector logic: keys and options."""
 
-import logging
 import os
 import subprocess
 import sys
-from pathlib import Path
+from dataclasses import dataclass, field
 
 import pytest
-from akv_client.connector.keys import (
-    AdapterFingerprints,
-    fingerprint,
-    hash_files,
-    identify_weights,
-    part_key,
-    weight_files,
-)
+from akv_client.connector.keys import fingerprint, part_key
 from akv_client.connector.options import ConnectorOptions
 
 
@@ -34,37 +26,17 @@ def test_fingerprint_is_the_same_in_every_process(seed: str) -> None:
     assert output.decode().strip() == fingerprint({"a": b"1", "b": set("uvwxyz")}).hex()
 
 
-def test_one_byte_changes_the_hash_of_the_weights(tmp_path: Path) -> None:
-    weights = bytearray(5 << 20)
-    (tmp_path / "model.safetensors").write_bytes(weights)
-    original = hash_files(weight_files(tmp_path))
-    (tmp_path / "README.md").write_text("Not part of the model.")
-    assert hash_files(weight_files(tmp_path)) == original
-
-    weights[-12_345] = 1
-    (tmp_path / "model.safetensors").write_bytes(weights)
-    assert hash_files(weight_files(tmp_path)) != original
+def test_fingerprint_refuses_an_address() -> None:
+    with pytest.raises(TypeError, match="cannot identify"):
+        fingerprint({"hook": object()})
 
 
-def test_weights_are_identified_by_local_files_or_else_by_commit(tmp_path: Path) -> None:
-    source, logger = str(tmp_path), logging.getLogger()
-    with pytest.raises(ValueError, match="model_id"):
-        identify_weights(source, lambda: None, logger)
-    assert identify_weights(source, lambda: "abc", logger) == [source, "abc"]
-    (tmp_path / "model.safetensors").write_bytes(b"weights")
-    assert identify_weights(source, lambda: "abc", logger) == hash_files(weight_files(tmp_path))
+def test_fingerprint_covers_fields_that_a_repr_omits() -> None:
+    @dataclass
+    class Settings:
+        scale: int = field(repr=False)
 
-
-def test_replaced_adapter_has_no_fingerprint(tmp_path: Path) -> None:
-    adapters, file = AdapterFingerprints(), tmp_path / "adapter_model.safetensors"
-    file.write_bytes(b"first")
-    first = adapters.get(str(tmp_path))
-    assert first is not None
-
-    file.write_bytes(b"second")
-    assert adapters.get(str(tmp_path)) is None
-    assert AdapterFingerprints().get(str(tmp_path)) not in (None, first)
-    assert adapters.get("someone/adapter-on-the-hub") is None
+    assert fingerprint(Settings(1)) != fingerprint(Settings(2))
 
 
 @pytest.mark.parametrize(

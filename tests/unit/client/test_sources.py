@@ -1,0 +1,164 @@
+"""Models and adapters are identified by their content, and not by their path."""
+
+import json
+import logging
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+from akv_client.connector.adapters import AdapterFingerprints
+from akv_client.connector.keys import fingerprint
+from akv_client.connector.sources import LARGE_FILE_BYTES, Sources
+
+from controlplane.local.process import wait_until
+
+LOGGER = logging.getLogger(__name__)
+LARGE = "0" * LARGE_FILE_BYTES
+
+
+def write(path: Path, content: object) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(content))
+    return path
+
+
+def identify(path: Path, model_id: str | None = None) -> bytes:
+    sources = Sources(model_id, LOGGER)
+    return fingerprint([sources.weights(str(path)), sources.files(str(path))])
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    write(tmp_path / "model/config.json", {})
+    return write(tmp_path / "model/model.safetensors", LARGE).parent
+
+
+@pytest.mark.parametrize("model_id", [None, "named"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "preprocessor_config.json",
+        "video_preprocessor_config.json",
+        "whisper/preprocessor_config.json",
+        "hf_quant_config.json",
+        "kv_scales.safetensors",
+        "model.safetensors.index.json",
+        "params.json",
+        "code/modeling.py",
+        "mel_filters.npz",
+    ],
+)
+def test_small_file_always_counts(model: Path, name: str, model_id: str | None) -> None:
+    fingerprints = {identify(model, model_id)}
+    for value in (1, 2):
+        write(model / name, {"value": value})
+        fingerprints.add(identify(model, model_id))
+    assert len(fingerprints) == 3
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "tower/pytorch_model.bin", "../indexed.safetensors"])
+def test_one_byte_of_the_weights_counts_unless_they_are_named(model: Path, name: str) -> None:
+    write(model / "model.safetensors.index.json", {"weight_map": {"layer": "../indexed.safetensors"}})
+    write(model / name, 5 * LARGE + "0")
+    hashed = identify(model)
+    named = identify(model, "named")
+    write(model / name, 5 * LARGE + "1")
+    assert identify(model) != hashed
+    assert identify(model, "named") == named
+
+
+def test_copy_with_stray_files_is_the_same_model(model: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(model, tmp_path / "copy")
+    for name in (
+        "README.md",
+        "serve.log",
+        "generation_config.json",
+        ".cache/a.json",
+        "checkpoint-50/model.bin",
+    ):
+        write(copy / name, "stray")
+    (copy / "loop").symlink_to(copy)
+    (copy / "dangling.json").symlink_to("missing")
+    for directory in (model, copy):
+        write(directory / "config.json", {"_name_or_path": directory.name, "tower": str(directory)})
+    assert identify(copy) == identify(model)
+
+
+def test_linked_directory_counts(model: Path, tmp_path: Path) -> None:
+    (model / "tower").symlink_to(write(tmp_path / "tower/model.bin", 1).parent)
+    original = identify(model)
+    write(tmp_path / "tower/model.bin", 2)
+    assert identify(model) != original
+
+
+def test_gguf_file_includes_its_shards_and_projector_but_not_its_neighbours(tmp_path: Path) -> None:
+    first = write(tmp_path / "q4-00001-of-00002.gguf", 1)
+    fingerprints = {identify(first), identify(write(tmp_path / "renamed.gguf", 1)), identify(first)}
+    assert len(fingerprints) == 1
+    for name in ("q4-00002-of-00002.gguf", "mmproj-f16.gguf", "preprocessor_config.json"):
+        write(tmp_path / name, 2)
+        fingerprints.add(identify(first))
+    assert len(fingerprints) == 4
+
+
+@pytest.mark.parametrize("target", ["", "model.safetensors"])
+def test_path_in_the_settings_counts_by_content(model: Path, tmp_path: Path, target: str) -> None:
+    def describe(directory: Path) -> object:
+        return Sources(None, LOGGER).settings({"audio": [{"encoder": str(directory / target)}]})
+
+    copy = shutil.copytree(model, tmp_path / "copy")
+    assert describe(copy) == describe(model)
+    write(copy / "model.safetensors", LARGE + "1")
+    assert describe(copy) != describe(model)
+
+
+def test_settings_that_name_no_model_stay_as_they_are(model: Path) -> None:
+    settings = {"output_dir": str(model.parent), "tokens": ["/", "./", "/" + "a" * 5000, "/\0"], "file": ""}
+    assert Sources(None, LOGGER).settings(settings) == settings
+
+
+def test_unreadable_weights_need_a_name() -> None:
+    with pytest.raises(ValueError, match="model_id"):
+        Sources(None, LOGGER).weights("s3://bucket/model")
+    named = Sources("named", LOGGER)
+    assert named.weights("s3://bucket/model") == named.weights("s3://mirror/model")
+    assert named.auxiliary_model("s3://bucket/draft") != named.auxiliary_model("s3://bucket/other")
+
+
+def start_engine(directory: Path) -> AdapterFingerprints:
+    """Return once new files get a later time than the engine's start. File times lag the clock by a tick."""
+    now = time.time_ns()
+    wait_until(lambda: write(directory / "clock", 0).stat().st_ctime_ns > now, "the next tick")
+    return AdapterFingerprints(now, LOGGER)
+
+
+def test_adapter_that_changes_in_use_has_no_fingerprint(tmp_path: Path) -> None:
+    file = write(tmp_path / "adapter/adapter_model.safetensors", 1)
+    copy = shutil.copytree(file.parent, tmp_path / "copy")
+    adapters = start_engine(tmp_path)
+    first = adapters.get(str(file.parent))
+    assert first is not None
+    assert adapters.get(str(copy)) == first
+
+    write(file, 2)
+    assert adapters.get(str(file.parent)) is None
+    assert start_engine(tmp_path).get(str(file.parent)) not in (None, first)
+    assert adapters.get("someone/adapter-on-the-hub") is None
+
+
+@pytest.mark.parametrize("change", ["write", "link", "rename"])
+def test_adapter_that_changes_before_its_first_request_is_not_shared(tmp_path: Path, change: str) -> None:
+    old, new = (write(tmp_path / name / "adapter_model.bin", name).parent for name in ("old", "new"))
+    adapters = start_engine(tmp_path)
+    if change == "write":
+        write(old / "adapter_model.bin", "new")
+    else:
+        shutil.rmtree(old)
+        if change == "link":
+            old.symlink_to(new)
+        else:
+            new.rename(old)
+    private = adapters.get(str(old))
+    assert private not in (None, start_engine(tmp_path).get(str(old)))
+    assert adapters.get(str(old)) == private
