@@ -7,12 +7,14 @@ import mmap
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
+import numpy as np
 from vllm.v1.kv_offload import config
-from vllm.v1.kv_offload.base import LookupResult, ReqContext, ScheduleEndContext, make_offload_key
-from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
+from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext, ScheduleEndContext, make_offload_key
+from vllm.v1.kv_offload.tiering.base import JobResult, ParentContext
 from vllm.v1.kv_offload.tiering.factory import SecondaryTierFactory
+from vllm.v1.kv_offload.tiering.manager import TieringTransferJob
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
@@ -53,8 +55,9 @@ class Cache(PrefixCache):
         self.memory = memoryview(mmap.mmap(-1, MEMORY_BYTES))
         pool = self.memory.cast("B", (SLOTS * BLOCKS, BLOCK_BYTES))
         settings = {"type": "fs", "root_dir": root}
-        self._tier = SecondaryTierFactory.create_secondary_tier(settings, pool, _single_gpu_spec())
         self._lock = threading.Lock()  # vLLM never enters a tier from two threads at once.
+        parent = ParentContext(self._lock, pool)
+        self._tier = SecondaryTierFactory.create_secondary_tier(settings, parent, _single_gpu_spec())
         self._ids = itertools.count()
         self._finished: dict[int, JobResult] = {}
 
@@ -72,15 +75,21 @@ class Cache(PrefixCache):
         context, chunks = ReqContext(str(next(self._ids))), [make_offload_key(key, 0) for key in keys]
         return bool(self._transfer(chunks, slot, context, load=False).success)
 
-    def _look_up(self, chunks: list[bytes], context: ReqContext) -> int | None:
+    def _look_up(self, chunks: list[OffloadKey], context: ReqContext) -> int | None:
         results = [self._tier.lookup(chunk, context) for chunk in chunks]
         if LookupResult.RETRY in results:
             return None
         return [*results, LookupResult.MISS].index(LookupResult.MISS)
 
-    def _transfer(self, chunks: list[bytes], slot: int, context: ReqContext, *, load: bool) -> Any:
-        job = TransferJob(
-            next(self._ids), chunks, range(slot * BLOCKS, (slot + 1) * BLOCKS)[: len(chunks)], load, context
+    def _transfer(self, chunks: list[OffloadKey], slot: int, context: ReqContext, *, load: bool) -> JobResult:
+        chunk_ids = slot * BLOCKS + np.arange(len(chunks))
+        job = TieringTransferJob(
+            next(self._ids),
+            context,
+            chunks,
+            is_promotion=load,
+            alloc_fn=(lambda *_: (chunks, chunk_ids)) if load else None,
+            chunk_ids=None if load else chunk_ids,
         )
         with self._lock:
             (self._tier.submit_load if load else self._tier.submit_store)(job)
@@ -92,7 +101,7 @@ class Cache(PrefixCache):
             with self._lock:
                 self._finished |= {result.job_id: result for result in self._tier.get_finished_jobs()}
                 result = poll()
-                self._tier.on_schedule_end(ScheduleEndContext((), ()))
+                self._tier.on_schedule_end(ScheduleEndContext((), (), ()))
             if result is not None:
                 return result
             time.sleep(_STEP_SECONDS)
