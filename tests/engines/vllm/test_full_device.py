@@ -1,25 +1,34 @@
-"""Blocks are stored intact while the device's KV cache is full and vLLM reuses them at once."""
+"""Blocks are stored intact while the device's KV cache is full and vLLM reuses them at once.
 
-from concurrent.futures import ThreadPoolExecutor
+The CPU model runner writes to a reused block before it flushes the stores that read it, so these tests fail
+without the connector's guard.
+"""
 
 import pytest
 
 from bench.vllm.server import VllmServer
+from tests.support.engine_testbed import assert_no_exception
+from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_testbed import VllmTestbed
 
-# The recurrent kernel rounds in chunks of this many tokens. If every prefill resumes between two chunks, the
-# output does not depend on the batches even in 16 bits, so any difference is a wrong block.
-KERNEL_CHUNK = 64
+
+@pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
+def test_attention_blocks(testbed: VllmTestbed, engine: VllmServer) -> None:
+    verify_overflowing_chats(testbed, [engine], testbed.reference_for(engine), chats=32)
+
+
+def test_mla_blocks(testbed: VllmTestbed) -> None:
+    with testbed.connector_server("full-mla", "mla", max_model_len=576) as server:
+        verify_overflowing_chats(testbed, [server.wait_ready()], reference=server, chats=16)
+        assert_no_exception(server.read_log())
 
 
 @pytest.mark.parametrize("engine", ["state"], indirect=True)
-def test_prompts_that_overflow_the_device_are_restored_intact(
-    testbed: VllmTestbed, engine: VllmServer
-) -> None:
-    prompts = [testbed.tokens(testbed.random.randint(2, 7) * KERNEL_CHUNK + 5) for _ in range(256)]
-    reply_lengths = [testbed.random.randint(1, 8) for _ in prompts]
-    with ThreadPoolExecutor(64) as pool:
-        list(pool.map(engine.complete, prompts, reply_lengths))
-    testbed.evict(engine)
-    cached = sum(testbed.verify(engine, prompt, max_tokens=2).cached_tokens for prompt in prompts)
-    assert cached > sum(map(len, prompts)) / 2
+def test_recurrent_states_on_two_engines(testbed: VllmTestbed, engine: VllmServer) -> None:
+    with testbed.connector_server(
+        "full-state", "qwen3_next", {"cpu_bytes_to_use": 2 << 20}, gateway=1
+    ) as other:
+        assert "staging buffer" in other.wait_ready().read_log()
+        for engines in ([engine, other], [other, engine]):
+            verify_overflowing_chats(testbed, engines, testbed.reference_for(engine), chats=64)
+        assert_no_exception(other.read_log())

@@ -8,10 +8,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from bench.vllm.server import VllmServer, connector_config
+from bench.vllm.server import VllmServer
 from controlplane.replay.workload import Request
-from tests.support.engine_testbed import TIMEOUTS, assert_same_output
-from tests.support.paths import REPO_ROOT
+from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics
 
 all_engines = pytest.mark.parametrize("engine", ["dense", "state", "window"], indirect=True)
@@ -223,24 +222,6 @@ def test_blocks_are_not_reused_until_they_are_stored(testbed: VllmTestbed, engin
     testbed.evict(engine)
     for prompt in prompts:
         assert testbed.verify(engine, prompt).cached_tokens == 30 * BLOCK
-
-
-@pytest.mark.parametrize("options", [{}, {"cpu_bytes_to_use": 30 * BLOCK_BYTES}], ids=["pool", "staged"])
-def test_blocks_that_vllm_zeroes_for_reuse_are_not_stored(
-    testbed: VllmTestbed, options: dict[str, object]
-) -> None:
-    config = connector_config(**TIMEOUTS, **options) | {
-        "kv_connector_module_path": "tests.support.vllm_zeroing"
-    }
-    prompts = [testbed.tokens(10 * BLOCK + 5) for _ in range(24)]  # Six times the device's KV cache.
-    with testbed.server(
-        "zeroing", kv_transfer_config=config, environment={"PYTHONPATH": REPO_ROOT}
-    ) as server:
-        assert ("staging buffer" in server.wait_ready().read_log()) == bool(options)
-        with ThreadPoolExecutor(len(prompts)) as pool:
-            list(pool.map(lambda prompt: server.complete(prompt, max_tokens=1), prompts))
-        testbed.evict(server)
-        assert sum(testbed.verify(server, prompt, max_tokens=2).cached_tokens for prompt in prompts) > 0
 
 
 def test_transfers_leak_no_memory_or_descriptors(testbed: VllmTestbed, engine: VllmServer) -> None:
