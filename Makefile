@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist images test-chart test-k8s
+.PHONY: dist images test-gpu-runner test-chart test-k8s
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -13,6 +13,7 @@ JOBS := $(shell nproc)
 TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
 SECONDS_EACH = $(or $(SECONDS),60)
 PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
+ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
 CPP_DIRS := dataplane/core integration/core bench/loadgen tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := controlplane clustercli integration dataplane bench tests tools
@@ -63,9 +64,14 @@ test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and 
 	@tools/native-tests asan
 
 # Two workers, because most of the time goes into starting engines, which uses one core.
-test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU
-	@tools/setup-engines --all
-	@$(PYTEST) -n 2 --timeout 1800 tests/engines
+test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU (VLLM=VERSION|latest tries another release)
+	@tools/setup-engines --all $(VLLM)
+	@$(BIN)/python -m tools.check_vllm
+	@$(ALLOW_RELEASE) $(PYTEST) -n 2 --timeout 1800 tests/engines
+
+test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data parallelism (VLLM=VERSION|latest)
+	@tools/setup-engines --triton $(VLLM)
+	@$(ALLOW_RELEASE) $(BIN)/python -m pytest -v --timeout 1800 -m gpu_runner tests/engines/vllm
 
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm

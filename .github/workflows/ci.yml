@@ -5,6 +5,8 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
@@ -29,9 +31,13 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
-      - run: make dist
+      - name: Try the newest vLLM
+        if: github.event_name == 'schedule'
+        run: make test-engines VLLM=latest
+      - run: .ci/run && make dist
+        if: github.event_name != 'schedule'
       - uses: actions/upload-artifact@v4
+        if: github.event_name != 'schedule'
         with:
           name: dist
           path: dist/
