@@ -127,12 +127,15 @@ lab: ## A real engine under the agent; Linux nvmet and soft RoCE in virtual mach
 	@tools/setup lab
 	@tools/lab
 
-soak: setup ## 100,000 simulated faults, then real ones on network namespaces, as root (FAULTS=200 SEED=N)
+soak: setup ## 100,000 simulated faults, real ones as root, and requests on emulated GPUs (FAULTS=200 REQUESTS=100000 SEED=N)
 	@$(BIN)/python -m tests.simulation --seed $(or $(SEED),$$(date +%s))
 	@AKV_FAULT_FULL=1 AKV_FAULTS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_random.py
 	@AKV_TENANT_KILLS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_tenant_soak.py
+	@tools/setup-engines
+	@AKV_HISTORY_REQUESTS=$(or $(REQUESTS),100000) AKV_HISTORY_SEED=$(or $(SEED),$$(date +%s)) \
+	  $(BIN)/python -m pytest -q -s tests/engines/emulated/test_histories.py::test_history
 
 lock: setup ## Regenerate requirements*.lock from pyproject.toml
 	@tools/lock

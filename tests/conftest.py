@@ -46,7 +46,9 @@ _LONG_FAULTS = (f"{_FAULTS}test_partitions", f"{_FAULTS}test_random")
 # vLLM's modules share servers, which one worker then starts only once. The deployments have their own.
 _VLLM = "tests/engines/vllm/"
 _DEPLOYMENTS = f"{_VLLM}test_deployments"
-_LONGEST = (_FAULTS, _VLLM, "tests/e2e/deploy/", "tests/e2e/apps/")
+# Emulated engines fork from one process, which imports vLLM once.
+_EMULATED = "tests/engines/emulated/"
+_LONGEST = (_FAULTS, _VLLM, _EMULATED, "tests/e2e/deploy/", "tests/e2e/apps/")
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
@@ -55,6 +57,8 @@ class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist h
     def _split_scope(self, nodeid: str) -> str:
         if nodeid.startswith(_VLLM) and not nodeid.startswith(_DEPLOYMENTS):
             return _VLLM
+        if nodeid.startswith(_EMULATED):
+            return _EMULATED
         if nodeid.startswith(_LONG_FAULTS):
             return _LONG_FAULTS[0]
         return _FAULTS if nodeid.startswith(_FAULTS) else super()._split_scope(nodeid)

@@ -1,0 +1,59 @@
+"""The configuration of an emulated engine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from bench.vllm.emulated.layouts import Layout
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """The behaviour of each emulated GPU and of its model runner. By default, work takes no time.
+
+    Attributes:
+        checks: Compute, copy and check the KV. Without this, work only takes its time, and the blocks that
+            the engine stores are meaningless.
+        late_flush: Flush stores just before the forward pass, as vLLM's CPU runner does. The GPU runner
+            flushes them before it writes to any reused block.
+        copy_delay: A copy that nothing waits for runs up to this many polls late.
+        seed: Decides when queued work runs.
+        checkpoint_alignment: A recurrent layer can save its state within a step at multiples of this many
+            tokens. None emulates a kernel that cannot.
+        tokens_per_second: The assumed rate of the forward pass.
+        min_step_seconds: The assumed duration of a step with few tokens.
+        copy_bytes_per_second: The assumed bandwidth between one GPU and the host, in each direction.
+    """
+
+    checks: bool = True
+    late_flush: bool = False
+    copy_delay: int = 0
+    seed: int = 0
+    checkpoint_alignment: int | None = 64
+    tokens_per_second: float = math.inf
+    min_step_seconds: float = 0.0
+    copy_bytes_per_second: float = math.inf
+
+    def step_seconds(self, tokens: int) -> float:
+        return max(self.min_step_seconds, tokens / self.tokens_per_second)
+
+
+@dataclass(frozen=True)
+class EngineConfig:
+    """An engine.
+
+    Attributes:
+        blocks: Size of the device's KV cache.
+        connector: The value of `--kv-transfer-config`, or None for no connector.
+        flags: Other fields of vLLM's `EngineArgs`. Tensor parallelism is the only parallelism that works.
+        kv_events: Collect the KV events that the engine publishes.
+    """
+
+    layout: Layout
+    blocks: int
+    connector: Mapping[str, object] | None = None
+    flags: Mapping[str, object] = field(default_factory=dict)
+    gpu: Gpu = field(default_factory=Gpu)
+    kv_events: bool = False

@@ -1,0 +1,232 @@
+"""An engine that runs only while its caller steps it."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+from typing_extensions import override
+from vllm.distributed.kv_events import EventBatch, NullEventPublisher
+from vllm.sampling_params import SamplingParams
+from vllm.v1.core.sched.interface import PauseState
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.engine import EngineCoreOutput
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.request import Request, RequestStatus
+
+from bench.vllm.emulated.config import EngineConfig
+from bench.vllm.emulated.executor import EmulatedExecutor
+from bench.vllm.emulated.leaks import find_strings
+from bench.vllm.emulated.platform import create_vllm_config
+from bench.vllm.emulated.results import Reply, Stats
+
+_REQUEST_PREFIX = "request-"
+_IDLE_SECONDS = 0.001  # As in vLLM's own loop.
+
+
+class _EventRecorder(NullEventPublisher):
+    def __init__(self) -> None:
+        super().__init__()
+        self.events: list[dict[str, Any]] = []
+
+    @override
+    def publish(self, events: EventBatch) -> None:
+        self.events += msgspec.msgpack.decode(msgspec.msgpack.encode(events.events))
+
+
+class Engine:
+    """vLLM's engine core on emulated GPUs. A process should run only one, because vLLM has global state.
+
+    Every method that runs steps raises `WrongKvError` if a request reads a wrong byte, and passes on the
+    exceptions of vLLM and of the connector. The engine is unusable afterwards.
+    """
+
+    def __init__(self, config: EngineConfig) -> None:
+        self._stats = Stats()
+        self._numbers = itertools.count()
+        self._unfinished: dict[str, Reply] = {}
+        self._submitted_at: dict[str, float] = {}
+        self._finished: dict[str, Reply] = {}
+        executor = partial(EmulatedExecutor, gpu=config.gpu, stats=self._stats, on_step=self._count_step)
+        with tempfile.TemporaryDirectory(prefix="akv-model-") as directory:
+            vllm_config = create_vllm_config(config, Path(directory))
+            self._core = EngineCore(vllm_config, cast(type[EmulatedExecutor], executor), collect_stats=True)
+        self._executor = cast(EmulatedExecutor, self._core.model_executor)
+        self._scheduler = cast(Scheduler, self._core.scheduler)
+        self._recorder = _EventRecorder()
+        self._scheduler.kv_event_publisher = self._recorder
+
+    def complete(self, prompt: Sequence[int], max_tokens: int = 1) -> Reply:
+        """Run a request, and then the engine until it is idle."""
+        request_id = self.submit(prompt, max_tokens)
+        self.wait_idle()
+        return self._finished.pop(request_id)
+
+    def complete_all(self, prompts: Sequence[Sequence[int]], max_tokens: int = 1) -> list[Reply]:
+        """Run requests that arrive together, and then the engine until it is idle."""
+        request_ids = [self.submit(prompt, max_tokens) for prompt in prompts]
+        self.wait_idle()
+        return [self._finished.pop(request_id) for request_id in request_ids]
+
+    def submit(self, prompt: Sequence[int], max_tokens: int = 1, cache_salt: str | None = None) -> str:
+        """Queue a request and return its id.
+
+        Raises:
+            ValueError: The request is longer than `max_model_len`.
+        """
+        if len(prompt) + max_tokens > self._scheduler.max_model_len:
+            raise ValueError(f"a request of {len(prompt) + max_tokens} tokens needs a larger max_model_len")
+        request = Request(
+            request_id=f"{_REQUEST_PREFIX}{next(self._numbers)}",
+            prompt_token_ids=list(prompt),
+            sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True),
+            pooling_params=None,
+            cache_salt=cache_salt,
+            block_hasher=self._core.request_block_hasher,
+        )
+        request_id: str = request.request_id
+        self._unfinished[request_id] = Reply(request_id)
+        self._submitted_at[request_id] = time.monotonic()
+        self._core.add_request(request)
+        return request_id
+
+    def abort(self, request_id: str) -> None:
+        """End a request, as a closed connection or a stop string does. It may have finished already."""
+        if request_id in self._unfinished:
+            self._core.abort_requests([request_id])
+            self._finish(request_id, "abort")
+
+    def step(self, count: int = 1) -> None:
+        """Run up to `count` iterations of the engine's loop. Some only wait for the connector."""
+        for _ in range(count):
+            if self.is_idle():
+                return
+            outputs, ran_model = self._core.step_fn()
+            self._core.post_step(ran_model)
+            for batch in (outputs or {}).values():
+                for output in batch.outputs:
+                    self._record_output(output)
+                if batch.scheduler_stats and batch.scheduler_stats.kv_connector_stats:
+                    self._record_metrics(batch.scheduler_stats.kv_connector_stats)
+            if not ran_model:
+                time.sleep(_IDLE_SECONDS)
+
+    def is_idle(self) -> bool:
+        return not self._scheduler.has_requests() and not self._core.batch_queue
+
+    def wait_idle(self, timeout: float = 60.0) -> None:
+        """Run until all requests and stores have finished.
+
+        Raises:
+            TimeoutError: That took more than `timeout` seconds.
+        """
+        deadline = time.monotonic() + timeout
+        while not self.is_idle():
+            if time.monotonic() > deadline:
+                states = {name: request.status.name for name, request in self._scheduler.requests.items()}
+                raise TimeoutError(f"the engine is still busy after {timeout} s; its requests are {states}")
+            self.step()
+
+    def reset(self, connector: bool = True) -> bool:
+        """Do what `/reset_prefix_cache` does. Return False if requests kept the device's cache from it."""
+        return bool(self._core.reset_prefix_cache(reset_connector=connector))
+
+    def sleep_and_wake(
+        self, weights: int | None = None, drain: bool = True, keep_requests: bool = False
+    ) -> None:
+        """Discard the device's memory, as `/sleep` and `/wake_up` do.
+
+        Args:
+            weights: The version of the weights to load meanwhile. An engine starts with version 0.
+            drain: Finish the transfers first. A server does, but an engine in its caller's process does not.
+            keep_requests: Preempt requests instead of aborting them. vLLM cannot do that to one that has
+                started a load and not run yet, so those are aborted anyway.
+        """
+        for request_id in list(self._unfinished):
+            request = self._scheduler.requests[request_id]
+            has_blocks = any(self._scheduler.kv_cache_manager.get_block_ids(request_id))
+            is_loading = has_blocks and request.status is not RequestStatus.RUNNING
+            if is_loading or not keep_requests:
+                self.abort(request_id)
+        if drain:
+            self._scheduler.set_pause_state(PauseState.PAUSED_ALL if keep_requests else PauseState.PAUSED_NEW)
+            self.wait_idle()
+        self._core.sleep(mode="keep" if keep_requests else "abort")
+        if weights is not None:
+            self._executor.collective_rpc("reload_weights", args=(weights,))
+        self._core.wake_up()
+
+    def take_replies(self) -> list[Reply]:
+        """Return the submitted requests that have finished since the last call."""
+        replies = list(self._finished.values())
+        self._finished.clear()
+        return replies
+
+    def take_events(self) -> list[dict[str, Any]]:
+        """Return the KV events since the last call, as a subscriber decodes them."""
+        events = self._recorder.events
+        self._recorder.events = []
+        return events
+
+    def stats(self) -> Stats:
+        return self._stats
+
+    def block_bytes(self) -> int:
+        """Return the size of one block on one GPU."""
+        return int(self._scheduler.kv_cache_config.max_stage_bytes_per_block)
+
+    def leaks(self) -> list[str]:
+        """Describe the device blocks that an idle engine holds, and its connectors' state of requests."""
+        connectors = [self._scheduler.connector, *(worker.connector for worker in self._executor.workers)]
+        leaks = find_strings(_REQUEST_PREFIX, connectors) + list(self._scheduler.requests)
+        blocks = self._scheduler.kv_cache_manager.block_pool.blocks
+        return leaks + [f"block {block.block_id}" for block in blocks if block.ref_cnt and not block.is_null]
+
+    def shutdown(self) -> None:
+        # `EngineCore.shutdown` would also destroy the process groups, which are not real.
+        self._executor.shutdown()
+        self._scheduler.shutdown()
+
+    def _count_step(self, step: SchedulerOutput) -> None:
+        self._stats.steps += bool(step.total_num_scheduled_tokens)
+        self._stats.preemptions += len(step.preempted_req_ids or ())
+        for request_id, tokens in step.num_scheduled_tokens.items():
+            self._unfinished[request_id].steps += 1
+            self._unfinished[request_id].computed_tokens += tokens
+
+    def _record_output(self, output: EngineCoreOutput) -> None:
+        reply = self._unfinished[output.request_id]
+        if output.new_token_ids and not reply.token_ids:
+            reply.ttft = time.monotonic() - self._submitted_at[output.request_id]
+        reply.token_ids += output.new_token_ids
+        if output.prefill_stats:
+            reply.cached_tokens = output.prefill_stats.num_cached_tokens
+            reply.external_tokens = output.prefill_stats.num_external_cached_tokens
+        if output.finished:
+            self._finish(output.request_id, str(output.finish_reason))
+
+    def _finish(self, request_id: str, reason: str) -> None:
+        reply = self._unfinished.pop(request_id)
+        reply.finish_reason = reason
+        self._finished[request_id] = reply
+        del self._submitted_at[request_id]
+
+    def _record_metrics(self, report: dict[str, Any]) -> None:
+        metrics = self._stats.metrics
+        for full_name, kind in report.get("types", {}).items():
+            name = full_name.removeprefix("vllm:")
+            series = report["data"][full_name].values()
+            if kind == "histogram":
+                metrics[f"{name}_sum"] += sum(map(sum, series))
+                metrics[f"{name}_count"] += sum(map(len, series))
+            elif kind == "counter":
+                metrics[name] += sum(series)
+            else:
+                metrics[name] = sum(series)

@@ -1,0 +1,57 @@
+"""What an emulated engine reports."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+
+class WrongKvError(Exception):
+    """A request read KV that differs from what its tokens compute."""
+
+
+@dataclass
+class Reply:
+    """The outcome of a request.
+
+    Attributes:
+        token_ids: The generated tokens, which depend only on the prompt.
+        finish_reason: "length", "abort" or "error".
+        cached_tokens: Prompt tokens that vLLM reports as cached, on the device or by the connector.
+        external_tokens: The connector's part of `cached_tokens`.
+        computed_tokens: Tokens that went through the model, including any that did so again.
+        steps: Forward passes that included the request.
+        ttft: Seconds from submission to the first token.
+    """
+
+    request_id: str
+    token_ids: list[int] = field(default_factory=list)
+    finish_reason: str | None = None
+    cached_tokens: int = 0
+    external_tokens: int = 0
+    computed_tokens: int = 0
+    steps: int = 0
+    ttft: float | None = None
+
+
+@dataclass
+class Stats:
+    """Totals since an engine started, over all of its GPUs.
+
+    Attributes:
+        steps: Forward passes.
+        checkpoints: Recurrent states saved in the middle of a step.
+        checked_bytes: KV that was read and found correct.
+        pinned_copies: Copies between a GPU and host memory that is registered with it.
+        pageable_copies: Copies to or from other host memory, which a real GPU runs much more slowly.
+        metrics: The connector's statistics by name, without "vllm:" and summed over labels. A histogram
+            has a `_sum` and a `_count`. An unknown name reads as 0.
+    """
+
+    steps: int = 0
+    preemptions: int = 0
+    checkpoints: int = 0
+    checked_bytes: int = 0
+    pinned_copies: int = 0
+    pageable_copies: int = 0
+    metrics: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))

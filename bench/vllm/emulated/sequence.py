@@ -1,0 +1,75 @@
+"""What the emulated model computes: a hash of each prefix, from which the KV and the next token follow."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+from vllm.v1.core.sched.output import NewRequestData
+
+from bench.vllm.emulated.layouts import VOCABULARY
+from bench.vllm.emulated.model import MAX_TOKENS
+
+Words = NDArray[np.uint32]
+Indices = NDArray[np.int64]
+
+_FACTORS = np.random.default_rng(0).integers(1 << 32, size=MAX_TOKENS, dtype=np.uint32)
+
+
+@dataclass(frozen=True)
+class Query:
+    """The tokens `start` to `end` of a request, which one step computes.
+
+    Attributes:
+        hashes: For each position, a hash of the weights and of all tokens up to and including it.
+        block_tables: The request's blocks in each KV cache group.
+        checks_prefix: True in a request's first step, which reads what was restored, and in its last, by
+            which a stray copy would have damaged it. Checking in every step would take too long.
+    """
+
+    request_id: str
+    start: int
+    end: int
+    hashes: Words
+    block_tables: list[Indices]
+    checks_prefix: bool
+
+
+class RunningSequence:
+    """A worker's state of a request, from its admission until it ends or is preempted."""
+
+    def __init__(self, request: NewRequestData, weights: int) -> None:
+        assert request.sampling_params
+        assert request.sampling_params.max_tokens
+        self.computed: int = request.num_computed_tokens
+        self._request_id = request.req_id
+        self._block_tables = [np.array(blocks, np.int64) for blocks in request.block_ids]
+        self._is_new = True
+        self._known = len(request.prefill_token_ids)
+
+        length = request.prompt_len + request.sampling_params.max_tokens
+        self._tokens = np.zeros(length, np.uint32)
+        self._tokens[: self._known] = request.prefill_token_ids
+        hashes = np.cumsum((self._tokens + 1) * _FACTORS[:length], dtype=np.uint32)
+        for position in range(self._known, length):
+            previous = int(hashes[position - 1])
+            token = (previous >> 16) % VOCABULARY
+            self._tokens[position] = token
+            hashes[position] = (previous + (token + 1) * int(_FACTORS[position])) % (1 << 32)
+        self._hashes = hashes ^ _FACTORS[weights]
+
+    def add_blocks(self, blocks: tuple[list[int], ...]) -> None:
+        # Queued steps keep the old tables.
+        tables = zip(self._block_tables, blocks, strict=True)
+        self._block_tables = [np.append(table, new) if new else table for table, new in tables]
+
+    def next_query(self, tokens: int) -> Query:
+        end = self.computed + tokens
+        checks_prefix = self._is_new or end == len(self._tokens) - 1
+        self._is_new = False
+        return Query(self._request_id, self.computed, end, self._hashes, self._block_tables, checks_prefix)
+
+    def sample(self, query: Query) -> list[int]:
+        """Return the token that follows the query, or none in the middle of a prefill."""
+        return [int(self._tokens[query.end])] if query.end >= self._known else []

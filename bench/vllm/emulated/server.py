@@ -1,0 +1,73 @@
+"""Imports vLLM once, then forks an engine for each connection to the Unix socket named by its argument."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import pkgutil
+import signal
+import sys
+import traceback
+from multiprocessing.connection import Connection, Listener
+from pathlib import Path
+
+from bench.vllm.emulated.config import EngineConfig
+from bench.vllm.emulated.engine import Engine
+from bench.vllm.emulated.layouts import DENSE
+from bench.vllm.emulated.results import WrongKvError
+
+
+def _start(config: EngineConfig, log_file: Path, setup: str | None) -> Engine:
+    with log_file.open("a") as log:
+        os.dup2(log.fileno(), sys.stdout.fileno())
+        os.dup2(log.fileno(), sys.stderr.fileno())
+    if setup:
+        pkgutil.resolve_name(setup)()
+    return Engine(config)
+
+
+def _portable(error: Exception) -> Exception:
+    """Return an exception with the traceback of `error`, of a class that the client can import."""
+    known = (WrongKvError, TimeoutError, ValueError)
+    kind = next((kind for kind in known if isinstance(error, kind)), RuntimeError)
+    portable = kind(str(error))
+    portable.add_note("".join(traceback.format_exception(error)))
+    return portable
+
+
+def _serve(connection: Connection) -> None:
+    """Answer calls until one fails, or the client closes the connection or kills this process."""
+    connection.send(os.getpid())
+    try:
+        engine = _start(*connection.recv())
+        connection.send(None)
+        while True:
+            method, args, kwargs = connection.recv()
+            connection.send(getattr(engine, method)(*args, **kwargs))
+    except Exception as error:  # noqa: BLE001 - the client raises it
+        connection.send(_portable(error))
+
+
+def main(address: str) -> None:
+    # vLLM imports many modules only when an engine starts.
+    Engine(EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})).complete([0])
+    importlib.import_module("akv_client.vllm")
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reaps the engines.
+    with Listener(f"{address}.new") as listener:
+        os.link(f"{address}.new", address)  # The socket appears only once it accepts connections.
+        while True:
+            with listener.accept() as connection:
+                if os.fork() == 0:
+                    try:
+                        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                        _serve(connection)
+                    finally:
+                        os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

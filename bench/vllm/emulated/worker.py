@@ -1,0 +1,138 @@
+"""One rank of an engine. Its methods are those that the engine core calls by name on a GPU worker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import cast
+
+from vllm.config import VllmConfig
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer import kv_transfer_state
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorHandshakeMetadata
+from vllm.model_executor.model_loader.reload.layerwise import record_metadata_for_reloading
+from vllm.platforms.interface import Platform
+from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, record_kv_cache_layout
+from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheLayerConfig
+from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
+from vllm.v1.worker.worker_base import CompilationTimes
+
+from bench.vllm.emulated.device import Device
+from bench.vllm.emulated.layers import register_layers
+from bench.vllm.emulated.model import Model
+from bench.vllm.emulated.runner import ModelRunner
+
+
+class _Group:
+    """A process group whose ranks run one after another, so that only the first can broadcast."""
+
+    def __init__(self, rank: int, size: int, broadcasts: list[object]) -> None:
+        self.rank_in_group = rank
+        self.world_size = size
+        self._broadcasts = broadcasts
+        self._received = iter(broadcasts)
+
+    def broadcast_object(self, obj: object = None, src: int = 0) -> object:
+        assert src == 0
+        if self.rank_in_group == 0:
+            self._broadcasts.append(obj)
+        return next(self._received)
+
+
+class Worker:
+    """A worker. `broadcasts` is an empty list that all ranks share."""
+
+    runner: ModelRunner
+
+    def __init__(self, config: VllmConfig, rank: int, device: Device, broadcasts: list[object]) -> None:
+        config.parallel_config.rank = rank
+        self.config = config
+        self.connector: KVConnectorBase_V1 | None = None
+        self._device = device
+        self._model = Model(config)
+        ranks = config.parallel_config.tensor_parallel_size
+        self._tensor_group = cast(parallel_state.GroupCoordinator, _Group(rank, ranks, broadcasts))
+        self._own_group = cast(parallel_state.GroupCoordinator, _Group(0, 1, []))
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Set the global variables that a worker has to itself when it is a process."""
+        Device.current = self._device
+        parallel_state._WORLD = self._tensor_group
+        parallel_state._TP = self._tensor_group
+        parallel_state._PP = self._own_group
+        parallel_state._PCP = self._own_group
+        kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
+        try:
+            yield
+        finally:
+            self.connector = kv_transfer_state._KV_CONNECTOR_AGENT
+
+    def load_model(self) -> None:
+        register_layers(self.config, self._device.gpu)
+        record_metadata_for_reloading(self._model)
+        Platform.update_block_size_for_backend(self.config)
+
+    def reload_weights(self, version: int) -> None:
+        self._model.version.fill_(version)
+
+    def get_supported_tasks(self) -> tuple[str, ...]:
+        return ("generate",)
+
+    def get_kv_cache_layer_configs(self) -> dict[str, KVCacheLayerConfig]:
+        return dict(get_kv_cache_layer_configs(self.config))
+
+    def get_supported_kv_cache_layouts(self) -> list[str]:
+        backends = get_current_attn_backends(self.config)
+        return [layout.name for layout in get_supported_kv_cache_layouts(backends)]
+
+    def set_kv_cache_layout(self, layout: str, _interleave_size: int) -> None:
+        record_kv_cache_layout(self.config.cache_config, layout)
+
+    def determine_available_memory(self) -> int:
+        return 1 << 40  # The number of blocks is given.
+
+    def initialize_from_config(self, kv_configs: list[KVCacheConfig]) -> None:
+        kv_config = kv_configs[self.config.parallel_config.rank]
+        cache = self.config.cache_config
+        cache.num_gpu_blocks = kv_config.num_blocks
+        cache.hash_block_size = kv_config.hash_block_size
+        cache.cache_hit_alignment_tokens = kv_config.cache_hit_alignment_tokens
+        kv_transfer_state.ensure_kv_transfer_initialized(self.config, kv_config)
+        self.runner = ModelRunner(self.config, kv_config, self._model, self._device)
+
+    def compile_or_warm_up_model(self) -> CompilationTimes:
+        return CompilationTimes(language_model=0.0, encoder=0.0)
+
+    def notify_kv_cache_ready(self) -> None:
+        if self.connector:
+            self.connector.on_kv_cache_ready()
+
+    def get_kv_connector_handshake_metadata(
+        self,
+    ) -> dict[tuple[int, int], KVConnectorHandshakeMetadata] | None:
+        metadata = self.connector.get_handshake_metadata() if self.connector else None
+        return None if metadata is None else {(0, self.config.parallel_config.rank): metadata}
+
+    def synchronize_device(self) -> None:
+        self._device.synchronize()
+
+    def reset_mm_cache(self) -> None:
+        """The model takes only text."""
+
+    def reset_encoder_cache(self) -> None:
+        """The model takes only text."""
+
+    def sleep(self, level: int) -> None:
+        if self.connector:
+            self.connector.unregister_kv_caches()
+        self._device.launch(self.runner.cache.discard)
+        self._device.synchronize()
+
+    def wake_up(self, tags: list[str] | None) -> None:
+        if self.connector:
+            self.connector.restore_kv_caches()
+
+    def shutdown(self) -> None:
+        kv_transfer_state.ensure_kv_transfer_shutdown()

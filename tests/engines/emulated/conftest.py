@@ -1,0 +1,30 @@
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from bench.vllm.emulated.client import Emulator
+from controlplane.local import LocalCluster
+from tests.support.emulated_testbed import EmulatedTestbed
+from tests.support.engine_testbed import GATEWAY_SETTINGS
+
+
+@pytest.fixture(scope="session")
+def emulator() -> Iterator[Emulator]:
+    with tempfile.TemporaryDirectory(prefix="akv-test-") as directory, Emulator(Path(directory)) as process:
+        yield process
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(cards=3, gateways=2, settings=GATEWAY_SETTINGS) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def testbed(emulator: Emulator, cluster: LocalCluster, tmp_path: Path) -> Iterator[EmulatedTestbed]:
+    with closing(EmulatedTestbed(cluster, emulator, tmp_path)) as testbed:
+        yield testbed
+    testbed.recover()

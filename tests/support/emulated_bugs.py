@@ -1,0 +1,43 @@
+"""Bugs that the emulation must catch. An engine's process plants one before it starts."""
+
+import ctypes
+from unittest.mock import patch
+
+from vllm.v1.kv_offload.cpu.engines.base import CopyBatch
+from vllm.v1.kv_offload.cpu.worker import CPUOffloadingWorker
+
+from bench.vllm.emulated.runtime import EmulatedStream
+
+
+def trust_a_late_flush() -> None:
+    """The connector keeps a store although the runner has written to its block before the flush."""
+    patch("akv_client.vllm.support.runner_flushes_first", return_value=True).start()
+
+
+def flush_without_waiting() -> None:
+    """The model overwrites a reused block that a store has yet to copy."""
+    patch.object(CPUOffloadingWorker, "make_compute_wait").start()
+
+
+def copy_without_waiting_for_the_model() -> None:
+    """A store copies a block that the model has yet to write."""
+    patch.object(EmulatedStream, "wait_for_compute").start()
+
+
+def report_loads_before_they_end() -> None:
+    """The model reads a block that a load has yet to write."""
+    done = EmulatedStream.done
+    patch.object(EmulatedStream, "done", lambda stream: done(stream) or not stream._device_to_cpu).start()
+
+
+def flip_a_loaded_bit() -> None:
+    """A load damages the last byte of its first page."""
+    submit = EmulatedStream.submit
+
+    def submit_and_flip(stream: EmulatedStream, batch: CopyBatch, num_ops: int) -> None:
+        submit(stream, batch, num_ops)
+        if not stream._device_to_cpu:
+            stream.synchronize()
+            ctypes.c_uint8.from_address(int(batch.dst_ptrs[0]) + int(batch.sizes[0]) - 1).value ^= 1
+
+    patch.object(EmulatedStream, "submit", submit_and_flip).start()
