@@ -1,8 +1,4 @@
-"""Blocks are stored intact while the device's KV cache is full and vLLM reuses them at once.
-
-The CPU model runner writes to a reused block before it flushes the stores that read it, so these tests fail
-without the connector's guard.
-"""
+"""Blocks are stored intact while the device's KV cache is full and vLLM reuses them at once."""
 
 import pytest
 
@@ -24,11 +20,18 @@ def test_mla_blocks(testbed: VllmTestbed) -> None:
 
 
 @pytest.mark.parametrize("engine", ["state"], indirect=True)
-def test_recurrent_states_on_two_engines(testbed: VllmTestbed, engine: VllmServer) -> None:
-    with testbed.connector_server(
-        "full-state", "qwen3_next", {"cpu_bytes_to_use": 2 << 20}, gateway=1
-    ) as other:
-        assert "staging buffer" in other.wait_ready().read_log()
-        for engines in ([engine, other], [other, engine]):
-            verify_overflowing_chats(testbed, engines, testbed.reference_for(engine), chats=64)
-        assert_no_exception(other.read_log())
+@pytest.mark.parametrize("host_bytes", [0, 2 << 20], ids=["pool", "staged"])
+def test_recurrent_states_on_two_engines(testbed: VllmTestbed, engine: VllmServer, host_bytes: int) -> None:
+    # The CPU model runner writes to a reused block before it flushes the stores that read it. Asynchronous
+    # scheduling hides that, because it frees blocks a step later, and a copy on CPU is finished by then.
+    writer = testbed.connector_server(
+        f"full-state-{host_bytes}",
+        "qwen3_next",
+        {"cpu_bytes_to_use": host_bytes},
+        gateway=1,
+        no_async_scheduling=True,
+    )
+    with writer:
+        assert ("staging buffer" in writer.wait_ready().read_log()) == bool(host_bytes)
+        verify_overflowing_chats(testbed, [writer, engine], testbed.reference_for(engine), chats=64)
+        assert_no_exception(writer.read_log())
