@@ -1,8 +1,8 @@
 """A vLLM plugin that runs the official release's Python code, with its offloading, on an x86 CPU.
 
-`tools/setup-engines` installs it beside the CPU kernels of an older release. It selects the model runner that
-needs no Triton, supplies the kernels that are newer than that release, and offloads with `memmove`.
-Sampling is always greedy, and speculative decoding does not work.
+`tools/setup-engines` installs it beside the CPU kernels of an older release. It supplies the kernels that are
+newer than those, and offloads with `memmove`. Without Triton, it selects vLLM's CPU model runner, where
+sampling is always greedy and speculative decoding does not work. With Triton, the GPU model runner runs.
 """
 
 from __future__ import annotations
@@ -174,12 +174,15 @@ def install() -> None:
     from vllm import _cpu_ops  # noqa: PLC0415
     from vllm.model_executor.layers import utils  # noqa: PLC0415
     from vllm.platforms.cpu import CpuPlatform  # noqa: PLC0415
+    from vllm.triton_utils import HAS_TRITON, tl, tldevice  # noqa: PLC0415
     from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
 
     for name, function in globals().items():
         if name.endswith("_cpu"):
             setattr(_cpu_ops, name, function)
-    CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: True)
+    CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: not HAS_TRITON)
+    if HAS_TRITON:  # Its interpreter lacks CUDA's math library.
+        tldevice.log1p = lambda x: tl.log(1 + x)
     check_on_cpu = CpuPlatform.check_and_update_config
 
     def check_config(config: Any) -> None:

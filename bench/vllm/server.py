@@ -89,7 +89,7 @@ def fs_tier_config(folder: Path, pool_bytes: int, **options: object) -> Iterator
 
 @dataclass
 class Completion:
-    """A greedy completion. `ttft` and `duration` are seconds from the request to its first and last token."""
+    """A completion. `ttft` and `duration` are seconds from the request to its first and last token."""
 
     text: str = ""
     token_ids: list[int] = field(default_factory=list)
@@ -145,7 +145,11 @@ class VllmServer(Process):
         return self
 
     def send(
-        self, prompt: str | Sequence[int], max_tokens: int = 8, **fields: Any
+        self,
+        prompt: str | Sequence[int],
+        max_tokens: int = 8,
+        headers: Mapping[str, str] | None = None,
+        **fields: Any,
     ) -> http.client.HTTPConnection:
         """Start a streaming completion. Closing the returned connection aborts it."""
         body = {
@@ -158,10 +162,10 @@ class VllmServer(Process):
             "stream": True,
             "stream_options": {"include_usage": True},
         }
-        return self._request("POST", "/v1/completions", json.dumps(body | fields))
+        return self._request("POST", "/v1/completions", json.dumps(body | fields), headers)
 
     def complete(self, prompt: str | Sequence[int], max_tokens: int = 8, **fields: Any) -> Completion:
-        """Run a completion. `fields` are added to the request body."""
+        """Run a completion. `fields` other than `headers` are added to the request body."""
         completion, started = Completion(), time.perf_counter()
         with closing(self.send(prompt, max_tokens, **fields)) as connection:
             for line in self._response(connection):
@@ -210,9 +214,11 @@ class VllmServer(Process):
         with closing(self._request(method, path, body)) as connection:
             return self._response(connection).read().decode()
 
-    def _request(self, method: str, path: str, body: str | None = None) -> http.client.HTTPConnection:
+    def _request(
+        self, method: str, path: str, body: str | None = None, headers: Mapping[str, str] | None = None
+    ) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection(HOST, self._port, timeout=_REQUEST_TIMEOUT)
-        connection.request(method, path, body, {"Content-Type": "application/json"})
+        connection.request(method, path, body, {"Content-Type": "application/json", **(headers or {})})
         return connection
 
     def _response(self, connection: http.client.HTTPConnection) -> http.client.HTTPResponse:
