@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,8 +12,8 @@ from vllm.v1.core.sched.output import NewRequestData
 from bench.vllm.emulated.layouts import VOCABULARY
 from bench.vllm.emulated.model import MAX_TOKENS
 
-Words = NDArray[np.uint32]
-Indices = NDArray[np.int64]
+Words: TypeAlias = NDArray[np.uint32]
+Indices: TypeAlias = NDArray[np.int64]
 
 _FACTORS = np.random.default_rng(0).integers(1 << 32, size=MAX_TOKENS, dtype=np.uint32)
 
