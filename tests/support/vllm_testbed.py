@@ -23,10 +23,7 @@ BLOCK = 32
 # Of the llama model: K and V x 2 layers x 2 heads x 32 dimensions x float32.
 BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
 CHECKPOINT_INTERVAL = 4 * BLOCK
-_HYBRID: dict[str, object] = {
-    "prefix_cache_retention_interval": CHECKPOINT_INTERVAL,
-    "num_gpu_blocks_override": 256,
-}
+_HYBRID: dict[str, object] = {"num_gpu_blocks_override": 256}
 _MODEL_FLAGS: dict[str, dict[str, object]] = {
     "gemma3": _HYBRID,
     "gpt_oss": _HYBRID | {"dtype": "bfloat16"},
@@ -64,7 +61,7 @@ class VllmTestbed(EngineTestbed):
             "max_model_len": 1024,
             "block_size": BLOCK,
             "num_gpu_blocks_override": 41,
-            **_MODEL_FLAGS.get(model, {}),
+            **_MODEL_FLAGS.get(Path(model).name, {}),
         }
         variables.update(environment or {})
         server = VllmServer(name, self.directory / model, self.directory, variables, **defaults | flags)
@@ -75,7 +72,7 @@ class VllmTestbed(EngineTestbed):
         self, name: str, model: str = "llama", options: dict[str, object] | None = None, **flags: Any
     ) -> VllmServer:
         """Return a server with `AkvConnector`."""
-        config = connector_config(**TIMEOUTS, **(options or {}))
+        config = connector_config(**TIMEOUTS, checkpoint_interval=CHECKPOINT_INTERVAL, **(options or {}))
         return self.server(name, model, kv_transfer_config=config, **flags)
 
     def reference(self, model: str = "llama") -> VllmServer:

@@ -1,0 +1,128 @@
+"""Sizes and allocates the host memory through which chunks pass between the device and the gateway."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from akv_client._memory.memfd import create_sealed
+
+# Upper bounds of the automatic sizes, because pinning memory delays the engine's start.
+_MAX_POOL_BYTES = 128 << 30
+_MAX_STAGING_BYTES = 8 << 30
+_CONCURRENT_RESTORES = 4
+# By controller (none in cgroup v2): its limit, and its statistics of memory that cannot be reclaimed.
+_CGROUPS = {
+    "": ("memory.max", ("anon", "shmem")),
+    "memory": ("memory.limit_in_bytes", ("total_rss", "total_shmem")),
+}
+
+
+def _read_table(path: Path) -> dict[str, int]:
+    rows = map(str.split, path.read_text().splitlines())
+    return {row[0].rstrip(":"): int(row[1]) for row in rows}
+
+
+def host_memory(cgroup_root: Path = Path("/sys/fs/cgroup")) -> tuple[int, int]:
+    """Return this process's memory limit and the free part of it in bytes. The page cache counts as free."""
+    kibibytes = _read_table(Path("/proc/meminfo"))
+    limit = kibibytes["MemTotal"] << 10
+    free = kibibytes["MemAvailable"] << 10
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, controller, path = line.split(":", 2)
+        if controller not in _CGROUPS:
+            continue
+        limit_file, used = _CGROUPS[controller]
+        own_group = Path(path.lstrip("/"))
+        for group in (own_group, *own_group.parents):
+            directory = cgroup_root / controller / group
+            with suppress(OSError, ValueError):  # Not mounted, or the limit is "max".
+                maximum = int((directory / limit_file).read_text())
+                stats = _read_table(directory / "memory.stat")
+                limit = min(limit, maximum)
+                free = min(free, maximum - sum(stats.get(name, 0) for name in used))
+    return limit, max(0, free)
+
+
+@dataclass(frozen=True)
+class MemoryBudget:
+    """The host memory of one engine on one node.
+
+    Attributes:
+        limit: The engine's share of the memory limit, in bytes.
+        free: Its share of the free memory, in bytes.
+        requested: The size that the user chose, in bytes, or 0 for an automatic size.
+        device_chunks: The capacity of the device's KV cache.
+        request_chunks: The chunks that the restore of the longest request loads.
+    """
+
+    limit: int
+    free: int
+    requested: int
+    device_chunks: int
+    request_chunks: int
+
+    def fits_pool(self, chunk_bytes: int) -> bool:
+        """Return True if a pool could hold a few of the longest restores, each of which must fit whole.
+
+        Free memory does not count, so that all workers and all equal replicas get the same answer.
+        """
+        return (self.requested or self.limit // 4) >= self._needed_chunks * chunk_bytes
+
+    def pool_chunks(self, chunk_bytes: int) -> int:
+        """Return the capacity of a pool that all workers share."""
+        if self.requested:
+            return max(1, self.requested // chunk_bytes)
+        # Twice the device's cache leaves room for as many waiting stores as restores.
+        useful = min(2 * self.device_chunks, _MAX_POOL_BYTES // chunk_bytes)
+        wanted = max(self._needed_chunks, useful)
+        return max(1, min(wanted, self._automatic_bytes // chunk_bytes))
+
+    def staging_slices(self, slice_bytes: int, workers: int) -> int:
+        """Return the capacity of the staging buffer of each of the node's `workers`."""
+        if self.requested:
+            slices = self.requested // workers // slice_bytes
+        else:
+            size = min(self._automatic_bytes // workers, _MAX_STAGING_BYTES)
+            slices = min(size // slice_bytes, 2 * self.device_chunks)
+        return max(2, slices)  # One for each direction.
+
+    @property
+    def _needed_chunks(self) -> int:
+        return min(self.device_chunks, _CONCURRENT_RESTORES * self.request_chunks)
+
+    @property
+    def _automatic_bytes(self) -> int:
+        return min(self.limit // 4, self.free // 2)
+
+
+@dataclass(frozen=True)
+class HostBuffer:
+    """Page-aligned rows in a memfd, which /dev/shm does not limit and which disappears with the engine.
+
+    Attributes:
+        path: Opens the memory from any process of this node.
+        row_bytes: The used part of a row: a chunk in a pool, or a slice in a staging buffer.
+        stride: The distance between rows, in bytes.
+    """
+
+    path: str
+    rows: int
+    row_bytes: int
+    stride: int
+
+    @classmethod
+    def create(cls, rows: int, row_bytes: int) -> HostBuffer:
+        """Allocate a buffer for the rest of this process's life."""
+        padding = -row_bytes % mmap.PAGESIZE
+        stride = row_bytes + padding
+        fd = create_sealed("akv-pool", rows * stride)
+        return cls(f"/proc/{os.getpid()}/fd/{fd}", rows, row_bytes, stride)
+
+    def views(self, memory: memoryview, rows: Iterable[int]) -> list[memoryview]:
+        """Return the given rows of `memory`, which is a mapping of this buffer as bytes."""
+        return [memory[row * self.stride :][: self.row_bytes] for row in rows]

@@ -1,0 +1,114 @@
+"""Chooses an engine's I/O path, and allocates its host memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from vllm.config import VllmConfig, get_current_vllm_config
+from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
+from vllm.logger import init_logger
+from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.kv_offload.config import OffloadingConfig
+
+from akv_client.connector.store import BlockStore
+from akv_client.offload.memory import HostBuffer, MemoryBudget, host_memory
+from akv_client.vllm.layout import Sharding, canonical_sharding, geometry_of, rank_sharding
+from akv_client.vllm.paths.base import IOPath
+from akv_client.vllm.paths.pool import PoolPath
+from akv_client.vllm.paths.staged import StagedPath
+from akv_client.vllm.support import UnsupportedError
+
+logger = init_logger("vllm.akv")
+
+_MIB = 1 << 20
+
+
+@dataclass(frozen=True)
+class PathPlan:
+    """A worker's choice, which it sends to the scheduler."""
+
+    path_class: type[IOPath]
+    sharding: Sharding
+    buffer: HostBuffer
+
+    def open(self, offloading: OffloadingConfig, store: BlockStore) -> IOPath:
+        """Create the path in this process."""
+        return self.path_class(offloading, store, self.sharding, self.buffer)
+
+
+def plan_path(
+    config: VllmConfig,
+    offloading: OffloadingConfig,
+    kv_config: KVCacheConfig,
+    kv_caches: dict[str, torch.Tensor],
+    requested_bytes: int,
+) -> PathPlan:
+    """Choose a pool if the workers are on one node and it fits, and otherwise staging buffers.
+
+    All workers of the engine must call this together.
+
+    Raises:
+        UnsupportedError: The engine needs staging buffers, and vLLM would fail a request whose load fails.
+    """
+    parallel = config.parallel_config
+    budget = _memory_budget(config, offloading, kv_config, requested_bytes)
+    by_rank = rank_sharding(offloading, kv_config)
+    pooled = canonical_sharding(config, offloading, kv_config, kv_caches) or by_rank
+    one_node = parallel.nnodes_within_dp == 1 and parallel.distributed_executor_backend in ("uni", "mp")
+    # In a MultiConnector, only the top level's policy counts.
+    top_level = get_current_vllm_config().kv_transfer_config
+    recomputes = top_level is not None and top_level.kv_load_failure_policy == "recompute"
+    if one_node and (budget.fits_pool(pooled.chunk_bytes) or not recomputes):
+        return PathPlan(PoolPath, pooled, _share_pool(budget, pooled.chunk_bytes, parallel.rank))
+    if not recomputes:
+        raise UnsupportedError(
+            "failing requests on a cache fault", 'set "kv_load_failure_policy": "recompute" on MultiConnector'
+        )
+
+    rows = budget.staging_slices(by_rank.slice_bytes, parallel.local_world_size)
+    reason = "too little host memory for a pool" if one_node else "workers may span nodes"
+    logger.info("akv: %s; staging buffer of %.1f MiB per worker", reason, rows * by_rank.slice_bytes / _MIB)
+    # A worker can stage a canonical chunk only if it holds all of it.
+    same_bytes = (pooled.slices, pooled.slice_bytes) == (by_rank.slices, by_rank.slice_bytes)
+    if one_node and not same_bytes and parallel.rank == 0:
+        logger.warning(
+            "akv: this engine shares no blocks with replicas that have enough memory for a pool; "
+            "give all replicas the same memory limit, or the same cpu_bytes_to_use"
+        )
+    return PathPlan(
+        StagedPath, pooled if same_bytes else by_rank, HostBuffer.create(rows, by_rank.slice_bytes)
+    )
+
+
+def _memory_budget(
+    config: VllmConfig, offloading: OffloadingConfig, kv_config: KVCacheConfig, requested_bytes: int
+) -> MemoryBudget:
+    parallel = config.parallel_config
+    # vLLM hides a dense model's data parallel size from its engines, so the node's devices count too.
+    engines = max(
+        1, parallel.data_parallel_size_local, torch.accelerator.device_count() // parallel.world_size
+    )
+    limit, free = host_memory()
+    return MemoryBudget(
+        limit=limit // engines,
+        free=free // engines,
+        requested=requested_bytes,
+        device_chunks=kv_config.num_blocks,
+        request_chunks=geometry_of(offloading).chunks_to_restore(config.model_config.max_model_len),
+    )
+
+
+def _share_pool(budget: MemoryBudget, chunk_bytes: int, rank: int) -> HostBuffer:
+    pool: HostBuffer | None = None
+    if rank == 0:
+        pool = HostBuffer.create(budget.pool_chunks(chunk_bytes), chunk_bytes)
+        logger.info(
+            "akv: host pool of %.1f MiB; a request of max_model_len needs %.1f MiB",
+            pool.rows * chunk_bytes / _MIB,
+            budget.request_chunks * chunk_bytes / _MIB,
+        )
+    for group in (get_tp_group(), get_pcp_group(), get_pp_group()):
+        pool = group.broadcast_object(pool)
+    assert pool is not None
+    return pool
