@@ -130,8 +130,7 @@ class _Cache:
             hit = next((end for end in range(matched, 0, -1) if self._can_resume(prompt, end)), 0)
             self._use_checkpoints(prompt, hit, matched, number)
         self.totals.hit_tokens += hit * layout.block_tokens
-        # The host pool fetches every block that matches, even those after the checkpoint.
-        self.totals.read_chunks += matched * layout.full_groups
+        self.totals.read_chunks += hit * layout.full_groups
         self.totals.written_chunks += (prompt.length - matched) * layout.full_groups
 
     def _match(self, runs: list[_Run]) -> int:

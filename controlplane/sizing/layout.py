@@ -1,4 +1,4 @@
-"""The values that `AkvConnector` stores for a model, by the rules of vLLM 0.35.
+"""The values that `AkvConnector` stores for a model, by the rules of vLLM 0.36.
 
 vLLM splits the layers into KV cache groups of one kind and equal size, padding where necessary. A chunk is
 one block of one group, and becomes one value in akv. All chunks of a model have the same size.
@@ -11,18 +11,16 @@ from dataclasses import dataclass
 from controlplane.sizing.model import Layer, Model, State
 
 DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "float32": 4}
-# The interval that the connector recommends at startup, before rounding.
-_INTERVAL_TOKENS = 1024
 
 
 @dataclass(frozen=True)
 class Engine:
-    """vLLM's settings. A retention interval of None stands for the recommended one."""
+    """The settings of vLLM and of the connector, with their defaults."""
 
     kv_cache_dtype: str = "bfloat16"
     tensor_parallel_size: int = 1
     block_size: int = 64
-    retention_interval: int | None = None
+    checkpoint_interval: int = 1024
 
 
 @dataclass(frozen=True)
@@ -67,7 +65,7 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     """Return the chunks that an engine stores.
 
     Raises:
-        ValueError: vLLM would refuse the tensor parallel size or the retention interval.
+        ValueError: vLLM would refuse the tensor parallel size.
     """
     block_tokens, ranks = engine.block_size, engine.tensor_parallel_size
     head_bytes = model.head_elements * DTYPE_BYTES[engine.kv_cache_dtype]
@@ -89,16 +87,13 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     if not model.state and not model.window:
         return Layout(block_tokens, chunk_bytes, groups[Layer.FULL])
 
-    interval = engine.retention_interval
-    if interval and interval % block_tokens:
-        raise ValueError(f"the retention interval must be a multiple of the block size, {block_tokens}")
     return Layout(
         block_tokens,
         chunk_bytes,
         groups[Layer.FULL],
         trailing_groups=groups[Layer.WINDOW] + groups[Layer.STATE],
         checkpoint_blocks=1 if model.state else _divide_up(model.window, block_tokens),
-        interval_blocks=_divide_up(_INTERVAL_TOKENS if interval is None else interval, block_tokens),
+        interval_blocks=_divide_up(engine.checkpoint_interval, block_tokens),
     )
 
 

@@ -152,7 +152,7 @@ def _assumptions(
     yield (
         f"vLLM runs with --kv-cache-dtype {engine.kv_cache_dtype} --tensor-parallel-size "
         f"{engine.tensor_parallel_size} --block-size {layout.block_tokens}"
-        + (f" --prefix-cache-retention-interval {interval}" if layout.trailing_groups else "")
+        + (f", with a checkpoint every {interval} tokens" if interval else "")
         + ", and without pipeline parallelism or a draft model."
     )
     if workload.conversations:

@@ -163,10 +163,11 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         help="raised as in vLLM for recurrent layers (default: %(default)s)",
     )
     engine.add_argument(
-        "--prefix-cache-retention-interval",
+        "--checkpoint-interval",
         type=_integer(0, 1 << 24),
+        default=Engine.checkpoint_interval,
         metavar="TOKENS",
-        help="distance between stored windows or states, or 0 for none (default: 1024, in whole blocks)",
+        help="the connector's distance between stored windows or states, or 0 for none (default: %(default)s)",
     )
 
 

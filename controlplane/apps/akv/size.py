@@ -40,7 +40,7 @@ def run(options: argparse.Namespace) -> int:
         options.kv_cache_dtype,
         options.tensor_parallel_size,
         options.block_size,
-        options.prefix_cache_retention_interval,
+        options.checkpoint_interval,
     )
     deployment = Deployment(options.request_rate, options.prefill_rate, options.cards)
     progress = partial(with_progress, description="Computing the curve")

@@ -70,7 +70,7 @@ def simulate(requests: Sequence[Request], layout: Layout, capacity: int) -> Tota
             or (at >= hit and any(end - window <= at < end for end in ends))
         ]
         totals.hit_tokens += hit * layout.block_tokens
-        totals.read_chunks += matched * layout.full_groups + min(hit, window) * layout.trailing_groups
+        totals.read_chunks += hit * layout.full_groups + min(hit, window) * layout.trailing_groups
         for key in checkpoints + chain[::-1]:
             if cache.pop(key, None) is None:
                 totals.written_chunks += chunks[key[0]]

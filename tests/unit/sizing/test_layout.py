@@ -58,13 +58,16 @@ def test_block_grows_to_hold_a_state(name: str, settings: dict[str, Any], block_
 def test_replicated_heads_are_stored_once_except_beside_states() -> None:
     for name in ("Qwen3-235B", "DeepSeek-V3", "gemma-3-4b"):
         assert layout_of(name, tensor_parallel_size=8) == layout_of(name)
-    replicated = layout_of("Qwen3-Next-80B", tensor_parallel_size=8, retention_interval=0)
+    replicated = layout_of("Qwen3-Next-80B", tensor_parallel_size=8, checkpoint_interval=0)
     assert replicated.bytes_per_token == 4 * 24 * KIB
 
 
+def test_checkpoint_interval_is_rounded_up_to_whole_blocks() -> None:
+    layout = layout_of("Qwen3-Next-80B", checkpoint_interval=1200)
+    assert (layout.block_tokens, layout.interval_blocks) == (576, 3)
+
+
 def test_settings_that_vllm_refuses() -> None:
-    with pytest.raises(ValueError, match="multiple of the block size, 576"):
-        layout_of("Qwen3-Next-80B", retention_interval=1024)
     with pytest.raises(ValueError, match="must divide the 32 heads"):
         layout_of("Qwen3-Next-80B", tensor_parallel_size=3)
     with pytest.raises(ValueError, match="4 KV heads"):
