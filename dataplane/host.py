@@ -15,9 +15,10 @@ HOST_UUID_FILE = "host_uuid"
 _PROBE_SECONDS = 1.0
 
 
-# Six for each of 1,024 sessions (socket, arena, four passed ones), 1,024 sockets that are being closed, one
+# Nine for each of 1,024 sessions (socket, arena, pidfd, both ends of the release socket, four passed ones),
+# 1,024 sockets that are being closed, the release sockets of 4,096 mappings that outlive their sessions, one
 # per card and worker (64 of each), and some for admin queues, logs and the control socket.
-REQUIRED_DESCRIPTORS = 12_288
+REQUIRED_DESCRIPTORS = 19_456
 
 
 class HostSetupError(Exception):

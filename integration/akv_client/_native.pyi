@@ -47,9 +47,17 @@ class Transport:
     def add_region(self, fd: int, file_offset: int, padding: int, address: int, size: int, /) -> None: ...
     def report(self, kind: int, message: bytes, /) -> None: ...
     def attach(
-        self, socket: int, pidfd: int, regions: bool, arena: Any, requested: int, limits: tuple[int, ...], /
+        self,
+        socket: int,
+        pidfd: int,
+        release_socket: int,
+        regions: bool,
+        arena: Any,
+        requested: int,
+        limits: tuple[int, ...],
+        /,
     ) -> None:
-        """Start a session, which takes over `pidfd`. Blocks briefly."""
+        """Start a session, which takes over `pidfd` and `release_socket`. Blocks briefly."""
     def run(self, timeout: float, fd: int, events: int, /) -> bool:
         """Block and drive the transport. Returns True if `fd` is ready, and may return False early."""
     def take_log(self) -> list[tuple[int, str]]: ...

@@ -241,6 +241,9 @@ struct Call {
       std::construct_at(&operation->error, closed_error());  // The parent's driver may have been writing it.
       operation->state = Operation::State::done;
     }
+    if (transport && operation->state == Operation::State::done) {
+      transport->release_after_shutdown();
+    }
     const Operation::State state = operation->state;
     if (state == Operation::State::released) {
       clear();
@@ -421,6 +424,7 @@ PyObject* transport_is_busy(Handle& handle, PyObject* args) {
   check(PyArg_ParseTuple(args, "O!n", &PyLong_Type, &address, &size));
   Value value;
   value.append({static_cast<char*>(PyLong_AsVoidPtr(address)), static_cast<size_t>(size)});
+  handle.core->release_after_shutdown();
   return PyBool_FromLong(handle.core->quarantine.overlaps(value));
 }
 
@@ -446,9 +450,9 @@ PyObject* transport_attach(Handle& handle, PyObject* args) {
   int allows_regions = 0;
   PyObject* arena = nullptr;
   uint64_t requested = 0;
-  check(PyArg_ParseTuple(args, "iipOK(IIIII)", &grant.socket, &grant.pidfd, &allows_regions, &arena,
-                         &requested, &limits.max_batch, &limits.credits, &limits.max_frame, &limits.max_value,
-                         &limits.max_entries));
+  check(PyArg_ParseTuple(args, "iiipOK(IIIII)", &grant.socket, &grant.pidfd, &grant.release_socket,
+                         &allows_regions, &arena, &requested, &limits.max_batch, &limits.credits,
+                         &limits.max_frame, &limits.max_value, &limits.max_entries));
   grant.allows_regions = allows_regions != 0;
   grant.arena = memory_of(arena, false);
   without_gil([&] { handle.core->attach(grant, requested); });

@@ -4,13 +4,15 @@
 #include <numeric>
 
 #include "frames.hpp"
+#include "release_watch.hpp"
 
 namespace akv::client {
 
 // The result of a handshake. The socket and the arena are borrowed until the session is closed.
 struct Grant {
   int socket;
-  int pidfd;  // Readable once the gateway has exited, or -1. The session closes it.
+  int pidfd;           // Readable once the gateway has exited, or -1. The session closes it.
+  int release_socket;  // See ReleaseWatch, or -1. The session closes it.
   bool allows_regions;
   Span arena;
   Limits limits;
@@ -22,19 +24,15 @@ class Session {
   Session(Shared& shared, const Grant& grant, const std::vector<Region>& regions)
       : shared_(shared),
         grant_(grant),
+        release_watch_(grant.release_socket, grant.pidfd),
         regions_(regions),
         connection_(std::in_place, grant.socket, grant.limits.max_frame),
         codec_(shared, grant.limits, grant.arena) {}
   Session(const Session&) = delete;
   Session& operator=(const Session&) = delete;
-  ~Session() {
-    if (grant_.pidfd >= 0) {
-      ::close(grant_.pidfd);
-    }
-  }
 
   int socket() const { return grant_.socket; }
-  int pidfd() const { return grant_.pidfd; }
+  const ReleaseWatch& release_watch() const { return release_watch_; }
   bool has_unsent() const { return connection_->has_unsent(); }
   size_t pending() const { return operations_.size(); }
   Seconds next_deadline() const { return next_deadline_; }  // No operation expires earlier.
@@ -129,20 +127,24 @@ class Session {
     connection_->receive([this](const wire::Reply& reply) { handle(reply); });
   }
 
-  // Fails all operations. Memory that the gateway may still access stays quarantined until `release_all`.
+  // Fails all operations. Memory that the gateway may still access stays quarantined until `try_release`.
   void close(const Error& error) {
     fail(error, false);
     connection_.reset();
   }
 
-  // Takes back all memory after the gateway has exited.
-  void release_all() {
+  // After `close`, takes back all memory and returns true if the gateway has finished with it.
+  bool try_release() {
+    if (!release_watch_.check()) {
+      return false;
+    }
     for (Frames* frames : {&in_flight_, &awaiting_release_}) {
       for (const auto& [request_id, frame] : *frames) {
         release(frame);
       }
       frames->clear();
     }
+    return true;
   }
 
  private:
@@ -282,6 +284,8 @@ class Session {
       } else if (grant_.pidfd < 0) {
         // Without it, buffers that are in flight when the gateway crashes could never be reused.
         refuse_region("the gateway has no pidfd, which needs Linux 5.3");
+      } else if (grant_.release_socket < 0) {
+        refuse_region("the gateway sent no release socket; upgrade it or raise its RLIMIT_NOFILE");
       } else {
         registering_ = next_id_++;
         const std::array body{region.file_offset, region.padding + region.size};
@@ -314,6 +318,7 @@ class Session {
 
   Shared& shared_;
   Grant grant_;
+  ReleaseWatch release_watch_;
   const std::vector<Region>& regions_;
   std::optional<Connection> connection_;  // Empty after `close`.
   FrameCodec codec_;

@@ -154,14 +154,22 @@ class Transport : public Shared {
     }
   }
 
-  // Ends the session and frees the descriptors. Blocks briefly. For the I/O thread, as its last call.
+  // Ends the session for good. Blocks briefly. For the I/O thread, as its last call.
   void shut_down() {
     stop();
     const std::lock_guard driver(driver_mutex_);
     advance();
     disconnect(closed_error());
-    lost_sessions_.clear();
     commands_.close();
+    shut_down_ = true;
+  }
+
+  // A transport that is shut down has no driver, so whoever asks about a buffer calls this first.
+  void release_after_shutdown() {
+    if (shut_down_ && !inherited_) {
+      const std::lock_guard driver(driver_mutex_);
+      release_lost_sessions();
+    }
   }
 
   // Closes the child's copy. Other threads may have been changing any member, so those that stay in use are
@@ -242,7 +250,7 @@ class Transport : public Shared {
       const Error error{ErrorKind::unavailable, "gateway at " + address_ + " is not responding"};
       diagnostics.record_outage(error);
       session_->fail(error, true);
-      // If the gateway resumes, only this connection can release the caller's buffers.
+      // If the gateway resumes, this connection returns each buffer without waiting for the slowest card.
       wake_at = session_->holds_caller_memory() ? never : overdue_since + unresponsive_timeout_;
       if (time >= wake_at) {
         throw Error(error);
@@ -255,14 +263,14 @@ class Transport : public Shared {
     std::vector<pollfd> fds{
         watched, {commands_.fd(), POLLIN, 0}, {session_ ? session_->socket() : -1, socket_events, 0}};
     for (const auto& lost : lost_sessions_) {
-      fds.push_back({lost->pidfd(), POLLIN, 0});
+      std::ranges::copy(lost->release_watch().events(), std::back_inserter(fds));
     }
     return fds;
   }
 
   // Waits for events and handles them. `advance` must follow before the driver leaves.
   Wakeup poll(Seconds until, pollfd watched) {
-    enum : uint8_t { watched_fd, command_fd, socket_fd, first_pidfd };
+    enum : uint8_t { watched_fd, command_fd, socket_fd, first_release_fd };
     std::vector<pollfd> fds =
         poll_set(watched, session_ && session_->has_unsent() ? POLLIN | POLLOUT : POLLIN);
     const timespec timeout = time_until(until);
@@ -270,12 +278,8 @@ class Transport : public Shared {
       return Wakeup::signal;
     }
     signalled_ = fds[command_fd].revents != 0;
-    auto lost = lost_sessions_.begin();
-    for (size_t i = first_pidfd; i < fds.size(); ++i) {
-      if (const auto current = lost++; fds[i].revents != 0) {
-        (*current)->release_all();
-        lost_sessions_.erase(current);
-      }
+    if (std::any_of(fds.begin() + first_release_fd, fds.end(), [](pollfd fd) { return fd.revents != 0; })) {
+      release_lost_sessions();
     }
     if ((fds[socket_fd].revents & ~POLLOUT) != 0) {
       guard([this] {
@@ -284,6 +288,10 @@ class Transport : public Shared {
       });
     }
     return fds[watched_fd].revents != 0 ? Wakeup::watched : Wakeup::other;
+  }
+
+  void release_lost_sessions() {
+    lost_sessions_.remove_if([](const auto& session) { return session->try_release(); });
   }
 
   // Leaves the operation either done or in the session.
@@ -319,6 +327,9 @@ class Transport : public Shared {
       diagnostics.count(Counter::sessions_lost, session_ != nullptr);
     }
     if (auto session = std::move(session_)) {
+      // Ends the gateway's lease even if a forked child has a copy of the socket. It comes first, because the
+      // I/O thread closes the socket as soon as `has_session` is false.
+      ::shutdown(session->socket(), SHUT_RDWR);
       overdue_since = -never;
       session_ended_ = true;
       session->close(error);
@@ -332,12 +343,12 @@ class Transport : public Shared {
   const Seconds timeout_, unresponsive_timeout_;
   Mailbox<Command> commands_{open_eventfd()};
   std::atomic<bool> closed_ = false, inherited_ = false;
+  std::atomic<bool> shut_down_ = false;
 
   std::mutex driver_mutex_;  // Guards the members below.
   std::vector<Region> regions_;
   std::unique_ptr<Session> session_;
-  std::list<std::unique_ptr<Session>>
-      lost_sessions_;  // Until their gateway exits, as they hold region memory.
+  std::list<std::unique_ptr<Session>> lost_sessions_;  // Closed, but still holding region memory.
   OperationPtr last_clear_;
   Seconds drain_deadline_ = never;
   bool session_ended_ = false, signalled_ = false;

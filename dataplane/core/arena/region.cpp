@@ -88,9 +88,10 @@ UniqueFd make_hugepage_memfd(std::uint64_t bytes) {
   return fd;
 }
 
-Region::Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation, Reservation slot,
-               Reservation hugepages)
-    : number_(number),
+Region::Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::uint64_t offset,
+               Reservation reservation, Reservation slot, Reservation hugepages)
+    : lease_(std::move(lease)),
+      number_(number),
       reservation_(std::move(reservation)),
       hugepages_(std::move(hugepages)),
       mapping_(map(fd, offset, reservation_.bytes(), std::move(slot))),

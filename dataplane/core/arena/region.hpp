@@ -9,6 +9,7 @@
 #include <string>
 
 #include "arena/budget.hpp"
+#include "arena/lease.hpp"
 #include "base/dma_memory.hpp"
 #include "base/guarded_memory.hpp"
 #include "base/unique_fd.hpp"
@@ -33,8 +34,8 @@ class Region {
  public:
   // Maps reservation.bytes() bytes from `offset`. Keeps `hugepages` but not `fd`, and `slot` until the file
   // is unmapped. Throws RegionError, also if `slot` is empty.
-  Region(std::uint16_t number, int fd, std::uint64_t offset, Reservation reservation, Reservation slot,
-         Reservation hugepages = {});
+  Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::uint64_t offset,
+         Reservation reservation, Reservation slot, Reservation hugepages = {});
 
   // The region's number in the wire protocol.
   [[nodiscard]] std::uint16_t number() const noexcept { return number_; }
@@ -42,8 +43,10 @@ class Region {
   [[nodiscard]] std::optional<std::span<std::byte>> find(std::uint64_t offset,
                                                          std::uint32_t length) const noexcept;
   [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
+  [[nodiscard]] Lease& lease() const noexcept { return *lease_; }
 
  private:
+  std::shared_ptr<Lease> lease_;
   std::uint16_t number_;
   Reservation reservation_;
   Reservation hugepages_;

@@ -25,6 +25,7 @@ enum class IoStatus : std::uint8_t {
   busy,          // rejected at submission: the queue is full or not connected
   timeout,       // io_timeout expired; the buffers remain in use until released()
   disconnected,  // the connection closed before the completion
+  withdrawn,     // not sent, because IoRequest::withdrawn() was true
   error,         // any other NVMe status, in nvme_status
 };
 
@@ -55,6 +56,8 @@ struct IoRequest {
     return total;
   }
 
+  // Asked just before the command is sent. If true, it completes without reaching the card.
+  [[nodiscard]] virtual bool withdrawn() const noexcept { return false; }
   // Store only: called once, just before `data` is first read. May modify the data. Must not submit.
   virtual void sending() noexcept {}
   // Retrieve only: optional progress callback before completed(). The first `bytes` of `data` have been

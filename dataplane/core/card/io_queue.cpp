@@ -225,9 +225,10 @@ void NvmeIoQueue::dispatch_later() noexcept {
 bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
   const std::uint32_t index = next_to_send_;
   Tracker& tracker = trackers_[index];
-  if (tracker.bytes > info_.max_value_bytes) {
+  const bool too_large = tracker.bytes > info_.max_value_bytes;
+  if (too_large || tracker.request->withdrawn()) {
     next_to_send_ = tracker.next;
-    finish(index, {IoStatus::too_large, 0, 0});
+    finish(index, {too_large ? IoStatus::too_large : IoStatus::withdrawn, 0, 0});
     return true;
   }
   if (bytes_on_wire_ > 0 && bytes_on_wire_ + tracker.bytes > card_.config->max_inflight_bytes) return false;

@@ -10,7 +10,10 @@ from akv_client._protocol import wire
 from akv_client.config import ClientConfig
 from akv_client.errors import AuthenticationError, ProtocolError
 
-FEATURE_ARENA, FEATURE_REGIONS, FEATURE_PIDFD = 1, 2, 4
+FEATURE_ARENA = 1
+FEATURE_REGIONS = 2
+FEATURE_PIDFD = 4
+FEATURE_RELEASE_SOCKET = 8
 NONCE_BYTES = 32
 
 _VERSION = 1
@@ -48,7 +51,9 @@ class Handshake:
         self._features = self._arena_bytes = 0
         if config.host is None:
             self._arena_bytes = config.arena_bytes
-            self._features = FEATURE_REGIONS | FEATURE_PIDFD | (FEATURE_ARENA if config.arena_bytes else 0)
+            self._features = FEATURE_REGIONS | FEATURE_PIDFD | FEATURE_RELEASE_SOCKET
+            if config.arena_bytes:
+                self._features |= FEATURE_ARENA
 
     def hello(self) -> bytes:
         body = _REQUEST.pack(

@@ -154,8 +154,8 @@ def interrupt_at_random_points() -> None:
 
 def exhaust_descriptors() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
-    # After its two eventfds, a client needs the socket, the arena, the pidfd and the arena's mapping.
-    for spare in range(2, 6):
+    # After its two eventfds, a client needs the socket, three passed descriptors and the arena's mapping.
+    for spare in range(2, 7):
         before, held = os.listdir("/proc/self/fd"), []
         with contextlib.suppress(OSError):
             while True:

@@ -84,7 +84,7 @@ def test_engine_in_a_pid_namespace_recovers_from_a_gateway_crash() -> None:
             assert engine.wait_exit(TIMEOUT) == 0, engine.tail()
 
 
-def test_lost_connection_keeps_buffers_until_the_gateway_exits(short_path: Path) -> None:
+def test_region_is_usable_again_after_a_lost_reply(short_path: Path) -> None:
     dataplane = Dataplane(short_path)
     with (
         GatewayProxy(short_path / "proxy.sock", dataplane.client_socket) as proxy,
@@ -98,7 +98,6 @@ def test_lost_connection_keeps_buffers_until_the_gateway_exits(short_path: Path)
             request = client.submit_get(["key"], [buffer])
             assert request.result() == [MISS]
             wait_until(lambda: client.connected, "the second session")
-            assert client.put(["a", "b"], [buffer, b"x"]) == [Status.NOT_STORED, Status.OK]
-            assert client.is_busy(buffer)
-        wait_until(lambda: request.released, "the pidfd reports the exit")
-        assert not client.is_busy(buffer)
+            wait_until(lambda: request.released, "the release")
+            assert client.put(["key"], [buffer]) == [Status.OK]
+            assert client.counters["direct_values"] == 2

@@ -116,8 +116,8 @@ def transfer_while_truncating(dataplane: Dataplane, fd: int) -> bytes:
         connection.settimeout(DEFAULT_TIMEOUT)
         connection.connect(str(dataplane.client_socket))
         connection.sendall(Handshake(ClientConfig(namespace="raw", arena_bytes=0), bytes(32)).hello())
-        _, _, [pidfd] = read_frame(connection)
-        os.close(pidfd)
+        for granted in read_frame(connection)[2]:
+            os.close(granted)
         socket.send_fds(
             connection, [wire.encode_frame(wire.REGISTER, 1, struct.pack("<QQ", 0, FILE_BYTES), 1)], [fd]
         )

@@ -50,7 +50,7 @@ TEST(ArenaBudget, ConcurrentReservationsStayWithinTheLimit) {
 TEST(ArenaRegion, SharesASealedMemfd) {
   const auto budget = Budget::make(1U << 20U);
   const UniqueFd file = make_sealed_memfd(8192);
-  const Region region(0, file.get(), 0, budget->reserve(8192), Budget::make(1)->reserve(1));
+  const Region region(nullptr, 0, file.get(), 0, budget->reserve(8192), Budget::make(1)->reserve(1));
   ASSERT_TRUE(region.find(0, 8192));
   EXPECT_FALSE(region.find(1, 8192));
   void* const client_view = ::mmap(nullptr, 8192, PROT_READ | PROT_WRITE, MAP_SHARED, file.get(), 0);
@@ -69,7 +69,7 @@ TEST(ArenaRegion, ReturnsItsReservation) {
   const auto budget = Budget::make(8192);
   {
     const UniqueFd file = make_sealed_memfd(8192);
-    const Region region(0, file.get(), 0, budget->reserve(8192), Budget::make(1)->reserve(1));
+    const Region region(nullptr, 0, file.get(), 0, budget->reserve(8192), Budget::make(1)->reserve(1));
     EXPECT_FALSE(budget->reserve(1));
   }
   EXPECT_EQ(budget->used(), 0U);

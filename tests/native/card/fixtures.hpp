@@ -136,12 +136,14 @@ class Request final : public IoRequest {
   }
 
   std::vector<std::byte> bytes;
+  bool withdraw{false};
   // Called before a store's data is read.
   std::function<void()> on_sending;
   // Copy of the data at each arrived() call. Read it only after completion.
   std::vector<std::byte> seen;
 
  private:
+  [[nodiscard]] bool withdrawn() const noexcept override { return withdraw; }
   void sending() noexcept override {
     EXPECT_EQ(op, IoOp::store);
     {

@@ -38,6 +38,15 @@ TEST_P(CardIo, RoundTripsAcrossWorkers) {
   }
 }
 
+TEST_P(CardIo, WithdrawnCommandDoesNotReachTheCard) {
+  Request store(IoOp::store, key(1), pattern(100'000, 1));
+  store.withdraw = true;
+  EXPECT_EQ(cards.run(store).status, IoStatus::withdrawn);
+  EXPECT_FALSE(store.was_read());
+  Request exist(IoOp::exist, key(1));
+  EXPECT_EQ(cards.run(exist).status, IoStatus::not_found);
+}
+
 TEST_P(CardIo, ReportsValueSizeForAnyBufferSize) {
   Request store(IoOp::store, key(1), pattern(5000, 2));
   ASSERT_EQ(cards.run(store).status, IoStatus::ok);

@@ -39,7 +39,7 @@ TEST(ClientTransport, BlockingPolledAndCancelledCallsShareASession) {
   ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets.data()), 0);
   std::thread gateway(serve_hits, sockets[1]);
   Transport transport("test", 1, 1);
-  transport.attach({sockets[0], -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
+  transport.attach({sockets[0], -1, -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
   std::thread io_thread([&] {
     while (transport.has_session()) {
       transport.run(never, {-1, 0, 0});
@@ -72,6 +72,20 @@ TEST(ClientTransport, BlockingPolledAndCancelledCallsShareASession) {
   close(sockets[0]);
   gateway.join();
   close(sockets[1]);
+}
+
+TEST(ClientReleaseWatch, EndOfFileAloneReleasesNothing) {
+  std::array<int, 2> sockets{};
+  ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets.data()), 0);
+  const int exited = open_eventfd();  // Stands for the pidfd.
+  ReleaseWatch watch(sockets[0], exited);
+  EXPECT_FALSE(watch.check());
+  close(sockets[1]);
+  EXPECT_FALSE(watch.check());
+  auto events = watch.events();
+  EXPECT_EQ(poll(events.data(), events.size(), 0), 0) << "the driver would spin";
+  eventfd_write(exited, 1);
+  EXPECT_TRUE(watch.check());
 }
 
 }  // namespace

@@ -57,6 +57,7 @@ class GatewayRegion : public GatewayTransfer {
     const auto error = client.reply();
     ASSERT_TRUE(error);
     EXPECT_EQ(error->header.opcode, wire::kErrorOpcode);
+    EXPECT_EQ(error->header.request_id, 0U) << "a reply would return buffers that may be late";
     EXPECT_NE(error->text().find("truncated"), std::string::npos) << error->text();
     EXPECT_TRUE(client.closed());
     EXPECT_EQ(harness.counter(Counter::regions_broken), 1U);

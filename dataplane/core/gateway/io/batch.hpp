@@ -41,7 +41,7 @@ enum class Outcome : std::uint8_t {
   disconnected,   // the card left service
   card_error,     // any other NVMe error
   deadline,       // the deadline passed before the command was sent
-  cancelled,      // by CANCEL, or because the session closed
+  cancelled,      // by CANCEL, or because the session or its client has ended
   quarantined,    // a late command may still access the buffer
   memory_lost,    // the client truncated the file behind the buffer, or the heap is exhausted
   rate_limited,   // the namespace exceeded its write rate
@@ -75,6 +75,7 @@ struct Entry {
 
   [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }
+  [[nodiscard]] bool lease_revoked() const noexcept { return region != nullptr && region->lease().revoked(); }
 };
 
 // Progress through a value that is stored in segments. Segment 0 is written last, so that it commits the

@@ -58,6 +58,8 @@ Outcome to_outcome(card::IoStatus status) noexcept {
     case card::IoStatus::busy:
     case card::IoStatus::disconnected:
       return Outcome::disconnected;
+    case card::IoStatus::withdrawn:
+      return Outcome::cancelled;
     case card::IoStatus::error:
       break;
   }
@@ -65,6 +67,7 @@ Outcome to_outcome(card::IoStatus status) noexcept {
 }
 
 Outcome prepare(Command& command, std::uint32_t max_value_bytes) {
+  if (command.entry().lease_revoked()) return Outcome::cancelled;
   switch (command.target.batch->op) {
     case Op::put:
       return prepare_put(command, max_value_bytes);
@@ -132,6 +135,7 @@ class CardChannel::PooledCommand final : public Command {
  public:
   explicit PooledCommand(CardChannel& channel) noexcept : channel_(channel) {}
 
+  [[nodiscard]] bool withdrawn() const noexcept override { return entry().lease_revoked(); }
   void sending() noexcept override { seal_put(*this); }
   void arrived(std::uint32_t received) noexcept override {
     if (target.batch->op == Op::get && !entry().resolved()) checksum_received(*this, received);
@@ -146,7 +150,14 @@ class CardChannel::PooledCommand final : public Command {
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
     : context_(context), serial_(std::move(serial)), poll_(context.reactor, [this] { poll(); }) {}
 
-CardChannel::~CardChannel() = default;
+// Commands remain only if their card did not stop in time, so it may access their buffers until the exit.
+CardChannel::~CardChannel() {
+  for (const auto& command : pool_) {
+    if (command->target.batch == nullptr) continue;
+    const BatchEntry& entry = command->entry();
+    if (entry.unreleased != 0 && entry.region != nullptr) entry.region->lease().withhold_release();
+  }
+}
 
 bool CardChannel::idle() const noexcept {
   return scheduler_.empty() && waiting_for_heap_.empty() && blocked_ == nullptr && inflight_ == 0 &&
@@ -167,7 +178,7 @@ void CardChannel::submit(std::shared_ptr<Batch> batch) {
 
 void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   batch->cancelled = true;
-  // A restarted client may reuse the memory before the card reads it. Those bytes must fail verification.
+  // Sealed before the reply, so that a client that reuses a late buffer too early causes only a miss.
   if (batch->op == Op::put) {
     for (const auto& command : pool_) {
       if (command->target.batch == batch) seal_put(*command);

@@ -22,18 +22,31 @@ bool allocate_ciphertext(const Command& command) {
   return entry.ciphertext != nullptr;
 }
 
+// Returns true if what has been read from the buffer so far is what the client submitted.
+bool confirm_source(const Entry& entry) {
+  return entry.region == nullptr || (!entry.memory_lost() && entry.region->lease().confirm());
+}
+
+Outcome seal_failure(const Entry& entry) {
+  return entry.lease_revoked() ? Outcome::cancelled : Outcome::memory_lost;
+}
+
 // Also fills in the ciphertext, if there is one. Returns nullopt if the value cannot be sealed.
 std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t segment_count) {
   const BatchEntry& entry = command.entry();
+  if (entry.lease_revoked()) return std::nullopt;
   const auto& cipher = command.keyspace().cipher;
   const auto key = cipher ? cipher->seal(entry.key, entry.buffer, command.value()) : entry.key;
   if (!key) return std::nullopt;
+  const std::uint32_t crc = crc32c(command.value());
+  // Only after the last read, because the client may die during it. A later change fails verification.
+  if (!confirm_source(entry)) return std::nullopt;
   return kv::Envelope{.key = *key,
                       .namespace_id = command.keyspace().namespace_id,
                       .segment_index = 0,
                       .segment_count = segment_count,
                       .total_length = static_cast<std::uint32_t>(entry.buffer.size()),
-                      .value_crc = crc32c(command.value()),
+                      .value_crc = crc,
                       .link = entry.link};
 }
 
@@ -88,7 +101,8 @@ Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_s
   const bool same = result == Outcome::ok &&
                     verify_envelope(command, value_size, stored) == kv::Mismatch::none &&
                     describes_value(command, stored);
-  if (!same) return continue_with(command, PutStep::store);
+  // The difference may be in reused memory, which must not cost the stored value.
+  if (!same) return confirm_source(entry) ? continue_with(command, PutStep::store) : seal_failure(entry);
   if (stored.segment_count == 1) return accept_duplicate(entry);
   entry.put_step = PutStep::check_segments;
   entry.segments = std::make_unique<Segments>(stored);
@@ -133,26 +147,24 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
     // An entry that fails drops its ciphertext, possibly before the command is sent.
     if (command.keyspace().encrypted()) {
       seal_put(command);
-      if (command.envelope == kv::EnvelopeBytes{}) return Outcome::memory_lost;
+      if (command.envelope == kv::EnvelopeBytes{}) return seal_failure(entry);
     }
   } else {
     const auto first = first_envelope(command, split->count());
-    if (!first) return Outcome::memory_lost;
+    if (!first) return seal_failure(entry);
     entry.segments = std::make_unique<Segments>(*first);
     command.segment = entry.segments->next++;
     if (entry.segments->next < split->count()) command.queue_segments();
     prepare_segment(command);
   }
-  // Checked after the checksum: lost memory reads as zeros, which must never get a valid envelope.
+  // A value that cannot be sealed any more should not reach the card.
   return is_mapped(entry) ? Outcome::pending : Outcome::memory_lost;
 }
 
 // Deferring the checksum to this point overlaps it with the round trip for the card's R2T.
 void seal_put(Command& command) {
-  const BatchEntry& entry = command.entry();
   if (command.op != card::IoOp::store || command.envelope != kv::EnvelopeBytes{}) return;
-  const auto envelope = first_envelope(command, 1);
-  if (envelope && !entry.memory_lost()) command.envelope = kv::encode(*envelope);
+  if (const auto envelope = first_envelope(command, 1)) command.envelope = kv::encode(*envelope);
 }
 
 Outcome complete_put(Command& command, Outcome result, const card::IoResult& details) {
@@ -161,6 +173,7 @@ Outcome complete_put(Command& command, Outcome result, const card::IoResult& det
   if (details.status == card::IoStatus::key_exists) return continue_with(command, PutStep::compare);
   if (result != Outcome::ok) return result;
   if (command.entry().memory_lost()) return Outcome::memory_lost;
+  if (command.entry().lease_revoked()) return Outcome::cancelled;
   if (command.segment == 0) return Outcome::ok;
   if (command.entry().segments->finish_one()) command.queue_segments();
   return Outcome::pending;

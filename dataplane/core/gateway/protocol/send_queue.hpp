@@ -24,7 +24,7 @@ class SendQueue {
   void append_shared(std::span<const std::byte> bytes, std::shared_ptr<const void> owner);
   // Adds `bytes` to held() until the most recently appended data has been sent.
   void hold(std::size_t bytes) noexcept;
-  static constexpr std::size_t kMaxDescriptors = 2;
+  static constexpr std::size_t kMaxDescriptors = 3;
   // Sends the descriptors with the first byte of the next grow(). `owner` keeps them open.
   void attach_descriptors(std::vector<int> descriptors, std::shared_ptr<const void> owner);
 

@@ -19,6 +19,7 @@ inline constexpr std::uint16_t kErrorOpcode = 0xFFFF;
 inline constexpr std::uint32_t kFeatureArena = 1;
 inline constexpr std::uint32_t kFeatureRegions = 2;
 inline constexpr std::uint32_t kFeaturePidfd = 4;
+inline constexpr std::uint32_t kFeatureReleaseSocket = 8;
 inline constexpr std::uint16_t kRegionArena = 0;
 inline constexpr std::uint16_t kRegionInline = 0xFFFF;
 // Entry flag: the gateway may overwrite kHeadroomBytes before the buffer.

@@ -13,6 +13,12 @@ namespace {
 
 using wire::FrameStatus;
 
+// Open until the reply to HELLO is sent.
+struct WelcomeFiles {
+  UniqueFd arena;
+  UniqueFd release_socket;
+};
+
 void cancel(const Request& request) {
   if (const auto operation = request.operation.lock()) operation->abort(Outcome::cancelled);
 }
@@ -49,6 +55,8 @@ std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret 
 }  // namespace
 
 void Session::abandon_requests() noexcept {
+  if (const auto lease = std::exchange(lease_, nullptr)) lease->revoke();
+  regions_ = {};
   for (Request* const request : std::exchange(unreleased_, {}))
     request->sink = nullptr;
   for (Request* const request : std::exchange(outstanding_, {})) {
@@ -167,15 +175,22 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
   regions_granted_ = requested(wire::kFeatureRegions);
   if (regions_granted_) welcome.features |= wire::kFeatureRegions;
 
+  if (socket_.local()) lease_ = std::make_shared<arena::Lease>(socket_.fd());
+
   std::vector<int> descriptors;
-  const auto arena_file = std::make_shared<UniqueFd>();
-  if (requested(wire::kFeatureArena)) *arena_file = grant_arena(hello.arena_bytes, welcome);
-  if (*arena_file) descriptors.push_back(arena_file->get());
+  const auto files = std::make_shared<WelcomeFiles>();
+  if (requested(wire::kFeatureArena)) files->arena = grant_arena(hello.arena_bytes, welcome);
+  if (files->arena) descriptors.push_back(files->arena.get());
   if (requested(wire::kFeaturePidfd) && context_.shared.pidfd) {
     welcome.features |= wire::kFeaturePidfd;
     descriptors.push_back(context_.shared.pidfd.get());
   }
-  if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), arena_file);
+  if (requested(wire::kFeatureReleaseSocket)) files->release_socket = lease_->open_release_socket();
+  if (files->release_socket) {
+    welcome.features |= wire::kFeatureReleaseSocket;
+    descriptors.push_back(files->release_socket.get());
+  }
+  if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), files);
 
   wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
   reader_.set_max_body(limits().max_frame());
@@ -198,8 +213,9 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   if (granted == 0) return {};
   try {
     auto [file, hugepages] = make_arena_file(granted, *budgets_.hugepages);
-    regions_.add(std::make_shared<arena::Region>(wire::kRegionArena, file.get(), 0, std::move(reservation),
-                                                 budgets_.mappings->reserve(1), std::move(hugepages)));
+    regions_.add(std::make_shared<arena::Region>(lease_, wire::kRegionArena, file.get(), 0,
+                                                 std::move(reservation), budgets_.mappings->reserve(1),
+                                                 std::move(hugepages)));
     welcome.features |= wire::kFeatureArena;
     welcome.arena_bytes = granted;
     return std::move(file);
@@ -220,6 +236,8 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     values = inline_values(*request, body, frame);
     if (values.empty()) return refuse(frame.header, FrameStatus::busy, "no memory for inline values");
   }
+  // The request may have waited in the socket for longer than its client lived.
+  const bool client_gone = !body.is_inline && lease_ != nullptr && !lease_->confirm();
   for (std::size_t i = 0; i < body.entries.size(); ++i) {
     const wire::TransferEntry& location = body.entries[i];
     Entry& entry = request->entries[i];
@@ -227,6 +245,8 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     if (body.is_inline) {
       entry.buffer = values.first(location.length);
       values = values.subspan(location.length);
+    } else if (client_gone) {
+      entry.outcome = Outcome::cancelled;
     } else {
       regions_.bind(*request, entry, location);
     }
@@ -352,7 +372,7 @@ bool Session::add_region(const Frame& frame) {
   auto reservation = budgets_.regions->reserve(body.length);
   if (!reservation) return out_of_resources("too much registered memory over all clients");
   try {
-    regions_.add(std::make_shared<arena::Region>(*number, socket_.descriptor(), body.offset,
+    regions_.add(std::make_shared<arena::Region>(lease_, *number, socket_.descriptor(), body.offset,
                                                  std::move(reservation), budgets_.mappings->reserve(1)));
   } catch (const arena::RegionError& error) {
     if (error.out_of_resources) return out_of_resources(error.text);
@@ -425,10 +445,10 @@ void Session::request_finished(Request& request) {
   outstanding_entries_ -= request.entries.size();
   outstanding_inline_bytes_ -= request.inline_bytes();
   if (const arena::Region* const region = request.broken_region()) {
-    // Close the session, because truncation invalidates every buffer in the region.
+    // Close the session, because truncation invalidates every buffer in the region. The ERROR names no
+    // request, because the client would take that for a reply and reuse buffers that may be late.
     context_.counters.add(Counter::regions_broken);
-    return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated",
-                       request.header.request_id);
+    return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated");
   }
   if (request.counted()) {
     const auto duration = Clock::now() - request.received;

@@ -44,9 +44,8 @@ void Session::close() noexcept {
   context_.reactor.remove(socket_.fd());
   context_.reactor.cancel(backlog_timer_);
   context_.reactor.cancel(clear_timer_);
-  socket_.close();
   abandon_requests();
-  regions_ = {};
+  socket_.close();
   context_.counters.add(Counter::sessions_closed);
   context_.host.session_closed(*this);
 }
@@ -195,6 +194,8 @@ void Session::check_timeouts() {
   if (state_ == State::hello && now - state_since_ > limits().hello_timeout)
     return fail_stream("timed out waiting for HELLO");
   if (state_ == State::closing && now - state_since_ > limits().close_timeout) return close();
+  // Hangs up for a dead client whose forked child has the socket. A queued CLEAR is still read.
+  if (lease_ != nullptr && !lease_->confirm()) ::shutdown(socket_.fd(), SHUT_RD);
   // Otherwise a client could stay for ever by never reading all of its replies.
   if (revoked_since_ && now - *revoked_since_ > limits().write_timeout) return close();
   const bool reading = state_ == State::open && (interest_ & EPOLLIN) != 0;

@@ -12,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "arena/lease.hpp"
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
 #include "gateway/placement/request.hpp"
@@ -86,6 +87,7 @@ class Session final : private FdHandler, private RequestSink {
   void fail_stream(std::string_view message, std::uint64_t request_id = 0,
                    wire::FrameStatus status = wire::FrameStatus::bad_request);
   void begin_closing();
+  // Also gives up the shared memory.
   void abandon_requests() noexcept;
   void cancel_requests();
   void choose_budgets();
@@ -149,6 +151,7 @@ class Session final : private FdHandler, private RequestSink {
   TimerId clear_timer_{0};
 
   bool regions_granted_{false};
+  std::shared_ptr<arena::Lease> lease_;  // set while a local session is open
   RegionTable regions_;
 
   // Owned by their operations, which keep them until request_released().

@@ -1,0 +1,44 @@
+// The gateway's right to use a client's shared memory, from HELLO until no card can access that memory.
+#pragma once
+
+#include <atomic>
+#include <shared_mutex>
+
+#include "base/unique_fd.hpp"
+
+namespace akv::arena {
+
+// A client leaves the buffers of its requests alone only while it is alive and connected. After that, another
+// process may reuse the memory at any moment, long before the session's worker has noticed.
+//
+// The session and its regions own the lease, so it is destroyed when the last card command has ended.
+// Thread-safe, except for the release socket.
+class Lease {
+ public:
+  // `socket` is the client's Unix socket, which must stay open until revoke() has returned.
+  explicit Lease(int socket);
+  ~Lease();
+  Lease(const Lease&) = delete;
+  Lease& operator=(const Lease&) = delete;
+
+  // Returns true if the client is alive and connected now, and so was during every earlier read of its
+  // memory. Revokes the lease otherwise. Costs one system call.
+  [[nodiscard]] bool confirm() noexcept;
+  void revoke() noexcept;
+  // Needs no system call, but may lag behind confirm().
+  [[nodiscard]] bool revoked() const noexcept { return revoked_; }
+
+  // Returns a socket for the client that receives one byte when the lease is destroyed. Empty on failure.
+  [[nodiscard]] UniqueFd open_release_socket() noexcept;
+  // Closes that socket without the byte, so that the client waits for this process to exit.
+  void withhold_release() noexcept { release_socket_.reset(); }
+
+ private:
+  std::shared_mutex mutex_;  // keeps the next two open during confirm()
+  int socket_;
+  UniqueFd process_;  // a pidfd of the client, because a forked child may keep its socket open
+  std::atomic<bool> revoked_{false};
+  UniqueFd release_socket_;
+};
+
+}  // namespace akv::arena
