@@ -142,7 +142,7 @@ if __name__ == "__main__":
         root / "qwen3_next",
         "qwen3_next",
         seed=7,
-        # With these heads, a block of 32 tokens is as large as a layer's state, so vLLM keeps that size.
+        # With these heads, a layer's state fits into the smallest block.
         num_key_value_heads=4,
         head_dim=128,
         linear_num_key_heads=1,

@@ -85,6 +85,10 @@ class VllmTestbed(EngineTestbed):
     def reference_for(self, server: VllmServer) -> VllmServer:
         return self.reference(self._models[server])
 
+    def block_tokens(self, server: VllmServer) -> int:
+        """Return the server's block size. vLLM raises it to the chunk size of a recurrent kernel."""
+        return 2 * BLOCK if self._models[server] == "qwen3_next" else BLOCK
+
     def verify(self, server: VllmServer, prompt: list[int], max_tokens: int = 8, **fields: Any) -> Completion:
         """Run a completion and assert that its output equals that of a run without a cache."""
         completion = server.complete(prompt, max_tokens, **fields)
@@ -124,7 +128,7 @@ class VllmTestbed(EngineTestbed):
         name = self._models[server]
         dtype = str(_MODEL_FLAGS.get(name, {}).get("dtype", "float32"))
         model = parse_model(read_config(str(self.directory / name)))
-        layout = plan_layout(model, Engine(dtype, ranks, BLOCK, CHECKPOINT_INTERVAL))
+        layout = plan_layout(model, Engine(dtype, ranks, self.block_tokens(server), CHECKPOINT_INTERVAL))
         [totals] = compute_curve(requests, 1, layout, [UNLIMITED])
         return totals.hit_tokens, {
             "store_bytes_total": totals.written_chunks * layout.chunk_bytes,

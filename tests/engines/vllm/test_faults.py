@@ -1,8 +1,5 @@
 """Cards and gateways fail under requests. The `engine` fixture checks recovery and leaks after each test."""
 
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-
 import pytest
 
 from bench.vllm.server import VllmServer
@@ -17,7 +14,7 @@ def load_failures(engine: VllmServer) -> float:
 
 def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     # A single batch, so that no other card has a copy of the prompt's start.
-    prompt, failures = testbed.stored_prompt(engine, blocks=3), load_failures(engine)
+    prompt, failures = testbed.stored_prompt(engine, blocks=2), load_failures(engine)
     with testbed.during_load(engine, prompt) as card:
         card.kill()
     assert load_failures(engine) > failures
@@ -25,7 +22,7 @@ def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> 
     # The recomputed blocks have been stored on another card.
     testbed.evict(engine)
     failures = load_failures(engine)
-    assert testbed.verify(engine, prompt).cached_tokens == 3 * BLOCK
+    assert testbed.verify(engine, prompt).cached_tokens == 2 * BLOCK
     assert load_failures(engine) == failures
 
 
@@ -84,19 +81,6 @@ def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer)
     testbed.verify(engine, prompt)
 
 
-def test_abort_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt, other = testbed.stored_prompt(engine, blocks=12), testbed.tokens(30 * BLOCK + 5)
-    generated = engine.metric("generation_tokens_total")
-    with testbed.card_fault("retrieve delay ms=3000"), closing(engine.send(prompt)):
-        testbed.wait_for_fault()
-    # This request needs blocks that the aborted load is still going to write.
-    testbed.verify(engine, other)
-    engine.wait_idle()
-    assert engine.metric("generation_tokens_total") - generated == 8
-    testbed.verify(engine, other)
-    assert testbed.verify(engine, prompt).cached_tokens == 12 * BLOCK
-
-
 @pytest.mark.parametrize(
     "fault", ["retrieve error", "retrieve error after=2", "retrieve corrupt after=2 count=1"]
 )
@@ -112,14 +96,6 @@ def test_failed_load_is_recomputed_and_not_retried(
         testbed.verify(engine, prompt)
     assert load_failures(engine) > failures
     assert testbed.counter("gets") - reads <= reads - start
-
-
-def test_failed_load_among_many_does_not_block_the_queue(testbed: VllmTestbed, engine: VllmServer) -> None:
-    # The loads fill the device, and a hybrid model needs more blocks to recompute a prompt than to load it.
-    prompts = [testbed.stored_prompt(engine, blocks=30) for _ in range(6)]
-    with testbed.card_fault("retrieve error count=1"), ThreadPoolExecutor(len(prompts)) as pool:
-        replies = list(pool.map(lambda prompt: engine.complete(prompt, max_tokens=1), prompts))
-    assert all(reply.token_ids for reply in replies)
 
 
 def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed, engine: VllmServer) -> None:

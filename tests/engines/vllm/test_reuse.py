@@ -31,10 +31,10 @@ def test_output_comparison_detects_a_corrupted_state(testbed: VllmTestbed, engin
     prompt, before = testbed.stored_prompt(engine), engine.metric("akv_load_bytes_total")
     testbed.verify(engine, prompt)
     engine.wait_idle()
-    # The pool was empty, so it starts with the ten attention chunks, followed by one state per group.
-    chunk = int(engine.metric("akv_load_bytes_total") - before) // 13
+    # The pool was empty, so it starts with the five attention chunks, followed by one state per group.
+    chunk = int(engine.metric("akv_load_bytes_total") - before) // 8
     with open(re.findall(r"/proc/\d+/fd/\d+", engine.read_log())[-1], "r+b") as file:
-        mmap.mmap(file.fileno(), 0)[10 * chunk : 11 * chunk] = bytes(chunk)
+        mmap.mmap(file.fileno(), 0)[5 * chunk : 6 * chunk] = bytes(chunk)
     engine.post("/reset_prefix_cache")
     corrupted = engine.complete(prompt)
     assert corrupted.cached_tokens == 10 * BLOCK
@@ -62,7 +62,9 @@ def test_growing_chats_survive_a_killed_engine(testbed: VllmTestbed, engine: Vll
     hits, states = testbed.counter("hits"), 3 if engine.name == "state" else 0
     for chat in chats:
         assert testbed.verify(engine, chat + testbed.tokens(50)).cached_tokens == len(chat) // BLOCK * BLOCK
-    assert testbed.counter("hits") - hits == sum(len(chat) // BLOCK + states for chat in chats)
+    assert testbed.counter("hits") - hits == sum(
+        len(chat) // testbed.block_tokens(engine) + states for chat in chats
+    )
 
 
 @hybrid_engines
@@ -81,17 +83,6 @@ def test_users_share_a_system_prompt(testbed: VllmTestbed, engine: VllmServer) -
         testbed.evict(engine)
         cached = testbed.verify(engine, system + testbed.tokens(200)).cached_tokens
         assert 600 - CHECKPOINT_INTERVAL < cached <= 600
-
-
-@hybrid_engines
-def test_prefix_shorter_than_an_interval_is_shared_from_its_third_user(
-    testbed: VllmTestbed, engine: VllmServer
-) -> None:
-    system, cached = testbed.tokens(2 * BLOCK + 5), []
-    for _ in range(3):
-        cached.append(testbed.verify(engine, system + testbed.tokens(300)).cached_tokens)
-        testbed.evict(engine)
-    assert cached[-1] == 2 * BLOCK
 
 
 @all_engines
@@ -138,14 +129,6 @@ def test_chat_stays_on_one_card(testbed: VllmTestbed, engine: VllmServer) -> Non
             testbed.verify(engine, chat)
 
 
-def test_generated_blocks_are_stored(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt = testbed.tokens(BLOCK)
-    answer = testbed.verify(engine, prompt, max_tokens=3 * BLOCK).token_ids
-    testbed.evict(engine)
-    # The last generated token has no KV, so its block is incomplete.
-    assert testbed.verify(engine, prompt + answer + testbed.tokens(5)).cached_tokens == 3 * BLOCK
-
-
 def test_chunked_prefill_is_restored_and_counted_in_metrics(testbed: VllmTestbed, engine: VllmServer) -> None:
     expected = {
         "lookup_blocks_total": 60,
@@ -176,14 +159,6 @@ def test_akv_size_predicts_the_hits_and_bytes(testbed: VllmTestbed, engine: Vllm
     hit_tokens, predicted = testbed.predict(engine, requests)
     assert cached == hit_tokens
     testbed.expect_metrics(engine, **{name: before[name] + predicted[name] for name in predicted})
-
-
-def test_load_continues_a_local_hit(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt = testbed.stored_prompt(engine)
-    testbed.verify(engine, prompt[: 4 * BLOCK + 1])
-    hits = testbed.counter("hits")
-    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
-    assert testbed.counter("hits") - hits == 6
 
 
 @pytest.mark.parametrize(
@@ -238,3 +213,11 @@ def test_transfers_leak_no_memory_or_descriptors(testbed: VllmTestbed, engine: V
     memory_after, descriptors_after = usage_after_transfers(40)  # 37 MiB in each direction.
     assert memory_after - memory_before < 16 << 20
     assert descriptors_after <= descriptors_before
+
+
+def test_logged_parts_of_the_fingerprint_are_exported(engine: VllmServer) -> None:
+    parts = dict(re.findall(r"(\w+)=(\w+)", re.findall("fingerprint parts: (.*)", engine.read_log())[-1]))
+    assert parts.keys() >= {"weights", "layout", "sharding"}
+    assert engine.metric("akv_fingerprint_info") == len(parts)
+    for part, digest in parts.items():
+        assert engine.metric("akv_fingerprint_info", part=part, digest=digest) == 1

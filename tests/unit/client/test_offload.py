@@ -1,0 +1,94 @@
+"""The vLLM connector's policy, which needs no vLLM."""
+
+from pathlib import Path
+
+import pytest
+from akv_client.offload.admission import DeviceAdmission, PoolAdmission
+from akv_client.offload.checkpoints import Checkpoints, storable_tokens
+from akv_client.offload.chunks import Geometry, Group
+from akv_client.offload.fingerprint import EngineFingerprint, WeightChecksum
+from akv_client.offload.flush import Flush, StoreSource, plan_flush
+from akv_client.offload.memory import host_memory
+from akv_client.offload.options import OffloadOptions, parse_options
+
+from controlplane.sizing.layout import Engine
+
+HYBRID = Geometry({0: Group(32), 1: Group(32, trailing_chunks=4)}, hash_tokens=32)
+
+
+def test_checkpoints_include_the_junction_and_skip_excluded_positions() -> None:
+    checkpoints = Checkpoints(100, junction=150, excluded=range(299, 302))
+    assert [checkpoints.next_after(position) for position in (0, 100, 150, 200)] == [100, 150, 200, 400]
+
+
+def test_long_reply_is_stored_seldom_but_at_every_checkpoint() -> None:
+    limits = {tokens: storable_tokens(100, tokens, 1152) for tokens in range(100, 100_000)}
+    assert list(limits.values()) == sorted(limits.values())
+    assert all(0 <= tokens - limit <= min(tokens / 32, tokens % 1152) for tokens, limit in limits.items())
+    assert len({limit for limit in limits.values() if limit > 90_000}) < 20
+
+
+def test_flush_voids_only_stores_whose_blocks_may_be_overwritten() -> None:
+    stores = {1: StoreSource({1, 2}), 2: StoreSource({3, 4}), 3: StoreSource({5}, preempted=True), 4: None}
+    assert plan_flush(stores, reused={1, 3}, written_early={1}) == Flush({1, 4}, lost_blocks={3, 5})
+
+
+def test_restore_waits_for_the_pool_only_behind_other_restores_and_not_forever() -> None:
+    admission = PoolAdmission(timeout=10)
+
+    def waits(request: str, until: float) -> bool:
+        admission.report_full(request)
+        waiting = admission.is_waiting(request)
+        admission.end_step(until)
+        return waiting
+
+    assert not waits("second", until=0)
+    admission.restoring.add("first")
+    assert not waits("first", until=100)
+    assert [waits("second", until) for until in (106, 112, 113)] == [True, True, False]
+
+
+def test_restores_leave_the_device_room_for_one_prefill() -> None:
+    # A request holds 32 + 5 blocks after its restore, and up to 32 + 20 while it runs.
+    limits = [(32, 1000), (32, 20)]
+    assert DeviceAdmission(HYBRID, 37 + 52, limits).admits(1024, [1024])
+    assert not DeviceAdmission(HYBRID, 37 + 51, limits).admits(1024, [1024])
+
+
+def test_longest_restore_leaves_room_for_the_window() -> None:
+    assert HYBRID.longest_restore(chunks=15, max_tokens=1000) == 320
+    assert HYBRID.longest_restore(chunks=500, max_tokens=1000) == 1024
+
+
+@pytest.mark.parametrize("weights", [b"b", b"updated"])
+def test_fingerprint_is_unknown_until_all_workers_answer_the_last_reset(weights: bytes) -> None:
+    fingerprint = EngineFingerprint({"model": 1}, {0: b"a", 1: b"b"}, workers=2)
+    initial = fingerprint.value
+    fingerprint.reset()
+    fingerprint.reset()
+    assert fingerprint.take_check() is None
+    fingerprint.request_check()
+    assert [fingerprint.take_check(), fingerprint.take_check()] == [2, None]
+    assert not fingerprint.add_checksum(WeightChecksum(1, 1, b"b"))
+    assert not fingerprint.add_checksum(WeightChecksum(2, 0, b"a"))
+    assert fingerprint.add_checksum(WeightChecksum(2, 1, weights))
+    assert (fingerprint.value == initial) == (weights == b"b")
+
+
+@pytest.mark.parametrize("options", [{"checkpoint_interval": -1}, {"checkpoint_interval": "1k"}, {"typo": 1}])
+def test_bad_option_is_refused_with_the_right_name(options: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match="checkpoint_interval"):
+        parse_options(options)
+
+
+def test_akv_size_assumes_the_default_interval() -> None:
+    assert Engine.checkpoint_interval == OffloadOptions.checkpoint_interval
+
+
+def test_cgroup_limit_bounds_the_pool_and_page_cache_counts_as_free(tmp_path: Path) -> None:
+    (tmp_path / "memory").mkdir()
+    for name in ("memory.max", "memory/memory.limit_in_bytes"):
+        (tmp_path / name).write_text(f"{512 << 20}\n")
+    (tmp_path / "memory.stat").write_text(f"anon {100 << 20}\nfile {400 << 20}\nshmem {12 << 20}\n")
+    (tmp_path / "memory/memory.stat").write_text(f"total_rss {100 << 20}\ntotal_shmem {12 << 20}\n")
+    assert host_memory(tmp_path) == (512 << 20, 400 << 20)
