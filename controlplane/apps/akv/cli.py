@@ -167,7 +167,7 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         type=_integer(0, 1 << 24),
         default=Engine.checkpoint_interval,
         metavar="TOKENS",
-        help="the connector's distance between stored windows or states, or 0 for none (default: %(default)s)",
+        help="distance between stored windows or states, or 0 for none (default: %(default)s)",
     )
 
 
