@@ -108,7 +108,12 @@ def test_reply_that_ends_on_a_stop_string_is_stored(testbed: VllmTestbed, engine
 def test_concurrent_requests_read_and_hold_a_prefix_once(testbed: VllmTestbed, engine: VllmServer) -> None:
     prefix = testbed.stored_prompt(engine, blocks=28)[: 28 * BLOCK]
     start = testbed.counter("gets")
-    assert testbed.verify(engine, [*prefix, 0]).cached_tokens == len(prefix)
+    # A single new token is decoded, which rounds differently from a prefill, so the reference resumes too.
+    reference = testbed.reference_for(engine)
+    reference.complete([*prefix, 1], 1)
+    alone = engine.complete([*prefix, 0])
+    assert alone.cached_tokens == len(prefix)
+    assert_same_output(alone, reference.complete([*prefix, 0]))
     testbed.evict(engine)
     reads, local = testbed.counter("gets"), engine.metric("prefix_cache_hits_total")
     # The delay keeps the first load running until the other requests have arrived.
@@ -117,7 +122,7 @@ def test_concurrent_requests_read_and_hold_a_prefix_once(testbed: VllmTestbed, e
     assert {result.cached_tokens for result in results} == {len(prefix)}
     assert testbed.counter("gets") - reads == reads - start
     assert engine.metric("prefix_cache_hits_total") - local == 15 * len(prefix)
-    assert_same_output(results[-1], testbed.uncached(engine, [*prefix, 15], 2))
+    assert_same_output(results[-1], reference.complete([*prefix, 15], 2))
 
 
 @all_engines
