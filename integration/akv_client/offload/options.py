@@ -35,7 +35,7 @@ def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorO
     """
     if "staging_bytes" in values:
         raise ValueError("akv option 'staging_bytes' does not apply to vLLM; use 'cpu_bytes_to_use'")
-    types = {field.name: type(field.default) for field in fields(OffloadOptions)}
+    types: dict[str, object] = {field.name: type(field.default) for field in fields(OffloadOptions)}
     common_names = [field.name for field in fields(ConnectorOptions) if field.name != "staging_bytes"]
     own = {name: value for name, value in values.items() if name not in common_names}
     for name, value in own.items():

@@ -136,7 +136,7 @@ def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: 
 
 
 def test_recurrent_state_without_prefix_caching_is_refused_by_name(testbed: VllmTestbed) -> None:
-    flags = {"no_enable_prefix_caching": True, "prefix_cache_retention_interval": None}
+    flags = {"no_enable_prefix_caching": True}
     with testbed.connector_server("refused", "qwen3_next", None, **flags) as server:
         with pytest.raises(LocalClusterError):
             server.wait_ready()
