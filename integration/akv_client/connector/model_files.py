@@ -16,8 +16,11 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 _WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".gguf", ".tensors", ".onnx"}
-# Settings, code, vocabularies, and arrays such as normalization statistics.
-_OTHER_SUFFIXES = {".json", ".yaml", ".yml", ".py", ".model", ".tiktoken", ".npy", ".npz", ".pkl", ".mvn"}
+_ARRAY_NAMES = ("*.npy", "*.npz", "*.mvn")  # Such as normalization statistics.
+_SETTINGS_NAMES = ("*.json", "*.yaml", "*.yml", "*.toml", "*.pkl")
+_CODE_NAMES = ("*.py", "*.c", "*.cpp", "*.h", "*.cu", "*.cuh", "*.so")
+_VOCABULARY_NAMES = ("*.model", "*.model.v*", "*.tiktoken", "merges.txt", "vocab.txt")
+_OTHER_NAMES = _ARRAY_NAMES + _SETTINGS_NAMES + _CODE_NAMES + _VOCABULARY_NAMES
 _IGNORED_NAMES = (
     ".*",
     "__pycache__",
@@ -47,6 +50,15 @@ def is_weights(file: Path) -> bool:
     return file.suffix in _WEIGHT_SUFFIXES
 
 
+def is_model_directory(path: Path) -> bool:
+    """Return True if a directory holds a configuration, weights or arrays, unlike one of texts or logs."""
+    return any(is_weights(file) or _matches(file, ("*config.json", *_ARRAY_NAMES)) for file in path.glob("*"))
+
+
+def _matches(path: Path, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatch(path.name, pattern) for pattern in patterns)
+
+
 def read_json(file: Path) -> object:
     """Parse a JSON file, or return None if it is malformed."""
     try:
@@ -60,12 +72,11 @@ def _walk(directory: Path, ancestors: frozenset[Path] = frozenset()) -> Iterator
     if target in ancestors:  # A loop of symbolic links.
         return
     for path in directory.iterdir():
-        ignored = any(fnmatch(path.name, pattern) for pattern in _IGNORED_NAMES)
-        if ignored or not os.access(path, os.R_OK):
+        if _matches(path, _IGNORED_NAMES) or not os.access(path, os.R_OK):
             continue
         if path.is_dir():
             yield from _walk(path, ancestors | {target})
-        elif path.is_file() and (is_weights(path) or path.suffix in _OTHER_SUFFIXES):
+        elif path.is_file() and (is_weights(path) or _matches(path, _OTHER_NAMES)):
             yield path
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from akv_client.connector.model_files import (
     hash_file,
     hash_files,
+    is_model_directory,
     is_weights,
     list_model_files,
     list_weight_files,
@@ -154,8 +155,7 @@ class Sources:
         if path in self._open_paths:  # A configuration names its own directory.
             return {"enclosing source": self._open_paths.index(path)}
         # Configurations also name directories of data sets and of logs, which can be of any size.
-        is_model = any(file.name.endswith("config.json") or is_weights(file) for file in path.glob("*"))
-        if not is_model:
+        if not is_model_directory(path):
             return reference
         return [self._model_id or self._read_weights(reference, None), self.files(reference)]
 

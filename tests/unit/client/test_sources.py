@@ -47,6 +47,9 @@ def model(tmp_path: Path) -> Path:
         "params.json",
         "code/modeling.py",
         "mel_filters.npz",
+        "kernels/attention.cu",
+        "merges.txt",
+        "tokenizer.model.v3",
     ],
 )
 def test_small_file_always_counts(model: Path, name: str, model_id: str | None) -> None:
@@ -83,6 +86,14 @@ def test_copy_with_stray_files_is_the_same_model(model: Path, tmp_path: Path) ->
     for directory in (model, copy):
         write(directory / "config.json", {"_name_or_path": directory.name, "tower": str(directory)})
     assert identify(copy) == identify(model)
+
+
+def test_directory_of_arrays_that_the_configuration_names_counts(model: Path, tmp_path: Path) -> None:
+    mean = write(tmp_path / "statistics/mean.npy", 1)
+    write(model / "config.json", {"statistics_dir": str(mean.parent)})
+    original = identify(model)
+    write(mean, 2)
+    assert identify(model) != original
 
 
 def test_linked_directory_counts(model: Path, tmp_path: Path) -> None:
