@@ -1,4 +1,4 @@
-"""What an emulated engine reports."""
+"""The replies and statistics of an emulated engine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the emulated model computes: a hash of each prefix, from which the KV and the next token follow."""
+"""The emulated model's output: a hash of each prefix, from which the KV and the next token follow."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def _tensor_bytes(value: object) -> int:
 
 @dataclass
 class _Media:
-    """What one of vLLM's media identifiers stands for.
+    """The content behind one of vLLM's media identifiers.
 
     Attributes:
         digest: The hash of the content, or a random value if that is unknown or ambiguous.
@@ -53,7 +53,7 @@ class _Media:
 
 
 class RequestKeys:
-    """What the keys of one request are made of. For the scheduler's thread only.
+    """The root and block hashes of one request's keys. For the scheduler's thread only.
 
     Attributes:
         root: The prefix of the keys, which covers the engine and the adapter.
