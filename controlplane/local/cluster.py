@@ -154,7 +154,7 @@ class LocalCluster:
             options=options,
         )
         self.cards.append(card)
-        card.start()
+        self._start_card(card)
         for gateway in self.gateways:
             gateway.push_plan()
         return card
@@ -191,7 +191,7 @@ class LocalCluster:
             static_plan=None if self.hosts else lambda: self._static_plan(num_dbs),
         )
         self.gateways.append(gateway)
-        gateway.start()
+        self._start_gateway(gateway)
         return gateway
 
     def wait_active(self, cards: Collection[LocalCard] | None = None) -> float:
@@ -225,6 +225,12 @@ class LocalCluster:
         for _ in range(self._gateway_count):
             self.add_gateway()
         self.wait_active()
+
+    def _start_card(self, card: LocalCard) -> None:
+        card.start()
+
+    def _start_gateway(self, gateway: LocalGateway) -> None:
+        gateway.start()
 
     def _start_hosts(self) -> None:
         for number in range(1, self._host_count + 1):

@@ -42,6 +42,8 @@ class Process:
 
     # Seconds between SIGTERM and SIGKILL.
     stop_timeout = 15.0
+    # A prefix of the command that executes the rest, such as `nsenter`.
+    launcher: Sequence[str] = ()
 
     def __init__(self, name: str, command: Sequence[object], log_file: Path) -> None:
         self.name = name
@@ -123,7 +125,7 @@ class Process:
         self.log_file.parent.mkdir(parents=True, exist_ok=True)
         with self.log_file.open("ab") as log:
             return subprocess.Popen(
-                [str(argument) for argument in (*guard, *self.command)],
+                [str(argument) for argument in (*self.launcher, *guard, *self.command)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
