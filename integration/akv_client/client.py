@@ -108,9 +108,11 @@ class Client:
         """Start `exists` without blocking."""
         return self._submit(Exists(keys, self._timeout(timeout), anchor=anchor))
 
-    def submit_anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> Request[bool]:
+    def submit_anchor(
+        self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None
+    ) -> Request[bool]:
         """Start `anchor` without blocking."""
-        return self._submit(Anchor(hashes, self._timeout(timeout)))
+        return self._submit(Anchor(hashes, self._timeout(timeout), extend=extend))
 
     def submit_get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
@@ -162,9 +164,13 @@ class Client:
         """Return, per key, True if it is stored. With `anchor`, stored keys are copied to its card."""
         return self._call(Exists(keys, self._timeout(timeout), anchor=anchor))
 
-    def anchor(self, hashes: Sequence[Key], *, timeout: float | None = None) -> bool:
-        """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success."""
-        return self._call(Anchor(hashes, self._timeout(timeout)))
+    def anchor(self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None) -> bool:
+        """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success.
+
+        With `extend`, `hashes[0]` is already anchored, and the hashes that follow it join it on its card. The
+        cost is then independent of the prompt's length.
+        """
+        return self._call(Anchor(hashes, self._timeout(timeout), extend=extend))
 
     def get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None

@@ -28,6 +28,14 @@ class Request(Generic[_T]):
         """True once all buffers may be reused. It lags `done` only for failed transfers in a region."""
         return self._operation.call.state() == _RELEASED
 
+    @property
+    def card(self) -> int:
+        """The id of the card with the last key that a lookup found, or of the anchor's card if it named one.
+
+        A card has the same id on all gateways. It is 0 if there is no such card, or the request is not done.
+        """
+        return self._operation.call.card()
+
     def result(self) -> _T:
         """Wait until the request is done, at most for its timeout, and return the blocking call's result.
 

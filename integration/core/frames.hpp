@@ -259,6 +259,11 @@ class FrameCodec {
     if (op.done()) {
       return;
     }
+    if (const auto card = wire::load<uint32_t>(reply.body, 1);
+        card != 0 && frame.start >= op.card_frame_start) {
+      op.card = card;
+      op.card_frame_start = frame.start;
+    }
     if (op.matches_prefix()) {
       op.results[0] += prefix;
       keys_skipped += prefix < frame.count ? op.count - frame.start - frame.count : 0;

@@ -308,6 +308,10 @@ PyObject* call_results(Call& call, PyObject* /*args*/) {
   return make_list(results.size(), [&](size_t i) { return PyLong_FromUnsignedLongLong(results[i]); });
 }
 
+PyObject* call_card(Call& call, PyObject* /*args*/) {
+  return PyLong_FromUnsignedLong(call.operation->done() ? call.operation->card : 0);
+}
+
 PyObject* call_text(Call& call, PyObject* /*args*/) {
   return PyBytes_FromStringAndSize(call.operation->text.data(), std::ssize(call.operation->text));
 }
@@ -526,13 +530,10 @@ constexpr PyMethodDef transport_method(const char* name, int flags = METH_NOARGS
 }
 
 std::array call_methods{
-    call_method<call_state>("state"),
-    call_method<call_wait>("wait"),
-    call_method<call_cancel>("cancel"),
-    call_method<call_abandon>("abandon"),
-    call_method<call_results>("results"),
-    call_method<call_text>("text"),
-    PyMethodDef{},
+    call_method<call_state>("state"),     call_method<call_wait>("wait"),
+    call_method<call_cancel>("cancel"),   call_method<call_abandon>("abandon"),
+    call_method<call_results>("results"), call_method<call_card>("card"),
+    call_method<call_text>("text"),       PyMethodDef{},
 };
 
 std::array transport_methods{

@@ -78,7 +78,9 @@ struct Operation {
   // The outcome. Per key, a result is the status, for GET with the length in the upper half, or 1 for a key
   // that exists. A prefix match and a CLEAR have a single result.
   std::vector<uint64_t> results;
-  std::string text;  // The reply to STATS.
+  std::string text;   // The reply to STATS.
+  uint32_t card = 0;  // EXISTS: the card id in the last frame, in key order, that has one.
+  size_t card_frame_start = 0;
   std::optional<Error> error;
   std::atomic<State> state = State::pending;
 };

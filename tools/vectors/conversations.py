@@ -11,11 +11,13 @@ import struct
 from typing import Any
 
 from tools.vectors import frames as wire
+from tools.vectors.envelope import crc32c
 from tools.vectors.frames import frame, u32
 
 Step = dict[str, Any]
 
 KEY_A, KEY_B, KEY_C = (bytes(range(start, start + 32)) for start in (0, 64, 128))
+CARD = crc32c(b"C0")  # The id of the only card.
 
 
 def _step(name: str, send: bytes, expect: bytes) -> Step:
@@ -68,8 +70,8 @@ def _inline_steps() -> list[Step]:
         _call("put", wire.PUT, 2, put, u32(wire.OK, wire.OK), prefix_count=1),
         _call("get", wire.GET, 3, get, u32(wire.OK, 5, wire.MISS, 0, wire.OK, 5) + values),
         _step("report", frame(wire.REPORT, struct.pack("<QQQ", 2, 0, 0)), b""),
-        _call("exists", wire.EXISTS, 3, b"".join(keys), u32(1, 0) + b"\x05"),
-        _call("longest prefix", wire.EXISTS, 3, b"".join(keys), u32(1, 0) + b"\x01", status=1),
+        _call("exists", wire.EXISTS, 3, b"".join(keys), u32(1, CARD) + b"\x05"),
+        _call("longest prefix", wire.EXISTS, 3, b"".join(keys), u32(1, CARD) + b"\x01", status=1),
         _call("delete", wire.DELETE, 2, KEY_A + KEY_C, u32(wire.OK, wire.OK)),
         _call("exists after delete", wire.EXISTS, 1, KEY_A, u32(0, 0) + b"\0"),
         _error("unknown opcode", frame(99, b"abc"), "unsupported opcode 99", wire.UNSUPPORTED),

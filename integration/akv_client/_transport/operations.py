@@ -142,8 +142,11 @@ class Delete(Operation[list[bool]]):
 class Anchor(Operation[bool]):
     opcode = wire.ANCHOR
 
-    def __init__(self, hashes: Sequence[Key], timeout: float) -> None:
-        super().__init__(hashes[-1:], timeout, prefix=hashes[-wire.MAX_PREFIX_KEYS - 1 : -1])
+    def __init__(self, hashes: Sequence[Key], timeout: float, *, extend: bool) -> None:
+        anchor = hashes[0] if extend and hashes else None
+        new_hashes = hashes[1:] if extend else hashes
+        prefix = hashes[-wire.MAX_PREFIX_KEYS - 1 : -1]
+        super().__init__(new_hashes[-1:], timeout, prefix=prefix, anchor=anchor)
 
     def _decode(self, results: list[int]) -> bool:
         return all(result == Status.OK for result in results)

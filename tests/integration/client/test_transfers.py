@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from akv_client import Client, Completion, GetResult, Status
+from akv_client import Client, Completion, GetResult, Request, Status
 from akv_client._protocol import wire
 
 from tests.support.blocks import (
@@ -199,3 +199,24 @@ def test_threads_share_credits_and_a_small_arena(dataplane: Dataplane) -> None:
     with dataplane.client(arena_bytes=2 * MIB) as client, ThreadPoolExecutor(48) as pool:
         assert set(pool.map(lambda _: count_hits(client, store_blocks(client, 3, 50_000)), range(150))) == {3}
         assert values_by_path(client).keys() == {"staged"}
+
+
+def test_lookups_name_the_card_across_frames(dataplane: Dataplane) -> None:
+    with dataplane.client() as client:
+        keys = random_keys(9000)
+        assert client.put(keys[:1], [b"value"]) == [Status.OK]
+        assert client.anchor(keys[-3:-1])
+        assert client.anchor(keys[-2:], extend=True)
+        assert client.anchor(keys[-1:], extend=True)
+        requests: list[Request[int] | Request[list[bool]]] = [
+            client.submit_match_prefix(keys),
+            client.submit_exists(keys[:-3]),
+            client.submit_exists(keys[1:2], anchor=keys[-1]),
+            client.submit_exists(keys[1:2]),
+        ]
+        for request in requests:
+            request.result()
+        prefix, sparse, anchored, absent = (request.card for request in requests)
+        assert prefix == sparse != 0
+        assert anchored != 0
+        assert absent == 0

@@ -387,6 +387,33 @@ TEST_F(GatewayPlacement, PartsFollowTheirAnchor) {
   EXPECT_EQ(harness.counter(Counter::puts), 90U) << "markers are not blocks";
 }
 
+TEST_F(GatewayPlacement, ExtendingAnAnchorCostsOnlyItsNewBlocks) {
+  store_on(2, dialog);
+  const auto lookups = commands(card::IoOp::exist);
+  Keys prefix = key_range(9, 100);
+  prefix.push_back(9);
+  ASSERT_EQ(client.call(keys_frame(Opcode::anchor, {109}, 1, wire::kAnchored, prefix))->entry(0),
+            EntryStatus::ok);
+  wait_for_copies();
+  EXPECT_EQ(holders(key_range(0, 110)), mask_of(2));
+  EXPECT_EQ(commands(card::IoOp::exist), lookups + 1);
+  EXPECT_EQ(commands(card::IoOp::store), 110);
+}
+
+TEST_F(GatewayPlacement, ExistsNamesTheCard) {
+  store_on(1, {1});
+  store_on(2, {2});
+  const auto card_of = [this](const Keys& keys, std::uint16_t status, const Keys& prefix = {}) {
+    return client.call(keys_frame(Opcode::exists, keys, 1, status, prefix))->number<std::uint32_t>(4);
+  };
+  EXPECT_EQ(card_of({1, 7, 2, 8}, 0), card_id("C2"));
+  EXPECT_EQ(card_of({1, 7, 2}, wire::kPrefixOnly), card_id("C1"));
+  EXPECT_EQ(card_of({7}, 0), 0U);
+  EXPECT_EQ(card_of({7}, wire::kAnchored, {2}), card_id("C2"));
+  harness.route({"C0"});
+  EXPECT_EQ(card_of({7}, wire::kAnchored, {2}), card_id("C0"));
+}
+
 TEST_F(GatewayPlacement, PartsWithoutAStoredAnchorStillMeet) {
   for (const unsigned key : dialog)
     store_at(99, {key});

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "base/bytes.hpp"
+#include "base/crc32c.hpp"
 #include "kv/hashing.hpp"
 
 namespace akv::gateway {
@@ -35,6 +36,10 @@ std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& ke
   for (std::size_t offset = 0; offset < key.size(); offset += sizeof hash)
     hash = kv::fmix(hash ^ load_le<std::uint64_t>(key.data() + offset));
   return hash;
+}
+
+std::uint32_t card_id(std::string_view serial) noexcept {
+  return std::max(1U, crc32c(std::as_bytes(std::span(serial))));
 }
 
 Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing,

@@ -44,6 +44,9 @@ using Capacities = std::array<std::uint64_t, kSlots>;
 // A fast hash of a key in its namespace. Every gateway computes the same value.
 [[nodiscard]] std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& key) noexcept;
 
+// Names a card to clients. Never 0, and the same on every gateway.
+[[nodiscard]] std::uint32_t card_id(std::string_view serial) noexcept;
+
 // Picks one of `candidates` (not empty) with a probability proportional to its capacity, by weighted
 // rendezvous hashing (Schindelhauer and Schomaker, 2005). The choice depends on serials, not on slots.
 [[nodiscard]] Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing,

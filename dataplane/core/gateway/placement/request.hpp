@@ -45,6 +45,7 @@ struct Request {
   std::optional<kv::EngineKey> previous;  // EXISTS: the last key of the lookup that this one continues
   std::vector<Entry> entries;             // those with an unusable buffer are resolved from the start
   arena::Reservation key_budget;          // for `prefix` and `entries`
+  std::uint32_t card_id{0};               // EXISTS: where the prompt is, or 0
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;

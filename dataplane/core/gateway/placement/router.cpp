@@ -128,6 +128,7 @@ class RequestOperation : public Operation {
   }
 
   void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }
+  void report_card(Slot slot) noexcept { request_->card_id = card_id(*cards().routing->routable[slot]); }
 
  private:
   // Clients read in pieces, so only the lookup before a restore shows the whole of it.
@@ -181,6 +182,7 @@ class ExistsOperation final : public RequestOperation {
 
   void on_finished(std::optional<Outcome> abort_reason) override {
     bool past_prefix = false;
+    std::optional<Slot> last_holder;
     for (std::size_t i = 0; i < entries().size(); ++i) {
       Entry& entry = entries()[i];
       if (past_prefix) {
@@ -189,7 +191,9 @@ class ExistsOperation final : public RequestOperation {
         entry.outcome = lookup().all_answered(i) ? Outcome::not_found : Outcome::timeout;
         past_prefix = prefix_only();
       }
+      if (entry.outcome == Outcome::ok) last_holder = lookup().holder(i);
     }
+    if (last_holder) report_card(*last_holder);
     if (request().prompt_lookup && request().sink != nullptr) credit_cards();
     RequestOperation::on_finished(abort_reason);
   }
@@ -219,6 +223,7 @@ class GatherOperation final : public RequestOperation {
   }
 
   void scan(Slot target) {
+    report_card(target);
     Lookup plan(Lookup::Goal::every_key, entries().size(), cards().mask, target);
     for (std::size_t i = 0; i < entries().size(); ++i)
       plan.skip(i, ~mask_of(target));
@@ -381,7 +386,7 @@ class DeleteOperation final : public RequestOperation {
 
 // Stores all entries on one card: that of the anchor, or else one that has the longest stored prefix of their
 // chain. If that card fails, all of them go to another. An ANCHOR stores a marker for each key of its chain
-// after the stored prefix.
+// after the stored prefix. If it names an anchor itself, that prefix is the first key.
 class Router::PutOperation final : public RequestOperation {
  public:
   PutOperation(Router& router, const std::shared_ptr<Request>& request)
@@ -399,8 +404,10 @@ class Router::PutOperation final : public RequestOperation {
   void place() {
     first_stored_ = request().prefix.size();
     if (const auto slot = only_card()) return request().is_anchor() ? skip_markers() : store(*slot);
-    if (const auto& anchor = request().anchor)
+    if (const auto& anchor = request().anchor) {
+      if (request().is_anchor()) first_stored_ = std::min<std::size_t>(first_stored_, 1);
       return find_anchor(*anchor, [this](Slot slot) { store(slot); });
+    }
     // A lookup cannot see blocks that are still being written, so a PUT that continues a running one follows
     // it.
     const auto predecessor = request().prefix.empty() ? nullptr : running_put(request().prefix.back());

@@ -26,13 +26,13 @@ void check_body_size(const Frame& frame, std::uint64_t expected) {
 // Checks the header fields that only some opcodes use.
 void check_header(const wire::Header& header) {
   const bool put = header.is(wire::Opcode::put);
-  const bool valid = put ? (header.status & ~(wire::kAnchored | wire::kTrailing)) == 0
-                         : header.status <= (header.is(wire::Opcode::exists) ? wire::kAnchored : 0);
+  const bool anchor = header.is(wire::Opcode::anchor);
+  const int flags = (put || anchor ? wire::kAnchored : 0) | (put ? wire::kTrailing : 0);
+  const bool valid =
+      header.is(wire::Opcode::exists) ? header.status <= wire::kAnchored : (header.status & ~flags) == 0;
   if (!valid) throw wire::BadBody{"invalid request status " + std::to_string(header.status)};
   const std::uint32_t min_prefix = (header.status & wire::kAnchored) != 0 ? 1 : 0;
-  const std::uint32_t max_prefix = put || header.is(wire::Opcode::anchor) ? wire::kMaxPrefix
-                                   : header.is(wire::Opcode::exists)      ? 1
-                                                                          : 0;
+  const std::uint32_t max_prefix = put || anchor ? wire::kMaxPrefix : header.is(wire::Opcode::exists) ? 1 : 0;
   if (header.prefix_count < min_prefix || header.prefix_count > max_prefix) {
     throw wire::BadBody{"prefix_count must be " + std::to_string(min_prefix) + " to " +
                         std::to_string(max_prefix)};

@@ -27,7 +27,7 @@ inline constexpr std::uint16_t kEntryHeadroom = 1;
 inline constexpr std::uint32_t kHeadroomBytes = 64;
 // Flags in the status field of a request.
 inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS
-inline constexpr std::uint16_t kAnchored = 2;    // EXISTS and PUT: the last prefix key is an anchor
+inline constexpr std::uint16_t kAnchored = 2;    // EXISTS, PUT and ANCHOR: the last prefix key is an anchor
 inline constexpr std::uint16_t kTrailing = 4;    // PUT: later blocks do not need these
 inline constexpr std::uint32_t kMaxBatch = 4096;
 inline constexpr std::uint32_t kMaxPrefix = 65'536;

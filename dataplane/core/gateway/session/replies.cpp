@@ -63,6 +63,7 @@ void append_exists_result(const Request& request, SendQueue& output) {
     body[wire::kExistsReplyBytes + i / 8] |= std::byte{1} << (i % 8);
   }
   store_le(body.data(), prefix);
+  store_le(body.data() + 4, request.card_id);
 }
 
 }  // namespace
