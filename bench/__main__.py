@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.markdown import Markdown
 
 from bench.options import Options
+from bench.overload import report
 from bench.results import BenchmarkError, Result
 from bench.suites import (
     backends,
@@ -23,6 +24,7 @@ from bench.suites import (
     initiator,
     isolation,
     lookup,
+    overload,
     restore,
     serving,
     trace,
@@ -47,6 +49,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "initiator": initiator.run,
     "vllm-ttft": vllm_ttft.run,
     "serving": serving.run,
+    "overload": overload.run,
 }
 
 
@@ -64,7 +67,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.exit(f"bench {name}: {error}")
         except KeyboardInterrupt:
             sys.exit(f"bench {name}: interrupted; its results were not saved")
-        Console(width=160).print(Markdown(result.markdown()))
+        tables = report.tables(result) if name == "overload" else result.markdown()
+        Console(width=160).print(Markdown(tables))
         print(f"Saved {result.save(output)}")
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from bench.failures import report
+from bench.overload.report import summary
 from bench.results import REPO_ROOT, Result, require
 
 PAGES = ("README.md", "docs/performance.md", "docs/failures.md")
@@ -64,22 +65,26 @@ def _section(name: str, docs: Path) -> str:
         body += "\n\n![Hit ratio by capacity](plots/eviction.svg)"
     if name == "serving":
         body = f"![TTFT, throughput and hit ratio of a small model on CPU](plots/serving.svg)\n\n{body}"
+    if name == "overload":
+        body = f"![TTFT and useful bytes by load, on emulated GPUs](plots/overload.svg)\n\n{summary(result)}"
     caption = "{started:.10}, {cores} cores of {cpu}, TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 
 
 def main() -> None:
-    from bench.plot import draw, draw_hit_ratios, draw_serving  # noqa: PLC0415 - matplotlib is optional
+    from bench import plot  # noqa: PLC0415 - matplotlib is optional
 
     docs = REPO_ROOT / "docs"
     publish(REPO_ROOT / "build/bench", docs, [REPO_ROOT / page for page in PAGES])
     for name in _PLOTTED:
         if result := _load(name, docs):
-            draw(result, docs / "plots" / f"{name}.svg")
+            plot.draw(result, docs / "plots" / f"{name}.svg")
     if result := _load("eviction", docs):
-        draw_hit_ratios(result, docs / "plots/eviction.svg")
+        plot.draw_hit_ratios(result, docs / "plots/eviction.svg")
     if result := _load("serving", docs):
-        draw_serving(result, docs / "plots/serving.svg")
+        plot.draw_serving(result, docs / "plots/serving.svg")
+    if result := _load("overload", docs):
+        plot.draw_overload(result, docs / "plots/overload.svg")
     print("The text around the tables is not generated. Check it against `git diff README.md docs/*.md`.")
 
 

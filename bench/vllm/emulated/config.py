@@ -1,9 +1,9 @@
-"""The configuration of an emulated engine."""
+"""The configuration of an emulated engine, and its timed requests."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from bench.vllm.emulated.layouts import Layout
@@ -25,6 +25,8 @@ class Gpu:
         tokens_per_second: The assumed rate of the forward pass.
         min_step_seconds: The assumed duration of a step with few tokens.
         copy_bytes_per_second: The assumed bandwidth between one GPU and the host, in each direction.
+        poll_seconds: The pause of a scheduler or worker that waits for transfers. The default is vLLM's. A
+            longer one lets many engines share a core.
     """
 
     checks: bool = True
@@ -35,6 +37,7 @@ class Gpu:
     tokens_per_second: float = math.inf
     min_step_seconds: float = 0.0
     copy_bytes_per_second: float = math.inf
+    poll_seconds: float = 0.001
 
     def step_seconds(self, tokens: int) -> float:
         return max(self.min_step_seconds, tokens / self.tokens_per_second)
@@ -57,3 +60,12 @@ class EngineConfig:
     flags: Mapping[str, object] = field(default_factory=dict)
     gpu: Gpu = field(default_factory=Gpu)
     kv_events: bool = False
+
+
+@dataclass(frozen=True)
+class Arrival:
+    """A request that arrives `at` seconds after the start of a replay."""
+
+    at: float
+    prompt: Sequence[int]
+    max_tokens: int = 1

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import tempfile
 import time
+from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -21,14 +23,13 @@ from vllm.v1.engine import EngineCoreOutput
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request, RequestStatus
 
-from bench.vllm.emulated.config import EngineConfig
+from bench.vllm.emulated.config import Arrival, EngineConfig
 from bench.vllm.emulated.executor import EmulatedExecutor
 from bench.vllm.emulated.leaks import find_strings
 from bench.vllm.emulated.platform import create_vllm_config
-from bench.vllm.emulated.results import Reply, Stats
+from bench.vllm.emulated.results import Replay, Reply, Stats
 
 _REQUEST_PREFIX = "request-"
-_IDLE_SECONDS = 0.001  # As in vLLM's own loop.
 
 
 class _EventRecorder(NullEventPublisher):
@@ -50,6 +51,8 @@ class Engine:
 
     def __init__(self, config: EngineConfig) -> None:
         self._stats = Stats()
+        self._poll_seconds = config.gpu.poll_seconds
+        self._planned: deque[tuple[float, Request]] = deque()
         self._numbers = itertools.count()
         self._unfinished: dict[str, Reply] = {}
         self._submitted_at: dict[str, float] = {}
@@ -81,21 +84,37 @@ class Engine:
         Raises:
             ValueError: The request is longer than `max_model_len`.
         """
-        if len(prompt) + max_tokens > self._scheduler.max_model_len:
-            raise ValueError(f"a request of {len(prompt) + max_tokens} tokens needs a larger max_model_len")
-        request = Request(
-            request_id=f"{_REQUEST_PREFIX}{next(self._numbers)}",
-            prompt_token_ids=list(prompt),
-            sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True),
-            pooling_params=None,
-            cache_salt=cache_salt,
-            block_hasher=self._core.request_block_hasher,
-        )
-        request_id: str = request.request_id
-        self._unfinished[request_id] = Reply(request_id)
-        self._submitted_at[request_id] = time.monotonic()
-        self._core.add_request(request)
-        return request_id
+        return self._add(self._create_request(prompt, max_tokens, cache_salt), time.monotonic())
+
+    def plan(self, arrivals: Sequence[Arrival]) -> None:
+        """Prepare requests, sorted by time, for `replay`. A server too hashes prompts outside of its loop."""
+        for arrival in arrivals:
+            self._planned.append((arrival.at, self._create_request(arrival.prompt, arrival.max_tokens)))
+        gc.freeze()  # Otherwise collections would scan prompts that have not arrived yet.
+
+    def replay(self, start: float, seconds: float) -> Replay:
+        """Submit the planned requests on time, and run until they have finished.
+
+        Args:
+            start: The `time.monotonic()` from which the times count.
+            seconds: When to stop, and abort the unfinished requests.
+        """
+        request_ids = []
+        step_cpu = []
+        background_before = time.process_time() - time.thread_time()
+        while (self._planned or self._unfinished) and time.monotonic() < start + seconds:
+            if self._planned and self.is_idle():
+                time.sleep(max(0.0, start + self._planned[0][0] - time.monotonic()))
+            before = time.thread_time() - self._executor.worker_cpu
+            while self._planned and start + self._planned[0][0] <= time.monotonic():
+                at, request = self._planned.popleft()
+                request_ids.append(self._add(request, start + at))
+            self.step()
+            step_cpu.append(time.thread_time() - self._executor.worker_cpu - before)
+        for request_id in request_ids:
+            self.abort(request_id)
+        replies = [self._finished.pop(request_id) for request_id in request_ids]
+        return Replay(replies, step_cpu, time.process_time() - time.thread_time() - background_before)
 
     def abort(self, request_id: str) -> None:
         """End a request, as a closed connection or a stop string does. It may have finished already."""
@@ -116,7 +135,7 @@ class Engine:
                 if batch.scheduler_stats and batch.scheduler_stats.kv_connector_stats:
                     self._record_metrics(batch.scheduler_stats.kv_connector_stats)
             if not ran_model:
-                time.sleep(_IDLE_SECONDS)
+                time.sleep(self._poll_seconds)
 
     def is_idle(self) -> bool:
         return not self._scheduler.has_requests() and not self._core.batch_queue
@@ -193,6 +212,28 @@ class Engine:
         # `EngineCore.shutdown` would also destroy the process groups, which are not real.
         self._executor.shutdown()
         self._scheduler.shutdown()
+
+    def _create_request(
+        self, prompt: Sequence[int], max_tokens: int, cache_salt: str | None = None
+    ) -> Request:
+        if len(prompt) + max_tokens > self._scheduler.max_model_len:
+            raise ValueError(f"a request of {len(prompt) + max_tokens} tokens needs a larger max_model_len")
+        return Request(
+            request_id=f"{_REQUEST_PREFIX}{next(self._numbers)}",
+            prompt_token_ids=list(prompt),
+            sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True),
+            pooling_params=None,
+            cache_salt=cache_salt,
+            block_hasher=self._core.request_block_hasher,
+        )
+
+    def _add(self, request: Request, arrived_at: float) -> str:
+        request.arrival_time = time.time() - (time.monotonic() - arrived_at)
+        request_id: str = request.request_id
+        self._unfinished[request_id] = Reply(request_id)
+        self._submitted_at[request_id] = arrived_at
+        self._core.add_request(request)
+        return request_id
 
     def _count_step(self, step: SchedulerOutput) -> None:
         self._stats.steps += bool(step.total_num_scheduled_tokens)

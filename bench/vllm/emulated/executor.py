@@ -20,7 +20,6 @@ from bench.vllm.emulated.results import Stats
 from bench.vllm.emulated.runner import PendingOutput
 from bench.vllm.emulated.worker import Worker
 
-_POLL_SECONDS = 0.001
 _Message = TypeVar("_Message")
 
 
@@ -45,11 +44,16 @@ class EmulatedExecutor(Executor):
 
     Args:
         on_step: Called with each step before it runs.
+
+    Attributes:
+        worker_cpu: CPU seconds that the workers have spent on steps.
     """
 
     def __init__(
         self, config: VllmConfig, gpu: Gpu, stats: Stats, on_step: Callable[[SchedulerOutput], None]
     ) -> None:
+        self.worker_cpu = 0.0
+        self._poll_seconds = gpu.poll_seconds
         self._on_step = on_step
         self._has_processes = config.parallel_config.distributed_executor_backend != "uni"
         broadcasts: list[object] = []
@@ -86,11 +90,13 @@ class EmulatedExecutor(Executor):
 
     @override
     def execute_model(self, scheduler_output: SchedulerOutput, non_block: bool = False) -> Any:
+        started = time.thread_time()
         self._on_step(scheduler_output)
         pending = []
         for worker in self.workers:
             with worker.running():
                 pending.append(worker.runner.execute(self._send(scheduler_output)))
+        self.worker_cpu += time.thread_time() - started
         self._step = _StepFuture(lambda: self._collect(pending))
         return self._step if non_block else self._step.result()
 
@@ -99,9 +105,10 @@ class EmulatedExecutor(Executor):
         return self._step if non_block else self._step.result()
 
     def _collect(self, pending: list[PendingOutput]) -> ModelRunnerOutput | None:
+        started = time.thread_time()
         # A worker with a process of its own polls its connector while the GPU runs.
         while self._has_processes and not all(part.forward.is_due for part in pending):
-            time.sleep(_POLL_SECONDS)
+            time.sleep(self._poll_seconds)
             for worker in self.workers:
                 with worker.running():
                     worker.runner.poll_transfers()
@@ -109,6 +116,7 @@ class EmulatedExecutor(Executor):
         for worker, part in zip(self.workers, pending, strict=True):
             with worker.running():
                 outputs.append(self._send(part.get()))
+        self.worker_cpu += time.thread_time() - started
         if self._has_processes and self.kv_output_aggregator:
             return self.kv_output_aggregator.aggregate(outputs)
         return outputs[0]

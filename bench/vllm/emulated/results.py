@@ -55,3 +55,18 @@ class Stats:
     pinned_copies: int = 0
     pageable_copies: int = 0
     metrics: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+
+@dataclass
+class Replay:
+    """The outcome of timed arrivals.
+
+    Attributes:
+        replies: One for each arrival, in their order. TTFT counts from the planned time of arrival.
+        step_cpu: CPU seconds of the scheduler's thread in each iteration of its loop, without the workers.
+        background_cpu: CPU seconds of the process's other threads.
+    """
+
+    replies: list[Reply]
+    step_cpu: list[float]
+    background_cpu: float

@@ -13,7 +13,7 @@ from bench.results import BenchmarkError, Result
 from controlplane.local import LocalCluster
 from controlplane.local.process import find_program
 
-_NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving")
+_NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving", "overload")
 
 
 @pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])

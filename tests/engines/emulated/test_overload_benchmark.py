@@ -1,0 +1,18 @@
+"""The overload benchmark runs to completion."""
+
+from bench.overload import report
+from bench.overload.models import MODELS
+from bench.results import Result
+from bench.suites.overload import measure
+from bench.vllm.emulated.client import Emulator
+from tests.support.links import REQUIRES_LINKS
+
+pytestmark = REQUIRES_LINKS
+
+
+def test_quick_run(emulator: Emulator) -> None:
+    result = Result(suite="overload", quick=True)
+    measure(emulator, result, quick=True)
+    tables = report.tables(result)
+    assert "checkpoints: steps" in tables
+    assert f"{MODELS['mla'].name}: recovery" in tables
