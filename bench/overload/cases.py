@@ -53,7 +53,7 @@ class Case:
     path: str = "pool"
     ranks: int = 1
     warm_tokens: int = 0
-    seed: int = 0
+    seed: int = 1
     options: Mapping[str, object] = field(default_factory=dict)
     at_most: Mapping[str, float] = field(default_factory=dict)
     at_least: Mapping[str, float] = field(default_factory=dict)
