@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 from controlplane.replay.workload import Request
 from controlplane.sizing.layout import Layout
@@ -51,14 +52,11 @@ def compute_curve(
 
 
 class _Prompt:
-    """The addresses of a prompt's whole blocks, in the engine's block size.
-
-    The blocks of periodic checkpoints are numbered apart from the others, so that all checkpoints of a long
-    prompt form one range.
-    """
+    """The addresses of a prompt's whole blocks, in the engine's block size."""
 
     def __init__(self, request: Request, trace_block_tokens: int, layout: Layout) -> None:
         self._layout = layout
+        self.tokens = request.tokens
         self._branches: list[tuple[int, int, int]] = []
         self.length = position = 0
         for ids in request.ranges:
@@ -70,28 +68,21 @@ class _Prompt:
                 self._branches.append((branch, self.length, end))
                 self.length = end
         self.chain = [range(branch + start, branch + stop) for branch, start, stop in self._branches]
-        self._ranges: dict[tuple[int, int], tuple[list[range], list[range]]] = {}
 
-    def address(self, position: int) -> int:
-        return next(branch + position for branch, _, stop in self._branches if position < stop)
+    def backwards(self, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the lengths from `end` blocks down to 1, each with the address of its last block."""
+        for branch, start, stop in reversed(self._branches):
+            for length in range(min(end, stop), start, -1):
+                yield length, branch + length - 1
 
-    def checkpoint(self, end: int) -> list[range]:
-        """Return the trailing blocks that an engine needs to resume after `end` blocks."""
-        periodic, others = self.trailing(end - self._layout.checkpoint_blocks, end)
-        return periodic + others
-
-    def trailing(self, start: int, stop: int) -> tuple[list[range], list[range]]:
-        """Return the trailing blocks between two positions: those of periodic checkpoints, and the others."""
-        if (start, stop) not in self._ranges:
-            periodic, others = [], []
-            for branch, branch_start, branch_stop in self._branches:
-                if (first := max(start, branch_start)) < (end := min(stop, branch_stop)):
-                    before, until = self._layout.periodic_blocks(first), self._layout.periodic_blocks(end)
-                    periodic.append(range(branch + before, branch + until))
-                    upper_half = branch + _BRANCH_ADDRESSES // 2
-                    others.append(range(upper_half + first - before, upper_half + end - until))
-            self._ranges[start, stop] = list(filter(None, periodic)), list(filter(None, others))
-        return self._ranges[start, stop]
+    def checkpoint(self, end: int, previous: int = 0) -> list[range]:
+        """Return the trailing blocks needed to resume after `end` blocks, less those before `previous`."""
+        first = max(previous, end - self._layout.checkpoint_blocks)
+        return [
+            range(branch + max(first, start), branch + min(end, stop))
+            for branch, start, stop in self._branches
+            if first < stop and start < end
+        ]
 
 
 @dataclass(frozen=True)
@@ -118,7 +109,7 @@ class _Cache:
     def __init__(self, layout: Layout, capacity: int, chains: LruStack) -> None:
         self._layout, self._capacity, self._chains = layout, capacity, chains
         self._trailing = LruStack()
-        # The addresses at which a checkpoint may end, apart from periodic ones. They shorten the search.
+        # The addresses at which a checkpoint may end. They shorten the search.
         self._checkpoint_ends: set[int] = set()
         self.totals = Totals()
 
@@ -126,8 +117,7 @@ class _Cache:
         layout = self._layout
         hit = matched = self._match(runs)
         if layout.trailing_groups:
-            self._checkpoint_ends.update(prompt.address(end - 1) for end in (matched, prompt.length) if end)
-            hit = next((end for end in range(matched, 0, -1) if self._can_resume(prompt, end)), 0)
+            hit = self._last_checkpoint(prompt, matched)
             self._use_checkpoints(prompt, hit, matched, number)
         self.totals.hit_tokens += hit * layout.block_tokens
         self.totals.read_chunks += hit * layout.full_groups
@@ -150,24 +140,26 @@ class _Cache:
             room -= self._trailing.used_after(request) * self._layout.trailing_groups
         return room
 
+    def _last_checkpoint(self, prompt: _Prompt, matched: int) -> int:
+        for end, address in prompt.backwards(matched):
+            # Overlapping windows also cover the positions between their ends.
+            if (end == matched or address in self._checkpoint_ends) and self._can_resume(prompt, end):
+                self._checkpoint_ends.add(address)
+                return end
+        return 0
+
     def _can_resume(self, prompt: _Prompt, end: int) -> bool:
-        interval = self._layout.interval_blocks
-        is_periodic = interval and end % interval == 0
-        if not is_periodic and prompt.address(end - 1) not in self._checkpoint_ends:
-            return False
         oldest = min(use for blocks in prompt.checkpoint(end) for _, use in self._trailing.runs(blocks))
         return oldest != NEVER and self._room(self._chains.used_after(oldest - 1), oldest - 1) >= 0
 
     def _use_checkpoints(self, prompt: _Prompt, hit: int, matched: int, number: int) -> None:
         """Read the checkpoint at `hit`, and write those of the prefill that follows."""
         read = prompt.checkpoint(hit)
-        written = list(prompt.trailing(hit, prompt.length)[0])
-        # vLLM also keeps a checkpoint where the full-attention blocks matched but none was found.
-        start = hit
-        for end in (matched if self._layout.full_groups else hit, prompt.length):
-            if end > start:
-                written += prompt.trailing(max(start, end - self._layout.checkpoint_blocks), end)[1]
-                start = end
+        junction = matched if self._layout.full_groups else hit
+        written = []
+        for previous, end in pairwise([hit, *self._layout.checkpoints(hit, junction, prompt.tokens)]):
+            written += prompt.checkpoint(end, previous)
+            self._checkpoint_ends.add(written[-1][-1])
         for blocks in read + written:
             self._trailing.use(blocks, number)
         self.totals.read_chunks += sum(map(len, read)) * self._layout.trailing_groups

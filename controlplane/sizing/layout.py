@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from controlplane.sizing.model import Layer, Model, State
 
 DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "float32": 4}
+PREFILL_STRIDE = 8
+"""A prefill keeps one in this many periodic checkpoints, as in `akv_client.offload.checkpoints`."""
 
 
 @dataclass(frozen=True)
@@ -21,6 +23,7 @@ class Engine:
     tensor_parallel_size: int = 1
     block_size: int = 64
     checkpoint_interval: int = 1024
+    max_num_batched_tokens: int = 8192
 
 
 @dataclass(frozen=True)
@@ -28,12 +31,13 @@ class Layout:
     """The chunks of a model.
 
     Full-attention groups store every block of a prompt. Trailing groups, which hold windows or states, store
-    only checkpoints: the last blocks before the end of a prompt, and before each multiple of the interval.
+    only checkpoints: the last blocks before each position at which a prompt can resume.
 
     Attributes:
         chunk_bytes: The size of a chunk, over all tensor parallel ranks.
         checkpoint_blocks: Blocks per checkpoint: those of a window, or 1 for a state.
         interval_blocks: Blocks between periodic checkpoints, or 0 for none.
+        step_blocks: Blocks per step of a prefill if checkpoints must end a step, as states do, or else 0.
     """
 
     block_tokens: int
@@ -42,18 +46,39 @@ class Layout:
     trailing_groups: int = 0
     checkpoint_blocks: int = 0
     interval_blocks: int = 0
+    step_blocks: int = 0
 
-    def periodic_blocks(self, blocks: int) -> int:
-        """Count the blocks among a prompt's first `blocks` that belong to periodic checkpoints."""
-        if not (interval := self.interval_blocks):
-            return 0
-        kept = min(self.checkpoint_blocks, interval)
-        return blocks // interval * kept + max(0, blocks % interval - (interval - kept))
+    @property
+    def stride_blocks(self) -> int:
+        """Blocks between the checkpoints of a long prefill, or 0 for none."""
+        stride = PREFILL_STRIDE * self.interval_blocks
+        if stride and self.step_blocks:
+            return max(1, stride // self.step_blocks) * self.step_blocks
+        return stride
+
+    def checkpoints(self, start: int, junction: int, tokens: int) -> list[int]:
+        """Return the ascending positions, in blocks, of the checkpoints that a prefill writes.
+
+        Args:
+            start: The number of blocks that were restored.
+            junction: The number of blocks whose full-attention chunks were cached, at least `start`.
+            tokens: The length of the prompt.
+        """
+        ends = {junction, tokens // self.block_tokens}
+        if stride := self.stride_blocks:
+            # vLLM does not end a step just before a prompt's last token.
+            last = (tokens - 2) // self.block_tokens // self.interval_blocks * self.interval_blocks
+            ends.add(last)
+            if self.step_blocks:
+                ends.update(range(start, min(junction, last), stride), range(junction, last, stride))
+            else:
+                ends.update(range(0, last, stride))
+        return sorted(end for end in ends if end > start)
 
     @property
     def bytes_per_token(self) -> float:
         """Bytes stored per token of a long prompt, with its periodic checkpoints."""
-        share = self.periodic_blocks(self.interval_blocks) / max(self.interval_blocks, 1)
+        share = min(1, self.checkpoint_blocks / self.stride_blocks) if self.stride_blocks else 0
         return (self.full_groups + share * self.trailing_groups) * self.chunk_bytes / self.block_tokens
 
     @property
@@ -94,6 +119,7 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
         trailing_groups=groups[Layer.WINDOW] + groups[Layer.STATE],
         checkpoint_blocks=1 if model.state else _divide_up(model.window, block_tokens),
         interval_blocks=_divide_up(engine.checkpoint_interval, block_tokens),
+        step_blocks=max(1, engine.max_num_batched_tokens // block_tokens) if model.state else 0,
     )
 
 

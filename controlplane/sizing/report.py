@@ -148,11 +148,11 @@ def _capacities(smallest: float, largest: float) -> list[int]:
 def _assumptions(
     engine: Engine, layout: Layout, workload: Workload, deployment: Deployment, scale: float
 ) -> Iterator[str]:
-    interval = layout.interval_blocks * layout.block_tokens
+    stride = layout.stride_blocks * layout.block_tokens
     yield (
         f"vLLM runs with --kv-cache-dtype {engine.kv_cache_dtype} --tensor-parallel-size "
         f"{engine.tensor_parallel_size} --block-size {layout.block_tokens}"
-        + (f", with a checkpoint every {interval} tokens" if interval else "")
+        + (f", with a checkpoint every {stride} tokens of a long prefill" if stride else "")
         + ", and without pipeline parallelism or a draft model."
     )
     if workload.conversations:

@@ -163,11 +163,18 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         help="raised as in vLLM for recurrent layers (default: %(default)s)",
     )
     engine.add_argument(
+        "--max-num-batched-tokens",
+        type=_integer(1, 1 << 24),
+        default=Engine.max_num_batched_tokens,
+        metavar="TOKENS",
+        help="matters only with recurrent layers (default: %(default)s)",
+    )
+    engine.add_argument(
         "--checkpoint-interval",
         type=_integer(0, 1 << 24),
         default=Engine.checkpoint_interval,
         metavar="TOKENS",
-        help="distance between stored windows or states, or 0 for none (default: %(default)s)",
+        help="the connector's option, or 0 for no periodic checkpoints (default: %(default)s)",
     )
 
 

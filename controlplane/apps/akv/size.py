@@ -41,6 +41,7 @@ def run(options: argparse.Namespace) -> int:
         options.tensor_parallel_size,
         options.block_size,
         options.checkpoint_interval,
+        options.max_num_batched_tokens,
     )
     deployment = Deployment(options.request_rate, options.prefill_rate, options.cards)
     progress = partial(with_progress, description="Computing the curve")

@@ -2,6 +2,9 @@
 
 A model with sliding windows or recurrent states can resume only where they were kept. Such a position is a
 checkpoint. vLLM itself makes one at the end of a prompt and at a junction, where two prompts diverge.
+
+Periodic checkpoints serve prompts that diverge elsewhere, which is mostly near the end. A prefill therefore
+keeps only its last one and every eighth. A reply keeps all, because nobody knows which will be its last.
 """
 
 from __future__ import annotations
@@ -10,6 +13,9 @@ from dataclasses import dataclass
 
 DEFAULT_INTERVAL = 1024
 """Tokens between periodic checkpoints, before rounding up to whole blocks."""
+
+PREFILL_STRIDE = 8
+"""A prefill keeps one in this many periodic checkpoints."""
 
 _STORES_PER_DOUBLING = 32
 
@@ -20,20 +26,49 @@ class Checkpoints:
 
     Attributes:
         interval: The distance between periodic checkpoints.
+        prefill_end: The position at which the reply starts, or continues after a preemption.
         junction: The position at which the prompt leaves a cached one, or 0.
-        excluded: Positions at which the engine cannot end a step.
+        lookahead: The engine cannot end a step this close before `prefill_end`.
     """
 
     interval: int
+    prefill_end: int
     junction: int = 0
-    excluded: range = range(0)
+    lookahead: int = 1
 
-    def next_after(self, position: int) -> int:
-        """Return the first checkpoint beyond `position`."""
-        periodic = (position // self.interval + 1) * self.interval
-        while periodic in self.excluded:
-            periodic += self.interval
-        return self.junction if position < self.junction < periodic else periodic
+    def next_window(self, position: int) -> int:
+        """Return the first checkpoint beyond `position`, for a model with sliding windows."""
+        return min(self._next_required(position), _next_multiple(position, PREFILL_STRIDE * self.interval))
+
+    def next_state(self, position: int, previous: int, step: int) -> int:
+        """Return the position at which to end a step, at the latest, to keep its recurrent state.
+
+        A state exists only between steps, so one at every eighth interval would cut steps in two. A prefill
+        instead keeps that of its last step within eight intervals, or of every step if they are longer.
+
+        Args:
+            position: The start of the next step.
+            previous: The request's latest checkpoint, or the start of its prefill.
+            step: The expected length of a step.
+        """
+        required = self._next_required(position)
+        can_wait = position + 2 * step <= previous + PREFILL_STRIDE * self.interval
+        if can_wait or position >= self._last_in_prefill:
+            return required
+        return min(required, position + step)
+
+    @property
+    def _last_in_prefill(self) -> int:
+        return (self.prefill_end - self.lookahead - 1) // self.interval * self.interval
+
+    def _next_required(self, position: int) -> int:
+        """Return the junction, the prefill's last periodic checkpoint or the reply's next one."""
+        in_reply = _next_multiple(max(position, self.prefill_end - 1), self.interval)
+        return min(end for end in (self.junction, self._last_in_prefill, in_reply) if end > position)
+
+
+def _next_multiple(position: int, distance: int) -> int:
+    return (position // distance + 1) * distance
 
 
 def storable_tokens(prompt_tokens: int, tokens: int, interval: int) -> int:

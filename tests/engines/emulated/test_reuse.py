@@ -17,7 +17,7 @@ def test_branch_resumes_at_the_last_checkpoint(testbed: EmulatedTestbed, layout:
     engine = testbed.engine(LAYOUTS[layout], path)
     prompt = testbed.tokens(3000)
     engine.complete(prompt)
-    for shared, cached in [(1500, 1024), (2900, 2048)]:
+    for shared, cached in [(1500, 0), (2900, 2048)]:
         testbed.evict(engine)
         assert engine.complete(prompt[:shared] + testbed.tokens(100)).cached_tokens == cached
 

@@ -78,7 +78,7 @@ def test_hybrid_model_keeps_its_capacity(testbed: VllmTestbed, engine: VllmServe
 @hybrid_engines
 def test_users_share_a_system_prompt(testbed: VllmTestbed, engine: VllmServer) -> None:
     system = testbed.tokens(600)
-    testbed.verify(engine, system + testbed.tokens(200))
+    testbed.verify(engine, system + testbed.tokens(30))  # Its last periodic checkpoint is in the shared part.
     for _ in range(4):
         testbed.evict(engine)
         cached = testbed.verify(engine, system + testbed.tokens(200)).cached_tokens

@@ -16,9 +16,23 @@ from controlplane.sizing.layout import Engine
 HYBRID = Geometry({0: Group(32), 1: Group(32, trailing_chunks=4)}, hash_tokens=32)
 
 
-def test_checkpoints_include_the_junction_and_skip_excluded_positions() -> None:
-    checkpoints = Checkpoints(100, junction=150, excluded=range(299, 302))
-    assert [checkpoints.next_after(position) for position in (0, 100, 150, 200)] == [100, 150, 200, 400]
+@pytest.mark.parametrize(("prefill_end", "last"), [(2050, 2000), (2003, 1900)])
+def test_prefill_keeps_few_windows_and_reply_keeps_all(prefill_end: int, last: int) -> None:
+    checkpoints = Checkpoints(100, prefill_end, junction=150, lookahead=3)
+    assert set(map(checkpoints.next_window, range(2300))) == {150, 800, 1600, last, 2100, 2200, 2300}
+
+
+@pytest.mark.parametrize(("step", "periodic"), [(300, [750, 1350, 1950]), (750, [900, 1650]), (1000, [1150])])
+def test_prefill_keeps_states_where_its_steps_end(step: int, periodic: list[int]) -> None:
+    checkpoints = Checkpoints(100, 2050, junction=150)
+    kept = [0]
+    position = 0
+    while position < 2200:
+        state = checkpoints.next_state(position, kept[-1], step)
+        position = min(state, position + step)
+        if position == state:
+            kept.append(state)
+    assert kept == [0, 150, *periodic, 2000, 2100, 2200]
 
 
 def test_long_reply_is_stored_seldom_but_at_every_checkpoint() -> None:

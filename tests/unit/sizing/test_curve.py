@@ -51,7 +51,7 @@ def simulate(requests: Sequence[Request], layout: Layout, capacity: int) -> Tota
     cache: OrderedDict[tuple[bool, Block], int] = (
         OrderedDict()
     )  # The last use, by (is full attention, block).
-    totals, used, window, interval = Totals(), 0, layout.checkpoint_blocks, layout.interval_blocks
+    totals, used, window = Totals(), 0, layout.checkpoint_blocks
     chunks = {True: layout.full_groups, False: layout.trailing_groups}
     for number, request in enumerate(requests):
         blocks = blocks_of(request, layout)
@@ -61,13 +61,9 @@ def simulate(requests: Sequence[Request], layout: Layout, capacity: int) -> Tota
         hit = matched
         while not all(key in cache for key in trailing[max(0, hit - window) : hit]):
             hit -= 1
-        ends = (len(blocks), matched if chain else 0)
+        ends = [hit, *layout.checkpoints(hit, matched if chain else hit, request.tokens)]
         checkpoints = [
-            key
-            for at, key in enumerate(trailing)
-            if hit - window <= at < hit
-            or (at >= hit and interval and at % interval >= interval - window)
-            or (at >= hit and any(end - window <= at < end for end in ends))
+            key for at, key in enumerate(trailing) if any(end - window <= at < end for end in ends)
         ]
         totals.hit_tokens += hit * layout.block_tokens
         totals.read_chunks += hit * layout.full_groups + min(hit, window) * layout.trailing_groups

@@ -26,18 +26,19 @@ def layout_of(name: str, **settings: Any) -> Layout:
         ("Qwen3-235B", 188 * KIB, 0),
         ("DeepSeek-V3", 61 * 576 * 2, 0),
         ("Kimi-K2", 61 * 576 * 2, 0),
-        ("Mistral-7B-v0.1", 128 * KIB, 4096 * 128 * KIB),
+        ("Mistral-7B-v0.1", 128 * KIB / 2, 4096 * 128 * KIB),
         # 52 window layers are padded to six groups of 10, and 29 to six groups of 5.
-        ("gemma-3-27b", 70 * 8 * KIB, 1024 * 60 * 8 * KIB),
-        ("gemma-3-4b", 35 * 4 * KIB, 1024 * 30 * 4 * KIB),
-        ("gpt-oss-120b", 36 * KIB * 9 / 8, 128 * 36 * KIB),
-        # Each state is padded to a block of 576 tokens, and every second block has one.
-        ("Qwen3-Next-80B", 24 * KIB * 5 / 2, 36 * 576 * 2 * KIB),
+        ("gemma-3-27b", (10 + 60 / 8) * 8 * KIB, 1024 * 60 * 8 * KIB),
+        ("gemma-3-4b", (5 + 30 / 8) * 4 * KIB, 1024 * 30 * 4 * KIB),
+        ("gpt-oss-120b", 36 * KIB * 65 / 64, 128 * 36 * KIB),
+        # Each state is padded to a block of 576 tokens, and every step of 14 blocks has one.
+        ("Qwen3-Next-80B", 24 * KIB * 17 / 14, 36 * 576 * 2 * KIB),
     ],
 )
 def test_known_models(name: str, bytes_per_token: float, checkpoint_bytes: int) -> None:
     layout = layout_of(name)
-    assert (layout.bytes_per_token, layout.checkpoint_bytes) == (bytes_per_token, checkpoint_bytes)
+    assert layout.bytes_per_token == pytest.approx(bytes_per_token)
+    assert layout.checkpoint_bytes == checkpoint_bytes
 
 
 @pytest.mark.parametrize(

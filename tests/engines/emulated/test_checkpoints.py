@@ -1,0 +1,136 @@
+"""The checkpoints of long prefills: their cost in steps and bytes, and the order of their stores."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from bench.vllm.emulated.config import EngineConfig, Gpu
+from bench.vllm.emulated.layouts import LAYOUTS, RECURRENT
+from controlplane.replay.workload import Request
+from controlplane.sizing.curve import UNLIMITED, compute_curve
+from controlplane.sizing.layout import Engine, plan_layout
+from controlplane.sizing.model import parse_model
+from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+
+both_paths = pytest.mark.parametrize("path", IO_PATHS)
+
+SHORT_INTERVAL = {"checkpoint_interval": 128}
+SHORT_STEPS = {"max_num_batched_tokens": 300, "max_model_len": 32_768}
+# Too few for a pool, and so many that a staging buffer drops nothing.
+HOST_BLOCKS = {"pool": 4096, "staged": 256}
+
+
+@pytest.mark.parametrize(
+    ("block", "step", "decodes", "threshold"),
+    [
+        (544, 8192, 0, 0),
+        (544, 8192, 33, 0),
+        (544, 2048, 0, 0),
+        (544, 16_384, 0, 0),
+        (1024, 4096, 2, 0),
+        (544, 8192, 2, 3000),
+    ],
+)
+def test_states_add_one_step_to_a_long_prefill(
+    testbed: EmulatedTestbed, block: int, step: int, decodes: int, threshold: int
+) -> None:
+    layout = replace(RECURRENT, block_size=block)
+    gpu = Gpu(checks=False, checkpoint_alignment=32)
+    flags = {
+        "max_model_len": 101_000,
+        "max_num_batched_tokens": step,
+        "long_prefill_token_threshold": threshold,
+    }
+    plain = testbed.start(EngineConfig(layout, 700, flags=flags, gpu=gpu))
+    cached = testbed.engine(layout, blocks=700, flags=flags, gpu=gpu, options={"offload_prompt_only": True})
+    prompt = testbed.tokens(100_000)
+    steps = []
+    for engine in (plain, cached):
+        chats = [engine.submit(testbed.tokens(5), 100_000) for _ in range(decodes)]
+        engine.step(3)
+        engine.submit(prompt)
+        while not (replies := engine.take_replies()):
+            engine.step()
+        steps.append(replies[0].steps)
+        for chat in chats:
+            engine.abort(chat)
+    assert steps[1] <= steps[0] + 1
+
+    testbed.evict(cached)
+    assert cached.complete(prompt[:30_000]).cached_tokens > 30_000 - max(step, 8 * 1088)
+
+
+@both_paths
+@pytest.mark.parametrize(
+    ("layout", "checkpoints"),
+    [("window", [1024, 2048, 2400]), ("recurrent", [1024, 2048, 2304, 2368]), ("deepseek_v4", [2048, 2304])],
+)
+def test_stores_of_a_prefill_end_at_checkpoints(
+    testbed: EmulatedTestbed, path: IoPath, layout: str, checkpoints: list[int]
+) -> None:
+    engine = testbed.engine(
+        LAYOUTS[layout],
+        path,
+        host_blocks=HOST_BLOCKS[path],
+        options=SHORT_INTERVAL,
+        flags=SHORT_STEPS,
+        setup="tests.support.emulated_probes:log_store_jobs",
+    )
+    prompt = testbed.tokens(2400)
+    engine.complete(prompt)
+    jobs = ["{0} 0", "0 {0}", "0 {0}", "0 {0}"] if layout == "recurrent" else ["{0} {0}"]
+    expected = [job.format(end) for end in checkpoints for job in jobs]
+    assert re.findall("store job: (.*)", testbed.read_log(engine)) == expected
+    for end in checkpoints:
+        testbed.evict(engine)
+        assert engine.complete(prompt[:end] + testbed.tokens(5)).cached_tokens == end
+    testbed.assert_clean(engine)
+
+
+@both_paths
+@pytest.mark.parametrize("layout", ["window", "recurrent"])
+def test_next_turn_resumes_near_the_end_of_a_long_reply(
+    testbed: EmulatedTestbed, path: IoPath, layout: str
+) -> None:
+    engine = testbed.engine(
+        LAYOUTS[layout], path, host_blocks=HOST_BLOCKS[path], options=SHORT_INTERVAL, flags=SHORT_STEPS
+    )
+    chat = testbed.tokens(100)
+    chat += engine.complete(chat, 360).token_ids
+    testbed.evict(engine)
+    assert engine.complete(chat[:400] + testbed.tokens(5)).cached_tokens == 384
+
+
+@both_paths
+@pytest.mark.parametrize("layout", ["window", "recurrent"])
+@pytest.mark.parametrize("step", [400, 1500])
+def test_akv_size_predicts_the_checkpoints(
+    testbed: EmulatedTestbed, path: IoPath, layout: str, step: int
+) -> None:
+    flags = SHORT_STEPS | {"max_num_batched_tokens": step}
+    engine = testbed.engine(
+        LAYOUTS[layout], path, host_blocks=HOST_BLOCKS[path], options=SHORT_INTERVAL, flags=flags
+    )
+    tokens = testbed.tokens(9000)
+    chat = [(range(length),) for length in (2500, 3713)]
+    branches = [
+        (range(1700), range(4000, 6000)),
+        (range(1700), range(6000, 6100)),
+        (range(600), range(7000, 8500)),
+        (range(3690), range(8500, 8600)),
+    ]
+    requests = [Request(sum(map(len, ranges)), ranges) for ranges in (*chat, *branches)]
+    cached = 0
+    for request in requests:
+        cached += engine.complete([tokens[at] for at in request.block_ids]).cached_tokens
+        testbed.evict(engine)
+
+    model = parse_model({"num_attention_heads": 4, "hidden_size": 32, **LAYOUTS[layout].hf_config})
+    block = 64 if layout == "recurrent" else 32
+    chunks = plan_layout(
+        model, Engine(block_size=block, checkpoint_interval=128, max_num_batched_tokens=step)
+    )
+    [totals] = compute_curve(requests, 1, chunks, [UNLIMITED])
+    assert cached == totals.hit_tokens
+    assert engine.stats().metrics["akv_store_bytes"] == totals.written_chunks * chunks.chunk_bytes
