@@ -22,8 +22,8 @@ class ConnectorOptions:
         secret_file: File with the namespace's secret in hex. A file, because engines log their options.
         model_id: Stands for the model's large weight files in keys, so that they are not hashed.
         lookup_timeout: Seconds that a request may wait for its lookup.
-        io_timeout: Seconds for one batch of reads or writes.
-        transfer_timeout: Seconds for a whole load or store, including its time in the queue.
+        io_timeout: Seconds for which a load or store may make no progress.
+        always_load: Load every hit, even if recomputing it would be faster.
         staging_bytes: Shared memory for blocks that the gateway cannot access in the engine's own pool.
     """
 
@@ -34,7 +34,7 @@ class ConnectorOptions:
     model_id: str | None = None
     lookup_timeout: float = 0.5
     io_timeout: float = 2.0
-    transfer_timeout: float = 10.0
+    always_load: bool = False
     staging_bytes: int = 256 << 20
 
     @classmethod
@@ -51,6 +51,9 @@ class ConnectorOptions:
             if name == "port":
                 if type(value) is not int or not 0 < value < 65536:
                     raise ValueError(f"akv option 'port' must be a number from 1 to 65535, not {value!r}")
+            elif isinstance(defaults[name], bool):
+                if not isinstance(value, bool):
+                    raise ValueError(f"akv option {name!r} must be true or false, not {value!r}")
             elif isinstance(defaults[name], (int, float)):
                 if type(value) not in (int, float) or not 0 < value < math.inf:
                     raise ValueError(f"akv option {name!r} must be a positive number, not {value!r}")
