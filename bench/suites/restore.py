@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from contextlib import ExitStack, closing
@@ -10,6 +9,7 @@ from pathlib import Path
 
 from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
 from bench.measure import shuffled
@@ -18,6 +18,7 @@ from bench.results import Result, require
 from controlplane.local import LocalCluster
 
 _BLOCK_BYTES = 2 << 20
+_BLOCK_TOKENS = 16
 _WORKERS = (1, 4)
 _PART = b"kv"
 
@@ -55,9 +56,9 @@ def _sample(store: BlockStore, memory: memoryview, pids: dict[str, int], name: s
             block[: len(key)] = key if operation == "store" else bytes(len(key))
         before, started = {end: _thread_seconds(pid) for end, pid in pids.items()}, time.perf_counter()
         if operation == "store":
-            complete = store.run(store.store_parts(hashes, {_PART: dict(enumerate(blocks))}, math.inf))
+            complete = store.run(store.store_parts(hashes, {_PART: Part(dict(enumerate(blocks)))})).complete
         else:
-            complete = store.run(store.load_chain(keys, blocks, math.inf)) == len(keys)
+            complete = store.run(store.load_chain(0, keys, blocks, len(keys) * _BLOCK_TOKENS)) == len(keys)
         result.add(operation, name, "GB/s", gigabytes / (time.perf_counter() - started))
         for end, pid in pids.items():
             used = [seconds - before[end].get(thread, 0) for thread, seconds in _thread_seconds(pid).items()]

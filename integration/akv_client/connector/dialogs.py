@@ -14,7 +14,7 @@ from akv_client.connector.gateway import Gateway
 from akv_client.connector.keys import part_key
 from akv_client.connector.parts import Part
 
-# A dialog's whole prefix is checked this often. It must be below the gateway's interval for refreshing prefixes.
+# A dialog's whole prefix is checked this often, which must be more often than the gateway refreshes it.
 _RECHECK_SECONDS = 60.0
 _MAX_DIALOGS = 1024
 
@@ -144,7 +144,7 @@ class Dialogs:
         ordered = {name: sorted(positions) for name, positions in wanted.items()}
         keys = [part_key(hashes[position], name) for name in ordered for position in ordered[name]]
         submit = partial(self._gateway.client.submit_exists, keys, anchor=anchor)
-        reply = await self._gateway.call("lookup", submit, miss=[])
+        reply = await self._gateway.call("lookup", submit, miss=[False] * len(keys))
         found = iter(reply.value)
         stored = {name: set(compress(ordered[name], islice(found, len(ordered[name])))) for name in ordered}
         return Placement(reply.card, stored)

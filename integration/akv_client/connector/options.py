@@ -11,6 +11,20 @@ from typing import Any
 from akv_client.client import Client, connect
 
 
+def _check_option(name: str, value: Any, default: object) -> None:
+    if name == "port":
+        if type(value) is not int or not 0 < value < 65536:
+            raise ValueError(f"akv option 'port' must be a number from 1 to 65535, not {value!r}")
+    elif isinstance(default, bool):
+        if not isinstance(value, bool):
+            raise ValueError(f"akv option {name!r} must be true or false, not {value!r}")
+    elif isinstance(default, (int, float)):
+        if type(value) not in (int, float) or not 0 < value < math.inf:
+            raise ValueError(f"akv option {name!r} must be a positive number, not {value!r}")
+    elif not isinstance(value, str) or not value:
+        raise ValueError(f"akv option {name!r} must be a non-empty string, not {value!r}")
+
+
 @dataclass(frozen=True)
 class ConnectorOptions:
     """Connector options.
@@ -48,17 +62,7 @@ class ConnectorOptions:
         for name, value in values.items():
             if name not in defaults:
                 raise ValueError(f"unknown akv option {name!r}; the options are {', '.join(defaults)}")
-            if name == "port":
-                if type(value) is not int or not 0 < value < 65536:
-                    raise ValueError(f"akv option 'port' must be a number from 1 to 65535, not {value!r}")
-            elif isinstance(defaults[name], bool):
-                if not isinstance(value, bool):
-                    raise ValueError(f"akv option {name!r} must be true or false, not {value!r}")
-            elif isinstance(defaults[name], (int, float)):
-                if type(value) not in (int, float) or not 0 < value < math.inf:
-                    raise ValueError(f"akv option {name!r} must be a positive number, not {value!r}")
-            elif not isinstance(value, str) or not value:
-                raise ValueError(f"akv option {name!r} must be a non-empty string, not {value!r}")
+            _check_option(name, value, defaults[name])
         if "socket" in values and "port" in values:
             raise ValueError("set either the akv option 'socket' or 'port', not both")
         return cls(**values)

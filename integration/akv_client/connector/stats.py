@@ -14,7 +14,7 @@ COUNTERS = {
     "store_failed_blocks": "Blocks that a worker could not store.",
     "declined_loads": "Hits that were left to the engine to recompute, because their card was too busy.",
     "load_unused_bytes": "Bytes read from akv that their request did not use.",
-    "store_dropped_blocks": "Blocks not stored because their card was too busy, or an earlier one is missing.",
+    "store_dropped_blocks": "Blocks not stored because their card was busy, or an earlier one is missing.",
 }
 HISTOGRAMS = {
     "lookup_seconds": "Duration of a lookup.",

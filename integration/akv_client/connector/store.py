@@ -81,7 +81,7 @@ class BlockStore:
     # Loads
 
     def create_load(self, card: int, size: int, tokens: int) -> Transfer:
-        """Describe a restore of `size` bytes from a lookup's card. Then `load` all of them, or `cancel` it."""
+        """Describe a restore of `size` bytes from a lookup's card. Then `load` them all, or `cancel` it."""
         return Transfer("load", card, size, tokens / _TRICKLE_TOKENS_PER_SECOND, time.monotonic())
 
     async def load(self, transfer: Transfer, keys: Sequence[bytes], buffers: Sequence[Block]) -> int:
@@ -101,6 +101,12 @@ class BlockStore:
         if transfer.outcome is Outcome.FAILED:
             self._dialogs.forget()
         return count
+
+    async def load_chain(
+        self, card: int, keys: Sequence[bytes], buffers: Sequence[Block], tokens: int
+    ) -> int:
+        """Create a load and read all of its blocks."""
+        return await self.load(self.create_load(card, sum(map(block_size, buffers)), tokens), keys, buffers)
 
     def cancel(self, transfer: Transfer) -> None:
         """End a load once the reads that are in flight have finished, which takes at most `io_timeout`."""
@@ -137,7 +143,7 @@ class BlockStore:
         self.submit(task())
 
     def flush_stores(self) -> None:
-        """Give the current stores `io_timeout` to finish. Then drop them, and wait for their last requests."""
+        """Give the current stores `io_timeout` to finish. Then drop them, and await their last requests."""
         if not wait([self.submit(self._writer.flush(drop=False))], self.options.io_timeout).done:
             self.run(self._writer.flush(drop=True))
 

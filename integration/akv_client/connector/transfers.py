@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from akv_client.connector.gateway import Block, Gateway, block_size
+from akv_client.connector.gateway import Block, Gateway, Reply, block_size
 from akv_client.connector.rate import Rate
 from akv_client.connector.scheduler import Batch, CardQueue, Direction, Outcome, Transfer
 from akv_client.connector.tasks import TaskLoop, next_poll
@@ -58,7 +58,7 @@ class TransferRunner:
         """Offer the next blocks of a transfer.
 
         Args:
-            transfer: It keeps its place in the card's queue until all its bytes were moved, or it is cancelled.
+            transfer: It keeps its place in the card's queue until it is complete or cancelled.
             buffers: The blocks' memory.
             submit: Sends a GET or PUT, given a slice of the blocks and a `timeout`.
 
@@ -115,7 +115,9 @@ class TransferRunner:
 
     async def _run_batch(self, batch: Batch, piece: _Piece, blocks: slice) -> None:
         transfer = batch.transfer
-        reply = await self._gateway.call(transfer.direction, partial(piece.submit, blocks), miss=[])
+        reply: Reply[list[Any]] = await self._gateway.call(
+            transfer.direction, partial(piece.submit, blocks), miss=[]
+        )
         for index, result in enumerate(reply.value, blocks.start):
             success = (Status.OK, piece.sizes[index]) if transfer.direction == "load" else Status.OK
             piece.moved[index] = result == success

@@ -71,7 +71,7 @@ class _Store:
 
 
 class Writer:
-    """Never writes behind a missing block, so under pressure a dialog loses a suffix. For the loop's tasks."""
+    """Never writes behind a missing block, so under pressure a dialog loses a suffix. Not thread-safe."""
 
     def __init__(self, gateway: Gateway, runner: TransferRunner, dialogs: Dialogs) -> None:
         self._client = gateway.client
@@ -162,7 +162,7 @@ class Writer:
         return is_offered and store.hashes[position] == hashes[position]
 
     async def _write(self, store: _Store, placement: Placement, hole: int) -> Outcome:
-        """Write the missing blocks before `hole`, in segments after each of which the prompt can be restored."""
+        """Write the missing blocks before `hole`, in segments that each leave the prompt restorable."""
         missing = {
             name: sorted(part.blocks.keys() - placement.stored[name]) for name, part in store.parts.items()
         }
@@ -197,12 +197,13 @@ class Writer:
             if positions
         }
         for name, result in results.items():
-            placement.stored[name].update(compress(segment[name], await completion(result)))
+            written = await completion(result)
+            placement.stored[name].update(compress(segment[name], written))
         assert transfer.outcome is not None
         return transfer.outcome
 
     def _put(self, store: _Store, name: bytes, positions: list[int], in_use: set[int]) -> Future[list[bool]]:
-        """Offer one part's blocks. The first PUT names `in_use` as its prefix, so that the card keeps those."""
+        """Offer one part's blocks. The first PUT names `in_use` as its prefix, so the card keeps those."""
         part = store.parts[name]
         buffers = [part.blocks[position] for position in positions]
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import pytest
 from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
 from bench.chats import BLOCK_TOKENS, generate_chats
@@ -77,8 +78,10 @@ class Engine:
                 for part, group in parts.items()
             }
             self.written.update(prompt, (part_key(prompt[i], part) for part in parts for i in blocks[part]))
-            trailing = [part for part, group in parts.items() if group.window]
-            return store.run(store.store_parts(prompt, blocks, NO_DEADLINE, trailing=trailing))
+            offered = {
+                part: Part(blocks[part], bool(group.window), group.stride) for part, group in parts.items()
+            }
+            return store.run(store.store_parts(prompt, offered)).complete
 
         assert all(self.threads.map(lambda rank: write(*rank), self.ranks))
 
@@ -89,7 +92,7 @@ class Engine:
 
     def exists(self, keys: Sequence[bytes]) -> list[bool]:
         store, _ = self.ranks[0]
-        return store.run(store.exists(keys, NO_DEADLINE))
+        return store.run(store.exists(keys, NO_DEADLINE)).value
 
     def restores(self, prompt: Prompt) -> bool:
         return all(self.exists(list(self.sizes(prompt))))
@@ -98,7 +101,7 @@ class Engine:
         sizes = self.sizes(prompt)
         buffers = [memoryview(bytearray(size)) for size in sizes.values()]
         store, _ = self.ranks[-1]
-        assert store.run(store.load_chain(list(sizes), buffers, NO_DEADLINE)) == len(sizes)
+        assert store.run(store.load_chain(0, list(sizes), buffers, len(prompt) * BLOCK_TOKENS)) == len(sizes)
         assert [bytes(buffer[:32]) for buffer in buffers] == list(sizes)
 
     def longest_hit(self, prompt: Prompt) -> int:
