@@ -24,7 +24,8 @@ IO_PATHS: tuple[IoPath, ...] = ("pool", "staged")
 
 _LOG_LINES = {"pool": "host pool", "staged": "staging buffer"}
 _MAX_MODEL_LEN = 4096
-_STAGING_BLOCKS = 24
+# Too few for a pool. As with the automatic size, a short prompt fits, however fast the emulated GPU is.
+_STAGING_BLOCKS = 256
 
 
 class EmulatedTestbed(EngineTestbed):

@@ -15,7 +15,7 @@ from controlplane.local import LocalCard, LocalCluster
 
 GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
-TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "transfer_timeout": 60}
+TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "always_load": True}
 _MAX_TRACEBACK_LINES = 80
 
 

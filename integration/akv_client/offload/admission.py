@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
+from akv_client.connector.scheduler import OVERTAKE_RATIO
 from akv_client.offload.chunks import Geometry
+
+# Requests that wait for the GPU leave the rest of the pool to the stores of those that run.
+_EARLY_FRACTION = 3 / 4
 
 
 @dataclass(frozen=True)
@@ -45,47 +49,58 @@ class DeviceAdmission:
 
 
 class PoolAdmission:
-    """Decides whether a request that finds the pool full waits, or settles for the prefix that fits.
-
-    It waits only for other restores, which give their room back once they are on the device. Stores may
-    hold theirs for as long as a card hangs. Requests are named by id, and the caller supplies the time.
+    """Hands out a pool's room to restores in order. Requests are named by id, and times are in seconds.
 
     Args:
-        timeout: Seconds that a request may wait in total. Steps in which the engine could not have admitted
-            it anyway do not count.
-
-    Attributes:
-        restoring: The requests that hold room for a restore. The caller keeps it up to date.
+        chunks: The pool's capacity.
     """
 
-    def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
-        self._waiting: set[str] = set()
-        self._waited: dict[str, float] = {}
-        self._step_start: float | None = None
-        self.restoring: set[str] = set()
+    def __init__(self, chunks: int) -> None:
+        self._chunks = chunks
+        self._held: dict[str, int] = {}
+        self._blocked_since: dict[str, float] = {}
+        self._first_refused = math.inf
 
-    def report_full(self, request: str) -> None:
-        """Note that a chunk of the request is on the cards, but the pool has no room for it."""
-        # Two requests that waited while holding room could wait for each other.
-        others_hold_room = bool(self.restoring) and request not in self.restoring
-        if others_hold_room and self._waited.get(request, 0) < self._timeout:
-            self._waiting.add(request)
+    @property
+    def holders(self) -> Set[str]:
+        """The requests that keep their chunks in the pool until they are on the device."""
+        return self._held.keys()
 
-    def is_waiting(self, request: str) -> bool:
-        """Return True if the request must not start its restore in this step."""
-        return request in self._waiting
+    def shortfall(self, request: str, chunks: int, available: int, *, early: bool) -> int | None:
+        """Return the chunks that stores must give up for a restore, or None if it must wait for other restores.
 
-    def end_step(self, now: float) -> None:
-        """Charge the step's duration to the requests that waited in it. `now` is in seconds."""
-        duration = 0 if self._step_start is None else now - self._step_start
-        for request in self._waiting:
-            self._waited[request] = self._waited.get(request, 0) + duration
-        self._waiting.clear()
-        self._step_start = now
+        Args:
+            request: The request to restore.
+            chunks: The room that it needs.
+            available: The chunks that are free or can be evicted.
+            early: The engine could not admit the request yet.
+        """
+        held = sum(self._held.values()) - self._held.get(request, 0)
+        if chunks * OVERTAKE_RATIO > self._first_refused:
+            return None
+        if early and held + chunks > self._chunks * _EARLY_FRACTION:
+            self._first_refused = chunks
+            return None
+        if chunks <= available:
+            return 0
+        self._first_refused = chunks
+        return chunks - available if held + chunks <= self._chunks else None
 
-    def remove(self, request: str) -> None:
-        """Forget a finished request."""
-        self.restoring.discard(request)
-        self._waiting.discard(request)
-        self._waited.pop(request, None)
+    def blocked_seconds(self, request: str, now: float) -> float:
+        """Return the time for which a request has been refused while no restore gave room back."""
+        return now - self._blocked_since.setdefault(request, now)
+
+    def hold(self, request: str, chunks: int) -> None:
+        """Note that a request has taken its room."""
+        self._held[request] = chunks
+        self._blocked_since.pop(request, None)
+
+    def release(self, request: str) -> None:
+        """Forget a request, which may hold nothing."""
+        self._blocked_since.pop(request, None)
+        if self._held.pop(request, 0):
+            self._blocked_since.clear()
+
+    def end_step(self) -> None:
+        """Start again with the oldest request."""
+        self._first_refused = math.inf

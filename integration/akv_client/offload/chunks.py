@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from itertools import product
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import product, takewhile
 from typing import NamedTuple
 
 from akv_client.connector.keys import part_key
+from akv_client.connector.parts import Part
+from akv_client.connector.scheduler import Outcome, Transfer
 from akv_client.connector.store import BlockStore
 
 
@@ -69,6 +72,12 @@ class Geometry:
             total += count
         return total
 
+    def prefix_tokens(self, groups: Iterable[int]) -> int:
+        """Return the tokens of full attention in some consecutive chunks, given the group of each."""
+        counts = Counter(groups)
+        prefixes = (group for group in counts if not self.is_trailing(group))
+        return max((counts[group] * self.groups[group].chunk_tokens for group in prefixes), default=0)
+
     def longest_restore(self, chunks: int, max_tokens: int) -> int:
         """Return the most tokens that `chunks` can restore, up to `max_tokens` in whole chunks."""
         lengths = range(self.alignment, max_tokens + self.alignment, self.alignment)
@@ -102,15 +111,28 @@ class ChunkList:
     block_hashes: Sequence[bytes]
     chunks: Sequence[Chunk]
 
-    def keys(self, slices: Sequence[int]) -> list[bytes]:
-        """Return the keys of the given slices, ordered by chunk and then by slice."""
+    def subset(self, indices: Iterable[int]) -> ChunkList:
+        """Keep the chunks of these indices, of which there must be at least one."""
+        chunks = [self.chunks[index] for index in indices]
+        last = self._position(max(chunk.end for chunk in chunks))
+        return replace(self, block_hashes=self.block_hashes[: last + 1], chunks=chunks)
+
+    def hash_at(self, end: int) -> bytes | None:
+        """Return the hash of the first `end` tokens, or None if they reach beyond the last chunk."""
+        position = self._position(end)
+        return self.block_hashes[position] if position < len(self.block_hashes) else None
+
+    def keys_of(self, chunks: Iterable[tuple[int, int]], slices: Sequence[int]) -> list[bytes]:
+        """Return the keys of any of the prompt's chunks, ordered by chunk and then by slice."""
+        parts = {group: [_part(index, group) for index in slices] for group in self.geometry.groups}
         return [
-            part_key(self.root + self.block_hashes[self._position(chunk)], _part(slice_index, chunk.group))
-            for chunk, slice_index in product(self.chunks, slices)
+            part_key(self.root + self.block_hashes[self._position(end)], part)
+            for group, end in chunks
+            for part in parts[group]
         ]
 
     async def load(
-        self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview], deadline: float
+        self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview], transfer: Transfer
     ) -> int:
         """Read the chunks.
 
@@ -118,35 +140,32 @@ class ChunkList:
             store: The connection to the gateway.
             slices: The slices to read of each chunk.
             buffers: One buffer per chunk, which these slices fill exactly.
-            deadline: A `time.monotonic()` value.
+            transfer: The restore that they are part of.
 
         Returns:
             The number of leading chunks that arrived whole.
         """
-        values = await store.load_chain(self.keys(slices), _split(buffers, len(slices)), deadline)
-        loaded = values // len(slices)
-        store.stats.record("load_failed_blocks", len(self.chunks) - loaded)
-        return loaded
+        values = await store.load(transfer, self.keys_of(self.chunks, slices), _split(buffers, len(slices)))
+        return values // len(slices)
 
-    async def store(
-        self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview], deadline: float
-    ) -> int:
-        """Write the chunks, with the arguments of `load`. Returns their number, or 0 if any failed."""
-        parts: dict[bytes, dict[int, memoryview]] = {}
-        trailing = set()
-        for group, slice_index in product(self.geometry.groups, slices):
-            parts[_part(slice_index, group)] = {}
-            if self.geometry.is_trailing(group):
-                trailing.add(_part(slice_index, group))
+    async def store(self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview]) -> int:
+        """Write the chunks, with the arguments of `load`. Returns the number of leading ones that are stored."""
+        blocks: dict[tuple[int, int], dict[int, memoryview]] = {
+            pair: {} for pair in product(self.geometry.groups, slices)
+        }
         values = _split(buffers, len(slices))
         for (chunk, slice_index), value in zip(product(self.chunks, slices), values, strict=True):
-            parts[_part(slice_index, chunk.group)][self._position(chunk)] = value
+            blocks[chunk.group, slice_index][self._position(chunk.end)] = value
+        parts = {}
+        for (group, slice_index), by_position in blocks.items():
+            stride = self.geometry.groups[group].chunk_tokens // self.geometry.hash_tokens
+            parts[_part(slice_index, group)] = Part(by_position, self.geometry.is_trailing(group), stride)
 
-        hashes = [self.root + block_hash for block_hash in self.block_hashes]
-        if await store.store_parts(hashes, parts, deadline, trailing):
-            return len(self.chunks)
-        store.stats.record("store_failed_blocks", len(self.chunks))
-        return 0
+        result = await store.store_parts([self.root + block_hash for block_hash in self.block_hashes], parts)
+        stored = [self._position(chunk.end) < result.end for chunk in self.chunks]
+        metric = "store_dropped_blocks" if result.outcome is Outcome.SHED else "store_failed_blocks"
+        store.stats.record(metric, stored.count(False))
+        return sum(takewhile(bool, stored))
 
-    def _position(self, chunk: Chunk) -> int:
-        return chunk.end // self.geometry.hash_tokens - 1
+    def _position(self, end: int) -> int:
+        return end // self.geometry.hash_tokens - 1

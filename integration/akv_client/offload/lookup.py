@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import replace
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
 
 from akv_client.connector.store import BlockStore
+from akv_client.connector.tasks import completion
 from akv_client.offload.chunks import Chunk, ChunkList
 
 _FIRST_SCAN_CHUNKS = 32
@@ -16,57 +18,93 @@ _FIRST_SCAN_CHUNKS = 32
 _TRAILING_TIME_FRACTION = 1 / 4
 
 
-async def look_up(store: BlockStore, wanted: ChunkList, slices: Sequence[int]) -> dict[Chunk, bool]:
-    """Return True for the chunks whose `slices` are all stored. Takes at most `lookup_timeout`.
+@dataclass
+class Found:
+    """For each chunk that a lookup settled, True if all its slices are stored, and the card of the hit."""
 
-    vLLM asks for every chunk of every group, but needs only the full-attention prefix and the last window or
-    state before its end. Earlier ones are left out of the result. `wanted` must be sorted.
+    chunks: dict[Chunk, bool] = field(default_factory=dict)
+    card: int = 0
+
+
+class Lookup:
+    """One lookup, which takes at most `lookup_timeout`.
+
+    A restore needs only the full-attention prefix and the last window or state before its end. The result
+    leaves out earlier windows and states, and everything beyond the first missing chunk.
+
+    Args:
+        store: The connection to the gateway.
+        prompt: Names the keys. Its own chunks are ignored.
+        slices: The slices of each chunk.
     """
-    prefixes: dict[int, list[Chunk]] = defaultdict(list)
-    others: dict[int, list[Chunk]] = defaultdict(list)
-    for chunk in wanted.chunks:
-        is_partial = chunk.end % wanted.geometry.groups[chunk.group].chunk_tokens != 0
-        if is_partial or wanted.geometry.is_trailing(chunk.group):
-            others[chunk.group].append(chunk)
-        else:
-            prefixes[chunk.group].append(chunk)
 
-    timeout = store.options.lookup_timeout
-    deadline = time.monotonic() + timeout
-    prefix_deadline = deadline - timeout * _TRAILING_TIME_FRACTION if others else deadline
-    found: dict[Chunk, bool] = {}
-    first_miss = math.inf
-    for prefix in prefixes.values():
-        values = await store.match_prefix(replace(wanted, chunks=prefix).keys(slices), prefix_deadline)
-        count = values // len(slices)
-        found |= {chunk: position < count for position, chunk in enumerate(prefix)}
-        if count < len(prefix):
-            first_miss = min(first_miss, prefix[count].end)
-    for chunks in others.values():
-        found |= await _scan_backwards(store, replace(wanted, chunks=chunks), slices, first_miss, deadline)
+    def __init__(self, store: BlockStore, prompt: ChunkList, slices: Sequence[int]) -> None:
+        self._store = store
+        self._prompt = prompt
+        self._slices = slices
+        self._found = Found()
 
-    store.stats.record("lookup_blocks", len(found))
-    store.stats.record("hit_blocks", sum(found.values()))
-    return found
+    def start(self, prefixes: Mapping[int, range], others: Mapping[int, Sequence[int]]) -> Future[Found]:
+        """Look up chunks, given their ascending ends by group.
 
+        Args:
+            prefixes: Consecutive full-attention chunks. The caller's thread derives their keys, so that its
+                limit on work per step covers that.
+            others: Windows, states and partial chunks.
+        """
+        keys = {group: self._keys(group, ends) for group, ends in prefixes.items()}
+        return self._store.submit(self._run(prefixes, keys, others))
 
-async def _scan_backwards(
-    store: BlockStore, wanted: ChunkList, slices: Sequence[int], limit: float, deadline: float
-) -> dict[Chunk, bool]:
-    """Look up one group's chunks in growing batches, from token `limit` back to a window or state."""
-    group = wanted.geometry.groups[wanted.chunks[0].group]
-    found = {chunk: False for chunk in wanted.chunks if chunk.end - group.chunk_tokens >= limit}
-    end = len(wanted.chunks) - len(found)
-    missing = group.trailing_chunks or 1
-    batch_size = _FIRST_SCAN_CHUNKS
-    while end > 0 and missing > 0:
-        start = max(0, end - missing - batch_size)
-        batch = wanted.chunks[start:end]
-        exists = await store.exists(replace(wanted, chunks=batch).keys(slices), deadline)
-        for position, chunk in enumerate(batch):
-            first = position * len(slices)
-            found[chunk] = all(exists[first : first + len(slices)])
-            missing -= found[chunk]
-        end = start
-        batch_size *= 2
-    return found
+    def _keys(self, group: int, ends: Sequence[int]) -> list[bytes]:
+        return self._prompt.keys_of(((group, end) for end in ends), self._slices)
+
+    async def _run(
+        self,
+        prefixes: Mapping[int, range],
+        keys: Mapping[int, list[bytes]],
+        others: Mapping[int, Sequence[int]],
+    ) -> Found:
+        timeout = self._store.options.lookup_timeout
+        deadline = time.monotonic() + timeout
+        prefix_deadline = deadline - timeout * _TRAILING_TIME_FRACTION if others else deadline
+        matches = [self._match(group, ends, keys[group], prefix_deadline) for group, ends in prefixes.items()]
+        first_miss = math.inf
+        for match in [self._store.submit(task) for task in matches]:
+            first_miss = min(first_miss, await completion(match))
+
+        scans = [self._scan_backwards(group, ends, first_miss, deadline) for group, ends in others.items()]
+        for scan in [self._store.submit(task) for task in scans]:
+            await completion(scan)
+        self._store.stats.record("hit_blocks", sum(self._found.chunks.values()))
+        return self._found
+
+    async def _match(self, group: int, ends: range, keys: list[bytes], deadline: float) -> float:
+        """Return the end of the first missing chunk, or infinity."""
+        reply = await self._store.match_prefix(keys, deadline)
+        self._store.stats.record("lookup_blocks", len(ends))
+        count = reply.value // len(self._slices)
+        self._found.card = self._found.card or reply.card
+        self._found.chunks.update((Chunk(group, end), True) for end in ends[:count])
+        if count == len(ends):
+            return math.inf
+        self._found.chunks[Chunk(group, ends[count])] = False
+        return ends[count]
+
+    async def _scan_backwards(self, group: int, ends: Sequence[int], limit: float, deadline: float) -> None:
+        """Look up one group's chunks in growing batches, from token `limit` back to a window or state."""
+        shape = self._prompt.geometry.groups[group]
+        stop = bisect_left(ends, limit + shape.chunk_tokens)
+        missing = shape.trailing_chunks or 1
+        batch_size = _FIRST_SCAN_CHUNKS
+        while stop > 0 and missing > 0:
+            batch = ends[max(0, stop - missing - batch_size) : stop]
+            reply = await self._store.exists(self._keys(group, batch), deadline)
+            self._store.stats.record("lookup_blocks", len(batch))
+            self._found.card = self._found.card or reply.card
+            for index, end in enumerate(batch):
+                first = index * len(self._slices)
+                is_stored = all(reply.value[first : first + len(self._slices)])
+                self._found.chunks[Chunk(group, end)] = is_stored
+                missing -= is_stored
+            stop -= len(batch)
+            batch_size *= 4

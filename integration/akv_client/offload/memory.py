@@ -89,7 +89,7 @@ class MemoryBudget:
         else:
             size = min(self._automatic_bytes // workers, _MAX_STAGING_BYTES)
             slices = min(size // slice_bytes, 2 * self.device_chunks)
-        return max(2, slices)  # One for each direction.
+        return max(3, slices)  # One for loads, and one for each kind of store.
 
     @property
     def _needed_chunks(self) -> int:

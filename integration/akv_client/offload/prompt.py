@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 
 from akv_client.connector.store import BlockStore
 from akv_client.offload.chunks import Chunk, ChunkList, Geometry
-from akv_client.offload.lookup import look_up
+from akv_client.offload.lookup import Found, Lookup
 
 
 class Prompt:
@@ -19,6 +21,10 @@ class Prompt:
         slices: The number of slices in a chunk. It counts as stored if all of them are.
         root: The fingerprint of what the block hashes leave out.
         block_hashes: Returns the request's hashes, whose number grows with its reply.
+
+    Attributes:
+        card: The id of the card on which a lookup found it, or 0.
+        declines: The number of calls of `stop_loading`.
     """
 
     def __init__(
@@ -36,7 +42,10 @@ class Prompt:
         self._block_hashes = block_hashes
         self._stored: dict[Chunk, bool] = {}
         self._unknown: set[Chunk] = set()
-        self._lookup: Future[dict[Chunk, bool]] | None = None
+        self._lookup: Future[Found] | None = None
+        self._load_limit = math.inf
+        self.card = 0
+        self.declines = 0
 
     def select(self, chunks: Sequence[Chunk]) -> ChunkList:
         """Describe some of the chunks for a transfer."""
@@ -45,13 +54,24 @@ class Prompt:
         return ChunkList(self._geometry, self._root, hashes, chunks)
 
     def query(self, chunk: Chunk) -> bool | None:
-        """Return whether the chunk is on the cards, or None if the next lookup has to find that out."""
+        """Return whether the chunk can be loaded. If that is unknown, `needs_lookup` becomes True.
+
+        The result is then None, or False for a chunk of a prefix: its lookup covers the rest of the prompt, so
+        the caller need not ask for that.
+        """
+        if chunk.end > self._load_limit:
+            return False
         if chunk in self._stored:
             return self._stored[chunk]
         if not self._store.available:
             return False
         self._unknown.add(chunk)
-        return None
+        return False if self._is_in_prefix(chunk) else None
+
+    def stop_loading(self, arrived_tokens: int = 0) -> None:
+        """Load no more, except once for a checkpoint within the tokens that have arrived."""
+        self._load_limit = 0 if self.declines else arrived_tokens
+        self.declines += 1
 
     def is_stored(self, chunk: Chunk) -> bool:
         """Return True if the chunk is already known to be on the cards."""
@@ -65,13 +85,34 @@ class Prompt:
         """Take all known chunks as missing, so that they are stored again."""
         self.record(self._stored, stored=False)
 
-    def start_lookup(self) -> bool:
-        """Start to look up the chunks that `query` did not know. Returns False if there are none."""
-        if not self._unknown:
-            return False
-        task = look_up(self._store, self.select(sorted(self._unknown)), self._slices)
-        self._lookup = self._store.create_queue().submit(task)
-        return True
+    @property
+    def needs_lookup(self) -> bool:
+        """True if an answer of `query` was provisional."""
+        return bool(self._unknown)
+
+    def start_lookup(self, computed_tokens: int) -> None:
+        """Start to look up what `query` did not know, for a request that has `computed_tokens` on the device."""
+        hashes = self._block_hashes()[:]
+        tokens = len(hashes) * self._geometry.hash_tokens
+        prefixes: dict[int, range] = {}
+        single: dict[int, list[int]] = defaultdict(list)
+        for chunk in sorted(self._unknown):
+            if self._is_in_prefix(chunk):
+                size = self._geometry.groups[chunk.group].chunk_tokens
+                prefixes.setdefault(chunk.group, range(chunk.end, tokens + 1, size))
+            else:
+                single[chunk.group].append(chunk.end)
+
+        others: dict[int, Sequence[int]] = dict(single)
+        if prefixes:  # The search ended early, and would need another lookup for each further group.
+            for number, group in self._geometry.groups.items():
+                ends = range(0, tokens + 1, group.chunk_tokens)[computed_tokens // group.chunk_tokens + 1 :]
+                if group.trailing_chunks is not None:
+                    others[number] = ends
+                elif ends and Chunk(number, ends[0]) not in self._stored:
+                    prefixes.setdefault(number, ends)
+        prompt = ChunkList(self._geometry, self._root, hashes, chunks=())
+        self._lookup = Lookup(self._store, prompt, self._slices).start(prefixes, others)
 
     def finish_lookup(self) -> bool:
         """Take over the results of the lookup, if there is one. Returns False while it is still running."""
@@ -80,9 +121,15 @@ class Prompt:
         if not self._lookup.done():
             return False
         if self._lookup.exception() is None:
-            self._stored.update(self._lookup.result())
+            found = self._lookup.result()
+            self._stored = found.chunks | self._stored  # A chunk that failed to load stays missing.
+            self.card = found.card or self.card
         else:
             self.record(self._unknown, stored=False)
         self._unknown.clear()
         self._lookup = None
         return True
+
+    def _is_in_prefix(self, chunk: Chunk) -> bool:
+        group = self._geometry.groups[chunk.group]
+        return group.trailing_chunks is None and chunk.end % group.chunk_tokens == 0

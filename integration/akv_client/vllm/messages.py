@@ -11,6 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
     OffloadingWorkerMetadata,
 )
 
+from akv_client.connector.rate import Rate
 from akv_client.offload.fingerprint import WeightChecksum
 from akv_client.offload.flush import Flush
 
@@ -21,19 +22,44 @@ class StepMetadata(OffloadingConnectorMetadata):
 
     Attributes:
         weight_check: If set, the workers checksum their weights and quote this number of resets.
+        cancelled_loads: The requests whose loads from the cards must stop.
     """
 
     flush: Flush = field(default_factory=Flush)
     weight_check: int | None = None
+    cancelled_loads: set[str] = field(default_factory=set)
+
+
+@dataclass
+class LoadReport:
+    """The progress of a worker that reads from the cards itself.
+
+    Attributes:
+        remaining: The bytes that each request's load still has to read.
+        failed: The requests whose load has just failed.
+        rates: The read rates by card.
+        clock: The worker's `time.monotonic()`, which differs between nodes.
+    """
+
+    rank: int
+    remaining: dict[str, int]
+    failed: set[str]
+    rates: dict[int, Rate]
+    clock: float
 
 
 @dataclass
 class WorkerReport(OffloadingWorkerMetadata):
-    """The workers' finished jobs, and their answers to weight checks."""
+    """The workers' finished jobs, their answers to weight checks, and the progress of their loads."""
 
     checksums: list[WeightChecksum] = field(default_factory=list)
+    loads: list[LoadReport] = field(default_factory=list)
 
     @override
     def aggregate(self, other: KVConnectorWorkerMetadata) -> WorkerReport:
         assert isinstance(other, WorkerReport)
-        return WorkerReport(**vars(super().aggregate(other)), checksums=self.checksums + other.checksums)
+        return WorkerReport(
+            **vars(super().aggregate(other)),
+            checksums=self.checksums + other.checksums,
+            loads=self.loads + other.loads,
+        )

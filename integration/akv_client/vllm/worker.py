@@ -49,7 +49,7 @@ class AkvWorker(OffloadingConnectorWorker):
     @override
     def handle_preemptions(self, kv_connector_metadata: OffloadingConnectorMetadata) -> None:
         assert isinstance(kv_connector_metadata, StepMetadata)
-        self.worker.begin_step(kv_connector_metadata)
+        self.worker.begin_step(kv_connector_metadata, is_writer=self._is_store_writer)
         super().handle_preemptions(kv_connector_metadata)
 
     @override
@@ -63,8 +63,11 @@ class AkvWorker(OffloadingConnectorWorker):
     @override
     def build_connector_worker_meta(self) -> WorkerReport | None:
         jobs = super().build_connector_worker_meta()
-        if jobs is None and not self._checksums:
+        loads = self.worker.report_loads()
+        if jobs is None and not self._checksums and not loads:
             return None
-        report = WorkerReport(**vars(jobs or OffloadingWorkerMetadata()), checksums=self._checksums)
+        report = WorkerReport(
+            **vars(jobs or OffloadingWorkerMetadata()), checksums=self._checksums, loads=loads
+        )
         self._checksums = []
         return report

@@ -2,57 +2,100 @@
 
 from __future__ import annotations
 
+import sys
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import ClassVar, NamedTuple
 
 from typing_extensions import override
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.state import RequestOffloadState
-from vllm.v1.kv_offload.base import CanonicalKVCaches, OffloadingManager, OffloadingSpec, OffloadingWorker
+from vllm.v1.kv_offload.base import (
+    CanonicalKVCaches,
+    OffloadingManager,
+    OffloadingSpec,
+    OffloadingWorker,
+    OffloadKey,
+    ReqContext,
+)
 from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 
 from akv_client.connector.store import BlockStore
 from akv_client.offload.memory import HostBuffer
+from akv_client.offload.planner import Restore, RestorePlanner
+from akv_client.offload.prompt import Prompt
 from akv_client.vllm.index import ChunkIndex
 from akv_client.vllm.layout import Sharding, geometry_of
-from akv_client.vllm.messages import StepMetadata
+from akv_client.vllm.messages import LoadReport, StepMetadata
+
+
+class Reads(NamedTuple):
+    """The chunks of a hit that must come from the cards, and the room that the hit then takes in a pool."""
+
+    keys: Sequence[OffloadKey]
+    host_chunks: int = 0
 
 
 class PathManager(OffloadingManager):
     """The scheduler's half of a path. Its methods run on the scheduler's thread and must not block.
 
     It neither loads nor stores for a request that is not in the path's index, and removes finished requests
-    from the index.
+    from the index. It marks the planner's restores as started, and removes them when they end.
+
+    Attributes:
+        loads_into_host: A restore needs no device blocks, and what has arrived survives its failure.
     """
+
+    loads_into_host: ClassVar[bool]
 
     def accepts_requests(self) -> bool:
         """Return False while new requests must bypass the cache."""
         return True
 
-    def max_restore_tokens(self) -> int | None:
-        """Return the most tokens that one request can load, if there is a limit."""
-        return None
+    def max_restore_tokens(self) -> int:
+        """Return the most tokens that one request can load."""
+        return sys.maxsize
+
+    def before_search(self, prompt: Prompt, local_tokens: int) -> None:
+        """Query any chunks that the request's next lookup must cover besides those that vLLM asks for."""
 
     @abstractmethod
+    def plan_reads(self, keys: Sequence[OffloadKey], context: ReqContext) -> Reads | None:
+        """Return what a hit needs, or None if it should wait for another request's load of the same chunks."""
+
+    def may_start(self, request_id: str, restore: Restore, *, early: bool) -> bool:
+        """Return True if `commit_hits` may follow. With `early`, vLLM has not reached the request yet."""
+        return True
+
     def admit(self, state: RequestOffloadState, tokens: int, requests: Iterable[RequestOffloadState]) -> bool:
-        """Decide on a request for which vLLM's search for a hit has just ended.
+        """Return False to skip a request in this step, although it could load `tokens`, which may be 0."""
+        return True
 
-        Args:
-            state: The request. Chunks that this call looks up in the index delay it until they are known.
-            tokens: The tokens that it would load, which may be 0.
-            requests: All of the engine's requests.
+    def update_restores(self) -> None:
+        """Bring the planner's restores and rates up to date, at the start of a step."""
 
-        Returns:
-            False to skip the request in this step. vLLM then repeats the search in a later one.
-        """
+    def receive(self, reports: Sequence[LoadReport]) -> None:
+        """Do the same from the results of the workers' `report_loads`, oldest first."""
+
+    @abstractmethod
+    def cancel_load(self, request_id: str) -> None:
+        """Stop a restore that has started. The request recomputes what has not arrived."""
+
+    def take_cancelled_loads(self) -> set[str]:
+        """Return the requests whose loads the workers must stop."""
+        return set()
 
 
 class PathWorker(OffloadingWorker):
     """A worker's half of a path. Its methods run on the model's thread and never wait for the gateway."""
 
-    def begin_step(self, step: StepMetadata) -> None:
+    def begin_step(self, step: StepMetadata, *, is_writer: bool) -> None:
         """Receive a step's instructions, before vLLM submits or flushes any job for it."""
+
+    def report_loads(self) -> list[LoadReport]:
+        """Return the progress of this worker's reads from the cards, if there is any."""
+        return []
 
     def release_device(self) -> None:
         """Prepare for a sleep. No copy may start afterwards for a job that was submitted before."""
@@ -79,6 +122,7 @@ class IOPath(OffloadingSpec):
         self.buffer = buffer
         self.geometry = geometry_of(config)
         self.index = ChunkIndex(store, self.geometry, sharding.slices, config.enable_kv_cache_events)
+        self.planner = RestorePlanner(always_load=store.options.always_load)
         self.slice_index: int = config.parallel.rank // sharding.ranks_per_slice
 
     @abstractmethod

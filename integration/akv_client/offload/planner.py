@@ -1,0 +1,178 @@
+"""Decides whether a hit on the cards is loaded or recomputed.
+
+There is no I/O and no clock here. Times are in seconds. See docs/design/overload.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from itertools import accumulate
+
+from akv_client.connector.rate import FRESH_SECONDS, Rate
+from akv_client.connector.scheduler import OVERTAKE_RATIO, bytes_until_done
+
+# Typical of a model on the GPUs that it needs. The first recompute replaces it with a measurement.
+_ASSUMED_TOKENS_PER_SECOND = 15_000
+# A smaller step shows the engine's overhead rather than its speed.
+_MIN_MEASURED_TOKENS = 256
+_MEASURED_STEPS = 32
+
+# Loading frees the GPU, so it may be a little slower, and a short wait is always accepted.
+_LOAD_BIAS = 1.05
+_SHORT_WAIT = 0.25
+_SHORT_WAIT_UNMEASURED = 2.0
+# Only a load can correct a card's rate, and trying one costs a few tenths of a second. A rate is therefore
+# doubted sooner for a long prompt, which can afford that: after 2 s if recomputing takes 10 s, and so on.
+_TRUSTED_AGE_TIMES_WAIT = 20.0
+# Restores start between steps, so a card needs enough work to outlast a long step.
+_LEAD_SECONDS = 1.0
+
+
+class PrefillRate:
+    """The engine's speed: the median of its recent steps, weighted by their tokens."""
+
+    def __init__(self) -> None:
+        self.tokens_per_second: float = _ASSUMED_TOKENS_PER_SECOND
+        self._steps: deque[tuple[float, int]] = deque(maxlen=_MEASURED_STEPS)
+
+    @property
+    def is_measured(self) -> bool:
+        return bool(self._steps)
+
+    def record(self, tokens: int, seconds: float) -> None:
+        """Note a step that computed this many prompt tokens."""
+        if tokens < _MIN_MEASURED_TOKENS or seconds <= 0:
+            return
+        self._steps.append((tokens / seconds, tokens))
+        steps = sorted(self._steps)
+        totals = list(accumulate(count for _, count in steps))
+        median = next(index for index, total in enumerate(totals) if 2 * total >= totals[-1])
+        self.tokens_per_second = steps[median][0]
+
+
+@dataclass(eq=False)
+class Restore:
+    """The part of a request's hit that has to be read from a card.
+
+    Attributes:
+        size: The bytes that one process reads.
+        tokens: The prefill that they save.
+        host_chunks: The room that it takes in a pool.
+        keeps_prefix: If it is declined halfway, the request can use what has arrived.
+        remaining: The bytes that have not arrived.
+        blocked_seconds: The time for which it has waited for a pool in which nothing moved.
+        deadline: The time at which recomputing would have finished, or None until both rates are known.
+    """
+
+    card: int
+    size: int
+    tokens: int
+    queued_at: float
+    host_chunks: int = 0
+    keeps_prefix: bool = False
+    remaining: int = field(init=False)
+    started: bool = False
+    declined: bool = False
+    blocked_seconds: float = 0.0
+    deadline: float | None = None
+
+    def __post_init__(self) -> None:
+        self.remaining = self.size
+
+    @property
+    def tokens_at_stake(self) -> int:
+        """The tokens that declining it now would add to the prefill."""
+        return self.tokens * self.remaining // self.size if self.keeps_prefix else self.tokens
+
+
+class RestorePlanner:
+    """Admits a restore if it ends before a recompute would, and reconsiders only if it then falls behind.
+
+    The caller keeps the attributes up to date. Requests are named by id.
+
+    Attributes:
+        restores: The unfinished restores, oldest first.
+        backlog: For each request, the prompt tokens that are neither computed nor known to be cached.
+        rates: The read rates by card.
+    """
+
+    def __init__(self, *, always_load: bool) -> None:
+        self._always_load = always_load
+        self.restores: dict[str, Restore] = {}
+        self.backlog: dict[str, int] = {}
+        self.rates: dict[int, Rate] = {}
+        self.prefill = PrefillRate()
+
+    def is_worth_loading(self, request: str, now: float) -> bool:
+        """Return False if the request's restore should be declined. Call it in every step, oldest first."""
+        restore = self.restores[request]
+        rate = self.rates.get(restore.card)
+        if self._always_load or not (rate or restore.blocked_seconds):
+            return True
+        wait = self._transfer_seconds(restore) + restore.blocked_seconds
+        short_wait = _SHORT_WAIT if self.prefill.is_measured else _SHORT_WAIT_UNMEASURED
+        if wait <= short_wait or (restore.deadline is not None and now + wait <= restore.deadline):
+            return True
+
+        limit = max(short_wait, self._recompute_seconds(request) * _LOAD_BIAS)
+        if rate is None or now - rate.measured_at > max(FRESH_SECONDS, _TRUSTED_AGE_TIMES_WAIT / limit):
+            return restore.blocked_seconds <= limit
+        if wait > limit:
+            limit += self._delay_of_others(restore)
+        restore.deadline = now + limit
+        return wait <= limit
+
+    def decline(self, request: str) -> None:
+        """Count the request's restore as prefill. A started one stays in `restores` until it has ended."""
+        restore = self.restores[request]
+        restore.declined = True
+        self.backlog[request] = self.backlog.get(request, 0) + restore.tokens_at_stake
+        if not restore.started:
+            del self.restores[request]
+
+    def is_due(self, restore: Restore) -> bool:
+        """Return True if the restore's turn on its card is near. Before that, it should hold no memory."""
+        started = (other.remaining for other in self._on_card(restore.card) if other.started)
+        ahead = sum(remaining for remaining in started if remaining < restore.size * OVERTAKE_RATIO)
+        return ahead <= self._likely_rate(restore) * _LEAD_SECONDS
+
+    def ends_soon(self, restore: Restore) -> bool:
+        """Return True if only a short wait is left."""
+        return restore.started and self._bytes_until_done(restore) <= self._likely_rate(restore) * _SHORT_WAIT
+
+    def _on_card(self, card: int) -> list[Restore]:
+        return [
+            restore for restore in self.restores.values() if restore.card == card and not restore.declined
+        ]
+
+    def _likely_rate(self, restore: Restore) -> float:
+        rate = self.rates.get(restore.card)
+        return rate.bytes_per_second if rate else _ASSUMED_TOKENS_PER_SECOND * restore.size / restore.tokens
+
+    def _bytes_until_done(self, restore: Restore) -> int:
+        if restore.declined:
+            return 0
+        queue = self._on_card(restore.card)
+        older = queue[: queue.index(restore)]
+        ahead = [other.remaining for other in older if other.started or not restore.started]
+        return bytes_until_done(restore.remaining, ahead)
+
+    def _transfer_seconds(self, restore: Restore) -> float:
+        rate = self.rates.get(restore.card)
+        return self._bytes_until_done(restore) / rate.bytes_per_second if rate else 0
+
+    def _recompute_seconds(self, request: str) -> float:
+        """Estimate when the GPU would be free again. Until then, it has other work while this request loads."""
+        restore = self.restores[request]
+        others = sum(self.backlog.values()) - self.backlog.get(request, 0)
+        for other in self.restores.values():
+            if other is not restore and other.deadline is None and not other.declined:
+                others += other.tokens_at_stake
+        return (others + restore.tokens_at_stake) / self.prefill.tokens_per_second
+
+    def _delay_of_others(self, restore: Restore) -> float:
+        """Estimate the total time that the admitted restores would wait behind this one's recompute."""
+        duration = restore.tokens_at_stake / self.prefill.tokens_per_second
+        others = (other for other in self.restores.values() if other is not restore and not other.declined)
+        return sum(max(0, duration - self._transfer_seconds(other)) for other in others if other.deadline)
