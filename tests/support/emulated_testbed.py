@@ -24,8 +24,6 @@ IO_PATHS: tuple[IoPath, ...] = ("pool", "staged")
 
 _LOG_LINES = {"pool": "host pool", "staged": "staging buffer"}
 _MAX_MODEL_LEN = 4096
-# Too few for a pool. As with the automatic size, a short prompt fits, however fast the emulated GPU is.
-_STAGING_BLOCKS = 256
 
 
 class EmulatedTestbed(EngineTestbed):
@@ -64,20 +62,24 @@ class EmulatedTestbed(EngineTestbed):
         Args:
             ranks: The tensor parallel size.
             blocks: Size of the device's KV cache.
-            host_blocks: Host memory in blocks of all ranks. The default leads the connector to `path`.
+            host_blocks: Host memory in blocks of all ranks. The default is the device's size for a pool, and
+                the automatic size for staging buffers, which the engine then needs because it spans nodes.
             options: The connector's options.
             flags: vLLM's engine arguments.
             setup: See `Emulator.engine`.
         """
         all_flags = {"tensor_parallel_size": ranks, "max_model_len": _MAX_MODEL_LEN, **(flags or {})}
         config = EngineConfig(layout, blocks, flags=all_flags, gpu=gpu or Gpu(), kv_events=kv_events)
-        with self._emulator.engine(config, self.directory / "sizing.log") as plain:
-            block_bytes = ranks * plain.block_bytes()
-        host_blocks = host_blocks or (blocks if path == "pool" else _STAGING_BLOCKS)
+        if path == "staged" and host_blocks is None:
+            config = replace(config, spans_nodes=True)
+            host_bytes = 0
+        else:
+            with self._emulator.engine(config, self.directory / "sizing.log") as plain:
+                host_bytes = (host_blocks or blocks) * ranks * plain.block_bytes()
         all_options = {
             "socket": str(self.cluster.gateways[gateway].socket),
             "model_id": self._model_id,
-            "cpu_bytes_to_use": host_blocks * block_bytes,
+            "cpu_bytes_to_use": host_bytes,
             **self.timeouts,
             **(options or {}),
         }

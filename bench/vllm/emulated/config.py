@@ -52,6 +52,7 @@ class EngineConfig:
         connector: The value of `--kv-transfer-config`, or None for no connector.
         flags: Other fields of vLLM's `EngineArgs`. Tensor parallelism is the only parallelism that works.
         kv_events: Collect the KV events that the engine publishes.
+        spans_nodes: Tell the connector that the workers may be on several nodes, as with Ray.
     """
 
     layout: Layout
@@ -60,6 +61,7 @@ class EngineConfig:
     flags: Mapping[str, object] = field(default_factory=dict)
     gpu: Gpu = field(default_factory=Gpu)
     kv_events: bool = False
+    spans_nodes: bool = False
 
 
 @dataclass(frozen=True)

@@ -63,4 +63,7 @@ def create_vllm_config(config: EngineConfig, directory: Path) -> VllmConfig:
         flags["kv_transfer_config"] = KVTransferConfig(**connector)
     if config.kv_events:
         flags["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
-    return EngineArgs(model=str(directory), **flags).create_engine_config()
+    vllm_config = EngineArgs(model=str(directory), **flags).create_engine_config()
+    if config.spans_nodes:
+        vllm_config.parallel_config.distributed_executor_backend = "ray"
+    return vllm_config

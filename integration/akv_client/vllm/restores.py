@@ -152,7 +152,11 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self.manager.update_restores()
         now = time.monotonic()
         for request_id, restore in list(self._planner.restores.items()):
-            if not restore.declined and not self._planner.is_worth_loading(request_id, now):
+            # vLLM may allocate a load's blocks a step before it starts the load.
+            is_allocated = self._req_status[request_id].req.status is RequestStatus.WAITING_FOR_REMOTE_KVS
+            if restore.declined or (is_allocated and not restore.started):
+                continue
+            if not self._planner.is_worth_loading(request_id, now):
                 self._decline(request_id)
 
     @override

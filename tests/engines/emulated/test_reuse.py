@@ -92,7 +92,8 @@ def test_replicas_share_blocks_across_paths(testbed: EmulatedTestbed, layout: st
 
 
 def test_replicas_that_cannot_share_name_the_difference(testbed: EmulatedTestbed) -> None:
-    logs = [testbed.read_log(testbed.engine(DENSE, path, ranks=2)) for path in IO_PATHS]
+    engines = [testbed.engine(DENSE, ranks=2), testbed.engine(DENSE, "staged", ranks=2, host_blocks=24)]
+    logs = [testbed.read_log(engine) for engine in engines]
     pool, staged = (set(re.findall("fingerprint parts: (.*)", log)[0].split()) for log in logs)
     assert {part.partition("=")[0] for part in pool ^ staged} == {"sharding"}
     assert "shares no blocks with replicas" in logs[1]

@@ -30,7 +30,7 @@ class LoadPipeline(Pipeline[_Load]):
 
     def __init__(self, staging: Staging, rows: range) -> None:
         super().__init__(staging)
-        self._rows = Rows(rows)
+        self._rows = Rows(list(rows), len(rows))
         self._rows_by_card: Counter[int] = Counter()
         self._served_at: dict[int, float] = {}
 
@@ -49,7 +49,7 @@ class LoadPipeline(Pipeline[_Load]):
         return finished
 
     def _new_batches(self) -> Iterator[Iterator[bool]]:
-        while self._rows.free and (job := self._next_job()):
+        while self._rows.available and (job := self._next_job()):
             yield self._run_batch(job)
         self._abandon_starved_jobs()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Generator, Iterator
 from concurrent.futures import Future
@@ -47,18 +48,28 @@ class Staging:
 
 
 class Rows:
-    """A share of the buffer."""
+    """A share of the buffer: up to `capacity` of the `free` rows, which other shares may draw on too."""
 
-    def __init__(self, rows: range) -> None:
-        self.capacity = len(rows)
-        self.free = list(rows)
+    def __init__(self, free: list[int], capacity: int) -> None:
+        self.capacity = capacity
+        self._free = free
+        self._taken = 0
+
+    @property
+    def available(self) -> int:
+        return min(len(self._free), self.capacity - self._taken)
 
     def take(self, queued: list[int]) -> tuple[list[int], list[int]]:
-        """Remove the next batch from a job's `queued` chunks. Returns their ascending indices and their rows."""
-        count = min(len(queued), len(self.free), max(1, self.capacity // _BATCHES))
+        """Remove the next batch from a job's `queued` chunks. Returns their sorted indices and their rows."""
+        count = min(len(queued), self.available, math.ceil(self.capacity / _BATCHES))
         chunks = sorted(queued[:count])
         del queued[:count]
-        return chunks, [self.free.pop() for _ in chunks]
+        self._taken += count
+        return chunks, [self._free.pop() for _ in chunks]
+
+    def release(self, rows: list[int]) -> None:
+        self._taken -= len(rows)
+        self._free.extend(rows)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -154,4 +165,4 @@ class Pipeline(ABC, Generic[_Job]):
         job.rows -= len(rows)
         while job.abandoned and self._store.is_busy(self._staging.views(rows)):
             yield True
-        share.free.extend(rows)
+        share.release(rows)

@@ -45,15 +45,9 @@ class _Store(Job):
         return not (self.queued or self.queued_trailing or self.unsent)
 
     def may_send(self, batch: _Batch) -> bool:
-        """Return True if everything that the batch's chunks depend on has been sent."""
-        if not all(earlier.is_sent for earlier in self.after):
-            return False
-        prefix = [other for other in self.unsent if not other.trailing]
-        if not batch.trailing:
-            return prefix[0] is batch
-        waiting = prefix[0].chunks if prefix else self.queued[:1]
-        last = max(map(self.end_of, batch.chunks))
-        return all(self.end_of(index) > last for index in waiting)
+        """Return True if it is the batch's turn."""
+        is_next = batch.trailing or batch is next(other for other in self.unsent if not other.trailing)
+        return is_next and all(earlier.is_sent for earlier in self.after)
 
     def restorable_before(self, end: int) -> int:
         """Return the last position before `end` from which a request could resume, as far as this job knows."""
@@ -69,22 +63,23 @@ class _Store(Job):
 
 @dataclass(eq=False)
 class _Batch:
-    chunks: list[int]
     trailing: bool
 
 
 class StorePipeline(Pipeline[_Store]):
     """Sends each prompt's chunks in order, and shares the rows evenly among prompts.
 
-    Windows and states have rows of their own and are copied at once, because vLLM reuses their blocks as soon
-    as the request moves on.
+    Windows and states are copied at once, into rows that full attention leaves free, because vLLM reuses
+    their blocks as soon as the request moves on.
     """
 
     def __init__(self, staging: Staging, rows: range, geometry: Geometry) -> None:
         super().__init__(staging)
-        has_both_kinds = len(set(map(geometry.is_trailing, geometry.groups))) > 1
-        self._prefix_rows = Rows(rows[::2] if has_both_kinds else rows)
-        self._trailing_rows = Rows(rows[1::2]) if has_both_kinds else self._prefix_rows
+        free = list(rows)
+        is_hybrid = any(map(geometry.is_trailing, geometry.groups))
+        # Neither kind may take all rows, because each can wait for the other.
+        self._prefix_rows = Rows(free, len(rows) // 2 if is_hybrid else len(rows))
+        self._trailing_rows = Rows(free, len(rows) * 7 // 8)
 
     def add(self, job_id: int, chunks: ChunkList) -> None:
         """Give a store its place in the order. It copies nothing before `attach`."""
@@ -125,20 +120,20 @@ class StorePipeline(Pipeline[_Store]):
                 self._abandon(job)
             elif now > job.deadline and (job.queued or job.queued_trailing):
                 self._truncate(job, 0)
-            while job.queued_trailing and self._trailing_rows.free:
+            while job.queued_trailing and self._trailing_rows.available:
                 yield self._run_batch(job, trailing=True)
-        while self._prefix_rows.free and (next_job := self._next_job()):
+        while self._prefix_rows.available and (next_job := self._next_job()):
             yield self._run_batch(next_job, trailing=False)
 
     def _next_job(self) -> _Store | None:
         jobs = (job for job in self._jobs.values() if job.queued)
-        ready = (job for job in jobs if not any(earlier.queued for earlier in job.after))
+        ready = (job for job in jobs if not any(other.queued or other.queued_trailing for other in job.after))
         return min(ready, key=lambda job: job.rows + sum(earlier.rows for earlier in job.after), default=None)
 
     def _run_batch(self, job: _Store, *, trailing: bool) -> Iterator[bool]:
         share = self._trailing_rows if trailing else self._prefix_rows
         chunks, rows = share.take(job.queued_trailing if trailing else job.queued)
-        batch = _Batch(chunks, trailing)
+        batch = _Batch(trailing)
         job.rows += len(rows)
         job.deadline = time.monotonic() + MAX_STORE_WAIT
         job.unsent.append(batch)
