@@ -15,7 +15,7 @@ from akv_client.connector.gateway import Block, Gateway, Reply, block_size
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.parts import Part
 from akv_client.connector.rate import Rate
-from akv_client.connector.scheduler import Outcome, Transfer
+from akv_client.connector.scheduler import TRICKLE_TOKENS_PER_SECOND, Outcome, Transfer
 from akv_client.connector.stats import Stats
 from akv_client.connector.tasks import Task, TaskLoop, completion, next_poll
 from akv_client.connector.transfers import TransferRunner
@@ -27,8 +27,6 @@ logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
-# A card that restores more slowly is of no use to any engine.
-_TRICKLE_TOKENS_PER_SECOND = 250
 _RELEASE_WARNING_SECONDS = 30.0
 
 
@@ -82,7 +80,7 @@ class BlockStore:
 
     def create_load(self, card: int, size: int, tokens: int) -> Transfer:
         """Describe a restore of `size` bytes from a lookup's card. Then `load` them all, or `cancel` it."""
-        return Transfer("load", card, size, tokens / _TRICKLE_TOKENS_PER_SECOND, time.monotonic())
+        return Transfer("load", card, size, tokens / TRICKLE_TOKENS_PER_SECOND, time.monotonic())
 
     async def load(self, transfer: Transfer, keys: Sequence[bytes], buffers: Sequence[Block]) -> int:
         """Read a restore's next blocks. Several calls may run at a time, and one missing block ends them all.
