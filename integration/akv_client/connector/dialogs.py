@@ -32,7 +32,7 @@ class Dialog:
         hashes: Its longest version so far.
         anchored: The number of hashes that have a marker on `card`.
         stored_until: For each part that is not trailing, the last position of its prefix on `card`.
-        hole: The position of a block that could not be stored at `hole_time`.
+        hole: A position that could not be stored. Later ones are dropped until `hole_expiry`.
     """
 
     hashes: Sequence[bytes]
@@ -41,7 +41,7 @@ class Dialog:
     anchored: int = 0
     stored_until: dict[bytes, int] = field(default_factory=dict)
     hole: int = 0
-    hole_time: float = -math.inf
+    hole_expiry: float = -math.inf
 
 
 @dataclass(frozen=True)

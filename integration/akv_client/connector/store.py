@@ -120,7 +120,9 @@ class BlockStore:
 
     # Stores
 
-    async def store_parts(self, hashes: Sequence[bytes], parts: Mapping[bytes, Part]) -> StoreResult:
+    async def store_parts(
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], *, allow_gaps: bool = False
+    ) -> StoreResult:
         """Write parts of a prompt's blocks to the prompt's card. Values that are stored are not sent again.
 
         It waits for the earlier stores of the same prompt. Blocks behind one that is missing are dropped, and
@@ -129,8 +131,10 @@ class BlockStore:
         Args:
             hashes: The hashes of the prompt's blocks, from its start to the last one to store.
             parts: All of the writer's parts by name, including those that have no new block.
+            allow_gaps: Write behind a missing block, unless its own store has just failed or been dropped.
+                For an engine that restores behind the blocks that it holds, and never stores those again.
         """
-        return await self._writer.store(hashes, parts)
+        return await self._writer.store(hashes, parts, allow_gaps)
 
     def shed_stores(self, size: int) -> None:
         """Drop stores that wait for a busy card, because a restore needs `size` bytes of their buffers."""
@@ -170,7 +174,13 @@ class BlockStore:
         return True
 
     def clear(self) -> None:
-        """Clear the namespace for every engine that uses it. Waits for at most `io_timeout`."""
+        """Drop the current stores, and clear the namespace for all engines."""
+
+        async def drop_stores() -> None:
+            await self._writer.flush(drop=True)
+            self._dialogs.forget()
+
+        self.run(drop_stores())
         if self.client.clear_namespace(timeout=self.options.io_timeout):
             logger.info("akv: cleared namespace %s", self.options.namespace)
         else:

@@ -50,12 +50,18 @@ class _Store:
     dialog: Dialog
     chained: set[int]
     size: int
+    allow_gaps: bool
     queued_at: float = field(default_factory=time.monotonic)
     end: int = 0
     dropped: bool = False
     transfer: Transfer | None = None
     wakeup: Future[None] = field(default_factory=Future)
     finished: Future[None] = field(default_factory=Future)
+
+    @property
+    def completes_checkpoint(self) -> bool:
+        """True if it only adds windows or states to the store before it, whose fate it then shares."""
+        return not self.chained and not all(part.trailing for part in self.parts.values())
 
     def wake(self, _: object = None) -> None:
         if not self.wakeup.done():
@@ -79,20 +85,22 @@ class Writer:
         self._dialogs = dialogs
         self._stores: list[_Store] = []
 
-    async def store(self, hashes: Sequence[bytes], parts: Mapping[bytes, Part]) -> StoreResult:
+    async def store(
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], allow_gaps: bool
+    ) -> StoreResult:
         """See `BlockStore.store_parts`."""
         size = sum(block_size(block) for part in parts.values() for block in part.blocks.values())
         if not size:
             return StoreResult(Outcome.COMPLETE, len(hashes))
         chained = {position for part in parts.values() if not part.trailing for position in part.blocks}
-        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, size)
+        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, size, allow_gaps)
         self._stores.append(store)
         try:
             await store.wait_for([other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)])
             if self._is_behind_hole(store):
                 return StoreResult(Outcome.SHED, 0)
             outcome = await self._run(store)
-            self._update_hole(store)
+            self._update_hole(store, outcome)
             return StoreResult(outcome, store.end)
         finally:
             self._stores.remove(store)
@@ -103,8 +111,7 @@ class Writer:
         size -= sum(store.size for store in self._stores if store.dropped)
         by_card: dict[int, list[_Store]] = defaultdict(list)
         for store in self._stores:
-            # One without chained blocks completes a checkpoint, and shares the fate of the store before it.
-            if store.chained and not store.dropped:
+            if not store.completes_checkpoint and not store.dropped:
                 by_card[store.dialog.card].append(store)
         for stores in by_card.values():
             is_behind = time.monotonic() - stores[0].queued_at > _SHED_BACKLOG_SECONDS
@@ -129,16 +136,18 @@ class Writer:
 
     def _is_behind_hole(self, store: _Store) -> bool:
         dialog = store.dialog
-        is_recent = time.monotonic() - dialog.hole_time < _HOLE_SECONDS
+        is_recent = time.monotonic() < dialog.hole_expiry
         return is_recent and dialog.hole < min(store.chained, default=len(store.hashes))
 
-    def _update_hole(self, store: _Store) -> None:
+    def _update_hole(self, store: _Store, outcome: Outcome) -> None:
         dialog = store.dialog
         if unwritten := [position for position in store.chained if position >= store.end]:
             dialog.hole = min(unwritten)
-            dialog.hole_time = time.monotonic()
+            # If gaps are allowed, nothing else keeps the rest of this prefill from a card that is too busy.
+            is_lasting = store.allow_gaps and outcome is not Outcome.FAILED
+            dialog.hole_expiry = time.monotonic() + (MAX_STORE_WAIT if is_lasting else _HOLE_SECONDS)
         elif dialog.hole in store.chained:
-            dialog.hole_time = -math.inf
+            dialog.hole_expiry = -math.inf
 
     async def _run(self, store: _Store) -> Outcome:
         while not store.dropped:
@@ -151,7 +160,7 @@ class Writer:
             # Another dialog may be about to write a prefix that the two share.
             fillers = [other for other in earlier if self._fills(other, store.hashes, hole)]
             if not fillers:
-                outcome = await self._write(store, placement, hole)
+                outcome = await self._write(store, placement, len(store.hashes) if store.allow_gaps else hole)
                 self._dialogs.record(store.dialog, store.parts, placement)
                 return outcome
             await store.wait_for(fillers[:1])
@@ -187,12 +196,12 @@ class Writer:
         is_first = store.transfer is None
         queued_at = store.queued_at if is_first else time.monotonic()
         transfer = Transfer("store", placement.card, size, MAX_STORE_WAIT, queued_at)
-        if store.chained:
+        if not store.completes_checkpoint:
             transfer.start_deadline = queued_at + MAX_STORE_WAIT
         store.transfer = transfer
 
         results = {
-            name: self._put(store, name, positions, placement.stored[name] if is_first else set())
+            name: self._put(store, name, positions, placement.stored[name], is_first)
             for name, positions in segment.items()
             if positions
         }
@@ -202,16 +211,20 @@ class Writer:
         assert transfer.outcome is not None
         return transfer.outcome
 
-    def _put(self, store: _Store, name: bytes, positions: list[int], in_use: set[int]) -> Future[list[bool]]:
-        """Offer one part's blocks. The first PUT names `in_use` as its prefix, so the card keeps those."""
+    def _put(
+        self, store: _Store, name: bytes, positions: list[int], stored: set[int], is_first: bool
+    ) -> Future[list[bool]]:
+        """Offer one part's blocks. A store's first PUT has `stored` as its prefix, to refresh those."""
         part = store.parts[name]
         buffers = [part.blocks[position] for position in positions]
 
         def submit(batch: slice, timeout: float) -> Request[list[Status]]:
             parent = part.parent(positions[batch.start])
+            if parent >= 0 and parent not in stored and parent not in part.blocks:  # Bridge a gap.
+                parent = max((at for at in (*stored, *positions) if at < parent), default=-1)
             prefix = [] if parent < 0 else [parent]
-            if batch.start == 0:
-                prefix[:0] = sorted(position for position in in_use if position < parent)
+            if is_first and batch.start == 0:
+                prefix[:0] = sorted(position for position in stored if position < parent)
             return self._client.submit_put(
                 [part_key(store.hashes[position], name) for position in positions[batch]],
                 buffers[batch],

@@ -5,8 +5,10 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
 from itertools import compress
 from typing import Any, TypeVar
 
@@ -19,20 +21,28 @@ from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.memory_management import MemoryObj
 
 from akv_client.connector.chains import ChainIndex
+from akv_client.connector.gateway import memory_at
 from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.parts import Part
 from akv_client.connector.releases import may_clear_namespace
-from akv_client.connector.stats import COUNTERS
-from akv_client.connector.store import CONCURRENT_LOADS, BlockStore, memory_at
-from akv_client.connector.tasks import Task
+from akv_client.connector.restores import RecentHits, max_load_wait
+from akv_client.connector.scheduler import Outcome, Transfer
+from akv_client.connector.stats import COUNTERS, HISTOGRAMS
+from akv_client.connector.store import BlockStore
+from akv_client.connector.tasks import Task, completion
+from akv_client.connector.writer import StoreResult
 from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard, observe_windows
-from akv_client.lmcache.keys import KeyGroup, ModelFingerprints, group_keys
+from akv_client.lmcache.keys import KeyGroup, ModelFingerprints, group_keys, in_prompt_order
 from akv_client.lmcache.tasks import TaskResults
 
 logger = init_logger(__name__)
 
 _T = TypeVar("_T")
 
-_STORE_QUEUES = 4
+# LMCache's default. It does not tell an adapter.
+_CHUNK_TOKENS = 256
+# A store locks its chunks in L1. By default, LMCache's prefetches take up to 50 %, and it evicts from 80 %.
+_STORE_SHARE_OF_L1 = 1 / 4
 
 
 def _bitmap(size: int, positions: Iterable[int]) -> Bitmap:
@@ -63,16 +73,19 @@ class AkvL2Adapter(L2AdapterInterface):
         self._models = ModelFingerprints(self._options.model_id)
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._chains = ChainIndex()
-        # The parts that lookups have named so far, by model and rank.
-        self._parts: dict[tuple[str, int], set[bytes]] = {}
+        self._hits = RecentHits()
+        # The parts that have been named so far and their object groups, by model and rank.
+        self._parts: dict[tuple[str, int], dict[bytes, int]] = {}
         self._lookups: TaskResults[Bitmap] = TaskResults()
         self._loads: TaskResults[Bitmap] = TaskResults()
         self._stores: TaskResults[L2StoreResult] = TaskResults()
-        self._background = self._store.create_queue()
-        self._load_queue = self._store.create_queue(CONCURRENT_LOADS)
-        self._store_queues = [self._store.create_queue(1) for _ in range(_STORE_QUEUES)]
-        self._totals = dict.fromkeys(COUNTERS, 0)
-        self._totals_lock = threading.Lock()
+        self._l1_bytes: int | None = l1_memory_desc.size if l1_memory_desc else None
+        self._storing_bytes = 0
+        self._running_loads: dict[Future[Bitmap], Transfer] = {}
+        self._suspensions = 0
+        self._submit_lock = threading.Lock()
+        self._totals: dict[str, float] = dict.fromkeys(COUNTERS, 0)
+        self._totals |= {f"{name}_{field}": 0 for name in HISTOGRAMS for field in ("sum", "count")}
         self._guard, self._windows = install_memory_guard(), observe_windows()
         install_clear_hook(AkvL2Adapter)
         logger.info(
@@ -101,22 +114,30 @@ class AkvL2Adapter(L2AdapterInterface):
         self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
     ) -> int:
         deadline = time.monotonic() + self._options.lookup_timeout
-        future = self._background.submit(self._look_up(keys, group_layout_descs, deadline))
+        future = self._store.submit(self._look_up(keys, group_layout_descs, deadline))
         return self._lookups.add(future, Bitmap(len(keys)))
 
     async def _look_up(
         self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc], deadline: float
     ) -> Bitmap:
-        cache_keys, positions = [], []
+        self._limit_stores()
+        cache_keys, positions, hashes = [], [], []
         for group in group_keys(self._models, keys, (layouts[key.object_group_id] for key in keys)):
             self._chains.record(group.hashes)  # Only lookups carry a whole prompt.
-            self._parts.setdefault((group.first.model_name, group.first.kv_rank), set()).add(group.part)
+            self._note_part(group)
+            hashes += group.hashes
             cache_keys += group.cache_keys()
             positions += group.positions
         # Not a prefix match: L1 may hold the chunks in a gap, and a sliding window needs only the last ones.
         found = await self._store.exists(cache_keys, deadline)
-        self._count(lookup_blocks=len(keys), hit_blocks=sum(found))
-        return _bitmap(len(keys), compress(positions, found))
+        stored = set(compress(hashes, found.value))
+        self._hits.record([chunk for chunk in dict.fromkeys(hashes) if chunk in stored], found.card)
+        self._count(lookup_blocks=len(keys), hit_blocks=sum(found.value))
+        return _bitmap(len(keys), compress(positions, found.value))
+
+    def _note_part(self, group: KeyGroup) -> None:
+        key = group.first
+        self._parts.setdefault((key.model_name, key.kv_rank), {})[group.part] = key.object_group_id
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
         return self._lookups.take(task_id)
@@ -130,19 +151,38 @@ class AkvL2Adapter(L2AdapterInterface):
         return self._loads.event_fd
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
-        future = self._load_queue.submit(self._prepare_transfer(self._load_chunks, keys, objects))
-        return self._loads.add(future, Bitmap(len(keys)))
+        with self._submit_lock:
+            if self._suspensions or not keys:
+                return self._loads.add_result(Bitmap(len(keys)))
+            groups = self._group(keys, objects)
+            buffers = [obj.byte_array for obj in objects]
+            hashes = max((group.hashes for group in groups), key=len)
+            restore, _ = self._hits.find(hashes[-1])
+            tokens = len(hashes) * _CHUNK_TOKENS
+            transfer = self._store.create_load(restore.card, sum(buffer.nbytes for buffer in buffers), tokens)
+            transfer.max_wait = max_load_wait(self._options, tokens)
+            self._guard.hold(objects)
+            future = self._release_after(self._load_chunks(transfer, groups, buffers), objects, buffers)
+            self._running_loads[future] = transfer
+            future.add_done_callback(self._running_loads.pop)
+            return self._loads.add(future, Bitmap(len(keys)))
 
     async def _load_chunks(
-        self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float
+        self, transfer: Transfer, groups: list[KeyGroup], buffers: list[memoryview]
     ) -> Bitmap:
-        loaded = []
-        for group in groups:
-            targets = [buffers[position] for position in group.positions]
-            count = await self._store.load_chain(group.cache_keys(), targets, deadline)
-            loaded += group.positions[:count]
-        self._count(load_failed_blocks=len(buffers) - len(loaded))
-        return _bitmap(len(buffers), loaded)
+        cache_keys = in_prompt_order(groups)  # A load that ends early leaves a prefix on all ranks.
+        targets = [buffers[position] for position in cache_keys]
+        count = await self._store.load(transfer, list(cache_keys.values()), targets)
+        has_window = any(
+            (group.first.model_name, group.first.object_group_id) in self._windows for group in groups
+        )
+        if has_window and count < len(targets):
+            self._count(load_unused_bytes=sum(target.nbytes for target in targets[:count]))
+        if transfer.outcome is Outcome.SHED:
+            self._count(declined_loads=1)
+        else:
+            self._count(load_failed_blocks=len(targets) - count)
+        return _bitmap(len(buffers), list(cache_keys)[:count])
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
         return self._loads.take(task_id)
@@ -153,41 +193,71 @@ class AkvL2Adapter(L2AdapterInterface):
         return self._stores.event_fd
 
     def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
-        task = self._prepare_transfer(self._store_chunks, keys, objects)
-        # A rank's stores run in order, because the gateway places chunks on the card that holds their prefix.
-        queue = self._store_queues[keys[0].kv_rank % _STORE_QUEUES if keys else 0]
-        return self._stores.add(queue.submit(task), L2StoreResult(False, 0))
+        with self._submit_lock:
+            if self._suspensions:
+                return self._stores.add_result(L2StoreResult(False, 0))
+            buffers = [obj.byte_array for obj in objects]
+            prompts = list(self._split_by_prompt(self._group(keys, objects), buffers))
+            self._guard.hold(objects)
+            stores = {
+                self._store.submit(self._store.store_parts(hashes, parts, allow_gaps=True)): parts
+                for hashes, parts in prompts
+            }
+            task = self._finish_stores(stores, sum(buffer.nbytes for buffer in buffers))
+            return self._stores.add(self._release_after(task, objects, buffers), L2StoreResult(False, 0))
 
-    async def _store_chunks(
-        self, groups: list[KeyGroup], buffers: list[memoryview], deadline: float
-    ) -> L2StoreResult:
-        stored = 0
+    def _split_by_prompt(
+        self, groups: list[KeyGroup], buffers: list[memoryview]
+    ) -> Iterator[tuple[list[bytes], dict[bytes, Part]]]:
+        """Yield the arguments of `store_parts`. A prompt's object groups are stored or dropped together."""
+        by_writer: dict[tuple[str, int], dict[tuple[bytes, bytes], memoryview]] = {}
         for group in groups:
-            key = group.first
-            names = sorted(self._parts.get((key.model_name, key.kv_rank), set()) | {group.part})
-            trailing = [group.part] if (key.model_name, key.object_group_id) in self._windows else []
-            for chain in self._chains.split(group.hashes):
-                chunks = {at: buffers[group.positions[index]] for at, index in chain.members.items()}
-                parts = {part: chunks if part == group.part else {} for part in names}
-                stored += len(chunks) * await self._store.store_parts(chain.hashes, parts, deadline, trailing)
-        self._count(store_failed_blocks=len(buffers) - stored)
-        return L2StoreResult(stored == len(buffers), sum(buffer.nbytes for buffer in buffers))
+            self._note_part(group)
+            values = by_writer.setdefault((group.first.model_name, group.first.kv_rank), {})
+            for chunk, position in zip(group.hashes, group.positions, strict=True):
+                values[chunk, group.part] = buffers[position]
+        for (model, rank), values in by_writer.items():
+            for chain in self._chains.split([chunk for chunk, _ in values]):
+                parts = {}
+                for name, object_group in self._parts[model, rank].copy().items():
+                    keys = {at: (chain.hashes[at], name) for at in chain.members}
+                    blocks = {at: values[key] for at, key in keys.items() if key in values}
+                    parts[name] = Part(blocks, trailing=(model, object_group) in self._windows)
+                yield chain.hashes, parts
+
+    async def _finish_stores(
+        self, stores: Mapping[Future[StoreResult], Mapping[bytes, Part]], size: int
+    ) -> L2StoreResult:
+        self._storing_bytes += size
+        self._limit_stores()
+        lost: Counter[str] = Counter()
+        for future, parts in stores.items():
+            result = StoreResult(Outcome.FAILED, 0)
+            with suppress(Exception):  # The loop has logged it, and the other stores still use their buffers.
+                result = await completion(future)
+            counter = "store_dropped_blocks" if result.outcome is Outcome.SHED else "store_failed_blocks"
+            lost[counter] += sum(at >= result.end for part in parts.values() for at in part.blocks)
+        self._storing_bytes -= size
+        self._count(**lost)
+        return L2StoreResult(not lost.total(), size)
+
+    def _limit_stores(self) -> None:
+        if self._l1_bytes and (excess := self._storing_bytes - int(self._l1_bytes * _STORE_SHARE_OF_L1)) > 0:
+            self._store.shed_stores(excess)
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         return self._stores.take_all()
 
     # Ownership of L1 memory
 
-    def _prepare_transfer(
-        self,
-        transfer: Callable[[list[KeyGroup], list[memoryview], float], Task[_T]],
-        keys: list[ObjectKey],
-        objects: list[MemoryObj],
-    ) -> Task[_T]:
-        """Return a task for `transfer`. The objects stay allocated until the gateway is done with them."""
-        deadline = time.monotonic() + self._options.transfer_timeout
-        buffers = [obj.byte_array for obj in objects]
-        self._guard.hold(objects)
+    def _group(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> list[KeyGroup]:
+        layouts = (MemoryLayoutDesc(obj.get_shapes(), obj.get_dtypes()) for obj in objects)
+        return group_keys(self._models, keys, layouts)
+
+    def _release_after(
+        self, transfer: Task[_T], objects: list[MemoryObj], buffers: list[memoryview]
+    ) -> Future[_T]:
+        """Start `transfer`, and release the guard's hold once the gateway is done with the objects."""
 
         async def release() -> None:
             if await self._store.wait_until_released(buffers):
@@ -195,40 +265,44 @@ class AkvL2Adapter(L2AdapterInterface):
 
         async def task() -> _T:
             try:
-                layouts = (MemoryLayoutDesc(obj.get_shapes(), obj.get_dtypes()) for obj in objects)
-                return await transfer(group_keys(self._models, keys, layouts), buffers, deadline)
+                return await transfer
             finally:
                 if self._store.is_busy(buffers):
-                    self._background.submit(release())
+                    self._store.submit(release())
                 else:
                     self._guard.release(objects)
 
-        return task()
+        return self._store.submit(task())
 
     # Management
 
-    @property
-    def transfer_timeout(self) -> float:
-        """Seconds for which a load or store can hold its chunks."""
-        return self._options.transfer_timeout
+    @contextmanager
+    def suspend_transfers(self) -> Iterator[None]:
+        """Cancel the loads, give the stores `io_timeout` to finish, and refuse new ones until the exit."""
+        with self._submit_lock:
+            self._suspensions += 1
+        try:
+            loads = self._running_loads.copy()
+            for transfer in loads.values():
+                self._store.cancel(transfer)
+            self._store.flush_stores()
+            wait(loads, 2 * self._options.io_timeout)
+            yield
+        finally:
+            with self._submit_lock:
+                self._suspensions -= 1
 
     def reset(self) -> None:
         """Switch to keys that nobody else has, because the engine may be about to load other weights."""
-        self._flush_stores()
         self._models = ModelFingerprints(secrets.token_hex())
         logger.info("akv: after a reset, this server shares no chunks until /cache/clear or a restart")
 
     def clear(self) -> None:
-        """Clear the namespace, after the queued stores, which would otherwise bring old chunks back."""
+        """Clear the namespace, and share chunks with other servers again."""
         if not may_clear_namespace("LMCache", lmcache.__version__):
             return
-        self._flush_stores()
         self._store.clear()
         self._models = ModelFingerprints(str(self._options.model_id))
-
-    def _flush_stores(self) -> None:
-        for queue in self._store_queues:
-            queue.flush()
 
     def delete(self, keys: list[ObjectKey]) -> None:
         """Refuse, because the inherited method would report success. A key alone lacks the chunk's layout."""
@@ -248,16 +322,16 @@ class AkvL2Adapter(L2AdapterInterface):
         }
 
     def _count(self, **increments: int) -> None:
-        """Add `increments` and the block store's own counts to the totals."""
+        """Add `increments` and the block store's own counts to the totals. Only for the store's tasks."""
         samples = self._store.stats.drain()
-        with self._totals_lock:
-            for name in COUNTERS:
-                self._totals[name] += increments.get(name, 0) + int(sum(samples.get(name, ())))
+        for name in COUNTERS:
+            self._totals[name] += increments.get(name, 0) + int(sum(samples.get(name, ())))
+        for name in HISTOGRAMS.keys() & samples.keys():
+            self._totals[f"{name}_sum"] += sum(samples[name])
+            self._totals[f"{name}_count"] += len(samples[name])
 
     def close(self) -> None:
-        """Finish the queued transfers, which takes at most `transfer_timeout`, and disconnect."""
-        self._load_queue.flush()
-        self._flush_stores()
-        self._store.close()
+        with self.suspend_transfers():
+            self._store.close()
         for results in (self._lookups, self._loads, self._stores):
             results.close()

@@ -17,6 +17,7 @@ from lmcache.v1.multiprocess.server import MPCacheServer
 
 logger = init_logger(__name__)
 
+_UNLOCK_SECONDS = 10.0
 _UNLOCK_POLL_SECONDS = 0.01
 
 
@@ -85,8 +86,8 @@ def observe_windows() -> set[tuple[str, int]]:
     return windows
 
 
-def _wait_until_unlocked(manager: StorageManager, timeout: float) -> None:
-    deadline = time.monotonic() + timeout
+def _wait_until_unlocked(manager: StorageManager) -> None:
+    deadline = time.monotonic() + _UNLOCK_SECONDS
     while locked := sum(l1.report_status()["read_locked_count"] for l1 in manager.l1_managers()):
         if time.monotonic() > deadline:
             logger.warning(
@@ -103,8 +104,8 @@ def install_clear_hook(adapter_type: type[Any]) -> None:
     Their `reset` is called whenever that happens, as in an engine's cache reset. Their `clear` follows only
     if an operator asked for it through `/cache/clear`.
 
-    LMCache spares locked chunks, and a store locks its chunks. L1 is therefore cleared again, once the
-    locks are gone or the adapters' `transfer_timeout` has passed.
+    LMCache spares locked chunks, and a transfer locks its chunks. L1 is therefore cleared again within
+    the adapters' `suspend_transfers`, once the locks are gone.
     """
     clear_l1, clear_server = StorageManager.clear, MPCacheServer.clear
 
@@ -114,9 +115,10 @@ def install_clear_hook(adapter_type: type[Any]) -> None:
     def reset(manager: StorageManager, force: bool = False) -> None:
         clear_l1(manager, force)
         for adapter in adapters_of(manager):
-            _wait_until_unlocked(manager, adapter.transfer_timeout)
-            clear_l1(manager, force)
-            adapter.reset()
+            with adapter.suspend_transfers():
+                _wait_until_unlocked(manager)
+                clear_l1(manager, force)
+                adapter.reset()
 
     def clear(server: MPCacheServer, force: bool = False) -> None:
         clear_server(server, force)

@@ -87,3 +87,14 @@ def group_keys(
         group.positions.append(position)
         group.hashes.append(root + key.chunk_hash)
     return [group for _, group in groups.values()]
+
+
+def in_prompt_order(groups: Sequence[KeyGroup]) -> dict[int, bytes]:
+    """Return one request's cache keys by their position in the batch, ordered by chunk and then by group."""
+    # All groups end at the hit's last chunk, but a window starts later.
+    entries = [
+        (index - len(group.hashes), group.positions[index], key)
+        for group in groups
+        for index, key in enumerate(group.cache_keys())
+    ]
+    return {position: key for _, position, key in sorted(entries)}

@@ -33,6 +33,12 @@ class TaskResults(Generic[_T]):
         future.add_done_callback(publish)
         return task_id
 
+    def add_result(self, result: _T) -> int:
+        """Return the id of a new task that has already ended."""
+        future: Future[_T] = Future()
+        future.set_result(result)
+        return self.add(future, result)
+
     def take(self, task_id: int) -> _T | None:
         with self._lock:
             return self._results.pop(task_id, None)

@@ -67,7 +67,7 @@ class PoolAdmission:
         return self._held.keys()
 
     def shortfall(self, request: str, chunks: int, available: int, *, early: bool) -> int | None:
-        """Return the chunks that stores must give up for a restore, or None if it must wait for other restores.
+        """Return the chunks that stores must give up for a restore, or None if it waits for other restores.
 
         Args:
             request: The request to restore.

@@ -149,7 +149,7 @@ class ChunkList:
         return values // len(slices)
 
     async def store(self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview]) -> int:
-        """Write the chunks, with the arguments of `load`. Returns the number of leading ones that are stored."""
+        """Write the chunks from buffers like those of `load`. Returns the number of leading ones stored."""
         blocks: dict[tuple[int, int], dict[int, memoryview]] = {
             pair: {} for pair in product(self.geometry.groups, slices)
         }

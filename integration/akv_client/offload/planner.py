@@ -163,7 +163,7 @@ class RestorePlanner:
         return self._bytes_until_done(restore) / rate.bytes_per_second if rate else 0
 
     def _recompute_seconds(self, request: str) -> float:
-        """Estimate when the GPU would be free again. Until then, it has other work while this request loads."""
+        """Estimate when the GPU would be free again. It has other work while this request loads."""
         restore = self.restores[request]
         others = sum(self.backlog.values()) - self.backlog.get(request, 0)
         for other in self.restores.values():

@@ -56,8 +56,8 @@ class Prompt:
     def query(self, chunk: Chunk) -> bool | None:
         """Return whether the chunk can be loaded. If that is unknown, `needs_lookup` becomes True.
 
-        The result is then None, or False for a chunk of a prefix: its lookup covers the rest of the prompt, so
-        the caller need not ask for that.
+        The result is then None, or False for a chunk of a prefix: its lookup covers the rest of the prompt,
+        so the caller need not ask for that.
         """
         if chunk.end > self._load_limit:
             return False
@@ -91,7 +91,7 @@ class Prompt:
         return bool(self._unknown)
 
     def start_lookup(self, computed_tokens: int) -> None:
-        """Start to look up what `query` did not know, for a request that has `computed_tokens` on the device."""
+        """Start to look up what `query` did not know. The device has the first `computed_tokens`."""
         hashes = self._block_hashes()[:]
         tokens = len(hashes) * self._geometry.hash_tokens
         prefixes: dict[int, range] = {}

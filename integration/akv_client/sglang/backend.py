@@ -14,11 +14,15 @@ import torch
 from sglang.srt.mem_cache import hicache_storage as hicache
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
+from akv_client.connector.gateway import Block, block_size
 from akv_client.connector.keys import fingerprint, fingerprint_parts, format_parts, part_key
 from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.parts import Part
 from akv_client.connector.releases import may_clear_namespace
+from akv_client.connector.restores import RecentHits, max_load_wait
+from akv_client.connector.scheduler import Direction, Outcome
 from akv_client.connector.store import BlockStore
-from akv_client.sglang.guard import BATCH_SLOTS, Direction, PageGuard
+from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.identity import describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
 from akv_client.sglang.pool import HostPages
@@ -35,6 +39,8 @@ _SGLANG_OPTIONS = {
     "allocator",
     "file_storage_path",
 }
+# SGLang exits if a cache flush waits 60 s for a call, so no batch starts later than this.
+_MAX_CALL_SECONDS = 20.0
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 
 
@@ -85,6 +91,7 @@ class AkvStorage(hicache.HiCacheStorage):
         self._announced_update: object = None
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
+        self._hits = RecentHits()
         self._pools: dict[str, HostPages] = {}
         self._guards: dict[str, PageGuard] = {}
         self._warned_about_prefix = False
@@ -143,10 +150,12 @@ class AkvStorage(hicache.HiCacheStorage):
         deadline = time.monotonic() + self._options.lookup_timeout
         hashes = self._hashes(keys)
         found = self._store.run(self._store.match_prefix(self._cache_keys(_KV, hashes), deadline))
-        hashes = hashes[: found // len(self._pools[_KV].parts)]
+        hashes = hashes[: found.value // len(self._pools[_KV].parts)]
         longest, restorable = {_KV: len(hashes)}, set(range(1, len(hashes) + 1))
         for transfer in (hashes and pool_transfers) or ():
-            values = self._store.run(self._store.exists(self._cache_keys(transfer.name, hashes), deadline))
+            values = self._store.run(
+                self._store.exists(self._cache_keys(transfer.name, hashes), deadline)
+            ).value
             count = len(self._pools[transfer.name].parts)
             stored = [all(values[start : start + count]) for start in range(0, len(values), count)]
             lengths = _restorable_lengths(transfer, stored)
@@ -154,6 +163,7 @@ class AkvStorage(hicache.HiCacheStorage):
             restorable &= lengths
         self._store.stats.record("lookup_blocks", len(keys))
         self._store.stats.record("hit_blocks", hit := max(restorable, default=0))
+        self._hits.record(hashes[:hit], found.card)
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
 
@@ -198,49 +208,85 @@ class AkvStorage(hicache.HiCacheStorage):
     def _transfer_all(
         self, direction: Direction, transfers: list[PoolTransfer], prefix: Sequence[str]
     ) -> dict[str, list[bool]]:
-        deadline = time.monotonic() + self._options.transfer_timeout
+        deadline = time.monotonic() + _MAX_CALL_SECONDS
         results: dict[str, list[bool]] = {}
         for transfer in transfers:
-            done = self._transfer(direction, transfer, prefix, deadline) if transfer.keys else 0
-            failed = len(transfer.keys or ()) - done
-            results.setdefault(transfer.name, []).extend([True] * done + [False] * failed)
-            self._store.stats.record(f"{direction}_failed_blocks", failed)
+            flags = results.setdefault(transfer.name, [])
+            if not transfer.keys:
+                continue
+            done, outcome = self._transfer(direction, transfer, prefix, deadline)
+            missed = len(transfer.keys) - done
+            flags += [True] * done + [False] * missed
+            if outcome is not Outcome.SHED:
+                self._store.stats.record(f"{direction}_failed_blocks", missed)
+            elif direction == "store":
+                self._store.stats.record("store_dropped_blocks", missed)
+            else:
+                self._store.stats.record("declined_loads", 1)
         self._metrics.export()
         return results
 
     def _transfer(
         self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float
-    ) -> int:
-        """Move the pages of one pool in batches, and return the number of leading ones that succeeded."""
+    ) -> tuple[int, Outcome]:
+        """Move the pages of one pool in batches. The count is that of the leading ones that succeeded."""
         pages, guard = self._pools[transfer.name], self._guards.get(transfer.name)
         # With BLOCK_GROUPS, some of the keys are also in the prefix.
         positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
         # Derived before the check, so that an update in between cannot give old pages the new keys.
         hashes = self._hashes(list(positions))
         if direction == "store" and self._weight_updates.needs_flush():
-            return 0
-        if guard and not guard.wait_for_spares(direction, deadline):
-            return 0
-        done, own, count = 0, pages.parts, len(pages.parts)
-        others: dict[bytes, Any] = {part: {} for pool in self._pools.values() for part in pool.parts}
-        trailing = own if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else []
+            return 0, Outcome.FAILED
+        if guard and not guard.wait_for_spares(direction):
+            return 0, Outcome.FAILED
+        move = self._load_batch if direction == "load" else self._store_batch
+        done = 0
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
-        for batch in slots.split(guard.batch_pages if guard else len(slots)):
-            values = pages.values(batch.flatten())
+        for batch in slots.split(guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE):
+            if time.monotonic() > deadline:
+                return done, Outcome.SHED
             wanted = [positions[key] for key in transfer.keys[done : done + len(batch)]]
-            if direction == "load":
-                keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
-                succeeded = self._store.run(self._store.load_chain(keys, values, deadline)) // count
-            else:
-                parts = {part: dict(zip(wanted, values[i::count], strict=True)) for i, part in enumerate(own)}
-                task = self._store.store_parts(hashes, others | parts, deadline, trailing)
-                succeeded = len(batch) * self._store.run(task)
+            succeeded, outcome = move(transfer, hashes, wanted, pages.values(batch.flatten()))
             done += succeeded
             if succeeded < len(batch):
                 if guard:
                     guard.hold(direction, pages.values_by_page(batch))
-                break
-        return done
+                return done, outcome
+        return done, Outcome.COMPLETE
+
+    def _load_batch(
+        self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
+    ) -> tuple[int, Outcome]:
+        """Load pages as a transfer of their own, because SGLang abandons a restore without saying so."""
+        restore, pages_after = self._hits.find(hashes[wanted[-1]])
+        page_tokens = self._pools[_KV].page_size
+        tokens = len(wanted) * page_tokens
+        size = sum(map(block_size, values))
+        # The other pools follow the KV pages, which would be wasted without them, so they are not declined.
+        is_kv = transfer.name == _KV
+        load = self._store.create_load(restore.card, size, tokens)
+        if is_kv:
+            tokens_left = tokens + pages_after * page_tokens
+            if not restore.check_pace(self._options, tokens_left):
+                return 0, Outcome.SHED
+            load.max_wait = max_load_wait(self._options, tokens_left) * tokens / tokens_left
+
+        keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
+        arrived = self._store.run(self._store.load(load, keys, values))
+        restore.record(tokens if is_kv else 0, time.monotonic() - load.queued_at)
+        return arrived // len(self._pools[transfer.name].parts), load.outcome or Outcome.FAILED
+
+    def _store_batch(
+        self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
+    ) -> tuple[int, Outcome]:
+        parts = {name: Part() for pool in self._pools.values() for name in pool.parts}
+        own = self._pools[transfer.name].parts
+        for index, name in enumerate(own):
+            blocks = dict(zip(wanted, values[index :: len(own)], strict=True))
+            # BLOCK_GROUPS get no stride: SGLang omits pages between their keys, so positions are uneven.
+            parts[name] = Part(blocks, trailing=transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES)
+        result = self._store.run(self._store.store_parts(hashes, parts, allow_gaps=True))
+        return sum(position < result.end for position in wanted), result.outcome
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:
         raise NotImplementedError(_NEEDS_V1)

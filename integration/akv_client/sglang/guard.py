@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import Any, Literal, TypeAlias
+from typing import Any
 
 import torch
 
-from akv_client.connector.store import Block, BlockStore
-
-Direction: TypeAlias = Literal["load", "store"]
+from akv_client.connector.gateway import Block
+from akv_client.connector.scheduler import Direction
+from akv_client.connector.store import BlockStore
 
 # The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
 BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}
@@ -55,9 +55,9 @@ class PageGuard:
         with self._pool.lock:
             self._held[direction].update(pages)
 
-    def wait_for_spares(self, direction: Direction, deadline: float) -> bool:
+    def wait_for_spares(self, direction: Direction) -> bool:
         """Wait up to `io_timeout` for the release of the last failed batch. If False, start no transfer."""
-        deadline = min(deadline, time.monotonic() + self._store.options.io_timeout)
+        deadline = time.monotonic() + self._store.options.io_timeout
         while self._busy_pages(direction):
             if not self._store.available or time.monotonic() > deadline:
                 return False

@@ -24,7 +24,7 @@ class _Step(NamedTuple):
 
 
 class PrefillObserver:
-    """Times steps by their requests' progress, because vLLM does not tell a connector which step has ended."""
+    """Times steps by their requests' progress, because vLLM does not say which step has ended."""
 
     def __init__(self, planner: RestorePlanner) -> None:
         self._planner = planner

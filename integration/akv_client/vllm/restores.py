@@ -1,8 +1,8 @@
 """Takes each request from its arrival to its restore or recompute, with little work in any one step.
 
-vLLM searches a request's chunks one by one, which takes tens of milliseconds for a long prompt. It repeats that
-in every step until the hit is ready, and not at all while a prefill fills the steps. Here a search runs only
-when its result can have changed, and also for requests that vLLM has not reached yet.
+vLLM searches a request's chunks one by one, which takes tens of milliseconds for a long prompt. It repeats
+that in every step until the hit is ready, and not at all while a prefill fills the steps. Here a search runs
+only when its result can have changed, and also for requests that vLLM has not reached yet.
 """
 
 from __future__ import annotations
@@ -328,7 +328,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         return self._device.admits(request.num_tokens, restored)
 
     def _holds_prefill(self, request: Request, waiting: _Waiting) -> bool:
-        """Keep a long prefill from overtaking a request that is almost ready, which would wait for all of it."""
+        """Keep a long prefill from overtaking an almost ready request, which would wait for all of it."""
         tokens = self._planner.backlog[request.request_id]
         if tokens <= self._step_tokens:
             return False

@@ -230,6 +230,44 @@ def test_failed_store_releases_its_chunks(testbed: EngineTestbed, cache: Lmcache
     assert cache.status("store_failed_blocks") == 10
 
 
+def test_chunks_may_be_stored_out_of_order(testbed: EngineTestbed, cache: Lmcache) -> None:
+    tokens = testbed.tokens(6)
+    for chunks in ([5, 4], [1, 3], [2, 0]):
+        assert cache.retrieve(tokens) == 0
+        cache.rpc.store({"tokens": tokens, "chunks": chunks})
+        cache.evict()
+    assert cache.retrieve(tokens) == 6
+    assert cache.status("load_queue_seconds_count") == 1
+
+
+def test_stores_that_fill_l1_lose_a_suffix(testbed: EngineTestbed, cache: Lmcache) -> None:
+    tokens = testbed.tokens(40)
+    shape = (2, 4, 1024, 64)  # L1 holds 64 such chunks.
+    assert cache.retrieve(tokens, shape=shape) == 0
+
+    def dropped_for_a_request() -> Any:
+        cache.retrieve(testbed.tokens(1), shape=shape)
+        return cache.status("store_dropped_blocks")
+
+    with testbed.card_fault("store delay ms=1000"):
+        for start in range(0, 40, 4):
+            cache.rpc.store({"tokens": tokens[: start + 4], "start": start, "shape": shape})
+        wait_until(dropped_for_a_request, "stores to be dropped")
+    cache.evict()
+    hits = cache.retrieve(tokens, shape=shape)
+    assert 0 < hits == 40 - cache.status("store_dropped_blocks") == cache.status("store_bytes") >> 20
+
+
+def test_restore_from_a_slow_card_is_declined(testbed: EngineTestbed, cache: Lmcache) -> None:
+    tokens = testbed.tokens(28)
+    shape = (2, 4, 1024, 64)
+    assert cache.serve(tokens, shape=shape) == 0
+    cache.open(io_timeout=1)
+    with testbed.card_fault("retrieve delay ms=600"):
+        assert cache.retrieve(tokens, shape=shape) < 28
+    assert (cache.status("declined_loads"), cache.status("load_failed_blocks")) == (1, 0)
+
+
 @pytest.mark.parametrize("victim", ["card", "gateway"])
 def test_killed_during_a_prefetch(
     testbed: EngineTestbed, cache: Lmcache, prompt: list[int], victim: str

@@ -222,6 +222,24 @@ def test_same_weights_share_pages(backend: Backend, keys: list[str], models: Pat
     assert backend.rpc.look_up(keys) == 2
 
 
+def test_pages_are_stored_behind_a_prefix_that_only_sglang_has(backend: Backend, keys: list[str]) -> None:
+    backend.open()
+    assert backend.rpc.store(keys[1:], [1, 2], "kv", keys[:1]) == [True] * 2
+    assert backend.rpc.look_up(keys[1:]) == 2
+
+
+def test_restore_from_a_trickling_card_is_declined(testbed: EngineTestbed, backend: Backend) -> None:
+    keys = [testbed.random.randbytes(32).hex() for _ in range(64)]
+    backend.open(io_timeout=2)
+    assert all(backend.rpc.store(keys, [0] * 64))
+    assert backend.rpc.look_up(keys) == 64
+    declined = backend.rpc.counter("declined_loads")
+    with testbed.card_fault("retrieve delay ms=250"):
+        first_miss = next(index for index, key in enumerate(keys) if backend.rpc.load([key], [0]) == [False])
+    assert first_miss <= 8
+    assert backend.rpc.counter("declined_loads") == declined + 1
+
+
 def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
     backend.open()
     before = backend.rpc.counter("store_bytes")
@@ -245,12 +263,13 @@ def test_pages_are_not_reused_while_the_gateway_may_access_them(
     pools: dict[str, object] = {"kv": {}, "swa": {}, "mamba": {}}
     backend.open(io_timeout=4, pools=pools)
     free = {pool: backend.rpc.allocate_all(False, pool) for pool in pools}
+    prompts = {pool: [key] for pool, key in zip(pools, keys, strict=True)}  # One prompt's stores take turns.
     if operation == "load":
         for pool in pools:
-            backend.rpc.store(keys[:1], free[pool][:1], pool)
+            backend.rpc.store(prompts[pool], free[pool][:1], pool)
 
     def transfer(pool: str, pages: list[int]) -> Any:
-        return getattr(backend.rpc, operation)(keys[:1], pages[:1], pool)
+        return getattr(backend.rpc, operation)(prompts[pool], pages[:1], pool)
 
     with ThreadPoolExecutor() as threads:
         results = {}

@@ -47,19 +47,34 @@ def test_flush_voids_only_stores_whose_blocks_may_be_overwritten() -> None:
     assert plan_flush(stores, reused={1, 3}, written_early={1}) == Flush({1, 4}, lost_blocks={3, 5})
 
 
-def test_restore_waits_for_the_pool_only_behind_other_restores_and_not_forever() -> None:
-    admission = PoolAdmission(timeout=10)
+def test_pool_is_taken_from_stores_but_not_from_other_restores() -> None:
+    admission = PoolAdmission(100)
+    admission.hold("first", 50)
+    assert admission.shortfall("second", 40, available=10, early=False) == 30
+    admission.end_step()
+    assert admission.shortfall("second", 60, available=50, early=False) is None
 
-    def waits(request: str, until: float) -> bool:
-        admission.report_full(request)
-        waiting = admission.is_waiting(request)
-        admission.end_step(until)
-        return waiting
 
-    assert not waits("second", until=0)
-    admission.restoring.add("first")
-    assert not waits("first", until=100)
-    assert [waits("second", until) for until in (106, 112, 113)] == [True, True, False]
+def test_only_a_short_restore_overtakes_one_that_waits_for_the_pool() -> None:
+    admission = PoolAdmission(100)
+    admission.hold("first", 50)
+    shortfalls = [admission.shortfall(str(size), size, available=50, early=False) for size in (60, 40, 15)]
+    assert shortfalls == [None, None, 0]
+
+
+def test_requests_that_wait_for_the_gpu_leave_room_for_stores() -> None:
+    admission = PoolAdmission(100)
+    admission.hold("first", 50)
+    assert admission.shortfall("second", 40, available=50, early=False) == 0
+    assert admission.shortfall("second", 40, available=50, early=True) is None
+
+
+def test_wait_for_the_pool_counts_only_while_no_restore_leaves() -> None:
+    admission = PoolAdmission(100)
+    admission.hold("first", 100)
+    assert [admission.blocked_seconds("second", now) for now in (10, 13)] == [0, 3]
+    admission.release("first")
+    assert admission.blocked_seconds("second", 14) == 0
 
 
 def test_restores_leave_the_device_room_for_one_prefill() -> None:

@@ -102,8 +102,8 @@ _Job = TypeVar("_Job", bound=Job)
 class Pipeline(ABC, Generic[_Job]):
     """Moves jobs through the buffer in batches. It is for the model's thread, and never blocks.
 
-    A batch is a generator that yields True whenever it has to wait. The gateway accesses only the buffer, so a
-    load that timed out cannot write to the device later.
+    A batch is a generator that yields True whenever it has to wait. The gateway accesses only the buffer, so
+    a load that timed out cannot write to the device later.
     """
 
     def __init__(self, staging: Staging) -> None:
@@ -125,7 +125,7 @@ class Pipeline(ABC, Generic[_Job]):
                 self._batches.append(batch)
 
     def abandon(self, job_ids: Collection[int]) -> None:
-        """Fail those of the jobs that exist. They start no more copies, and discard those that are running."""
+        """Fail any of these jobs. They start no more copies, and discard those that are running."""
         for job_id in self._jobs.keys() & job_ids:
             self._abandon(self._jobs[job_id])
 

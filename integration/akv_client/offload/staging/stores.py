@@ -1,4 +1,4 @@
-"""Stores through the staging buffer. Their backlog waits on the device, until the engine reuses its blocks."""
+"""Stores through the staging buffer. Their backlog waits on the device until its blocks are reused."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _Store(Job):
         return is_next and all(earlier.is_sent for earlier in self.after)
 
     def restorable_before(self, end: int) -> int:
-        """Return the last position before `end` from which a request could resume, as far as this job knows."""
+        """Return the last position before `end` from which this job lets a request resume."""
         trailing = {chunk for index, chunk in enumerate(self.chunks.chunks) if self.is_trailing(index)}
         if not trailing:
             return end - 1

@@ -62,7 +62,7 @@ class PathManager(OffloadingManager):
 
     @abstractmethod
     def plan_reads(self, keys: Sequence[OffloadKey], context: ReqContext) -> Reads | None:
-        """Return what a hit needs, or None if it should wait for another request's load of the same chunks."""
+        """Return what a hit needs, or None if it should wait for another load of the same chunks."""
 
     def may_start(self, request_id: str, restore: Restore, *, early: bool) -> bool:
         """Return True if `commit_hits` may follow. With `early`, vLLM has not reached the request yet."""

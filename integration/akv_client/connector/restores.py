@@ -1,0 +1,72 @@
+"""Restores for engines that tell a connector neither their requests nor their prefill rate or backlog.
+
+There is no I/O and no clock here. Times are in seconds.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.scheduler import TRICKLE_TOKENS_PER_SECOND
+
+# Slow on purpose: loading frees the GPU, so it wins when in doubt.
+_ASSUMED_PREFILL_TOKENS_PER_SECOND = 5000
+
+
+def max_load_wait(options: ConnectorOptions, tokens: int) -> float:
+    """Return the expected wait above which the engine should recompute this many tokens."""
+    if options.always_load:
+        return math.inf
+    return 2 * options.io_timeout + tokens / _ASSUMED_PREFILL_TOKENS_PER_SECOND
+
+
+class Restore:
+    """A lookup's hit. If the engine loads it in many calls, only this object sees their common pace."""
+
+    def __init__(self, card: int) -> None:
+        self.card = card
+        self._tokens = 0
+        self._seconds = 0.0
+
+    def record(self, tokens: int, seconds: float) -> None:
+        """Note the progress and the duration of one call."""
+        self._tokens += tokens
+        self._seconds += seconds
+
+    def check_pace(self, options: ConnectorOptions, tokens_left: int) -> bool:
+        """Return False if the rest is not worth waiting for. Judged once per `io_timeout` of loading."""
+        if self._seconds < options.io_timeout:
+            return True
+        pace = self._tokens / self._seconds
+        self._tokens = 0
+        self._seconds = 0
+        trickle_seconds = options.io_timeout + tokens_left / TRICKLE_TOKENS_PER_SECOND
+        return tokens_left <= pace * min(trickle_seconds, max_load_wait(options, tokens_left))
+
+
+class RecentHits:
+    """Thread-safe record of the `capacity` blocks that lookups have found most recently."""
+
+    def __init__(self, capacity: int = 1 << 17) -> None:
+        self._capacity = capacity
+        self._lock = threading.Lock()
+        self._blocks: OrderedDict[bytes, tuple[Restore, int]] = OrderedDict()
+
+    def record(self, hashes: Sequence[bytes], card: int) -> None:
+        """Remember the blocks of one hit, given in order."""
+        restore = Restore(card)
+        with self._lock:
+            for following, block in enumerate(reversed(hashes)):
+                self._blocks[block] = (restore, following)
+                self._blocks.move_to_end(block)
+            while len(self._blocks) > self._capacity:
+                self._blocks.popitem(last=False)
+
+    def find(self, block: bytes) -> tuple[Restore, int]:
+        """Return a block's restore and the number of blocks after it. An unknown one is alone, on card 0."""
+        with self._lock:
+            return self._blocks.get(block) or (Restore(0), 0)
