@@ -15,11 +15,7 @@ from controlplane.local import LocalCard, LocalCluster
 
 GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
-<<<<<<< HEAD
 TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "always_load": True}
-=======
-TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6}
->>>>>>> d292b538 (sglang, lmcache: queue transfers by card, and decline slow restores)
 _MAX_TRACEBACK_LINES = 80
 
 
