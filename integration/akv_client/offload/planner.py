@@ -23,7 +23,7 @@ _LOAD_BIAS = 1.05
 _SHORT_WAIT = 0.25
 _SHORT_WAIT_UNMEASURED = 2.0
 # Only a load can correct a card's rate, and trying one costs a few tenths of a second. A rate is therefore
-# doubted sooner for a long prompt, which can afford that: after 2 s if recomputing takes 10 s, and so on.
+# doubted sooner for a long prompt, which can afford that: after 2 s if recomputing takes 10 s, at most 20 s.
 _TRUSTED_AGE_TIMES_WAIT = 20.0
 # Restores start between steps, so a card needs enough work to outlast a long step.
 _LEAD_SECONDS = 1.0
@@ -116,7 +116,8 @@ class RestorePlanner:
             return True
 
         limit = max(short_wait, self._recompute_seconds(request) * _LOAD_BIAS)
-        if rate is None or now - rate.measured_at > max(FRESH_SECONDS, _TRUSTED_AGE_TIMES_WAIT / limit):
+        trusted_age = max(FRESH_SECONDS, _TRUSTED_AGE_TIMES_WAIT / max(1, limit))
+        if rate is None or now - rate.measured_at > trusted_age:
             return restore.blocked_seconds <= limit
         if wait > limit:
             limit += self._delay_of_others(restore)

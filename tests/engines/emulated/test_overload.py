@@ -1,0 +1,185 @@
+"""Engines on cards that are slower than they are, with the default `io_timeout`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+from bench.links import UNLIMITED, ShapedCluster
+from bench.vllm.emulated.config import Gpu
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from bench.vllm.emulated.results import Reply
+from controlplane.local import LocalCard
+from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from tests.support.engine_testbed import GATEWAY_SETTINGS
+from tests.support.links import REQUIRES_LINKS
+
+if TYPE_CHECKING:
+    from bench.vllm.emulated.engine import Engine
+
+pytestmark = REQUIRES_LINKS
+both_paths = pytest.mark.parametrize("path", IO_PATHS)
+
+WIDE = DENSE.with_config(head_dim=64)
+BLOCK_BYTES = 64 << 10
+LONG = 96  # Blocks.
+MEGABYTE = 1e6
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ShapedCluster]:
+    with ShapedCluster(cards=2, capacity=1 << 30, settings=GATEWAY_SETTINGS) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _defaults(testbed: EmulatedTestbed, cluster: ShapedCluster) -> None:
+    del testbed.timeouts["io_timeout"]
+    cluster.set_rate(UNLIMITED)
+
+
+def stored_on(testbed: EmulatedTestbed, engine: Engine, card: LocalCard, blocks: int) -> list[int]:
+    """Store a prompt on the card. Its first block decides that."""
+    before = card.stats()["keys"]
+    while card.stats()["keys"] == before:
+        prompt = testbed.tokens(DENSE.block_size + 1)
+        engine.complete(prompt)
+    prompt += testbed.tokens((blocks - 1) * DENSE.block_size)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    return prompt
+
+
+def serve(engine: Engine, prompts: list[list[int]]) -> list[Reply]:
+    """Run requests, without waiting for their stores."""
+    for prompt in prompts:
+        engine.submit(prompt)
+    replies: list[Reply] = []
+    while len(replies) < len(prompts):
+        engine.step()
+        replies += engine.take_replies()
+    return replies
+
+
+@both_paths
+def test_restores_queue_by_card_and_outlast_the_timeout(
+    testbed: EmulatedTestbed, cluster: ShapedCluster, path: IoPath
+) -> None:
+    engine = testbed.engine(WIDE, path)
+    busy, idle = cluster.cards
+    wanted = [(busy, LONG), (busy, LONG), (busy, 4), (idle, LONG)]
+    prompts = [stored_on(testbed, engine, card, blocks) for card, blocks in wanted]
+    cluster.set_rate(2.5 * MEGABYTE, busy)
+    reads = testbed.counter("gets")
+
+    requests = [engine.submit(prompt) for prompt in prompts]
+    engine.wait_idle()
+    replies = engine.take_replies()
+    assert {reply.request_id for reply in replies[:2]} == set(requests[2:])
+    assert [reply.computed_tokens for reply in replies] == [1] * 4
+    assert testbed.counter("gets") - reads == 3 * LONG + 4
+    assert engine.stats().metrics["akv_load_queue_seconds_count"] == 4
+    testbed.assert_clean(engine)
+
+
+@both_paths
+def test_slow_restore_is_declined_and_the_next_reads_nothing(
+    testbed: EmulatedTestbed, cluster: ShapedCluster, path: IoPath
+) -> None:
+    engine = testbed.engine(WIDE, path, options={"always_load": False}, gpu=Gpu(checks=False))
+    first, second = (stored_on(testbed, engine, cluster.cards[0], LONG) for _ in range(2))
+    cluster.set_rate(MEGABYTE)
+
+    reply = engine.complete(first)
+    assert engine.complete(second).computed_tokens == len(second)
+    metrics = engine.stats().metrics
+    assert (metrics["akv_declined_loads"], metrics["akv_load_failed_blocks"]) == (2, 0)
+    assert metrics["akv_load_queue_seconds_count"] == 1
+    assert metrics["akv_load_bytes"] < LONG * BLOCK_BYTES / 2
+    # Only a pool keeps what has arrived.
+    assert reply.cached_tokens == len(first) - reply.computed_tokens
+    assert (reply.cached_tokens > 0) == (path == "pool") == (metrics["akv_load_unused_bytes"] == 0)
+    testbed.assert_clean(engine)
+
+
+@both_paths
+def test_hung_card_fails_its_whole_queue_and_no_other(
+    testbed: EmulatedTestbed, cluster: ShapedCluster, path: IoPath
+) -> None:
+    engine = testbed.engine(WIDE, path, gpu=Gpu(checks=False))
+    hung, healthy = cluster.cards
+    prompts = [stored_on(testbed, engine, card, LONG) for card in [*[hung] * 8, healthy]]
+    reads = testbed.counter("gets")
+    with testbed.card_fault("retrieve hang"):
+        healthy.control("fault clear")
+        replies = engine.complete_all(prompts)
+    assert [reply.computed_tokens for reply in replies] == [len(prompts[0])] * 8 + [1]
+    assert testbed.counter("gets") - reads <= LONG + 16  # Two small windows at most.
+
+
+@pytest.mark.parametrize("layout", ["dense", "window", "recurrent"])
+def test_whatever_a_full_pool_writes_is_restorable(
+    testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
+) -> None:
+    flags = {"max_model_len": 1024, "max_num_batched_tokens": 1024, "max_num_seqs": 1}
+    engine = testbed.engine(LAYOUTS[layout], host_blocks=400, flags=flags, gpu=Gpu(min_step_seconds=0.05))
+    prompts = [testbed.tokens(993) for _ in range(24)]
+    cluster.set_rate(20 * engine.block_bytes())
+    serve(engine, prompts)
+    cluster.set_rate(UNLIMITED)
+    testbed.evict(engine)
+    written = engine.stats().metrics
+    assert written["akv_store_dropped_blocks"] > 0
+
+    reader = testbed.engine(LAYOUTS[layout], flags=flags, role="kv_consumer")
+    reader.complete_all(prompts)
+    assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"] > 0
+
+
+def test_restore_takes_the_pool_from_waiting_stores(testbed: EmulatedTestbed, cluster: ShapedCluster) -> None:
+    engine = testbed.engine(WIDE, blocks=130, gpu=Gpu(checks=False))
+    busy, idle = cluster.cards
+    stored = stored_on(testbed, engine, idle, LONG)
+    chats = [stored_on(testbed, engine, busy, 1) + testbed.tokens(320) for _ in range(9)]
+    cluster.set_rate(0.4 * MEGABYTE, busy)
+    serve(engine, chats)
+    assert engine.stats().metrics["akv_store_dropped_blocks"] == 0
+
+    assert serve(engine, [stored])[0].computed_tokens == 1
+    assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
+    assert engine.reset()
+    testbed.assert_clean(engine)
+
+
+def test_restore_runs_beside_a_prefill_that_fills_the_steps(
+    testbed: EmulatedTestbed, cluster: ShapedCluster
+) -> None:
+    engine = testbed.engine(DENSE, flags={"max_num_batched_tokens": 16})
+    stored = stored_on(testbed, engine, cluster.cards[0], 10)
+    steps = engine.stats().steps
+    engine.submit(testbed.tokens(4000))
+    while engine.stats().steps == steps:
+        engine.step()
+    hits = testbed.counter("hits")
+    engine.submit(stored)
+
+    def has_arrived() -> bool:
+        engine.step()
+        return testbed.counter("hits") == hits + 10
+
+    cluster.wait_until(has_arrived, "the restore")
+    assert not engine.take_replies()
+
+
+def test_restore_is_not_searched_again_in_every_step(
+    testbed: EmulatedTestbed, cluster: ShapedCluster
+) -> None:
+    engine = testbed.engine(DENSE)
+    stored = stored_on(testbed, engine, cluster.cards[0], 10)
+    metric = "kv_offload_lookup_sync_delay_seconds_count"
+    searches = engine.stats().metrics[metric]
+    with testbed.card_fault("retrieve delay ms=200"):
+        assert engine.complete(stored).computed_tokens == 1
+    assert engine.stats().metrics[metric] - searches == 3  # For its lookup, its load and its copy.
