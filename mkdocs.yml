@@ -66,7 +66,7 @@ nav:
       - design/architecture.md
       - design/placement.md
       - design/eviction.md
-      - Overload: design/overload.md
+      - design/overload.md
       - design/clears.md
       - design/decisions.md
       - design/testing.md

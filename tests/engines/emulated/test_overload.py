@@ -123,15 +123,20 @@ def test_hung_card_fails_its_whole_queue_and_no_other(
 def test_whatever_a_full_pool_writes_is_restorable(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
 ) -> None:
-    flags = {"max_model_len": 1024, "max_num_batched_tokens": 1024, "max_num_seqs": 1}
-    engine = testbed.engine(LAYOUTS[layout], host_blocks=400, flags=flags, gpu=Gpu(min_step_seconds=0.05))
-    prompts = [testbed.tokens(993) for _ in range(24)]
+    flags = {"max_model_len": 1024, "max_num_batched_tokens": 1024}
+    engine = testbed.engine(LAYOUTS[layout], host_blocks=400, flags=flags)
     cluster.set_rate(20 * engine.block_bytes())
-    serve(engine, prompts)
+    prompts = []
+    while engine.stats().metrics["akv_store_dropped_blocks"] < 50:
+        assert len(prompts) < 200
+        prompts.append(testbed.tokens(993))
+        serve(engine, prompts[-1:])
+        # A real GPU needs seconds to fill the pool's headroom, which is time enough to drop a store.
+        while engine.stats().metrics["kv_offload_cpu_cache_usage_perc"] > 7 / 8:
+            engine.step()
     cluster.set_rate(UNLIMITED)
     testbed.evict(engine)
     written = engine.stats().metrics
-    assert written["akv_store_dropped_blocks"] > 0
 
     reader = testbed.engine(LAYOUTS[layout], flags=flags, role="kv_consumer")
     reader.complete_all(prompts)
