@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import chain
+from pathlib import Path
 
 import psutil
 
@@ -18,7 +19,7 @@ from bench.overload.cases import AKV, NO_CACHE
 from bench.overload.models import MODELS
 from bench.overload.testbed import CARD_BYTES, LOG_DIR, Testbed, replay, restored_tokens, ttft
 from bench.overload.workload import Phase, Workload, generate
-from bench.results import Result
+from bench.results import Result, markdown_table
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import Arrival
 
@@ -97,6 +98,7 @@ def run_sweep(emulator: Emulator, sweep: Sweep, result: Result) -> None:
             started = time.monotonic()
             read_before = testbed.card_bytes("read")
             systems = _replay(testbed, sweep, workloads[name], case, result)
+            _log_turns(log_dir / f"turns-{name}.md", workloads[name], systems)
             for system, turns in systems.items():
                 waits = [turn.answered - turn.arrived for turn in turns]
                 result.add(case, system, MEDIAN, statistics.median(waits))
@@ -159,3 +161,14 @@ def _replay(
         for arrival, reply in zip(2 * arrivals, replies, strict=True)
     ]
     return {AKV: turns[: len(arrivals)], NO_CACHE: turns[len(arrivals) :]}
+
+
+def _log_turns(path: Path, workload: Workload, systems: Mapping[str, list[Turn]]) -> None:
+    prompts = [(engine, len(turn.prompt)) for engine, own in enumerate(workload.arrivals) for turn in own]
+    rows = []
+    for (engine, tokens), cached, plain in zip(prompts, systems[AKV], systems[NO_CACHE], strict=True):
+        waits = [turn.answered - turn.arrived for turn in (cached, plain)]
+        rows.append([cached.arrived, engine, tokens, cached.restored_tokens, *waits])
+    header = ["arrived, s", "engine", "tokens", "restored", "TTFT, s", "without akv"]
+    cells = ([f"{round(value, 1):g}" for value in row] for row in sorted(rows))
+    path.write_text(markdown_table(header, cells) + "\n")
