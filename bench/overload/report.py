@@ -24,7 +24,7 @@ def curve(result: Result, unit: str, model: str, column: str) -> dict[float, flo
 
 
 def verdicts(result: Result) -> Iterator[tuple[str, dict[str, float]]]:
-    """Yield each quantity of the sweeps that has a target, with its columns."""
+    """Yield the quantities by which the sweeps are judged, with their columns."""
     for model in result.conditions:
         for unit in (MEDIAN, P99):
             rows = [row for case, row in result.samples[unit].items() if case.startswith(f"{model},")]
@@ -38,6 +38,8 @@ def verdicts(result: Result) -> Iterator[tuple[str, dict[str, float]]]:
                 f"{model}: useful bytes beyond their peak, % of it",
                 {AKV: kept, AT_LEAST: _MIN_USEFUL_PERCENT},
             )
+            links = result.conditions[model]["cards"] * result.conditions[model]["link, GB/s"]
+            yield f"{model}: that peak, % of the links", {AKV: 100 * peak / links}
         if recovery := result.samples.get(RECOVERY, {}).get(model):
             yield f"{model}: {RECOVERY}", _first(recovery) | {AT_MOST: _MAX_RECOVERY_SECONDS}
 

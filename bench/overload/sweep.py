@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import statistics
 import time
@@ -150,6 +151,9 @@ def _replay(
         outcomes = replay(engines, 2 * workload.arrivals)
         cpu_percent = psutil.cpu_percent()
         metrics = [engine.stats().metrics for engine in engines]
+    counters = [dict(gateway.status().counters) for gateway in testbed.cluster.gateways]
+    with (testbed.log_dir / "metrics.jsonl").open("a") as log:
+        print(json.dumps({"run": case, "engines": metrics[: sweep.engines], "gateways": counters}), file=log)
     arrivals = list(chain(*workload.arrivals))
     result.add(case, "requests", RUN, len(arrivals))
     result.add(case, "machine's CPU, %", RUN, cpu_percent)
