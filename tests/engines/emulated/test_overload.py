@@ -124,7 +124,7 @@ def test_whatever_a_full_pool_writes_is_restorable(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
 ) -> None:
     flags = {"max_model_len": 1024, "max_num_batched_tokens": 1024}
-    engine = testbed.engine(LAYOUTS[layout], host_blocks=400, flags=flags)
+    engine = testbed.engine(LAYOUTS[layout], host_blocks=400, flags=flags, role="kv_producer")
     cluster.set_rate(20 * engine.block_bytes())
     prompts = []
     while engine.stats().metrics["akv_store_dropped_blocks"] < 50:
