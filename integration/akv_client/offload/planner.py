@@ -6,6 +6,7 @@ There is no I/O and no clock here. Times are in seconds. See docs/design/overloa
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
 
@@ -18,13 +19,14 @@ _ASSUMED_TOKENS_PER_SECOND = 15_000
 _MIN_MEASURED_TOKENS = 256
 _MEASURED_STEPS = 32
 
-# Loading frees the GPU, so it may be a little slower, and a short wait is always accepted.
-_LOAD_BIAS = 1.05
+# Loading frees the GPU, so a short wait is always accepted.
 _SHORT_WAIT = 0.25
 _SHORT_WAIT_UNMEASURED = 2.0
-# Only a load can correct a card's rate, and trying one costs a few tenths of a second. A rate is therefore
-# doubted sooner for a long prompt, which can afford that: after 2 s if recomputing takes 10 s, at most 20 s.
-_TRUSTED_AGE_TIMES_WAIT = 20.0
+# Only a load can correct a card's rate, and trying one costs a few tenths of a second. That is done once for
+# this many seconds of declined work, and after a few seconds if the card has been fast enough before.
+_DECLINED_SECONDS_PER_TRY = 20.0
+_CONGESTION_SECONDS = 3.0
+_HISTORY_SECONDS = 300.0
 # Restores start between steps, so a card needs enough work to outlast a long step.
 _LEAD_SECONDS = 1.0
 
@@ -86,6 +88,30 @@ class Restore:
         return self.tokens * self.remaining // self.size if self.keeps_prefix else self.tokens
 
 
+@dataclass
+class _CardHistory:
+    """A card's latest rate, its best recent one, and the prefill time that was declined due to the latest."""
+
+    latest: Rate
+    best: Rate
+    declined_seconds: float = 0.0
+
+    def update(self, rate: Rate) -> None:
+        if rate.bytes_per_second != self.latest.bytes_per_second:
+            self.declined_seconds = 0
+        self.latest = rate
+        is_better = rate.bytes_per_second >= self.best.bytes_per_second
+        if is_better or rate.measured_at - self.best.measured_at > _HISTORY_SECONDS:
+            self.best = rate
+
+    def is_in_doubt(self, needed_rate: float, now: float) -> bool:
+        """Return True if a restore that needs this many bytes per second should measure the card again."""
+        age = now - self.latest.measured_at
+        if self.declined_seconds > _DECLINED_SECONDS_PER_TRY:
+            return age > FRESH_SECONDS
+        return age > (_CONGESTION_SECONDS if self.best.bytes_per_second >= needed_rate else _HISTORY_SECONDS)
+
+
 class RestorePlanner:
     """Admits a restore if it ends before a recompute would, and reconsiders only if it then falls behind.
 
@@ -94,30 +120,36 @@ class RestorePlanner:
     Attributes:
         restores: The unfinished restores, oldest first.
         backlog: For each request, the prompt tokens that are neither computed nor known to be cached.
-        rates: The read rates by card.
     """
 
     def __init__(self, *, always_load: bool) -> None:
         self._always_load = always_load
         self.restores: dict[str, Restore] = {}
         self.backlog: dict[str, int] = {}
-        self.rates: dict[int, Rate] = {}
+        self._cards: dict[int, _CardHistory] = {}
         self.prefill = PrefillRate()
+
+    def set_rates(self, rates: Mapping[int, Rate]) -> None:
+        """Take the current read rates. A card that has none counts as fast."""
+        self._cards = {
+            card: self._cards.get(card) or _CardHistory(rate, rate) for card, rate in rates.items()
+        }
+        for card, rate in rates.items():
+            self._cards[card].update(rate)
 
     def is_worth_loading(self, request: str, now: float) -> bool:
         """Return False if the request's restore should be declined. Call it in every step, oldest first."""
         restore = self.restores[request]
-        rate = self.rates.get(restore.card)
-        if self._always_load or not (rate or restore.blocked_seconds):
+        card = self._cards.get(restore.card)
+        if self._always_load or not (card or restore.blocked_seconds):
             return True
         wait = self._transfer_seconds(restore) + restore.blocked_seconds
         short_wait = _SHORT_WAIT if self.prefill.is_measured else _SHORT_WAIT_UNMEASURED
         if wait <= short_wait or (restore.deadline is not None and now + wait <= restore.deadline):
             return True
 
-        limit = max(short_wait, self._recompute_seconds(request) * _LOAD_BIAS)
-        trusted_age = max(FRESH_SECONDS, _TRUSTED_AGE_TIMES_WAIT / max(1, limit))
-        if rate is None or now - rate.measured_at > trusted_age:
+        limit = max(short_wait, self._recompute_seconds(request))
+        if card is None or card.is_in_doubt(self._bytes_until_done(restore) / limit, now):
             return restore.blocked_seconds <= limit
         if wait > limit:
             limit += self._delay_of_others(restore)
@@ -129,6 +161,8 @@ class RestorePlanner:
         restore = self.restores[request]
         restore.declined = True
         self.backlog[request] = self.backlog.get(request, 0) + restore.tokens_at_stake
+        if card := self._cards.get(restore.card):
+            card.declined_seconds += restore.tokens_at_stake / self.prefill.tokens_per_second
         if not restore.started:
             del self.restores[request]
 
@@ -148,8 +182,12 @@ class RestorePlanner:
         ]
 
     def _likely_rate(self, restore: Restore) -> float:
-        rate = self.rates.get(restore.card)
-        return rate.bytes_per_second if rate else _ASSUMED_TOKENS_PER_SECOND * restore.size / restore.tokens
+        card = self._cards.get(restore.card)
+        return (
+            card.latest.bytes_per_second
+            if card
+            else _ASSUMED_TOKENS_PER_SECOND * restore.size / restore.tokens
+        )
 
     def _bytes_until_done(self, restore: Restore) -> int:
         if restore.declined:
@@ -160,8 +198,8 @@ class RestorePlanner:
         return bytes_until_done(restore.remaining, ahead)
 
     def _transfer_seconds(self, restore: Restore) -> float:
-        rate = self.rates.get(restore.card)
-        return self._bytes_until_done(restore) / rate.bytes_per_second if rate else 0
+        card = self._cards.get(restore.card)
+        return self._bytes_until_done(restore) / card.latest.bytes_per_second if card else 0
 
     def _recompute_seconds(self, request: str) -> float:
         """Estimate when the GPU would be free again. It has other work while this request loads."""

@@ -124,11 +124,12 @@ def test_whatever_a_full_pool_writes_is_restorable(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
 ) -> None:
     flags = {"max_model_len": 1024, "max_num_batched_tokens": 1024}
-    engine = testbed.engine(LAYOUTS[layout], host_blocks=400, flags=flags, role="kv_producer")
-    cluster.set_rate(20 * engine.block_bytes())
+    model = LAYOUTS[layout].with_config(head_dim=64)
+    engine = testbed.engine(model, host_blocks=400, flags=flags, role="kv_producer")
+    cluster.set_rate(40 * engine.block_bytes())
     prompts = []
     while engine.stats().metrics["akv_store_dropped_blocks"] < 50:
-        assert len(prompts) < 200
+        assert len(prompts) < 100
         prompts.append(testbed.tokens(993))
         serve(engine, prompts[-1:])
         # A real GPU needs seconds to fill the pool's headroom, which is time enough to drop a store.
@@ -138,7 +139,7 @@ def test_whatever_a_full_pool_writes_is_restorable(
     testbed.evict(engine)
     written = engine.stats().metrics
 
-    reader = testbed.engine(LAYOUTS[layout], flags=flags, role="kv_consumer")
+    reader = testbed.engine(model, flags=flags, role="kv_consumer")
     reader.complete_all(prompts)
     assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"] > 0
 

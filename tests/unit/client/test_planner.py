@@ -22,7 +22,7 @@ STEP = 0.05
 def planner_with(gbps: float, *, always_load: bool = False) -> RestorePlanner:
     planner = RestorePlanner(always_load=always_load)
     planner.prefill.record(SPEED, 1)
-    planner.rates[1] = Rate(gbps * 1e9, measured_at=0)
+    planner.set_rates({1: Rate(gbps * 1e9, measured_at=0)})
     return planner
 
 
@@ -51,15 +51,28 @@ def test_admitted_restore_is_reconsidered_only_when_it_falls_behind() -> None:
     assert planner.is_worth_loading("request", now=0)
     del planner.backlog["other"]
     assert planner.is_worth_loading("request", now=1)
-    planner.rates[1] = Rate(1e9, measured_at=2)
+    planner.set_rates({1: Rate(1e9, measured_at=2)})
     assert not planner.is_worth_loading("request", now=2)
 
 
-def test_old_rate_is_tested_again_by_a_prompt_that_can_afford_it() -> None:
-    for tokens, age, loads in [(TOKENS, 5, True), (10_000, 5, False), (10_000, 60, True)]:
-        planner = planner_with(1)
-        add(planner, "request", tokens)
-        assert planner.is_worth_loading("request", now=age) == loads
+def test_card_that_was_fast_is_tried_again_seconds_after_a_burst() -> None:
+    planner = planner_with(7)
+    planner.set_rates({1: Rate(1e9, measured_at=10)})
+    add(planner, "request")
+    assert [planner.is_worth_loading("request", now) for now in (11, 14)] == [False, True]
+
+
+def test_card_that_was_always_slow_is_tried_only_now_and_then() -> None:
+    planner = planner_with(1)
+    tries = 0
+    for now in range(10, 1000, 10):
+        add(planner, "request", 30_000)
+        if planner.is_worth_loading("request", now):
+            tries += 1
+            planner.set_rates({1: Rate(1e9 + now, now)})
+        planner.decline("request")
+        planner.backlog.clear()
+    assert 5 <= tries <= 10
 
 
 def test_slow_engine_loads_from_a_slow_card() -> None:
@@ -107,7 +120,7 @@ class Engine:
 
     def step(self) -> None:
         if rate := self._connector.loads.rate:
-            self._planner.rates[1] = rate
+            self._planner.set_rates({1: rate})
         for request, restore in list(self._planner.restores.items()):
             self._advance(request, restore)
         for request in list(self._planner.backlog)[:1]:
