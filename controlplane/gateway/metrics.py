@@ -180,11 +180,8 @@ def _latency_metric(histograms: Sequence[dataplane_pb2.LatencyHistogram]) -> Met
 
 
 def _counter(key: str, samples: Iterable[Sample], scope: str = "") -> Metric:
-    """Build the family of a STATS counter, converting nanoseconds to seconds."""
+    """Build the family of a STATS counter."""
     name = _RENAMED.get(key, key)
-    if name.endswith("_ns"):
-        name = name.removesuffix("_ns") + "_seconds"
-        samples = [(labels, value / 1e9) for labels, value in samples]
     return _family(f"{scope}{name}_total", _describe(key), samples)
 
 
@@ -198,6 +195,9 @@ def _gauge(name: str, description: str, value: float) -> Metric:
 
 def _family(name: str, description: str, samples: Iterable[Sample]) -> Metric:
     """Build a metric family: a counter if the name ends in `_total`, otherwise a gauge."""
+    if name.endswith("_ns_total"):
+        name = name.removesuffix("_ns_total") + "_seconds_total"
+        samples = [(labels, value / 1e9) for labels, value in samples]
     name = PREFIX + name
     family = Metric(
         name.removesuffix("_total"), description, "counter" if name.endswith("_total") else "gauge"

@@ -14,7 +14,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.gateway.members import MembersError, MemberSource
 from controlplane.gateway.traffic import Reading, TrafficSampler
-from controlplane.model.alarms import CONNECTION_LIMIT, SLOW
+from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
 
@@ -40,7 +40,7 @@ class ReportBuilder:
         )
         routable = {card.serial for card in plan.cards if card.reason is None}
         for card in status.cards:
-            lasting = not card.active or card.fault in {SLOW, CONNECTION_LIMIT}
+            lasting = not card.active or card.fault in {SATURATED, SLOW, CONNECTION_LIMIT}
             if card.serial in routable and card.fault and lasting:
                 report.card_faults[card.serial] = card.fault
         report.namespaces.update({state.name: state.generation for state in status.namespace_states})

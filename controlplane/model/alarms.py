@@ -12,7 +12,7 @@ IDENTITY_CONFLICT = "identity-conflict"
 # Begins the reason of a card that is sick because of its drive.
 DRIVE_FAILED = "drive failed"
 # Faults that a gateway reports even while it still uses the card.
-SLOW, CONNECTION_LIMIT = "slow", "connection-limit"
+SATURATED, SLOW, CONNECTION_LIMIT = "saturated", "slow", "connection-limit"
 # Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32

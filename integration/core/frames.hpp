@@ -17,6 +17,11 @@ struct Limits {
 // One wire request, covering `count` keys of an operation from `start`.
 struct Frame {
   bool is_inline() const { return !direct && !staging; }
+  // Keys that the gateway holds for a PUT or ANCHOR in addition to `count`.
+  size_t prefix_keys() const {
+    const bool has_prefix = operation->opcode == wire::put || operation->opcode == wire::anchor;
+    return has_prefix ? std::min<size_t>(operation->prefix_count + start, wire::max_prefix_keys) : 0;
+  }
 
   OperationPtr operation;
   size_t start = 0, count = 0;

@@ -148,6 +148,9 @@ class Session {
   }
 
  private:
+  // Prefixes count against a budget that all of the gateway's sessions share.
+  static constexpr size_t max_prefix_keys_in_flight = 1 << 18;
+
   using Operations = std::map<uint64_t, OperationPtr>;  // By sequence, so in order of arrival.
   using Frames = std::map<uint64_t, Frame>;  // By request id. A frame's address identifies it in quarantine.
 
@@ -176,9 +179,11 @@ class Session {
       }
       const OperationPtr operation = (next++)->second;
       const size_t max_keys = std::min<size_t>(grant_.limits.max_batch, entries - entries_in_flight_);
+      const bool prefix_fits =
+          operation->prefix_count <= 1 || prefix_keys_in_flight_ < max_prefix_keys_in_flight;
       if (now() >= operation->gateway_deadline) {
         operation->cursor = operation->count;
-      } else if (operation->request_ids.size() < pipeline_depth) {
+      } else if (operation->request_ids.size() < pipeline_depth && prefix_fits) {
         if (auto frame = codec_.next_frame(operation, max_keys)) {
           send_frame(std::move(*frame));
           progress = true;
@@ -202,6 +207,7 @@ class Session {
     direct_frames_ += frame.direct;
     codec_.staged_in_flight += frame.staging.has_value();
     entries_in_flight_ += frame.count;
+    prefix_keys_in_flight_ += frame.prefix_keys();
     codec_.encode(frame, request_id, *connection_);
     connection_->flush();
   }
@@ -239,6 +245,7 @@ class Session {
     auto node = in_flight_.extract(reply.request_id);
     codec_.staged_in_flight -= frame.staging.has_value();
     entries_in_flight_ -= frame.count;
+    prefix_keys_in_flight_ -= frame.prefix_keys();
     std::erase(operation->request_ids, reply.request_id);
     if (frame.late.empty()) {
       release(frame);
@@ -326,7 +333,7 @@ class Session {
   Frames in_flight_, awaiting_release_;
   Seconds next_deadline_ = never;
   uint64_t next_id_ = 1;
-  size_t entries_in_flight_ = 0, direct_frames_ = 0, regions_tried_ = 0;
+  size_t entries_in_flight_ = 0, prefix_keys_in_flight_ = 0, direct_frames_ = 0, regions_tried_ = 0;
   std::optional<uint64_t> registering_;  // The request id of the outstanding REGISTER.
 };
 

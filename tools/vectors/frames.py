@@ -41,6 +41,6 @@ def hello(features: int, arena_bytes: int = 0, versions: tuple[int, int] = (1, 1
 
 def welcome(features: int, arena_bytes: int = 0) -> bytes:
     """Build the reply to the first HELLO of a gateway with the dataplane's default limits."""
-    limits = u32(64, 4096, 32, 260 << 20, 256 << 20, 16_384)
+    limits = u32(64, 4096, 512, 260 << 20, 256 << 20, 65_536)
     body = struct.pack("<HHIQ", 1, 0, features, arena_bytes) + limits + struct.pack("<Q", 1) + bytes(32)
     return frame(HELLO | REPLY, body, request=1)

@@ -163,12 +163,12 @@ function quorum({ members, leader, current }) {
 }
 
 // A host reports a stopped card before the leader marks it sick, so it must not count as healthy meanwhile.
-// Neither does a hung or slow card, which only the gateways notice.
+// Neither does a hung, slow or saturated card, which only the gateways notice.
 function cardStates(card, place, { status }) {
   if (!place) return ["missing"];
   if (!place.in_use) return [place.check];
   const health = HEALTH[place.health_xdp];
-  const reported = ["unreachable", "slow"].find((fault) =>
+  const reported = ["unreachable", "slow", "saturated"].find((fault) =>
     status.data?.alarms.some(({ name, subject }) => name === `card-${fault}` && subject === card.xdp_serial),
   );
   if (place.state === "running") return [reported && health === "healthy" ? reported : health];
@@ -194,6 +194,7 @@ function cards({ cards }, state) {
       let reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
       if (states[0] === "unreachable") reason = "a gateway cannot use it";
       if (states[0] === "slow") reason = "a gateway finds it slow";
+      if (states[0] === "saturated") reason = "transfers queue for it";
       if (states[0] === "healthy") reason = state.status.data?.gateways_unknown && "gateway access unknown";
       return [
         bold(card.xdp_serial),

@@ -12,7 +12,14 @@ from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
 from controlplane.cluster.membership.monitor import QuorumState
 from controlplane.cluster.membership.view import MemberState
-from controlplane.model.alarms import CONNECTION_LIMIT, DRIVE_FAILED, IDENTITY_CONFLICT, SLOW, Alarm
+from controlplane.model.alarms import (
+    CONNECTION_LIMIT,
+    DRIVE_FAILED,
+    IDENTITY_CONFLICT,
+    SATURATED,
+    SLOW,
+    Alarm,
+)
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
@@ -146,6 +153,10 @@ def gateway_alarms(snapshot: ClusterSnapshot, faults: Mapping[str, Mapping[str, 
     """
     for entry in snapshot.registry:
         counts = dict(faults.get(entry.serial, {}))
+        if saturated := counts.pop(SATURATED, 0):
+            text = f"gateways whose transfers queue for it: {saturated}"
+            remedy = "check the rate of its link and drive, or add cards"
+            yield Alarm("warning", "card-saturated", entry.serial, text, remedy)
         if slow := counts.pop(SLOW, 0):
             text, remedy = (
                 f"gateways that find it slow: {slow}",

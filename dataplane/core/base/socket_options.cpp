@@ -1,7 +1,7 @@
 #include "base/socket_options.hpp"
 
+#include <linux/tcp.h>
 #include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <sys/socket.h>
 
 #include <array>
@@ -24,6 +24,14 @@ void replace_bbr(int fd) noexcept {
 }
 
 }  // namespace
+
+LinkStats tcp_link_stats(int fd) noexcept {
+  tcp_info info{};
+  socklen_t size = sizeof info;
+  if (::getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0) return {};
+  return {.bytes = info.tcpi_bytes_received + info.tcpi_bytes_acked,
+          .round_trip = std::chrono::microseconds(std::int64_t{info.tcpi_rtt} + info.tcpi_rttvar)};
+}
 
 void set_card_socket_options(int fd) noexcept {
   const int on = 1;

@@ -5,15 +5,28 @@
 #include "base/events.hpp"
 
 namespace akv::card {
+namespace {
+
+constexpr std::chrono::milliseconds kCongestionMemory{500};
+// Keeps the workers from writing to one cache line for every command.
+constexpr std::chrono::milliseconds kProgressResolution{1};
+
+}  // namespace
 
 CardHealth::CardHealth(std::string serial, const NvmeCardConfig& config)
     : serial_(std::move(serial)),
+      slow_threshold_(config.slow_threshold),
       breaker_(config.io_timeout_strikes,
                Backoff(config.probe_backoff_first, config.probe_backoff_cap, make_uniform())) {}
 
-Slowness CardHealth::slowness() const noexcept {
-  if (!slow_lookups_.load(std::memory_order_relaxed)) return {.any = slow_.load(std::memory_order_relaxed)};
-  return {.any = true, .lookups = true, .lookup_latency = lookup_latency_.load(std::memory_order_relaxed)};
+Slowness CardHealth::slowness(TimePoint now) const noexcept {
+  if (slow_lookups_.load(std::memory_order_relaxed))
+    return {.any = true, .lookups = true, .lookup_latency = lookup_latency_.load(std::memory_order_relaxed)};
+  const bool withholds = now - lookup_overdue_at_.load(std::memory_order_relaxed) < slow_threshold_ / 4;
+  const bool answers = now - progress_at_.load(std::memory_order_relaxed) < slow_threshold_;
+  // On a crowded link one connection's data comes in bursts, with long gaps.
+  const bool congested = now - congested_at_.load(std::memory_order_relaxed) < kCongestionMemory;
+  return {.any = is_slow(), .progressing = congested || (answers && !withholds), .congested = congested};
 }
 
 std::optional<TimePoint> CardHealth::probe_due() const {
@@ -31,6 +44,8 @@ void CardHealth::add_to(CardSnapshot& snapshot) const {
     snapshot.last_error = reason_;
   } else if (detector_.is_slow()) {
     snapshot.fault = CardFault::slow;
+  } else if (snapshot.fault == CardFault::none && saturation_.is_saturated(monotonic_now())) {
+    snapshot.fault = CardFault::saturated;
   }
 }
 
@@ -58,9 +73,20 @@ bool CardHealth::on_timeout(CommandKind kind) {
 
 void CardHealth::on_overdue(CommandKind kind, TimePoint now) {
   const std::lock_guard lock(mutex_);
+  if (kind == CommandKind::lookup) lookup_overdue_at_ = now;
   detector_.on_overdue(kind, now);
   if (detector_.is_slow()) breaker_.request_probe(now);
   publish();
+}
+
+void CardHealth::on_lookup_progress(std::chrono::nanoseconds link_wait, TimePoint now) noexcept {
+  if (now - progress_at_.load(std::memory_order_relaxed) >= kProgressResolution) progress_at_ = now;
+  if (link_wait >= slow_threshold_ / 2) congested_at_ = now;
+}
+
+void CardHealth::on_queued(TimePoint since, TimePoint now) {
+  const std::lock_guard lock(mutex_);
+  saturation_.on_queued(since, now);
 }
 
 void CardHealth::on_suspect(TimePoint now) {

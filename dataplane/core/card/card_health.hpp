@@ -8,18 +8,20 @@
 #include <string>
 
 #include "card/circuit_breaker.hpp"
+#include "card/congestion.hpp"
 #include "card/io_probe.hpp"
 
 namespace akv::card {
 
 // Adds locking and logging to the state machines of circuit_breaker.hpp. Thread-safe. Requests to a healthy
-// card take no lock.
+// card that keeps up take no lock.
 class CardHealth {
  public:
   CardHealth(std::string serial, const NvmeCardConfig& config);
 
   [[nodiscard]] bool is_open() const noexcept { return open_.load(std::memory_order_relaxed); }
-  [[nodiscard]] Slowness slowness() const noexcept;
+  [[nodiscard]] Slowness slowness(TimePoint now) const noexcept;
+  [[nodiscard]] bool is_slow() const noexcept { return slow_.load(std::memory_order_relaxed); }
   [[nodiscard]] std::optional<TimePoint> probe_due() const;
   // Adds the strikes and, for a connected card, the state and fault that its health implies.
   void add_to(CardSnapshot& snapshot) const;
@@ -30,6 +32,10 @@ class CardHealth {
   // Returns true if the card has struck out.
   [[nodiscard]] bool on_timeout(CommandKind kind);
   void on_overdue(CommandKind kind, TimePoint now);
+  // A lookup was answered in time, or has waited `link_wait` for a link that is moving data.
+  void on_lookup_progress(std::chrono::nanoseconds link_wait, TimePoint now) noexcept;
+  // A transfer that was requested at `since` has finished, after a wait in a queue.
+  void on_queued(TimePoint since, TimePoint now);
   void on_suspect(TimePoint now);
   void on_connected();
   void open(CardFault fault, const std::string& reason, TimePoint now);
@@ -43,9 +49,11 @@ class CardHealth {
   void publish();
 
   const std::string serial_;
+  const std::chrono::nanoseconds slow_threshold_;
   mutable std::mutex mutex_;
   CircuitBreaker breaker_;
   SlownessDetector detector_;
+  SaturationDetector saturation_;
   std::string reason_;  // for which the breaker opened
 
   // Copies of the state for readers without the lock.
@@ -54,6 +62,9 @@ class CardHealth {
   std::atomic<bool> slow_lookups_{false};
   PerKind<std::atomic<bool>> needs_success_;
   std::atomic<std::chrono::nanoseconds> lookup_latency_{};
+  std::atomic<TimePoint> progress_at_{};
+  std::atomic<TimePoint> lookup_overdue_at_{};
+  std::atomic<TimePoint> congested_at_{};
 };
 
 }  // namespace akv::card

@@ -24,6 +24,7 @@ namespace akv::card {
   X(bytes_in, "read_bytes_total", "Bytes received from the card.")                                   \
   X(bytes_out, "written_bytes_total", "Bytes sent to the card.")                                     \
   X(bounce_copies, "bounce_copies_total", "Commands whose data was copied through a bounce buffer.") \
+  X(queue_ns, "queue_ns_total", "Time that gets and puts waited in the gateway and on the link.")    \
   X(inflight, "queue_depth", "Commands in flight.")                                                  \
   X(strikes, "strikes", "Consecutive command timeouts.")                                             \
   X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \

@@ -61,7 +61,8 @@ enum class CardState : std::uint8_t {
 // Cause of a card's degradation or outage. The names are stable because operators alert on them.
 enum class CardFault : std::uint8_t {
   none,
-  // Faults of a connected card. All but `slow` can open its circuit breaker.
+  // Faults of a connected card. All but the first two can open its circuit breaker.
+  saturated,       // works, but transfers keep queueing for it
   slow,            // judged slow, or a command took more than half of its timeout
   command_errors,  // unexpected NVMe error status
   corrupt_values,  // a value failed verification
@@ -109,6 +110,8 @@ struct Slowness {
   bool any{false};                             // lookups, reads or writes are slow
   bool lookups{false};                         // lookups are slow
   std::chrono::nanoseconds lookup_latency{0};  // of the last answered lookup, if lookups are slow
+  bool progressing{false};  // has just answered a lookup in time, or lookups wait only for its link
+  bool congested{false};    // lookups wait long for its link
 };
 
 // The properties of a card that placement depends on.

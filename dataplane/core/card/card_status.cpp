@@ -30,6 +30,8 @@ std::string_view to_string(CardFault fault) noexcept {
   switch (fault) {
     case CardFault::none:
       return "";
+    case CardFault::saturated:
+      return "saturated";
     case CardFault::slow:
       return "slow";
     case CardFault::command_errors:

@@ -47,6 +47,7 @@ struct IoRequest {
   std::span<const iovec> data;  // source for store, destination for retrieve and list; at most 8 vectors
   // Bytes just before the last vector that the queue may overwrite to make the value contiguous.
   std::uint32_t headroom{0};
+  std::chrono::nanoseconds queued_for{0};  // time that the caller has waited for room, for the metrics
 
   // Returns the total length of `data`.
   [[nodiscard]] std::uint64_t bytes() const noexcept {
@@ -83,6 +84,11 @@ class IoQueue {
   [[nodiscard]] virtual std::uint32_t inflight() const noexcept = 0;
   // Returns the shortest round trip seen on this connection, or zero if it is unknown.
   [[nodiscard]] virtual std::chrono::microseconds round_trip() const noexcept { return {}; }
+  // Returns false if another Store or Retrieve would only wait on the link, ahead of lookups. submit() does
+  // not enforce it, and it can become true without a callback.
+  [[nodiscard]] virtual bool has_room(IoOp /*transfer*/) const noexcept { return true; }
+  // Returns true if lookups wait behind transfers for much longer than has_room() aims for.
+  [[nodiscard]] virtual bool congested() const noexcept { return false; }
   // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls lead to a
   // probe of the card.
   virtual void report_corrupt() noexcept = 0;

@@ -101,6 +101,7 @@ NvmeIoQueue::NvmeIoQueue(NvmeCard& card, std::size_t worker)
       reactor_(*card.workers[worker]),
       trackers_(card.config->queue_depth),
       dispatch_(reactor_, [this] { dispatch(); }),
+      link_(card.config->slow_threshold, card.config->io_timeout),
       probe_([this](IoRequest& request) { return enqueue(request); },
              [this](const ProbeResult& result) {
                card_.health.end_probe(result, reactor_.now());
@@ -116,6 +117,11 @@ std::chrono::microseconds NvmeIoQueue::round_trip() const noexcept {
   return card_.round_trip.load(std::memory_order_relaxed);
 }
 
+// A slow card's delay is its own, so a smaller window would only cost throughput.
+bool NvmeIoQueue::has_room(IoOp transfer) const noexcept {
+  return link_.has_room(transfer) || card_.health.is_slow();
+}
+
 bool NvmeIoQueue::submit(IoRequest& request) noexcept {
   return ready() && enqueue(request);
 }
@@ -126,6 +132,7 @@ bool NvmeIoQueue::enqueue(IoRequest& request) noexcept {
       std::min<std::uint64_t>(request.bytes(), std::numeric_limits<std::uint32_t>::max()));
   const std::uint32_t index = trackers_.accept(request, reactor_.now() + card_.config->io_timeout, bytes);
   if (next_to_send_ == kNoIndex) next_to_send_ = index;
+  link_.on_accepted(trackers_[index], reactor_.now());
   counters_.inflight.add();
   reactor_.add_inflight(1);
   arm_timer();
@@ -312,9 +319,15 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
       tracker.staged.copy_back(*tracker.request,
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
     }
-    record_health(tracker, response, result);
-    if (tracker.request != &probe_) count_completion(counters_, tracker, result, reactor_.now());
+    link_.set_round_trip(round_trip());
+    link_.on_answered(tracker, result.value_size, reactor_.now());
+    if (tracker.request != &link_) record_health(tracker, response, result);
+    if (tracker.request != &link_ && tracker.request != &probe_) {
+      count_completion(counters_, tracker, result, reactor_.now());
+      record_queueing(tracker);
+    }
     finish(tag, result);
+    ping_if_wanted();
   }
   if (next_to_send_ != kNoIndex) dispatch_.request();
 }
@@ -340,6 +353,7 @@ void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Respons
   if (result.status != IoStatus::error) {
     if (tracker.deadline - now < card_.config->io_timeout / 2)
       card_.recent_fault.record(CardFault::slow, now);
+    if (op == IoOp::exist && now <= tracker.overdue_at) card_.health.on_lookup_progress({}, now);
     const bool used_drive = result.status == IoStatus::ok || result.status == IoStatus::no_space;
     return card_.health.on_success(used_drive ? kind_of(op) : CommandKind::lookup, now - tracker.sent_at,
                                    now <= tracker.overdue_at);
@@ -359,25 +373,47 @@ void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Respons
   schedule_probe();
 }
 
-void NvmeIoQueue::arm_sample_timer() noexcept {
-  if (sample_timer_ != 0 || trackers_.pending.head == kNoIndex) return;
-  const TimePoint due = reactor_.now() + SlownessDetector::kSampleInterval;
-  sample_timer_ = reactor_.call_at(due, [this, due] { sample_overdue(due); });
+void NvmeIoQueue::record_queueing(const Tracker& tracker) noexcept {
+  if (tracker.bytes == 0) return;
+  const auto wait = tracker.request->queued_for + link_.delay();
+  counters_.queue_ns.add(static_cast<std::uint64_t>(wait.count()));
+  if (wait >= link_.target())
+    card_.health.on_queued(tracker.sent_at - tracker.request->queued_for, reactor_.now());
 }
 
-// A late timer takes no sample: this worker was stalled, and the answers may be waiting in the socket.
-void NvmeIoQueue::sample_overdue(TimePoint due) noexcept {
+// A full queue refuses the ping, and takes it after the next completion.
+void NvmeIoQueue::ping_if_wanted() noexcept {
+  const std::uint32_t oldest = trackers_.pending.head;
+  if (oldest != kNoIndex && link_.wants_ping(trackers_[oldest], reactor_.now()))
+    static_cast<void>(submit(link_));
+}
+
+void NvmeIoQueue::arm_sample_timer() noexcept {
+  if (sample_timer_ != 0 || trackers_.pending.head == kNoIndex) return;
+  const TimePoint now = reactor_.now();
+  const TimePoint due =
+      now + std::min<std::chrono::nanoseconds>(link_.target(), SlownessDetector::kSampleInterval);
+  sample_timer_ = reactor_.call_at(due, [this, now, due] { sample(now, due); });
+}
+
+void NvmeIoQueue::sample(TimePoint armed, TimePoint due) noexcept {
   sample_timer_ = 0;
   arm_sample_timer();
   const TimePoint now = reactor_.now();
+  if (state_ != State::open || trackers_.pending.head == kNoIndex) return;
+  ping_if_wanted();
+  const auto link_wait = link_.excuse_waits(trackers_, queue_pair_->link_stats(), now - armed, now);
+  if (link_wait.count() != 0) card_.health.on_lookup_progress(link_wait, now);
+  // A late timer blames nobody: this worker was stalled, and the answers may be waiting in the socket.
   if (now - due >= SlownessDetector::kSampleInterval / 2) return;
   PerKind<bool> reported;
   for (std::uint32_t index = trackers_.pending.head; index != next_to_send_; index = trackers_[index].next) {
+    if (trackers_[index].request == &link_) continue;
     const CommandKind kind = kind_of(trackers_[index].request->op);
     if (trackers_[index].overdue_at <= due && !std::exchange(reported[kind], true))
       card_.health.on_overdue(kind, now);
   }
-  if (card_.health.slowness().any) schedule_probe();
+  if (card_.health.is_slow()) schedule_probe();
 }
 
 void NvmeIoQueue::report_corrupt() noexcept {
@@ -387,6 +423,7 @@ void NvmeIoQueue::report_corrupt() noexcept {
 }
 
 IoRequest& NvmeIoQueue::untrack(std::uint32_t index) noexcept {
+  link_.on_removed(trackers_[index], reactor_.now());
   staging_.release(std::move(trackers_[index].staged));
   counters_.inflight.subtract(1);
   reactor_.add_inflight(-1);
@@ -444,19 +481,20 @@ void NvmeIoQueue::on_timer() noexcept {
 }
 
 // A sent command counts as a strike, and its buffers are quarantined until it completes or the queue closes.
-// An unsent command is released immediately and is not a strike.
+// An unsent command is released immediately. Neither it nor a ping is a strike.
 void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
   Tracker& tracker = trackers_[index];
-  counters_.timeouts.add();
+  const bool ping = tracker.request == &link_;
+  if (!ping) counters_.timeouts.add();
   card_.recent_fault.record(CardFault::slow, now);
   if (!tracker.sent) {
     next_to_send_ = tracker.next;
     return finish(index, {IoStatus::timeout, 0, 0});
   }
-  if (tracker.request->op == IoOp::exist)
+  if (tracker.request->op == IoOp::exist && !ping)
     counters_.lookup_latency[latency_bucket(now - tracker.sent_at)].add();
   const std::uint32_t limit = card_.config->io_timeout_strikes;
-  const bool struck_out = card_.health.on_timeout(kind_of(tracker.request->op));
+  const bool struck_out = !ping && card_.health.on_timeout(kind_of(tracker.request->op));
   // The next probe has to wait for this one's buffers, and closing the connection frees them.
   const bool failed_readmission = tracker.request == &probe_ && card_.health.is_open();
   bytes_on_wire_ -= tracker.bytes;

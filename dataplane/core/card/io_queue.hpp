@@ -12,6 +12,7 @@
 #include "card/card_status.hpp"
 #include "card/io.hpp"
 #include "card/io_probe.hpp"
+#include "card/link_monitor.hpp"
 #include "card/request_table.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -40,6 +41,8 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
     return static_cast<std::uint32_t>(counters_.inflight.get());
   }
   [[nodiscard]] std::chrono::microseconds round_trip() const noexcept override;
+  [[nodiscard]] bool has_room(IoOp transfer) const noexcept override;
+  [[nodiscard]] bool congested() const noexcept override { return link_.delay() > 2 * link_.target(); }
   void report_corrupt() noexcept override;
   void count_prompt_hits(std::uint64_t blocks) noexcept override { counters_.prompt_hits.add(blocks); }
   [[nodiscard]] const CardCounters& counters() const noexcept { return counters_; }
@@ -80,7 +83,9 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void arm_timer() noexcept;
   void take_out_of_service(const std::string& reason) noexcept;
   void arm_sample_timer() noexcept;
-  void sample_overdue(TimePoint due) noexcept;
+  void sample(TimePoint armed, TimePoint due) noexcept;
+  void ping_if_wanted() noexcept;
+  void record_queueing(const Tracker& tracker) noexcept;
   void record_health(const Tracker& tracker, const transport::Response& response,
                      const IoResult& result) noexcept;
   void release_queue_pair() noexcept;
@@ -112,6 +117,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   TimerId dispatch_timer_{0};
   TimerId sample_timer_{0};
   TimerId probe_timer_{0};
+  LinkMonitor link_;
   IoProbe probe_;
 };
 

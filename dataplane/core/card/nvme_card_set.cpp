@@ -147,7 +147,8 @@ class NvmeCardSet final : public CardSet {
   [[nodiscard]] CardCondition condition(std::size_t worker, std::string_view serial) noexcept override {
     const NvmeCard* const card = registry_->find(worker, serial);
     if (card == nullptr) return {};
-    return {card->capacity_bytes.load(std::memory_order_relaxed), card->health.slowness(),
+    return {card->capacity_bytes.load(std::memory_order_relaxed),
+            card->health.slowness(card->workers[worker]->now()),
             card->serving.load(std::memory_order_relaxed)};
   }
 

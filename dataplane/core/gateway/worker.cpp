@@ -134,13 +134,16 @@ UsableCards Worker::usable_cards() {
     usable.capacities[slot] = condition.capacity_bytes;
     if (condition.slow.any) usable.slow |= mask_of(slot);
     if (condition.slow.lookups) usable.slow_lookups |= mask_of(slot);
+    if (condition.slow.progressing) usable.progressing |= mask_of(slot);
+    if (condition.slow.congested) usable.congested |= mask_of(slot);
     usable.lookup_latencies[slot] = condition.slow.lookup_latency;
   }
   return usable;
 }
 
 void Worker::submit(const std::string& serial, const std::shared_ptr<Batch>& batch) {
-  const std::uint64_t card_size = batch->op == Op::put ? cards_->condition(index_, serial).capacity_bytes : 0;
+  const bool ordered = batch->op == Op::put && !batch->markers;
+  const std::uint64_t card_size = ordered ? cards_->condition(index_, serial).capacity_bytes : 0;
   if (card_size != 0) return put_order_.add(serial, batch, put_window(card_size));
   start(serial, batch);
 }

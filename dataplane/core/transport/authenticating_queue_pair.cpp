@@ -42,6 +42,7 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept override {
     return transport_->command_id(tag);
   }
+  [[nodiscard]] LinkStats link_stats() const noexcept override { return transport_->link_stats(); }
   void flush() noexcept override { transport_->flush(); }
   void close(const std::string& reason) noexcept override { transport_->close(reason); }
 

@@ -14,6 +14,7 @@
 
 #include "base/dma_memory.hpp"
 #include "base/reactor.hpp"
+#include "base/socket_options.hpp"
 #include "nvme/command.hpp"
 #include "transport/address.hpp"
 #include "transport/iovec_list.hpp"
@@ -108,6 +109,7 @@ class QueuePair {
   // Returns the domain in which I/O buffers should be registered, or null if any memory will do. Valid after
   // on_open().
   [[nodiscard]] virtual DmaDomain* dma_domain() const noexcept { return nullptr; }
+  [[nodiscard]] virtual LinkStats link_stats() const noexcept { return {}; }
   // Returns the CID of the outstanding command with this tag, for Abort. Takes linear time.
   [[nodiscard]] virtual std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept = 0;
   // Asks the driver to abort a command for which command_id() returns nothing.

@@ -47,6 +47,7 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
     return bytes <= std::min(config_.in_capsule_bytes, config_.h2c_bytes);
   }
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept override;
+  [[nodiscard]] LinkStats link_stats() const noexcept override { return tcp_link_stats(socket_.get()); }
   void flush() noexcept override;
   void close(const std::string& reason) noexcept override;
 

@@ -57,7 +57,7 @@ def test_abandoned_lookups_do_not_block_a_healthy_card(cluster: LocalCluster, cl
 def test_hung_transfers_leave_credits_for_lookups(cluster: LocalCluster, client: Client) -> None:
     (hung_key, _), (healthy_key, _) = (store_on(card, client) for card in cluster.cards)
     cluster.cards[0].control("fault retrieve hang")
-    requests = [client.submit_get([hung_key], [bytearray(5000)], timeout=100) for _ in range(64)]
+    requests = [client.submit_get([hung_key], [bytearray(5000)], timeout=100) for _ in range(600)]
     for _ in range(3):
         assert client.exists([healthy_key]) == [True]
     assert not any(request.done for request in requests)

@@ -49,7 +49,7 @@ class TestEveryPath:
 
     # The last three exceed the arena or the session's entry limit.
     @pytest.mark.parametrize(
-        ("count", "size"), [(4, 1), (4, 65_537), (3, 3 * MIB), (32, 640 * KIB), (17_000, 3)]
+        ("count", "size"), [(4, 1), (4, 65_537), (3, 3 * MIB), (32, 640 * KIB), (66_000, 3)]
     )
     def test_round_trip(self, client: Client, path: str, count: int, size: int) -> None:
         keys = random_keys(count)

@@ -187,6 +187,22 @@ tests:
           - {labels: '{alertname="AkvWritesLost"}', value: 1}
           - {labels: '{alertname="AkvSlowLookups"}', value: 1}
 
+  - name: gateways take turns at saturating a card
+    interval: 1m
+    input_series:
+      - series: 'xkv_gateway_storage_group_fault{job="akv", instance="a", group="A", fault="saturated"}'
+        values: 1 1 1 stale
+      - series: 'xkv_gateway_storage_group_fault{job="akv", instance="b", group="A", fault="saturated"}'
+        values: _ _ _ 1 1 1 1 stale
+    promql_expr_test:
+      - expr: count by (alertname, group) (ALERTS{alertstate="firing", group="A"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="AkvCardSaturated", group="A"}', value: 1}
+      - expr: ALERTS{group="A"}
+        eval_time: 10m
+        exp_samples: []
+
   - name: single events
     interval: 1m
     input_series:

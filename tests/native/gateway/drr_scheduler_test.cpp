@@ -39,6 +39,13 @@ TEST(GatewayScheduler, SessionsGetEqualShares) {
   EXPECT_EQ(served[2], 800);
 }
 
+TEST(GatewayScheduler, BackgroundWorkYieldsToSessions) {
+  DrrScheduler scheduler;
+  scheduler.add(batch_of(0));
+  scheduler.add(batch_of(1));
+  EXPECT_EQ(serve(scheduler, 1700, {{0, 4096}, {1, 4096}})[0], 100);
+}
+
 TEST(GatewayScheduler, SharesAreMeasuredInBytes) {
   DrrScheduler scheduler;
   scheduler.add(batch_of(1));

@@ -574,6 +574,36 @@ TEST_F(GatewayHungCard, PartsAvoidIt) {
   EXPECT_FALSE(harness.shared.hints.was_absent(hash_of(101))) << "the hung card may have it";
 }
 
+TEST_F(GatewayHungCard, CardThatIsOnlyBusyKeepsItsHitsAndDialogs) {
+  queue(2).values.clear();
+  queue(0).hold = false;
+  queue(0).latency = 20ms;
+  queue(0).slow = {.progressing = true, .congested = true};
+  clear_hints(dialog);
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  EXPECT_EQ(gather(9, {8, 100}), 0b01U);
+  store({10}, dialog);
+  EXPECT_EQ(holders({10}), mask_of(0));
+}
+
+TEST_F(GatewayPlacement, DialogOnAnIdleCardDoesNotWaitForACongestedOne) {
+  store_on(1, dialog);
+  queue(0).hold = true;
+  queue(0).slow = {.progressing = true, .congested = true};
+  EXPECT_EQ(match_prefix(key_range(0, 11)), 10U);
+  EXPECT_EQ(gather(9, {8, 100}), 0b01U);
+  store({10}, dialog);
+  EXPECT_TRUE(reads_back(key_range(0, 11)));
+}
+
+TEST_F(GatewayPlacement, CongestedCardIsAskedBehindASharedPrefix) {
+  store_on(0, dialog);
+  clear_hints(dialog);
+  store_on(1, key_range(0, 7));
+  queue(0).slow = {.progressing = true, .congested = true};
+  EXPECT_EQ(match_prefix(dialog), 10U);
+}
+
 // Card 0 is known to be slow, and has the dialog.
 class GatewaySlowCard : public GatewayPlacement {
  protected:

@@ -55,6 +55,30 @@ TEST_F(GatewayByteLimit, LimitsBytesInFlight) {
   EXPECT_TRUE(client.reply());
 }
 
+TEST_F(GatewayByteLimit, ReadsAndWritesHaveSeparateWindows) {
+  queue().hold = true;
+  send_many(Opcode::put, 20, 8000);
+  wait_held(2);
+  client.send(inline_get(key_range(100, 20), 8000, 2));
+  wait_held(4);
+  EXPECT_EQ(commands(card::IoOp::retrieve), 2);
+}
+
+TEST(GatewayTransferPause, NeedsCongestionAndTakesHalfTheTimeAtMost) {
+  TransferPause pause;
+  TimePoint now{1h};
+  const auto paused_ms = [&](bool long_lookup, bool congested, int milliseconds) {
+    int paused = 0;
+    for (int i = 0; i < milliseconds; ++i, now += 1ms)
+      paused += pause.update(long_lookup, congested, now) ? 1 : 0;
+    return paused;
+  };
+  EXPECT_EQ(paused_ms(true, false, 100), 0);
+  EXPECT_EQ(paused_ms(true, true, 100), 100);
+  EXPECT_EQ(paused_ms(false, true, 1000), 5);
+  EXPECT_EQ(paused_ms(true, true, 8000), 4000);
+}
+
 TEST_F(GatewayTransfer, WaitsForAFullCardQueue) {
   queue().depth = 3;
   queue().hold = true;

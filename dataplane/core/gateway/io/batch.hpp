@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "arena/region.hpp"
+#include "base/clock.hpp"
 #include "gateway/protocol/heap_buffer.hpp"
 #include "kv/cipher.hpp"
 #include "kv/envelope.hpp"
@@ -138,7 +139,9 @@ struct Batch : std::enable_shared_from_this<Batch> {
 
   Op op{Op::get};
   std::shared_ptr<const Keyspace> keyspace;
-  std::uint64_t session_id{0};  // for fair scheduling
+  std::uint64_t session_id{0};  // for fair scheduling; 0 for background work
+  bool markers{false};          // a PUT of one-byte values, which is scheduled like a lookup
+  bool long_lookup{false};      // one of the many rounds of a lookup
   std::vector<BatchEntry> entries;
   bool late{false};  // finished while a card may still access an entry's buffer
   std::size_t home_worker{0};
@@ -159,6 +162,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::uint32_t unanswered{0};           // commands with buffers that have not completed
   std::uint32_t unreleased{0};           // commands that may still access buffers
   std::uint64_t arrival{0};              // number in the order of first scheduling
+  TimePoint queued_at{};
   bool scheduled{false};
   bool cancelled{false};
   bool done{false};

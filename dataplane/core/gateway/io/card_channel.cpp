@@ -152,6 +152,7 @@ CardChannel::CardChannel(const ChannelContext& context, std::string serial)
 
 // Commands remain only if their card did not stop in time, so it may access their buffers until the exit.
 CardChannel::~CardChannel() {
+  context_.reactor.cancel(retry_timer_);
   for (const auto& command : pool_) {
     if (command->target.batch == nullptr) continue;
     const BatchEntry& entry = command->entry();
@@ -160,16 +161,18 @@ CardChannel::~CardChannel() {
 }
 
 bool CardChannel::idle() const noexcept {
-  return scheduler_.empty() && waiting_for_heap_.empty() && blocked_ == nullptr && inflight_ == 0 &&
-         completions_.batches.empty();
+  return lookups_.scheduler.empty() && !transfers_waiting() && waiting_for_heap_.empty() &&
+         blocked_ == nullptr && inflight() == 0 && completions_.batches.empty();
 }
 
 void CardChannel::submit(std::shared_ptr<Batch> batch) {
   batch->channel = this;
   batch->unresolved = static_cast<std::uint32_t>(batch->entries.size());
+  batch->queued_at = context_.reactor.now();
+  if (batch->long_lookup) ++long_lookups_;
   // New batches must not keep overtaking those that wait.
   if (waiting_for_heap_.empty()) {
-    scheduler_.add(std::move(batch));
+    schedule(batch);
   } else {
     waiting_for_heap_.push_back(std::move(batch));
   }
@@ -196,28 +199,49 @@ void CardChannel::poll() {
 }
 
 void CardChannel::submit_commands() {
-  for (auto& batch : std::exchange(waiting_for_heap_, {}))
-    scheduler_.add(std::move(batch));
+  for (const auto& batch : std::exchange(waiting_for_heap_, {}))
+    schedule(batch);
   card::IoQueue* const queue = card_queue();
   if (queue == nullptr || !queue->ready()) return fail_queued();
   if (Command* const command = std::exchange(blocked_, nullptr)) send(*queue, *command);
-  const std::uint64_t window = card_window(context_.limits, queue->round_trip());
-  const std::uint32_t commands = context_.limits.card_commands;
-  while (blocked_ == nullptr && !scheduler_.empty() && inflight_ < commands) {
-    // Lookups do not wait for transfers to complete, so a card that is busy with a restore keeps its hits.
-    const bool room_for_transfers =
-        inflight_bytes_ < window && transfers_ < commands - commands / kLookupShare;
-    auto batch = room_for_transfers ? scheduler_.current() : scheduler_.any_lookup();
-    if (batch == nullptr) break;
-    serve(*queue, std::move(batch));
+  const bool paused = pause_.update(long_lookups_ != 0, queue->congested(), context_.reactor.now());
+  while (Lane* const lane = next_lane(*queue, paused))
+    serve(*queue, lane->scheduler.current());
+  // The end of a pause and the growth of a window raise no event.
+  const bool throttled =
+      paused || !queue->has_room(card::IoOp::retrieve) || !queue->has_room(card::IoOp::store);
+  if (!throttled || !transfers_waiting() || retry_timer_ != 0) return;
+  retry_timer_ = context_.reactor.call_after(TransferPause::kLinger, [this] {
+    retry_timer_ = 0;
+    poll();
+  });
+}
+
+// Of the lanes that have work and room, returns the one with the fewest commands in flight.
+CardChannel::Lane* CardChannel::next_lane(const card::IoQueue& queue, bool transfers_paused) noexcept {
+  const std::uint32_t limit = context_.limits.card_commands;
+  if (blocked_ != nullptr || inflight() >= limit) return nullptr;
+  Lane* next = lookups_.scheduler.empty() ? nullptr : &lookups_;
+  if (transfers_paused || reads_.commands + writes_.commands >= limit - limit / kLookupShare) return next;
+  const std::uint64_t window = card_window(context_.limits, queue.round_trip());
+  for (const auto& [lane, op] :
+       {std::pair(&reads_, card::IoOp::retrieve), std::pair(&writes_, card::IoOp::store)}) {
+    const bool ready = !lane->scheduler.empty() && lane->bytes < window && queue.has_room(op);
+    if (ready && (next == nullptr || lane->commands < next->commands)) next = lane;
   }
+  return next;
+}
+
+CardChannel::Lane& CardChannel::lane_of(const Batch& batch) noexcept {
+  if (batch.op == Op::exists || batch.markers) return lookups_;
+  return batch.op == Op::get ? reads_ : writes_;
 }
 
 // Advances a batch by one command.
 void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
   EntryRef target{.batch = std::move(batch)};
   const auto work = next_work(*target.batch);
-  if (!work) return scheduler_.remove(*target.batch);
+  if (!work) return unschedule(*target.batch);
   target.index = work->index;
   Command& command = acquire();
   command.target = std::move(target);
@@ -230,16 +254,16 @@ void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
     }
     return recycle(command);
   }
-  if (command.target.batch == scheduler_.current()) {
-    scheduler_.charge(static_cast<std::int64_t>(
-        command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.weight()));
-  }
+  const Batch& served = *command.target.batch;
+  const std::uint64_t cost = command.op == card::IoOp::exist ? kExistCost : kCommandCost + command.weight();
+  lane_of(served).scheduler.charge(static_cast<std::int64_t>(cost));
+  command.queued_for = context_.reactor.now() - served.queued_at;
   send(queue, command);
 }
 
 void CardChannel::wait_for_heap(const EntryRef& target) {
   target.batch->retries.push_front(target.index);
-  scheduler_.remove(*target.batch);
+  unschedule(*target.batch);
   waiting_for_heap_.push_back(target.batch);
 }
 
@@ -250,9 +274,9 @@ void CardChannel::send(card::IoQueue& queue, Command& command) {
     blocked_ = &command;
     return;
   }
-  ++inflight_;
-  if (command.target.batch->op != Op::exists) ++transfers_;
-  inflight_bytes_ += window_share(command, context_.limits);
+  Lane& lane = lane_of(*command.target.batch);
+  ++lane.commands;
+  lane.bytes += window_share(command, context_.limits);
   if (is_write(command)) context_.generations.begin_write(context_.generations.hash(command.entry().key));
   if (!uses_buffer(command)) return;
   ++command.target.batch->unanswered;
@@ -267,7 +291,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
     const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
     if (is_corruption(command.entry()) && card_queue() != nullptr) card_queue()->report_corrupt();
-    if (!batch.segmented.empty() || !batch.retries.empty()) scheduler_.add(command.target.batch);
+    if (!batch.segmented.empty() || !batch.retries.empty()) schedule(command.target.batch);
   }
   command.checksum.reset();
   completions_.check_done(batch);
@@ -275,9 +299,9 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
 }
 
 void CardChannel::on_released(Command& command) noexcept {
-  --inflight_;
-  if (command.target.batch->op != Op::exists) --transfers_;
-  inflight_bytes_ -= window_share(command, context_.limits);
+  Lane& lane = lane_of(*command.target.batch);
+  --lane.commands;
+  lane.bytes -= window_share(command, context_.limits);
   if (is_write(command)) context_.generations.end_write(context_.generations.hash(command.entry().key));
   if (uses_buffer(command)) {
     Batch& batch = *command.target.batch;
@@ -289,11 +313,12 @@ void CardChannel::on_released(Command& command) noexcept {
 }
 
 void CardChannel::finish(const std::shared_ptr<Batch>& batch) {
-  scheduler_.remove(*batch);
+  unschedule(*batch);
   for (BatchEntry& entry : batch->entries)
     entry.late = entry.unreleased != 0;
   batch->late = batch->unreleased != 0;
   batch->channel = nullptr;
+  if (batch->long_lookup && --long_lookups_ == 0) poll_.request();
   context_.sink.batch_finished(batch);
 }
 
@@ -310,9 +335,11 @@ void CardChannel::fail_queued() {
     fail_unresolved(command->target.batch, Outcome::disconnected);
     recycle(*command);
   }
-  while (!scheduler_.empty()) {
-    fail_unresolved(scheduler_.current(), Outcome::disconnected);
-    scheduler_.remove(*scheduler_.current());
+  for (Lane* const lane : {&lookups_, &reads_, &writes_}) {
+    while (!lane->scheduler.empty()) {
+      fail_unresolved(lane->scheduler.current(), Outcome::disconnected);
+      unschedule(*lane->scheduler.current());
+    }
   }
 }
 

@@ -13,6 +13,7 @@
 #include "gateway/io/command.hpp"
 #include "gateway/io/drr_scheduler.hpp"
 #include "gateway/io/generations.hpp"
+#include "gateway/io/transfer_pause.hpp"
 #include "gateway/protocol/limits.hpp"
 
 namespace akv::gateway {
@@ -58,10 +59,27 @@ class CardChannel {
  private:
   class PooledCommand;
 
+  // A link is full duplex, so each direction has a queue and a window of its own. Lookups wait for neither.
+  struct Lane {
+    DrrScheduler scheduler;
+    std::uint32_t commands{0};  // not yet released
+    std::uint64_t bytes{0};     // their share of the window
+  };
+
   void on_completed(Command& command, const card::IoResult& result) noexcept;
   void on_released(Command& command) noexcept;
 
   void submit_commands();
+  [[nodiscard]] Lane* next_lane(const card::IoQueue& queue, bool transfers_paused) noexcept;
+  [[nodiscard]] Lane& lane_of(const Batch& batch) noexcept;
+  [[nodiscard]] std::uint32_t inflight() const noexcept {
+    return lookups_.commands + reads_.commands + writes_.commands;
+  }
+  [[nodiscard]] bool transfers_waiting() const noexcept {
+    return !reads_.scheduler.empty() || !writes_.scheduler.empty();
+  }
+  void schedule(const std::shared_ptr<Batch>& batch) { lane_of(*batch).scheduler.add(batch); }
+  void unschedule(Batch& batch) { lane_of(batch).scheduler.remove(batch); }
   void serve(card::IoQueue& queue, std::shared_ptr<Batch> batch);
   void wait_for_heap(const EntryRef& target);
   void send(card::IoQueue& queue, Command& command);
@@ -77,14 +95,16 @@ class CardChannel {
   ChannelContext context_;
   std::string serial_;
   Completions completions_;
-  DrrScheduler scheduler_;
+  Lane lookups_;
+  Lane reads_;
+  Lane writes_;
   std::vector<std::shared_ptr<Batch>> waiting_for_heap_;  // scheduled again at each poll
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
-  Command* blocked_{nullptr};   // prepared, but the card's queue was full
-  std::uint32_t inflight_{0};   // commands not yet released
-  std::uint32_t transfers_{0};  // those that are not lookups
-  std::uint64_t inflight_bytes_{0};
+  Command* blocked_{nullptr};      // prepared, but the card's queue was full
+  std::uint32_t long_lookups_{0};  // unfinished batches
+  TransferPause pause_;
+  TimerId retry_timer_{0};
   DeferredTask poll_;
 };
 

@@ -6,9 +6,11 @@
 namespace akv::gateway {
 namespace {
 
+// Background work gets this fraction of a session's share.
+constexpr std::int64_t kBackgroundDivisor = 16;
+
 std::uint64_t flow_id(const Batch& batch) noexcept {
-  if (batch.is_stripe()) return 3 * batch.session_id + 2;
-  return 3 * batch.session_id + (batch.op == Op::exists ? 1 : 0);
+  return 2 * batch.session_id + (batch.is_stripe() || batch.markers ? 1 : 0);
 }
 
 template <typename Item, typename Id>
@@ -60,15 +62,6 @@ void DrrScheduler::remove(Batch& batch) {
   if (group->flows.empty()) groups_.erase(group);
 }
 
-std::shared_ptr<Batch> DrrScheduler::any_lookup() const noexcept {
-  for (const Group& group : groups_) {
-    for (const Flow& flow : group.flows) {
-      if (flow.batches.front()->op == Op::exists) return flow.batches.front();
-    }
-  }
-  return nullptr;
-}
-
 void DrrScheduler::charge(std::int64_t cost) {
   auto& flows = groups_.front().flows;
   // Ciphertext is held until its last segment is stored, so interleaving such values would fill the heap.
@@ -77,7 +70,7 @@ void DrrScheduler::charge(std::int64_t cost) {
       batch.op == Op::put && batch.keyspace->encrypted() && !batch.segmented.empty();
   if (flows.front().batches.size() > 1 && !holds_ciphertext && !batch.is_stripe())
     rotate(flows.front().batches);
-  charge_front(flows, cost);
+  charge_front(flows, batch.session_id == 0 ? cost * kBackgroundDivisor : cost);
   charge_front(groups_, cost);
 }
 

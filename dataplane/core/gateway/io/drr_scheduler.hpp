@@ -10,9 +10,9 @@
 namespace akv::gateway {
 
 // Two-level deficit round robin (Shreedhar and Varghese, 1995): namespaces share the card equally, and so do
-// the flows of a namespace. Each session has one flow for lookups, one for stripes and one for everything
-// else, so that neither a lookup nor a small transfer is paced by the session's own large ones. Stripes are
-// served in order, and the batches of other flows alternate. Not thread-safe.
+// the flows of a namespace. A session's stripes and markers have a flow of their own, so that they pace
+// neither its small transfers nor its lookups. Stripes are served in order, and the batches of other flows
+// alternate. Not thread-safe.
 class DrrScheduler {
  public:
   static constexpr std::int64_t kQuantum = 64 << 10U;  // costs are roughly bytes
@@ -26,8 +26,6 @@ class DrrScheduler {
   [[nodiscard]] const std::shared_ptr<Batch>& current() const noexcept {
     return groups_.front().flows.front().batches.front();
   }
-  // Returns a batch of lookups, whatever its turn, or null.
-  [[nodiscard]] std::shared_ptr<Batch> any_lookup() const noexcept;
   // Charges the current batch for one command and advances.
   void charge(std::int64_t cost);
 

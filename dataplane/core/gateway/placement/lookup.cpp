@@ -12,6 +12,13 @@ namespace {
 constexpr std::size_t kFirstScanWindow = 64;
 constexpr std::size_t kMaxWindow = 1024;
 constexpr std::size_t kMaxRoundCommands = 8192;
+// This fraction of a lookup's keys is not worth a wait for a congested card.
+constexpr std::size_t kTailDivisor = 8;
+
+// A long lookup is bound by its round trips, which are long on a busy card.
+std::size_t first_scan_window(std::size_t keys) noexcept {
+  return keys > 2 * kMaxWindow ? kMaxWindow / 2 : kFirstScanWindow;
+}
 
 std::optional<Slot> lowest(SlotMask mask) noexcept {
   return mask != 0 ? std::optional(static_cast<Slot>(std::countr_zero(mask))) : std::nullopt;
@@ -25,7 +32,7 @@ Lookup::Lookup(Goal goal, std::size_t keys, SlotMask cards, std::optional<Slot> 
       responsive_(cards),
       guess_(std::has_single_bit(cards) ? lowest(cards) : first_guess),
       keys_(keys),
-      scan_window_(kFirstScanWindow) {}
+      scan_window_(first_scan_window(keys)) {}
 
 std::optional<Slot> Lookup::holder(std::size_t index) const noexcept {
   return keys_[index].holders != 0 ? std::optional(keys_[index].first_holder) : std::nullopt;
@@ -46,6 +53,12 @@ void Lookup::defer(Slot slot, std::size_t likely_keys) noexcept {
   likely_keys_[slot] = likely_keys;
 }
 
+void Lookup::defer_near_end(Slot slot, std::size_t likely_keys) noexcept {
+  if (goal_ == Goal::all_holders) return;
+  congested_ |= mask_of(slot);
+  likely_keys_[slot] = likely_keys;
+}
+
 SlotMask Lookup::likely_slow_holders(std::size_t index) const noexcept {
   if (to_query(index) == 0) return 0;
   SlotMask likely = index != 0 ? keys_[index - 1].holders : 0;
@@ -56,6 +69,7 @@ SlotMask Lookup::likely_slow_holders(std::size_t index) const noexcept {
 }
 
 std::vector<Lookup::Query> Lookup::next_round() {
+  if (keys_.size() - located_ <= keys_.size() / kTailDivisor) deferred_ |= congested_;
   for (; position_ < keys_.size() && (to_query(position_) & ~deferred_) == 0; ++position_) {
     // Each round on a slow card is expensive, so its window starts wide.
     if (const SlotMask slow = likely_slow_holders(position_)) return queries(slow, kMaxWindow);
@@ -69,7 +83,7 @@ std::vector<Lookup::Query> Lookup::next_round() {
   // Probes widen so that a chain scattered over many cards does not cost a round trip per key. A long run on
   // one card shows that this chain is not scattered.
   if (position_ >= probed_until_ + kFirstScanWindow) probe_window_ = 1;
-  scan_window_ = kFirstScanWindow;
+  scan_window_ = position_ == 0 ? first_scan_window(keys_.size()) : kFirstScanWindow;
   return queries(responsive_ & ~deferred_,
                  std::exchange(probe_window_, std::min(2 * probe_window_, kMaxWindow)));
 }
@@ -99,6 +113,8 @@ void Lookup::record(Query query, bool present) noexcept {
   if (!present) return;
   if (key.holders == 0) {
     --unlocated_;
+    ++located_;
+    congested_ &= ~mask_of(query.slot);
     key.first_holder = query.slot;
   }
   key.holders |= mask_of(query.slot);

@@ -38,8 +38,12 @@ class Lookup {
   // Queries a slow card only for keys that no other card has, and only where it is likely to have them: among
   // the first `likely_keys`, and after a key that it has.
   void defer(Slot slot, std::size_t likely_keys) noexcept;
+  // Defers a congested card once other cards have supplied most of the keys. Until then it may have the
+  // dialog, which is worth the wait.
+  void defer_near_end(Slot slot, std::size_t likely_keys) noexcept;
   // Continues without a card that failed or timed out.
   void exclude(Slot slot) noexcept { responsive_ &= ~mask_of(slot); }
+  void exclude_all(SlotMask cards) noexcept { responsive_ &= ~cards; }
   // True if the round's outstanding answers are no longer needed.
   [[nodiscard]] bool round_satisfied() const noexcept {
     return goal_ != Goal::all_holders && unlocated_ == 0;
@@ -73,6 +77,8 @@ class Lookup {
   SlotMask cards_;
   SlotMask responsive_;
   SlotMask deferred_{0};
+  SlotMask congested_{0};  // to be deferred, because they have supplied no key
+  std::size_t located_{0};
   std::array<std::size_t, kSlots> likely_keys_{};  // of deferred cards
   std::optional<Slot> guess_;
   std::vector<KeyState> keys_;

@@ -11,6 +11,8 @@ namespace {
 
 // The lookup timeout elapses in several intervals, so that one stall of this worker is not blamed on a card.
 constexpr int kLookupIntervals = 4;
+constexpr std::chrono::nanoseconds kMinLookupInterval = std::chrono::milliseconds(1);
+constexpr std::size_t kLongLookupKeys = 1024;
 // Per worker. Leaves most of a slow card's queue to the dialogs on it.
 constexpr std::size_t kMaxBackgroundLookups = 64;
 
@@ -108,6 +110,10 @@ void Operation::run_lookup(std::vector<kv::EngineKey> keys, Lookup plan, Step ne
   for (Slot slot = 0; slot < kSlots && slow != lookup_.cards(); ++slot) {
     if (contains(slow, slot)) lookup_.defer(slot, expects_keys() ? lookup_keys_.size() : hinted_keys(slot));
   }
+  const SlotMask congested = expects_keys() ? 0 : cards_.congested & lookup_.cards();
+  for (Slot slot = 0; slot < kSlots && congested != 0 && congested != lookup_.cards(); ++slot) {
+    if (contains(congested, slot)) lookup_.defer_near_end(slot, hinted_keys(slot));
+  }
   continue_lookup();
 }
 
@@ -127,7 +133,9 @@ void Operation::continue_lookup() {
   }
   SlotMask queried = 0;
   for (const auto& [slot, index] : queries) {
-    batch_for(slot, Op::exists).add(lookup_keys_[index], index);
+    Batch& batch = batch_for(slot, Op::exists);
+    batch.add(lookup_keys_[index], index);
+    batch.long_lookup = session_id_ != 0 && lookup_keys_.size() >= kLongLookupKeys;
     queried |= mask_of(slot);
   }
   if (std::popcount(lookup_.cards()) > 1)
@@ -152,10 +160,11 @@ std::chrono::nanoseconds Operation::lookup_timeout(SlotMask queried) const noexc
 // Another gateway may have stored the first missing key on a slow card. The answer becomes a hint, so that
 // the next lookup waits for that card.
 void Operation::ask_slow_cards_in_background() {
-  if (cards_.slow_lookups == 0) return;
+  const SlotMask deferred = cards_.slow_lookups | cards_.congested;
+  if (deferred == 0) return;
   const std::size_t missing = lookup_.prefix_length();
   if (missing == lookup_keys_.size()) return;
-  const SlotMask unasked = cards_.slow_lookups & lookup_.responsive() & ~lookup_.answered(missing);
+  const SlotMask unasked = deferred & lookup_.responsive() & ~lookup_.answered(missing);
   for (Slot slot = 0; slot < kSlots && context_.background_lookups < kMaxBackgroundLookups; ++slot) {
     if (!contains(unasked, slot)) continue;
     batch_for(slot, Op::exists).add(lookup_keys_[missing], 0);
@@ -191,9 +200,28 @@ void Operation::arm_lookup_timer(std::chrono::nanoseconds interval, int interval
     const auto self = weak.lock();
     if (self == nullptr) return;
     if (intervals_left > 1) return self->arm_lookup_timer(interval, intervals_left - 1);
-    self->context_.counters.add(Counter::lookup_timeouts);
-    self->cancel_round(Outcome::timeout);
+    self->time_out_lookups(interval);
   });
+}
+
+// A card that is only busy keeps its hits and its dialogs, so it has until the request's deadline.
+void Operation::time_out_lookups(std::chrono::nanoseconds interval) {
+  const UsableCards current = context_.dispatcher.usable_cards();
+  bool timed_out = false;
+  bool waiting = false;
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    const auto batch = cancellable_[slot].lock();
+    if (batch == nullptr) continue;
+    if (contains(current.progressing, slot)) {
+      waiting = true;
+    } else {
+      timed_out = true;
+      cancellable_[slot].reset();
+      context_.dispatcher.cancel(batch, Outcome::timeout);
+    }
+  }
+  if (timed_out) context_.counters.add(Counter::lookup_timeouts);
+  if (waiting) arm_lookup_timer(std::max(interval, kMinLookupInterval), 1);
 }
 
 }  // namespace akv::gateway

@@ -30,6 +30,8 @@ struct UsableCards {
   Capacities capacities{};
   SlotMask slow{0};
   SlotMask slow_lookups{0};
+  SlotMask progressing{0};  // see card::Slowness
+  SlotMask congested{0};
   std::array<std::chrono::nanoseconds, kSlots> lookup_latencies{};  // of the cards in slow_lookups
   SlotMask failed{0};                                               // did not store this operation's blocks
 
@@ -128,6 +130,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   void ask_slow_cards_in_background();
   void record_lookup(Slot slot, const Batch& batch);
   void arm_lookup_timer(std::chrono::nanoseconds interval, int intervals_left);
+  void time_out_lookups(std::chrono::nanoseconds interval);
 
   const OperationContext& context_;
   UsableCards cards_;

@@ -22,8 +22,10 @@ constexpr unsigned kMaxEvacuationRetries = 5;
 constexpr std::chrono::milliseconds kFirstRetryDelay{50};  // doubles with each retry
 constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
 constexpr std::size_t kChunkBlocks = 256;
-// No session has this id, so copies get one session's share of a card.
+// No session has this id, which marks background work.
 constexpr std::uint64_t kCopySession = 0;
+// Bytes/s. Copies get little of a busy card, and the timeouts of their commands detect a hung one.
+constexpr std::uint64_t kMinCopyRate = 128U << 10U;
 
 // Smaller reads are no load on a card, and a vote would cost a noticeable share of them.
 constexpr std::size_t kMinVotingBytes = std::size_t{4} << 20U;
@@ -120,7 +122,7 @@ class PrefixCopier::CopyOperation final : public Operation {
     failed_ = buffer_ == nullptr;
     if (failed_) return finish();
 
-    set_timeout(2 * default_timeout(context().limits, count * block_bytes_));
+    set_timeout(2 * context().limits.io_timeout + transfer_time(count * block_bytes_, kMinCopyRate));
     chunk_.clear();
     // Prompt order, because a full card evicts blocks whose parent it does not have.
     if (!std::ranges::is_sorted(missing_)) std::ranges::sort(missing_);

@@ -18,8 +18,8 @@ struct Limits {
   std::uint64_t gateway_seed{0};  // random; makes gateways choose differently among the copies of a prefix
 
   // Per session.
-  std::uint32_t credits{32};                  // outstanding requests
-  std::uint32_t max_session_entries{16'384};  // entries in those requests
+  std::uint32_t credits{512};                 // outstanding requests
+  std::uint32_t max_session_entries{65'536};  // entries in those requests
   std::uint32_t max_regions{64};
   std::uint64_t session_inline_bytes{32U << 20U};  // requests pause above this much inline data
   std::uint32_t max_output{1U << 20U};             // requests pause above this many unsent bytes
@@ -48,8 +48,8 @@ struct Limits {
   return std::chrono::microseconds(1'000'000 * bytes / bytes_per_second);
 }
 
-// Bytes that may be in flight to a card. Lookups wait behind them, so the window grows only by what the link
-// holds: 100 Gbit/s for the two round trips of a Store.
+// Upper bound of the bytes in flight in each direction. Lookups wait behind them, so the window grows only by
+// what the link holds: 100 Gbit/s for the two round trips of a Store.
 [[nodiscard]] constexpr std::uint64_t card_window(const Limits& limits,
                                                   std::chrono::microseconds round_trip) noexcept {
   constexpr std::uint64_t kBytesPerMicrosecond = 12'500;

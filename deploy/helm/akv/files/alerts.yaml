@@ -73,6 +73,14 @@ groups:
           summary: "Card {{ $labels.group }} keeps failing commands or reconnecting."
           runbook: docs/troubleshoot/alerts.md#akvcarderrors
 
+      - alert: AkvCardSaturated
+        expr: count by (job, group) (max_over_time(xkv_gateway_storage_group_fault{fault="saturated"}[2m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Card {{ $labels.group }} is saturated: transfers of {{ $value }} gateways queue for it."
+          runbook: docs/troubleshoot/alerts.md#akvcardsaturated
+
       - alert: AkvCorruptValues
         expr: |
           sum by (job, instance) (

@@ -56,6 +56,15 @@ def test_card_faults_are_warnings_about_registered_cards() -> None:
     assert {alarm.severity for alarm in (slow, limited, slandered)} == {"warning"}
 
 
+def test_a_saturated_card_is_named_until_its_gateways_stop_reporting_it() -> None:
+    table = ReportTable(0.0)
+    for reported, expected in ({"L0P1": "saturated"}, [("card-saturated", "L0P1")]), ({}, []):
+        table.add("pod", report(0, card_faults=reported), 0.0)
+        faults = {serial: summary.gateways for serial, summary in table.summary(0.0).card_faults.items()}
+        alarms = gateway_alarms(SimulatedCluster.of(3).snapshot(), faults)
+        assert [(alarm.name, alarm.subject) for alarm in alarms] == expected
+
+
 def test_the_known_faults_are_those_of_the_dataplane() -> None:
     source = (Path(__file__).parents[4] / "dataplane/core/card/card_status.cpp").read_text()
     assert set(re.findall(r'case CardFault::\w+:\s+return "(.+)";', source)) == CARD_FAULTS
