@@ -73,7 +73,8 @@ class Link:
         if blocks:
             self._flows[flow] = blocks
         self._busy = True
-        self.after(0 if request.answered else self.block_bytes / self.rate, lambda: self._end_block(request))
+        # A command cannot be recalled, so the blocks of a request that timed out take their time too.
+        self.after(self.block_bytes / self.rate, lambda: self._end_block(request))
 
     def _end_block(self, request: _Request) -> None:
         self._busy = False

@@ -79,6 +79,8 @@ class RateEstimator:
         sample = delivered / seconds
         target = self._target_delay()
         window = MIN_WINDOW + int(min(sample * target, delivered * _GROWTH_PER_ROUND))
+        # On a very slow link, even `MIN_WINDOW` is more than arrives within the timeout.
+        window = min(window, MIN_WINDOW // 8 + int(sample * self._timeout / 2))
         self.window = min(MAX_WINDOW, window if seconds >= target else max(window, self.window))
         if seconds >= target and now - self._probed_at > max(
             _PROBE_SECONDS, _PROBE_LATENCIES * self._latency

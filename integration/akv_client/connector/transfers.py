@@ -16,9 +16,6 @@ from akv_client.connector.tasks import TaskLoop, next_poll
 from akv_client.request import Request
 from akv_client.values import Status
 
-# The part of `io_timeout` for which a batch that timed out waits for its buffers, to send them again.
-_RELEASE_FRACTION = 1 / 4
-
 
 class _Piece:
     """Blocks of a transfer that were offered together."""
@@ -133,9 +130,9 @@ class TransferRunner:
 
     async def _offer_again(self, transfer: Transfer, piece: _Piece, missing: list[int]) -> None:
         """Continue after a batch that was too large for a card that has suddenly become busy."""
-        deadline = time.monotonic() + self._gateway.io_timeout * _RELEASE_FRACTION
+        deadline = time.monotonic() + self._gateway.io_timeout
         while self._gateway.is_busy([piece.buffers[index] for index in missing]):
-            if time.monotonic() > deadline or not self._gateway.client.connected:
+            if transfer.outcome or time.monotonic() > deadline or not self._gateway.client.connected:
                 self._queue(transfer).end(transfer, Outcome.FAILED)
                 return
             await next_poll()

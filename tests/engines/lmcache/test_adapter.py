@@ -259,12 +259,12 @@ def test_stores_that_fill_l1_lose_a_suffix(testbed: EngineTestbed, cache: Lmcach
 
 
 def test_restore_from_a_slow_card_is_declined(testbed: EngineTestbed, cache: Lmcache) -> None:
-    tokens = testbed.tokens(28)
+    tokens = testbed.tokens(30)
     shape = (2, 4, 1024, 64)
     assert cache.serve(tokens, shape=shape) == 0
-    cache.open(io_timeout=1)
-    with testbed.card_fault("retrieve delay ms=600"):
-        assert cache.retrieve(tokens, shape=shape) < 28
+    cache.open(io_timeout=2, always_load=False)
+    with testbed.card_fault("retrieve delay ms=1000"):
+        assert cache.retrieve(tokens, shape=shape) < 30
     assert (cache.status("declined_loads"), cache.status("load_failed_blocks")) == (1, 0)
 
 

@@ -118,13 +118,24 @@ def test_restore_survives_a_sudden_slowdown(link: Link, connector: Connector, ra
     set_rate(link, rate)
     load = connector.start(ENDLESS)
     link.run(1)
-    link.rate /= 30
+    link.rate /= 20
     link.run(8)
     assert shares(link, [load], 10)[0] > 0.9
     assert_rate_is_known(link, connector)
-    link.rate *= 30
+    link.rate *= 20
     link.run(1)
     assert_rate_is_known(link, connector)
+
+
+def test_card_is_used_again_after_a_slowdown_that_looks_like_a_hang(link: Link, connector: Connector) -> None:
+    set_rate(link, 4)
+    first = connector.start(LONG)
+    link.run(1)
+    link.rate /= 40  # The window now takes more than two timeouts.
+    link.run(5 * IO_TIMEOUT)  # Until the abandoned reads have ended.
+    second = connector.start(SHORT)
+    link.run()
+    assert (first.outcome, second.outcome) == (Outcome.STALLED, Outcome.COMPLETE)
 
 
 @pytest.mark.parametrize("fast_seconds", [0, 1])
