@@ -30,6 +30,10 @@ constexpr std::chrono::milliseconds kDelayedAck{40};
 CongestionWindow::CongestionWindow(nanoseconds target) noexcept
     : target_(target), limit_(std::max(kMinBytes, kInitialRate * target_.count())) {}
 
+bool CongestionWindow::is_minimal() const noexcept {
+  return commands_ <= 1 && static_cast<double>(inflight_) <= 2 * kLargeCommandBytes;
+}
+
 void CongestionWindow::on_sent(std::uint32_t bytes, TimePoint now) noexcept {
   if (commands_ == 0 && now - finished_at_ > kIdleTargets * target_) {
     limit_ = std::max(kMinBytes, kInitialRate * target_.count());
@@ -59,6 +63,14 @@ void CongestionWindow::on_ping_answered(nanoseconds delay) noexcept {
   const double used = std::min(ahead, std::max(limit_, command_bytes * 3 / 4));
   const double next = std::max(kMinBytes, used * factor + kFairnessGain * std::sqrt(used));
   limit_ = factor < 1 ? next : std::max(limit_, next);
+}
+
+void CardLatency::on_ping(nanoseconds delay, bool minimal_windows, TimePoint link_clear_at,
+                          TimePoint now) noexcept {
+  shortest_ = minimal_since_ <= now ? std::min(shortest_, delay) : delay;
+  minimal_since_ = minimal_windows ? std::min(minimal_since_, now) : TimePoint::max();
+  latency_ = link_clear_at > minimal_since_ ? shortest_ : std::min(latency_, delay);
+  if (link_clear_at == TimePoint{}) latency_ = {};
 }
 
 void LinkProgress::observe(const LinkStats& stats, TimePoint now) noexcept {

@@ -19,6 +19,8 @@ class CongestionWindow {
 
   // True if another command may be sent. One always may.
   [[nodiscard]] bool is_open() const noexcept { return static_cast<double>(inflight_) < limit_; }
+  // True if at most one command is in flight, and is too small to delay a ping on a working link.
+  [[nodiscard]] bool is_minimal() const noexcept;
 
   void on_sent(std::uint32_t bytes, TimePoint now) noexcept;
   // Each `delay` excludes the round trip of the idle link.
@@ -34,6 +36,21 @@ class CongestionWindow {
   std::uint64_t ahead_of_ping_{0};
   std::uint32_t commands_{0};
   TimePoint finished_at_{};
+};
+
+// The part of a ping's delay that is the card's own, and that no window can remove. It shows when pings stay
+// late with minimal windows, although a Keep Alive, which takes the same link, is prompt.
+class CardLatency {
+ public:
+  [[nodiscard]] std::chrono::nanoseconds get() const noexcept { return latency_; }
+  // `link_clear_at` is the time of the last Keep Alive, or the epoch if that was delayed.
+  void on_ping(std::chrono::nanoseconds delay, bool minimal_windows, TimePoint link_clear_at,
+               TimePoint now) noexcept;
+
+ private:
+  std::chrono::nanoseconds latency_{0};
+  std::chrono::nanoseconds shortest_{0};  // since minimal_since_
+  TimePoint minimal_since_{TimePoint::max()};
 };
 
 // Evidence that commands wait for the link and not for the card.

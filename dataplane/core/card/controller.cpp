@@ -17,7 +17,10 @@ namespace {
 enum Tag : std::uint32_t { kBringUp, kKeepAlive, kAsyncEvent, kControllerStatus, kLogPage, kUsage, kAbort };
 
 constexpr std::uint32_t kMaxAborts = 16;
-static_assert(kMaxAborts + 5 < kAdminDepth);
+constexpr std::uint32_t kMaxKeepAlives = 6;
+static_assert(kMaxAborts + kMaxKeepAlives + 4 < kAdminDepth);
+// A Keep Alive that takes this much longer than the shortest round trip has met a queue.
+constexpr std::chrono::milliseconds kQueuedKeepAlive{5};
 // Backoff resets only after this much uptime, so a flapping card is retried less and less often.
 constexpr std::chrono::seconds kStableUptime{10};
 
@@ -90,6 +93,7 @@ void Controller::connect() {
   queue_connect_fault_ = CardFault::none;
   csts_pending_ = usage_pending_ = false;
   aborts_outstanding_ = 0;
+  keep_alives_outstanding_ = 0;
   card_.status.count_attempt();
   card_.status.set_connecting();
   const auto path = paths_.current();
@@ -116,7 +120,7 @@ void Controller::connect() {
 
 void Controller::send(const transport::Command& command, std::uint32_t tag) {
   if (tag == kBringUp) bring_up_sent_ = monotonic_now();
-  // The queue cannot be full: it holds at most Keep Alive, Property Get, AER, Get Log Page, Identify and
+  // The queue cannot be full: it holds at most kMaxKeepAlives, Property Get, AER, Get Log Page, Identify and
   // kMaxAborts.
   [[maybe_unused]] const bool accepted = admin_->submit(command, tag);
 }
@@ -148,8 +152,12 @@ void Controller::on_response(std::uint32_t tag, const transport::Response& respo
 }
 
 void Controller::on_keep_alive(nvme::Status status) {
-  if (keep_alive_sent_) record_round_trip(*keep_alive_sent_);
-  keep_alive_sent_.reset();
+  if (const auto sent = std::exchange(keep_alive_sent_, std::nullopt)) {
+    record_round_trip(*sent);
+    const bool queued = reactor_.now() - *sent >= card_.round_trip.load() + kQueuedKeepAlive;
+    card_.link_clear_at = queued ? TimePoint{} : *sent;
+    if (--keep_alives_outstanding_ != 0) keep_alive_sent_ = *sent + config_.keep_alive / 2;
+  }
   if (status != nvme::kSuccess)
     fail(CardFault::refused, "Keep Alive failed: " + nvme::describe_status(status));
 }
@@ -259,13 +267,16 @@ void Controller::failback_tick() {
 
 void Controller::keep_alive_tick() {
   keep_alive_timer_ = 0;
-  if (keep_alive_sent_ && reactor_.now() - *keep_alive_sent_ >= config_.keep_alive) {
+  // While the answers wait behind data, the card still needs Keep Alives for its own timer.
+  const bool behind_data =
+      card_.health.slowness(reactor_.now()).congested && keep_alives_outstanding_ < kMaxKeepAlives;
+  if (!behind_data && keep_alive_sent_ && reactor_.now() - *keep_alive_sent_ >= config_.keep_alive) {
     return fail(CardFault::hung,
                 "Keep Alive timed out after " + std::to_string(config_.keep_alive.count()) + " ms");
   }
   keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
-  if (!keep_alive_sent_) {
-    keep_alive_sent_ = reactor_.now();
+  if (!keep_alive_sent_ || behind_data) {
+    if (keep_alives_outstanding_++ == 0) keep_alive_sent_ = reactor_.now();
     send({.sqe = nvme::make_keep_alive()}, kKeepAlive);
   }
   poll_csts();

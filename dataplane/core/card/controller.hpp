@@ -110,6 +110,7 @@ class Controller final : private transport::QueuePairListener {
   bool csts_pending_{false};
   bool usage_pending_{false};
   bool aer_due_{false};
+  std::uint32_t keep_alives_outstanding_{0};
   std::uint32_t aborts_outstanding_{0};
   CardFault logged_fault_{CardFault::none};
   std::array<std::byte, 512> log_page_{};

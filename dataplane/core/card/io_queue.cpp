@@ -319,7 +319,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
       tracker.staged.copy_back(*tracker.request,
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
     }
-    link_.set_round_trip(round_trip());
+    link_.set_link(round_trip(), card_.link_clear_at.load(std::memory_order_relaxed));
     link_.on_answered(tracker, result.value_size, reactor_.now());
     if (tracker.request != &link_) record_health(tracker, response, result);
     if (tracker.request != &link_ && tracker.request != &probe_) {

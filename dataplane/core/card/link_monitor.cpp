@@ -7,7 +7,7 @@ namespace {
 
 using std::chrono::nanoseconds;
 
-// A lookup of 100,000 tokens takes about 16 round trips, and has four times the threshold for them.
+// A lookup of 100,000 tokens takes about 13 round trips, and has four times the threshold for them.
 constexpr int kTargetsPerThreshold = 10;
 constexpr int kPatienceTargets = 3;
 // A command that the card has lost times out after this many timeouts, however busy the link is.
@@ -48,9 +48,10 @@ void LinkMonitor::on_answered(const Tracker& tracker, std::uint32_t value_size, 
   answered_bytes_ += tracker.request->op == IoOp::store ? tracker.bytes : std::min(tracker.bytes, value_size);
   if (tracker.bytes != 0) delay_ = std::min(delay_, waited);
   if (tracker.request != this) return;
-  delay_ = waited;
-  reads_.on_ping_answered(waited);
-  writes_.on_ping_answered(waited);
+  card_latency_.on_ping(waited, reads_.is_minimal() && writes_.is_minimal(), link_clear_at_, now);
+  delay_ = waited - card_latency_.get();
+  reads_.on_ping_answered(delay_);
+  writes_.on_ping_answered(delay_);
 }
 
 void LinkMonitor::on_removed(const Tracker& tracker, TimePoint now) noexcept {

@@ -25,7 +25,11 @@ class LinkMonitor final : public IoRequest {
   // True if the queue should send the ping now. `oldest` is its oldest pending command.
   [[nodiscard]] bool wants_ping(const Tracker& oldest, TimePoint now) const noexcept;
 
-  void set_round_trip(std::chrono::nanoseconds idle_link) noexcept { round_trip_ = idle_link; }
+  // Passes on what the admin queue has measured. See NvmeCard.
+  void set_link(std::chrono::nanoseconds round_trip, TimePoint clear_at) noexcept {
+    round_trip_ = round_trip;
+    link_clear_at_ = clear_at;
+  }
   void on_accepted(const Tracker& tracker, TimePoint now) noexcept;
   void on_answered(const Tracker& tracker, std::uint32_t value_size, TimePoint now) noexcept;
   // Follows each on_accepted(), with or without an answer.
@@ -49,6 +53,8 @@ class LinkMonitor final : public IoRequest {
   std::chrono::nanoseconds delay_{0};
   CongestionWindow reads_;
   CongestionWindow writes_;
+  CardLatency card_latency_;
+  TimePoint link_clear_at_{};
   LinkProgress progress_;
   std::uint64_t answered_bytes_{0};
   TimePoint transfer_at_{};

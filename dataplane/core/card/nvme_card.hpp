@@ -56,6 +56,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint64_t> capacity_bytes{0};
   std::atomic<std::uint64_t> used_bytes{0};
   std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
+  std::atomic<TimePoint> link_clear_at{};  // of the last Keep Alive, or the epoch if it met a queue
   RecentFault recent_fault;
   CardStatus status;
   CardHealth health;

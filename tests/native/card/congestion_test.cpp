@@ -102,6 +102,19 @@ TEST(CardCongestion, DriveLatencyDoesNotCloseTheWindow) {
   EXPECT_EQ(link.readers.front().reads.size(), 480U);
 }
 
+TEST(CardCongestion, DelayIsTheCardsOwnOnlyWhileTheLinkIsClear) {
+  CardLatency latency;
+  const TimePoint start{1h};
+  latency.on_ping(30ms, true, start - 1s, start);
+  EXPECT_EQ(latency.get(), 0ms) << "other gateways may have filled the link since";
+  latency.on_ping(35ms, true, start + 1s, start + 2s);
+  EXPECT_EQ(latency.get(), 30ms);
+  latency.on_ping(40ms, false, start + 3s, start + 4s);
+  EXPECT_EQ(latency.get(), 30ms);
+  latency.on_ping(40ms, false, {}, start + 6s);
+  EXPECT_EQ(latency.get(), 0ms);
+}
+
 struct CardProgress : ::testing::Test {
   // Returns the time after which an unanswered command reaches `limit`.
   static std::chrono::nanoseconds time_until(TimePoint Tracker::* limit, IoOp op,
