@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 
 from akv_client.connector.store import BlockStore
 from akv_client.offload.chunks import Chunk, ChunkList, Geometry
@@ -13,7 +13,7 @@ from akv_client.offload.lookup import Found, Lookup
 
 
 class Prompt:
-    """The chunks of one request. Its methods are for the scheduler's thread, and never block.
+    """The chunks of one request. Its methods are for the scheduler, and block only if given a timeout.
 
     Args:
         store: The connection to the gateway.
@@ -114,10 +114,12 @@ class Prompt:
         prompt = ChunkList(self._geometry, self._root, hashes, chunks=())
         self._lookup = Lookup(self._store, prompt, self._slices).start(prefixes, others)
 
-    def finish_lookup(self) -> bool:
-        """Take over the results of the lookup, if there is one. Returns False while it is still running."""
+    def finish_lookup(self, timeout: float = 0) -> bool:
+        """Take over the results of any lookup. Returns False if it still runs after `timeout` seconds."""
         if self._lookup is None:
             return True
+        if timeout > 0:
+            wait([self._lookup], timeout)
         if not self._lookup.done():
             return False
         if self._lookup.exception() is None:

@@ -45,6 +45,11 @@ class PrefillObserver:
             tokens = sum(end - request.num_computed_tokens for request, end in prefills)
             self._steps.append(_Step(*prefills[0], tokens, time.monotonic()))
 
+    @property
+    def seconds_in_flight(self) -> float:
+        """The expected duration of the prefill that the workers have been sent."""
+        return sum(step.tokens for step in self._steps) / self._planner.prefill.tokens_per_second
+
     def poll(self) -> None:
         """Measure the steps that have finished since the last call."""
         finished = []

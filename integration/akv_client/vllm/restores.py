@@ -37,6 +37,8 @@ from akv_client.vllm.prefill import PrefillObserver
 _QUEUED = (RequestStatus.WAITING, RequestStatus.WAITING_FOR_REMOTE_KVS, RequestStatus.PREEMPTED)
 # No further search starts in a step after this time.
 _SEARCH_SECONDS_PER_STEP = 0.03
+# While the GPU is busy with a much longer step, waiting this long for lookups saves their requests a step.
+_LOOKUP_WAIT_PER_STEP = 0.02
 # A search that has to wait for another request's transfer is repeated after this many times its duration.
 _SEARCH_BACKOFF = 20
 # The longest that a prefill waits for an older request, as a part of its own duration and in seconds.
@@ -93,6 +95,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._waiting: dict[str, _Waiting] = {}
         self._reached: set[str] = set()  # The requests that vLLM has asked about in this step.
         self._search_deadline = math.inf
+        self._lookup_wait = 0.0
 
     @abstractmethod
     def _prompt_of(self, request: Request) -> Prompt | None:
@@ -149,6 +152,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
             return
         self._acquire_step()
         self._prefill.poll()
+        self._lookup_wait = min(_LOOKUP_WAIT_PER_STEP, self._prefill.seconds_in_flight / 10)
         self.manager.update_restores()
         now = time.monotonic()
         for request_id, restore in list(self._planner.restores.items()):
@@ -229,10 +233,12 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self.manager.before_search(prompt, local_tokens)
         limit = min(self.manager.max_restore_tokens(), request.num_tokens if limit is None else limit)
         declines = prompt.declines
+        junction = request.shared_prefix_boundary
         tokens: int | None = super().get_num_new_matched_tokens(request, local_tokens, limit)[0]
         if prompt.needs_lookup:
+            request.shared_prefix_boundary = junction  # The search may have set one from provisional misses.
             prompt.start_lookup(local_tokens)
-            return None
+            return self._search(request, prompt, local_tokens, limit) if self._await_lookup(prompt) else None
         if prompt.declines > declines:  # The pool may still have a part of it.
             return self._search(request, prompt, local_tokens, limit)
 
@@ -243,6 +249,16 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         if tokens is None and restore is None:
             waiting.next_search = started + (time.monotonic() - started) * _SEARCH_BACKOFF
         return tokens
+
+    def _await_lookup(self, prompt: Prompt) -> bool:
+        started = time.monotonic()
+        if self._lookup_wait <= 0 or started > self._search_deadline:
+            return False
+        is_finished = prompt.finish_lookup(self._lookup_wait)
+        waited = time.monotonic() - started
+        self._lookup_wait -= waited
+        self._search_deadline += waited
+        return is_finished
 
     @override
     def _lookup_complete_chunks(

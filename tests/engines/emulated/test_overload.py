@@ -13,7 +13,6 @@ from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from bench.vllm.emulated.results import Reply
 from controlplane.local import LocalCard
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
-from tests.support.engine_testbed import GATEWAY_SETTINGS
 from tests.support.links import REQUIRES_LINKS
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ MEGABYTE = 1e6
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ShapedCluster]:
-    with ShapedCluster(cards=2, capacity=1 << 30, settings=GATEWAY_SETTINGS) as cluster:
+    with ShapedCluster(cards=2, capacity=1 << 30) as cluster:
         yield cluster
 
 
