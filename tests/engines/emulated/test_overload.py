@@ -97,9 +97,16 @@ def test_slow_restore_is_declined_and_the_next_reads_nothing(
     assert (metrics["akv_declined_loads"], metrics["akv_load_failed_blocks"]) == (2, 0)
     assert metrics["akv_load_queue_seconds_count"] == 1
     assert metrics["akv_load_bytes"] < LONG * BLOCK_BYTES / 2
-    # Only a pool keeps what has arrived.
     assert reply.cached_tokens == len(first) - reply.computed_tokens
-    assert (reply.cached_tokens > 0) == (path == "pool") == (metrics["akv_load_unused_bytes"] == 0)
+    assert (reply.cached_tokens > 0) == (path == "pool")  # Only a pool keeps what has arrived.
+
+    def accounts_for_all_bytes() -> bool:
+        engine.complete([0])  # An idle engine exports nothing.
+        metrics = engine.stats().metrics
+        used = reply.cached_tokens // DENSE.block_size * BLOCK_BYTES
+        return metrics["akv_load_bytes"] == used + metrics["akv_load_unused_bytes"]
+
+    cluster.wait_until(accounts_for_all_bytes, "the unused bytes to be counted")
     testbed.assert_clean(engine)
 
 
