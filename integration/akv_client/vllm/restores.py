@@ -26,6 +26,7 @@ from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadKey, get_offload_group_idx
+from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 
 from akv_client.offload.admission import DeviceAdmission
@@ -39,7 +40,8 @@ _QUEUED = (RequestStatus.WAITING, RequestStatus.WAITING_FOR_REMOTE_KVS, RequestS
 _SEARCH_SECONDS_PER_STEP = 0.03
 # While the GPU is busy with a much longer step, waiting this long for lookups saves their requests a step.
 _LOOKUP_WAIT_PER_STEP = 0.02
-# A search that has to wait for another request's transfer is repeated after this many times its duration.
+# A search that has to wait for another request's transfer is repeated when a load ends, or after this many
+# times its CPU time.
 _SEARCH_BACKOFF = 20
 # The longest that a prefill waits for an older request, as a part of its own duration and in seconds.
 _MAX_HOLD_FRACTION = 1 / 4
@@ -178,6 +180,13 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._search_deadline = math.inf
         return metadata
 
+    @override
+    def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
+        super().update_connector_output(connector_output)
+        if connector_output.finished_recving:
+            for waiting in self._waiting.values():
+                waiting.next_search = 0
+
     def _look_ahead(self) -> None:
         """Let lookups, and loads into a pool, run while the GPU is busy with older requests."""
         for request_id, waiting in self._waiting.items():
@@ -227,8 +236,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         """Run vLLM's search, and start what it has to wait for. Returns the tokens that are ready to load."""
         request_id = request.request_id
         waiting = self._waiting[request_id]
-        started = time.monotonic()
-        self._search_deadline = min(self._search_deadline, started + _SEARCH_SECONDS_PER_STEP)
+        cpu_before = time.thread_time()
+        self._search_deadline = min(self._search_deadline, time.monotonic() + _SEARCH_SECONDS_PER_STEP)
         self._planner.backlog[request_id] = request.num_tokens - local_tokens
         self.manager.before_search(prompt, local_tokens)
         limit = min(self.manager.max_restore_tokens(), request.num_tokens if limit is None else limit)
@@ -247,7 +256,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         restore = self._planner.restores.get(request_id)
         waiting.is_prepared = tokens is not None or (restore is not None and restore.started)
         if tokens is None and restore is None:
-            waiting.next_search = started + (time.monotonic() - started) * _SEARCH_BACKOFF
+            waiting.next_search = time.monotonic() + (time.thread_time() - cpu_before) * _SEARCH_BACKOFF
         return tokens
 
     def _await_lookup(self, prompt: Prompt) -> bool:
@@ -346,7 +355,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
     def _holds_prefill(self, request: Request, waiting: _Waiting) -> bool:
         """Keep a long prefill from overtaking an almost ready request, which would wait for all of it."""
         tokens = self._planner.backlog[request.request_id]
-        if tokens <= self._step_tokens:
+        # The GPU may idle meanwhile, which it cannot afford if more prefill is waiting.
+        if tokens <= self._step_tokens or sum(self._planner.backlog.values()) > 2 * tokens:
             return False
         now = time.monotonic()
         for request_id, state in self._req_status.items():
