@@ -46,6 +46,7 @@ _SEARCH_BACKOFF = 20
 # The longest that a prefill waits for an older request, as a part of its own duration and in seconds.
 _MAX_HOLD_FRACTION = 1 / 4
 _MAX_HOLD_SECONDS = 1.5
+_MAX_HELD_PREFILLS = 8
 
 
 class _Hit(NamedTuple):
@@ -355,8 +356,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
     def _holds_prefill(self, request: Request, waiting: _Waiting) -> bool:
         """Keep a long prefill from overtaking an almost ready request, which would wait for all of it."""
         tokens = self._planner.backlog[request.request_id]
-        # The GPU may idle meanwhile, which it cannot afford if more prefill is waiting.
-        if tokens <= self._step_tokens or sum(self._planner.backlog.values()) > 2 * tokens:
+        # The GPU may idle meanwhile, which it cannot afford if many prefills are waiting.
+        if tokens <= self._step_tokens or sum(self._planner.backlog.values()) > _MAX_HELD_PREFILLS * tokens:
             return False
         now = time.monotonic()
         for request_id, state in self._req_status.items():
