@@ -120,7 +120,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._reached.add(request.request_id)
         prompt = self._prompt_of(request)
         if prompt is None:
-            return super().get_num_new_matched_tokens(request, num_computed_tokens, max_num_new_tokens)
+            return super().get_num_new_matched_tokens(request, num_computed_tokens)[0], False
 
         waiting = self._waiting.setdefault(request.request_id, _Waiting())
         tokens = None

@@ -133,7 +133,7 @@ def test_whatever_a_full_pool_writes_is_restorable(
     model = LAYOUTS[layout].with_config(head_dim=64)
     engine = testbed.engine(model, host_blocks=400, flags=flags, role="kv_producer")
     cluster.set_rate(40 * engine.block_bytes())
-    prompts = []
+    prompts: list[list[int]] = []
     while engine.stats().metrics["akv_store_dropped_blocks"] < 50:
         assert len(prompts) < 100
         prompts.append(testbed.tokens(993))

@@ -87,9 +87,10 @@ def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer)
 def test_failed_load_is_recomputed_and_not_retried(
     testbed: VllmTestbed, engine: VllmServer, fault: str
 ) -> None:
-    prompt, failures = testbed.stored_prompt(engine, blocks=6), load_failures(engine)
+    # It has only one checkpoint. The engine would go on to read an earlier one.
+    prompt, failures = testbed.stored_prompt(engine, blocks=4), load_failures(engine)
     start = testbed.counter("gets")
-    assert testbed.verify(engine, prompt).cached_tokens == 6 * BLOCK
+    assert testbed.verify(engine, prompt).cached_tokens == 4 * BLOCK
     testbed.evict(engine)
     reads = testbed.counter("gets")
     with testbed.card_fault(fault):

@@ -141,7 +141,7 @@ def test_chunked_prefill_is_restored_and_counted_in_metrics(testbed: VllmTestbed
         "store_bytes_total": 30 * BLOCK_BYTES,
         "load_bytes_total": 30 * BLOCK_BYTES,
         "offload_load_bytes_total": 30 * BLOCK_BYTES,
-        "load_seconds_count": 1,
+        "load_queue_seconds_count": 1,
         "load_failed_blocks_total": 0,
         "store_failed_blocks_total": 0,
     }
