@@ -5,10 +5,12 @@ There is no I/O and no clock here. Times are in seconds. See docs/design/overloa
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from typing import NamedTuple
 
 from akv_client.connector.rate import FRESH_SECONDS, Rate
 from akv_client.connector.scheduler import OVERTAKE_RATIO, bytes_until_done
@@ -60,6 +62,7 @@ class Restore:
     Attributes:
         size: The bytes that one process reads.
         tokens: The prefill that they save.
+        end: The position in the prompt at which it ends, in tokens.
         host_chunks: The room that it takes in a pool.
         keeps_prefix: If it is declined halfway, the request can use what has arrived.
         remaining: The bytes that have not arrived.
@@ -71,6 +74,7 @@ class Restore:
     size: int
     tokens: int
     queued_at: float
+    end: int = 0
     host_chunks: int = 0
     keeps_prefix: bool = False
     remaining: int = field(init=False)
@@ -86,6 +90,20 @@ class Restore:
     def tokens_at_stake(self) -> int:
         """The tokens that declining it now would add to the prefill."""
         return self.tokens * self.remaining // self.size if self.keeps_prefix else self.tokens
+
+
+class HashedPrompt(NamedTuple):
+    """A prompt's length, and one chained hash for every `hash_tokens` of it."""
+
+    tokens: int
+    hashes: Sequence[bytes]
+    hash_tokens: int
+
+    def tokens_beyond(self, other: HashedPrompt) -> int:
+        """Return the number of tokens after the prefix that it shares with another prompt."""
+        positions = range(min(len(self.hashes), len(other.hashes)))
+        shared = bisect_left(positions, True, key=lambda at: self.hashes[at] != other.hashes[at])
+        return max(0, self.tokens - shared * self.hash_tokens)
 
 
 @dataclass
@@ -119,12 +137,14 @@ class RestorePlanner:
 
     Attributes:
         restores: The unfinished restores, oldest first.
+        prompts: The requests' prompts. The engine computes a shared prefix only once.
         backlog: For each request, the prompt tokens that are neither computed nor known to be cached.
     """
 
     def __init__(self, *, always_load: bool) -> None:
         self._always_load = always_load
         self.restores: dict[str, Restore] = {}
+        self.prompts: dict[str, HashedPrompt] = {}
         self.backlog: dict[str, int] = {}
         self._cards: dict[int, _CardHistory] = {}
         self.prefill = PrefillRate()
@@ -203,12 +223,18 @@ class RestorePlanner:
 
     def _recompute_seconds(self, request: str) -> float:
         """Estimate when the GPU would be free again. It has other work while this request loads."""
-        restore = self.restores[request]
-        others = sum(self.backlog.values()) - self.backlog.get(request, 0)
-        for other in self.restores.values():
-            if other is not restore and other.deadline is None and not other.declined:
-                others += other.tokens_at_stake
-        return (others + restore.tokens_at_stake) / self.prefill.tokens_per_second
+        total = self.restores[request].tokens_at_stake
+        own = self.prompts[request]
+        previous = own  # Requests that share a long prefix tend to arrive together.
+        for name, prompt in self.prompts.items():
+            tokens = self.backlog.get(name, 0)
+            other = self.restores.get(name)
+            if other and other.deadline is None and not other.declined:
+                tokens += other.tokens_at_stake
+            if tokens and name != request:
+                total += min(tokens, prompt.tokens_beyond(own), prompt.tokens_beyond(previous))
+                previous = prompt
+        return total / self.prefill.tokens_per_second
 
     def _delay_of_others(self, restore: Restore) -> float:
         """Estimate the total time that the admitted restores would wait behind this one's recompute."""

@@ -30,7 +30,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 
 from akv_client.offload.admission import DeviceAdmission
-from akv_client.offload.planner import Restore
+from akv_client.offload.planner import HashedPrompt, Restore
 from akv_client.offload.prompt import Prompt
 from akv_client.vllm.paths.base import IOPath, PathManager
 from akv_client.vllm.prefill import PrefillObserver
@@ -111,6 +111,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         super().on_new_request(request)
         self._waiting[request.request_id] = _Waiting()
         self._planner.backlog[request.request_id] = request.num_tokens
+        prompt = HashedPrompt(request.num_tokens, request.block_hashes, self._path.geometry.hash_tokens)
+        self._planner.prompts[request.request_id] = prompt
 
     @override
     def get_num_new_matched_tokens(
@@ -123,6 +125,9 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
             return super().get_num_new_matched_tokens(request, num_computed_tokens)[0], False
 
         waiting = self._waiting.setdefault(request.request_id, _Waiting())
+        restore = self._planner.restores.get(request.request_id)
+        if restore and restore.end <= num_computed_tokens and not restore.declined:
+            self._decline(request.request_id)  # Another request has computed it meanwhile.
         tokens = None
         if waiting.hit and waiting.hit.local == num_computed_tokens:
             tokens = waiting.hit.external
@@ -159,9 +164,11 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self.manager.update_restores()
         now = time.monotonic()
         for request_id, restore in list(self._planner.restores.items()):
+            if restore.declined:
+                continue
             # vLLM may allocate a load's blocks a step before it starts the load.
             is_allocated = self._req_status[request_id].req.status is RequestStatus.WAITING_FOR_REMOTE_KVS
-            if restore.declined or (is_allocated and not restore.started):
+            if is_allocated and not restore.started:
                 continue
             if not self._planner.is_worth_loading(request_id, now):
                 self._decline(request_id)
@@ -173,6 +180,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
             self._withdraw(request_id)
             self._waiting.pop(request_id, None)
             self._planner.backlog.pop(request_id, None)
+            self._planner.prompts.pop(request_id, None)
         if scheduler_output.total_num_scheduled_tokens:  # A paused engine must start nothing.
             self._look_ahead()
         metadata = super().build_connector_meta(scheduler_output)
@@ -300,6 +308,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
                 return None if reads is None else num_hit_tokens
         else:
             restore = self._enqueue(request_id, prompt.card, reads.keys, num_hit_tokens)
+            restore.end = req_status.num_locally_computed_tokens + num_hit_tokens
             restore.host_chunks = reads.host_chunks
             if not self._planner.is_worth_loading(request_id, time.monotonic()):
                 self._decline(request_id)
@@ -340,9 +349,12 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._planner.decline(request_id)
 
     def _withdraw(self, request_id: str) -> None:
-        restore = self._planner.restores.pop(request_id, None)
-        if restore and restore.started:
+        restore = self._planner.restores.get(request_id)
+        if restore and restore.started:  # It stays until it has ended, so that the request starts no other.
+            restore.declined = True
             self.manager.cancel_load(request_id)
+        elif restore:
+            del self._planner.restores[request_id]
 
     # Admission to the device
 

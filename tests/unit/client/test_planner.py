@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 from akv_client.connector.rate import Rate
 from akv_client.connector.scheduler import Outcome, Transfer
-from akv_client.offload.planner import PrefillRate, Restore, RestorePlanner
+from akv_client.offload.planner import HashedPrompt, PrefillRate, Restore, RestorePlanner
 
 from tests.support.simulated_link import Connector, Link
 
@@ -19,14 +19,20 @@ PREFILL_SECONDS = TOKENS / SPEED
 STEP = 0.05
 
 
+def prompt_of(text: str, tokens: int = TOKENS) -> HashedPrompt:
+    return HashedPrompt(tokens, [text.encode()] * (tokens // 1000), hash_tokens=1000)
+
+
 def planner_with(gbps: float, *, always_load: bool = False) -> RestorePlanner:
     planner = RestorePlanner(always_load=always_load)
     planner.prefill.record(SPEED, 1)
+    planner.prompts["other"] = prompt_of("other")
     planner.set_rates({1: Rate(gbps * 1e9, measured_at=0)})
     return planner
 
 
 def add(planner: RestorePlanner, request: str, tokens: int = TOKENS, card: int = 1) -> Restore:
+    planner.prompts[request] = prompt_of(request, tokens)
     planner.restores[request] = Restore(card, tokens * TOKEN_BYTES, tokens, queued_at=0, keeps_prefix=True)
     return planner.restores[request]
 
@@ -42,6 +48,16 @@ def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
     planner.backlog["other"] = waiting_tokens
     add(planner, "request")
     assert planner.is_worth_loading("request", now=0) == loads
+
+
+@pytest.mark.parametrize("shared_with", ["request", "each other"])
+def test_shared_prefix_counts_as_one_prefill(shared_with: str) -> None:
+    planner = planner_with(2)
+    for sibling in "abcdefg":
+        planner.prompts[sibling] = prompt_of(shared_with)
+        planner.backlog[sibling] = TOKENS
+    add(planner, "request")
+    assert not planner.is_worth_loading("request", now=0)
 
 
 def test_admitted_restore_is_reconsidered_only_when_it_falls_behind() -> None:
