@@ -7,6 +7,7 @@ users too, so gateways need no agreement. There is no I/O and no clock here; tim
 from __future__ import annotations
 
 import math
+import statistics
 from collections import deque
 from typing import NamedTuple
 
@@ -20,6 +21,9 @@ FRESH_SECONDS = 1.0
 _TARGET_DELAY = 0.125
 _GROWTH_PER_ROUND = 4
 _SAMPLES = 7
+# On a very slow link, that many would take seconds.
+_SLOW_SAMPLES = 3
+_SLOW_SECONDS = 0.75
 # A probe idles the link for two latencies, so it must be rare in terms of both.
 _PROBE_SECONDS = 2.0
 _PROBE_LATENCIES = 25
@@ -112,5 +116,7 @@ class RateEstimator:
         else:
             self._samples.append(sample)
             self._sampled_at = now
-        if len(self._samples) == _SAMPLES:
+        if seconds >= _SLOW_SECONDS and len(self._samples) >= _SLOW_SAMPLES:
+            self.rate = Rate(statistics.median(list(self._samples)[-_SLOW_SAMPLES:]), now)
+        elif len(self._samples) == _SAMPLES:
             self.rate = Rate(sorted(self._samples)[-2], now)

@@ -62,7 +62,7 @@ def test_a_clear_hides_one_namespace_on_one_gateway_without_card_commands(cluste
 
 
 def test_puts_submitted_before_a_clear_never_appear_after_it(cluster: LocalCluster) -> None:
-    keys = random_keys(300)  # Far more requests than a session has credits for.
+    keys = random_keys(2000)  # Far more requests than a session has credits for.
     with cluster.gateway.connect("queued", timeout=DEFAULT_TIMEOUT) as client, ThreadPoolExecutor() as pool:
         cluster.gateway.dataplane.suspend()
         puts = [client.submit_put([key], [b"old weights"]) for key in keys]
