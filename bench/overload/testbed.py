@@ -118,6 +118,7 @@ class Testbed:
             "distributed_executor_backend": "mp",  # Each of the real models needs several GPUs.
         }
         config = EngineConfig(self.model.layout, self.model.blocks, connector, flags, gpu)
+        config = replace(config, spans_nodes=self.path == "staged")
         log_file = self.log_dir / f"engine{next(self._numbers)}.log"
         with self.emulator.engine(config, log_file) as engine:
             block_bytes = self.model.layout.block_size * self.model.emulated_token_bytes

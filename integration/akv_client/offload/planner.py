@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from typing import NamedTuple
 
 from akv_client.connector.rate import FRESH_SECONDS, Rate
@@ -29,7 +29,7 @@ _SHORT_WAIT_UNMEASURED = 2.0
 _DECLINED_SECONDS_PER_TRY = 20.0
 _CONGESTION_SECONDS = 3.0
 _HISTORY_SECONDS = 300.0
-# Restores start between steps, so a card needs enough work to outlast a long step.
+# Restores start and stop between steps, so a card or the GPU needs enough work to outlast a long step.
 _LEAD_SECONDS = 1.0
 
 
@@ -67,7 +67,8 @@ class Restore:
         keeps_prefix: If it is declined halfway, the request can use what has arrived.
         remaining: The bytes that have not arrived.
         blocked_seconds: The time for which it has waited for a pool in which nothing moved.
-        deadline: The time at which recomputing would have finished, or None until both rates are known.
+        deadline: The time at which recomputing would have finished, or None unless it is admitted.
+        is_partial: It was not admitted, but loads what it can until the GPU is ready for its request.
     """
 
     card: int
@@ -82,6 +83,7 @@ class Restore:
     declined: bool = False
     blocked_seconds: float = 0.0
     deadline: float | None = None
+    is_partial: bool = False
 
     def __post_init__(self) -> None:
         self.remaining = self.size
@@ -137,7 +139,7 @@ class RestorePlanner:
 
     Attributes:
         restores: The unfinished restores, oldest first.
-        prompts: The requests' prompts. The engine computes a shared prefix only once.
+        prompts: The requests' prompts, oldest first. The engine computes a shared prefix only once.
         backlog: For each request, the prompt tokens that are neither computed nor known to be cached.
     """
 
@@ -160,21 +162,32 @@ class RestorePlanner:
     def is_worth_loading(self, request: str, now: float) -> bool:
         """Return False if the request's restore should be declined. Call it in every step, oldest first."""
         restore = self.restores[request]
-        card = self._cards.get(restore.card)
-        if self._always_load or not (card or restore.blocked_seconds):
+        if self._always_load or not (restore.card in self._cards or restore.blocked_seconds):
             return True
         wait = self._transfer_seconds(restore) + restore.blocked_seconds
         short_wait = _SHORT_WAIT if self.prefill.is_measured else _SHORT_WAIT_UNMEASURED
         if wait <= short_wait or (restore.deadline is not None and now + wait <= restore.deadline):
             return True
+        if restore.is_partial:
+            own_seconds = restore.tokens_at_stake / self.prefill.tokens_per_second
+            return wait <= own_seconds or self._has_prefill_ahead(request)
+        return self._decide(request, wait, max(short_wait, self._recompute_seconds(request)), now)
 
-        limit = max(short_wait, self._recompute_seconds(request))
+    def _decide(self, request: str, wait: float, limit: float, now: float) -> bool:
+        restore = self.restores[request]
+        card = self._cards.get(restore.card)
         if card is None or card.is_in_doubt(self._bytes_until_done(restore) / limit, now):
             return restore.blocked_seconds <= limit
         if wait > limit:
             limit += self._delay_of_others(restore)
-        restore.deadline = now + limit
-        return wait <= limit
+        if wait <= limit:
+            restore.deadline = now + limit
+            return True
+        restore.deadline = None
+        if not self.prefill.is_measured:  # The prefill ahead is about to show the real rate.
+            return self._has_prefill_ahead(request)
+        restore.is_partial = restore.keeps_prefix
+        return restore.is_partial and self._has_prefill_ahead(request)
 
     def decline(self, request: str) -> None:
         """Count the request's restore as prefill. A started one stays in `restores` until it has ended."""
@@ -235,6 +248,19 @@ class RestorePlanner:
                 total += min(tokens, prompt.tokens_beyond(own), prompt.tokens_beyond(previous))
                 previous = prompt
         return total / self.prefill.tokens_per_second
+
+    def _has_prefill_ahead(self, request: str) -> bool:
+        """Return True if older requests keep the GPU busy for longer than it takes to stop a load."""
+        tokens = 0
+        for name in takewhile(lambda name: name != request, self.prompts):
+            other = self.restores.get(name)
+            if other is None or other.declined:
+                tokens += self.backlog.get(name, 0)
+            elif other.is_partial:
+                tokens += other.tokens_at_stake
+            if tokens > self.prefill.tokens_per_second * _LEAD_SECONDS:
+                return True
+        return False
 
     def _delay_of_others(self, restore: Restore) -> float:
         """Estimate the total time that the admitted restores would wait behind this one's recompute."""

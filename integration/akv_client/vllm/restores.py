@@ -333,6 +333,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         if known := self._planner.restores.get(request_id):
             restore.queued_at = known.queued_at
             restore.deadline = known.deadline
+            restore.is_partial = known.is_partial
         self._planner.restores[request_id] = restore
         return restore
 

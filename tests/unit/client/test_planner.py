@@ -53,11 +53,31 @@ def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
 @pytest.mark.parametrize("shared_with", ["request", "each other"])
 def test_shared_prefix_counts_as_one_prefill(shared_with: str) -> None:
     planner = planner_with(2)
+    add(planner, "request")
     for sibling in "abcdefg":
         planner.prompts[sibling] = prompt_of(shared_with)
         planner.backlog[sibling] = TOKENS
-    add(planner, "request")
     assert not planner.is_worth_loading("request", now=0)
+
+
+@pytest.mark.parametrize("keeps_prefix", [True, False])
+def test_pool_loads_a_prefix_while_the_request_waits_for_the_gpu(keeps_prefix: bool) -> None:
+    planner = planner_with(1)
+    planner.backlog["other"] = TOKENS
+    add(planner, "request").keeps_prefix = keeps_prefix
+    assert planner.is_worth_loading("request", now=0) == keeps_prefix
+    planner.backlog["other"] = 1000
+    assert not planner.is_worth_loading("request", now=6)
+
+
+def test_assumed_prefill_rate_declines_only_one_of_a_burst() -> None:
+    planner = RestorePlanner(always_load=False)
+    planner.set_rates({1: Rate(1e8, measured_at=0)})
+    for request in "abcdefgh":
+        add(planner, request)
+        if not planner.is_worth_loading(request, now=0):
+            planner.decline(request)
+    assert list(planner.backlog) == ["a"]
 
 
 def test_admitted_restore_is_reconsidered_only_when_it_falls_behind() -> None:
@@ -74,8 +94,9 @@ def test_admitted_restore_is_reconsidered_only_when_it_falls_behind() -> None:
 def test_card_that_was_fast_is_tried_again_seconds_after_a_burst() -> None:
     planner = planner_with(7)
     planner.set_rates({1: Rate(1e9, measured_at=10)})
-    add(planner, "request")
-    assert [planner.is_worth_loading("request", now) for now in (11, 14)] == [False, True]
+    for now, loads in [(11, False), (14, True)]:
+        add(planner, "request")
+        assert planner.is_worth_loading("request", now) == loads
 
 
 def test_card_that_was_always_slow_is_tried_only_now_and_then() -> None:
