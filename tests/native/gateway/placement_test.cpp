@@ -557,6 +557,14 @@ TEST_F(GatewayHungCard, GetWithoutHintsReadsFromHealthyCards) {
   EXPECT_EQ(harness.counter(Counter::miss_timeout), 1U);
 }
 
+TEST_F(GatewayHungCard, StallLeavesNoHoleWhereAHintWasLost) {
+  queue(2).values.clear();
+  queue(0).hold = false;
+  queue(0).latency = 50ms;
+  clear_hints({4});
+  EXPECT_TRUE(reads_back(dialog));
+}
+
 TEST_F(GatewayHungCard, PutsAvoidIt) {
   for (unsigned key = 100; key < 120; ++key) {
     store({key});

@@ -151,6 +151,7 @@ class GetOperation final : public RequestOperation {
           located_.push_back({*slot, unlocated_[i]});
         } else if (!entry.resolved()) {
           entry.outcome = lookup().all_answered(i) ? Outcome::not_found : Outcome::timeout;
+          if (entry.outcome == Outcome::timeout) unanswered_.push_back(unlocated_[i]);
         }
       }
       unlocated_.clear();
@@ -171,6 +172,7 @@ class GetOperation final : public RequestOperation {
   void record_reads(Slot slot, const Batch& batch) {
     for (const BatchEntry& result : batch.entries) {
       copy_result(result);
+      if (result.outcome == Outcome::ok && !contains(responsive_, slot)) read_unanswered_from(slot);
       if (result.outcome == Outcome::ok || result.outcome == Outcome::too_small) continue;
       const bool invalid = result.outcome == Outcome::invalid || result.outcome == Outcome::not_authentic ||
                            result.outcome == Outcome::incomplete;
@@ -179,6 +181,13 @@ class GetOperation final : public RequestOperation {
       const bool buffer_usable = !result.late && result.outcome != Outcome::memory_lost;
       if (buffer_usable && (responsive_ & ~tried_[result.tag]) != 0) unlocated_.push_back(result.tag);
     }
+  }
+
+  // A card that missed the lookup but delivers other blocks had only stalled. Some hints of every long prompt
+  // collide, so without this a short stall would leave a hole in its restore.
+  void read_unanswered_from(Slot slot) {
+    for (const std::uint32_t index : std::exchange(unanswered_, {}))
+      located_.push_back({slot, index});
   }
 
   // Left in place, an unreadable value would be reported as present and never be stored again.
@@ -195,6 +204,7 @@ class GetOperation final : public RequestOperation {
   SlotMask responsive_{0};
   std::vector<SlotMask> tried_;  // per entry
   std::vector<std::uint32_t> unlocated_;
+  std::vector<std::uint32_t> unanswered_;  // not read yet, because their lookup timed out
   std::vector<Location> located_;
   std::vector<Location> invalid_;
 };
