@@ -27,22 +27,22 @@ LONG = 96  # Blocks.
 MEGABYTE = 1e6
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster() -> Iterator[ShapedCluster]:
+    """One per test, because hung commands, probes and queued stores outlast the test that caused them."""
     with ShapedCluster(cards=2, capacity=1 << 30) as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
-def _defaults(testbed: EmulatedTestbed, cluster: ShapedCluster) -> None:
+def _defaults(testbed: EmulatedTestbed) -> None:
     del testbed.timeouts["io_timeout"]
-    cluster.set_rate(UNLIMITED)
 
 
 def stored_on(testbed: EmulatedTestbed, engine: Engine, card: LocalCard, blocks: int) -> list[int]:
     """Store a prompt on the card. Its first block decides that."""
     before = card.stats()["keys"]
-    while card.stats()["keys"] == before:
+    while card.stats()["keys"] < before + 2:  # A block and its marker. A probe stores one key.
         prompt = testbed.tokens(DENSE.block_size + 1)
         engine.complete(prompt)
     prompt += testbed.tokens((blocks - 1) * DENSE.block_size)
