@@ -67,7 +67,7 @@ def _section(name: str, docs: Path) -> str:
         body = f"![TTFT, throughput and hit ratio of a small model on CPU](plots/serving.svg)\n\n{body}"
     if name == "overload":
         body = f"![TTFT and useful bytes by load, on emulated GPUs](plots/overload.svg)\n\n{summary(result)}"
-    caption = "{started:.10}, {cores} cores of {cpu}, TCP congestion control {tcp_congestion_control}"
+    caption = "{started:.10}, {cores} cores of {cpu}, default TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 
 
