@@ -92,7 +92,7 @@ def _parser() -> argparse.ArgumentParser:
         type=lambda text: text.split(","),
         help="columns to measure (transfer, peers, backends, failures)",
     )
-    add("--trace", type=Path, help="default: Mooncake's conversation trace if present, or a synthetic one")
+    add("--trace", type=Path, help="Mooncake or agentic trace (default: generated conversations)")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
     add("--spdk", type=Path, help="a built SPDK source tree to compare with (initiator)")
     return parser

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.replay.synthetic import load_prompts
-from controlplane.replay.trace import locate_trace
 
 _CONVERSATION_TRACE_REQUESTS = 12_031
 
@@ -26,6 +25,5 @@ class Options:
 
     def load_trace(self) -> tuple[str, list[list[bytes]]]:
         """Return the name of the selected trace and its prompts."""
-        path = self.trace or locate_trace()
-        prompts = load_prompts(path, 200 if self.quick else _CONVERSATION_TRACE_REQUESTS)
-        return path.name if path else "synthetic", prompts
+        prompts = load_prompts(self.trace, 200 if self.quick else _CONVERSATION_TRACE_REQUESTS)
+        return self.trace.name if self.trace else "synthetic", prompts

@@ -13,7 +13,6 @@ from bench.options import Options
 from bench.results import Result, require
 from controlplane.local import LocalCluster
 from controlplane.replay.replayer import Prompt, Replayer
-from controlplane.replay.trace import locate_trace, read_trace
 
 _CARDS = 4
 _PERCENTS = (5, 10, 25)
@@ -74,13 +73,10 @@ def optimal_hits(prompts: Sequence[Prompt], capacity: int) -> int:
 
 
 def _workloads(options: Options) -> Iterator[tuple[str, Sequence[Prompt]]]:
-    """Yield the selected trace, or else all available traces and the generated chats."""
+    """Yield the selected trace, or else the generated workloads."""
+    yield options.load_trace()
     if options.trace or options.quick:
-        yield options.load_trace()
         return
-    if trace := locate_trace():
-        for path in sorted(trace.parent.glob("*.jsonl")):
-            yield path.stem, [row.keys for row in read_trace(path)]
     yield "chats", generate_chats().turns
     yield "chats with a system prompt", generate_chats(system_tokens=2000).turns
 

@@ -119,9 +119,3 @@ def _read_lines(path: Path, model: type[_Line], limit: int | None) -> Iterator[_
                 first = error.errors()[0]
                 field = ".".join(map(str, first["loc"])) + ": " if first["loc"] else ""
                 raise TraceError(f"{path}:{number}: {field}{first['msg']}") from error
-
-
-def locate_trace() -> Path | None:
-    """Return Mooncake's conversation trace if it is in `../shared/traces`, next to the repository."""
-    path = (Path(__file__).parent / "../../../shared/traces/conversation_trace.jsonl").resolve()
-    return path if path.is_file() else None

@@ -202,7 +202,7 @@ def _add_trace_options(command: argparse.ArgumentParser, min_requests: int) -> N
         "--trace",
         type=Path,
         metavar="FILE",
-        help="Mooncake or agentic trace (default: Mooncake's conversations if present, or synthetic ones)",
+        help="Mooncake or agentic trace (default: generated conversations)",
     )
     command.add_argument(
         "--requests",

@@ -18,7 +18,7 @@ from controlplane.apps.akv.demo_checks import FAULT_CHECKS, POLL_MS, FaultChecks
 from controlplane.local import LocalCluster, LocalClusterError, WaitTimeoutError
 from controlplane.replay.replayer import Prompt, Replayer, unlimited_cache_hits
 from controlplane.replay.synthetic import load_prompts
-from controlplane.replay.trace import TraceError, locate_trace
+from controlplane.replay.trace import TraceError
 from controlplane.replay.traffic import Traffic
 
 # A shorter trace may leave cards without dialogs.
@@ -67,7 +67,7 @@ def run(options: argparse.Namespace) -> int:
     def log(message: str) -> None:
         print(f"[{time.monotonic() - started:6.1f} s] {message}", flush=True)
 
-    trace = options.trace or locate_trace()
+    trace = options.trace
     prompts = load_prompts(trace, options.requests)
     if len(prompts) < MIN_REQUESTS:
         raise TraceError(f"the demo needs at least {MIN_REQUESTS} requests, but {trace} has {len(prompts)}")

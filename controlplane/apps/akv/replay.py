@@ -14,14 +14,14 @@ import akv_client
 from controlplane.apps.akv.progress import with_progress
 from controlplane.replay.replayer import Replayer, ReplayStats, unlimited_cache_hits
 from controlplane.replay.synthetic import load_workload
-from controlplane.replay.trace import block_key, locate_trace
+from controlplane.replay.trace import block_key
 
 _EXIT_WRONG_BLOCK, _EXIT_DEGRADED = 1, 3
 _CALL_TIMEOUT = 30.0
 
 
 def run(options: argparse.Namespace) -> int:
-    requests = load_workload(options.trace or locate_trace(), options.requests, options.concurrency).requests
+    requests = load_workload(options.trace, options.requests, options.concurrency).requests
     with akv_client.connect(
         options.socket,
         namespace=options.namespace,

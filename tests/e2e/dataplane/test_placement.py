@@ -5,14 +5,15 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 from akv_client import Client, Status
 
 from bench.chats import generate_chats
 from controlplane.local import LocalCluster
-from controlplane.replay.trace import read_trace
-from tests.support.paths import REPO_ROOT
+from controlplane.replay.synthetic import load_prompts
+from tests.support.traces import each_trace
 
 Prompt = list[bytes]
 
@@ -107,14 +108,11 @@ def test_chats_behind_a_system_prompt_spread_and_stay_whole(
     assert sum(losses) == pytest.approx(1), "every chat depends on exactly one card"
 
 
-@pytest.mark.parametrize("name", ["conversation_trace", "synthetic_trace", "toolagent_sample"])
-def test_traces_are_stored_with_little_duplication(name: str) -> None:
-    path = REPO_ROOT.parent / "shared" / "traces" / f"{name}.jsonl"
-    if not path.exists():
-        pytest.skip(f"{path} is not present")
+@each_trace("*.jsonl")
+def test_traces_are_stored_with_little_duplication(trace: Path | None) -> None:
     with deploy(8) as deployment:
-        assert deployment.serve(row.keys for row in read_trace(path)) == 0
-        print(f"{name}: amplification={deployment.amplification():.3f}")
+        assert deployment.serve(load_prompts(trace, 12_031)) == 0
+        print(f"amplification={deployment.amplification():.3f}")
         assert deployment.amplification() <= 1.25
 
 

@@ -11,7 +11,8 @@ import pytest
 
 from controlplane.replay.replayer import unlimited_cache_hits
 from controlplane.replay.synthetic import TraceGenerator, load_prompts
-from controlplane.replay.trace import TraceError, locate_trace, read_trace
+from controlplane.replay.trace import TraceError, read_trace
+from tests.support.traces import each_trace
 
 
 def line(**overrides: object) -> str:
@@ -50,11 +51,12 @@ def test_unlimited_cache_stops_at_the_first_missing_block() -> None:
     assert unlimited_cache_hits([[b"a", b"b", b"c"], [b"a", b"b", b"c"], [b"a", b"x", b"c"]]) == [0, 3, 1]
 
 
-@pytest.mark.skipif(locate_trace() is None, reason="Mooncake's conversation trace is not available")
-def test_hit_ratio_of_the_conversation_trace() -> None:
-    prompts = load_prompts(locate_trace(), 12_031)
-    assert sum(map(len, prompts)) == 288_500
-    assert round(sum(unlimited_cache_hits(prompts)) / 288_500, 5) == 0.36641
+@each_trace("conversation_trace.jsonl")
+def test_conversations_have_their_documented_hit_ratio(trace: Path | None) -> None:
+    prompts = load_prompts(trace, 12_031)
+    blocks = sum(map(len, prompts))
+    ratio = round(sum(unlimited_cache_hits(prompts)) / blocks, 5)
+    assert (blocks, ratio) == ((288_500, 0.36641) if trace else (290_292, 0.36482))
 
 
 def test_synthetic_trace_resembles_the_conversation_trace() -> None:

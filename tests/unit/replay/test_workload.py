@@ -14,10 +14,7 @@ from controlplane.replay.workload import Workload, read_workload
 from controlplane.sizing.curve import UNLIMITED, compute_curve
 from controlplane.sizing.layout import Layout
 from tests.support.akv_command import write_conversations, write_trace
-from tests.support.paths import REPO_ROOT
-
-AGENTIC_TRACE = REPO_ROOT.parent / "shared/traces/agentic"
-needs_trace = pytest.mark.skipif(not AGENTIC_TRACE.exists(), reason="the agentic trace is not available")
+from tests.support.traces import each_trace
 
 
 def unlimited_hit_ratio(workload: Workload) -> float:
@@ -56,13 +53,6 @@ def test_error_names_the_file_and_line(tmp_path: Path, turn: str, reason: str) -
         read_workload(path)
 
 
-@needs_trace
-def test_agentic_trace_has_its_published_hit_ratio() -> None:
-    workload = read_workload(AGENTIC_TRACE)
-    assert (workload.conversations, len(workload.requests)) == (355, 24_015)
-    assert round(unlimited_hit_ratio(workload), 3) == 0.963
-
-
 def test_memory_does_not_grow_with_the_length_of_prompts(tmp_path: Path) -> None:
     path = write_conversations(tmp_path / "trace", [(0.0, [[0, 200_000]])] * 100)
     tracemalloc.start()
@@ -73,9 +63,14 @@ def test_memory_does_not_grow_with_the_length_of_prompts(tmp_path: Path) -> None
         tracemalloc.stop()
 
 
-def test_generated_agents_resemble_the_agentic_trace() -> None:
-    workload = Workload.from_conversations(generate_agents(), 64)
+@each_trace("agentic")
+def test_agents_have_the_statistics_of_the_agentic_trace(trace: Path | None) -> None:
+    if trace:
+        workload = read_workload(trace)
+        assert (workload.conversations, len(workload.requests)) == (355, 24_015)
+    else:
+        workload = Workload.from_conversations(generate_agents(), 64)
     assert len(workload.requests) == pytest.approx(24_015, rel=0.1)
     assert statistics.median(r.tokens for r in workload.requests) == pytest.approx(106_546, rel=0.1)
     assert len(workload.requests) / workload.seconds == pytest.approx(0.45, rel=0.2)
-    assert unlimited_hit_ratio(workload) == pytest.approx(0.963, abs=0.01)
+    assert unlimited_hit_ratio(workload) == pytest.approx(0.963, abs=0.0005 if trace else 0.01)
