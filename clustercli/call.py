@@ -36,6 +36,10 @@ class CallError(Exception):
         self.transient = transient
 
 
+class UnsupportedCallError(CallError):
+    """The target has no such call, as with `akv serve` and the commands that need a cluster."""
+
+
 def call_cluster(
     target: Target,
     timeout: float,
@@ -90,12 +94,20 @@ def _to_call_error(error: grpc.RpcError, target: Target, timeout: float, action:
         return CallError(
             f"{action}: {_describe_connection_failure(target, details)}", EXIT_UNREACHABLE, transient=True
         )
+    if code is grpc.StatusCode.UNIMPLEMENTED and target.is_socket:
+        return UnsupportedCallError(
+            f"{action}: {target} does not offer this; without a cluster, `akv serve` answers stats, doctor, "
+            "alarms, cards and dashboard",
+            EXIT_FAILED,
+        )
     return CallError(f"{action}: {target} returned {code.name}: {details}", EXIT_FAILED)
 
 
 def _describe_connection_failure(target: Target, details: str) -> str:
     """Infer the cause from the error text, because gRPC reports TLS failures as plain UNAVAILABLE."""
     lowered = details.lower()
+    if target.is_socket and "permission denied" in lowered:
+        return f"no permission to use {target}; run clustercli as root, or as a user who may write to it"
     if target.credentials is None and ("socket closed" in lowered or "reset" in lowered):
         return (
             f"{target} closed the connection; if it runs with AWC_SECURITY=mtls, pass --ca, --cert and "
@@ -108,4 +120,4 @@ def _describe_connection_failure(target: Target, details: str) -> str:
         )
     if target.credentials is not None and "socket closed" in lowered:
         return f"{target} rejected the certificate of {target.credentials.identity}; see its log"
-    return f"cannot connect to {target}; start awide-cluster there, or choose another host with --host"
+    return f"cannot connect to {target}; start awide-cluster or `akv serve` there, or pass another --host"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import grpc
 from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port, unix_target
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
 from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.server_paths import SYSTEM_PATHS, default_paths
 
 DEFAULT_PORT = 5000
 LOOPBACK = "127.0.0.1"
@@ -54,11 +57,11 @@ class Target:
 
 
 def read_target(
-    host: str | None, ca: Path | None, cert: Path | None, key: Path | None, socket: Path = ADMIN_SOCKET
+    host: str | None, ca: Path | None, cert: Path | None, key: Path | None, admin_socket: Path = ADMIN_SOCKET
 ) -> Target:
     """Build the target from --host, --ca, --cert and --key.
 
-    Without options, the target is the local admin socket if it exists, and 127.0.0.1 otherwise.
+    Without options, the target is the local admin socket, or else a running `akv serve`, or else 127.0.0.1.
 
     Raises:
         TargetError: An option is invalid, or a non-loopback IP address was given without credentials.
@@ -66,8 +69,8 @@ def read_target(
     files = _credential_files(ca, cert, key)
     credentials = _load(files) if files is not None else None
     if host is None:
-        if credentials is None and socket.is_socket():
-            return Target(f"{_SOCKET_SCHEME}{socket}")
+        if credentials is None and (local := _local_socket(admin_socket)):
+            return Target(f"{_SOCKET_SCHEME}{local}")
         host = LOOPBACK
     if host.startswith(_SOCKET_SCHEME):
         if credentials is not None:
@@ -83,6 +86,25 @@ def read_target(
             "issue) to encrypt the connection"
         )
     return Target(str(endpoint), credentials, files)
+
+
+def _local_socket(admin_socket: Path) -> Path | None:
+    if admin_socket.is_socket():
+        return admin_socket
+    servers = (default_paths().api_socket, SYSTEM_PATHS.api_socket)
+    return next(filter(_may_be_served, servers), None)
+
+
+def _may_be_served(path: Path) -> bool:
+    """Return False if the socket is missing, or was left by a killed server."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        try:
+            probe.connect(str(path))
+        except PermissionError:
+            return os.path.exists(path)
+        except OSError:
+            return False
+    return True
 
 
 def _credential_files(ca: Path | None, cert: Path | None, key: Path | None) -> CredentialFiles | None:

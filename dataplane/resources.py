@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 from akv.v1 import plan_pb2
 
+from controlplane.base.cgroups import cgroup_limit, memory_limit
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
@@ -75,7 +76,7 @@ def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[s
 def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     """Fit the budgets into the cgroup's memory limit, and warn if that lowers `shared_memory_size`."""
     shared, inline = config.shared_memory_size, max(_INLINE_BYTES, 4 * config.max_value_size)
-    limit = _cgroup_limit(root, "memory", "memory.max", "memory.limit_in_bytes")
+    limit = memory_limit(root)
     if limit is None:
         return MemoryBudgets(shared, inline)
     # SPDK's heap is in ordinary pages.
@@ -121,28 +122,13 @@ def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
     problem = f"hugepages_size: {size} needs {needed} hugepages of 2 MiB, but"
     if found < needed:
         return [f"{problem} {found} are free; run `sysctl vm.nr_hugepages={total + needed - found}`"]
-    limit = _cgroup_limit(root, "hugetlb", "hugetlb.2MB.max", "hugetlb.2MB.limit_in_bytes")
+    limit = cgroup_limit(root, "hugetlb", "hugetlb.2MB.max", "hugetlb.2MB.limit_in_bytes")
     if limit is not None and limit // _HUGEPAGE_BYTES < needed:
         return [
             f"{problem} this container may use {limit // _HUGEPAGE_BYTES}; "
             f"set its request and limit to hugepages-2Mi: {2 * needed}Mi"
         ]
     return []
-
-
-def _cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int | None:
-    """Return the lowest limit of this process's cgroup and its ancestors, or None if there is none.
-
-    A privileged container shares the host's cgroup namespace, so its limit is not at the mount's root.
-    """
-    entries = [line.split(":", 2) for line in _read_text(root / "proc/self/cgroup").splitlines()]
-    groups = {hierarchy: Path(path.lstrip("/")) for _, hierarchy, path in entries}
-    limits = []
-    for hierarchy, name in (("", v2_file), (controller, v1_file)):
-        group = groups.get(hierarchy, Path())
-        for directory in (group, *group.parents):
-            limits.append(_read_int(root / "sys/fs/cgroup" / hierarchy / directory / name))
-    return min((limit for limit in limits if limit is not None), default=None)
 
 
 def rdma_problems(config: GatewayConfig, cards: int, root: Path = _ROOT) -> list[str]:

@@ -17,7 +17,7 @@ from typing import Any
 from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2
 from google.protobuf.message import Message
 
-from clustercli.call import CallError
+from clustercli.call import CallError, UnsupportedCallError
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import escape_document, to_document
 from clustercli.render.traffic import eviction_text, period_text, rates_text, traffic_warnings
@@ -42,6 +42,7 @@ class _Source:
     interval: float = REFRESH_SECONDS
     data: Document | None = None
     error: str | None = None
+    supported: bool = True
     fetched_at: float = 0.0
     due_at: float = 0.0
     task: asyncio.Task[None] | None = None
@@ -50,6 +51,10 @@ class _Source:
         try:
             self.data = await asyncio.get_running_loop().run_in_executor(pool, self.fetch)
             self.error, self.fetched_at = None, time.monotonic()
+            self.supported = True
+        except UnsupportedCallError:
+            self.supported = False
+            self.error = None
         except CallError as error:
             self.error = str(error).removeprefix("dashboard").lstrip(": ")
         finally:
@@ -59,7 +64,13 @@ class _Source:
     def document(self) -> Document:
         age = None if self.data is None else time.monotonic() - self.fetched_at
         stale = self.error is not None or (age or 0) > STALE_SECONDS
-        return {"data": self.data, "error": self.error, "age_seconds": age, "stale": stale}
+        return {
+            "data": self.data,
+            "error": self.error,
+            "age_seconds": age,
+            "stale": stale,
+            "supported": self.supported,
+        }
 
 
 class DashboardState:

@@ -57,7 +57,7 @@ def eviction_text(usage: Document) -> str:
 
 def period_text(traffic: Document) -> str:
     if not traffic["window_seconds"]:
-        return "The leader is new, and has the first numbers 25 s after its election."
+        return "The first numbers come 25 s after a start or a leader's election."
     return f"Averages over {traffic['window_seconds']:.0f} s, until {traffic['age_seconds']:.0f} s ago."
 
 

@@ -94,7 +94,8 @@ class GatewayReporter:
                 backoff.reset()
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
-    async def _send(self, channel: grpc.aio.Channel) -> None:
+    def next_report(self) -> cache_pb2.ReportGatewayRequest:
+        """Return the report for the latest `update`. Its traffic sample repeats until `acknowledge`."""
         reading, now = self._reading, time.monotonic()
         assert reading is not None, "the first report waits for the first status"
         report = cache_pb2.ReportGatewayRequest(
@@ -104,6 +105,12 @@ class GatewayReporter:
             traffic=self._sampler.sample(reading, now),
         )
         report.MergeFrom(self._report)
-        stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
-        await stub.ReportGateway(report, timeout=CALL_SECONDS)
+        return report
+
+    def acknowledge(self) -> None:
         self._sampler.acknowledge()
+
+    async def _send(self, channel: grpc.aio.Channel) -> None:
+        stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
+        await stub.ReportGateway(self.next_report(), timeout=CALL_SECONDS)
+        self.acknowledge()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import logging
+import os
 import signal
 from collections.abc import Sequence
 from pathlib import Path
 
 import psutil
 import pytest
+import structlog
 
 from controlplane.apps.akv.cli import main
 from tests.support.procs import Program, python_environment, python_module
@@ -19,10 +22,19 @@ START_TIMEOUT = 180.0
 def run_akv(*arguments: object) -> object:
     """Run the command in this process and return its exit code."""
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    # `akv serve` sets these for the whole process.
+    log_config = structlog.get_config()
+    log_handlers = logging.root.handlers[:]
+    log_level = logging.root.level
+    umask = os.umask(0o022)
     try:
         with pytest.raises(SystemExit) as exit_info:
             main([str(argument) for argument in arguments])
     finally:
+        os.umask(umask)
+        structlog.configure(**log_config)
+        logging.root.handlers[:] = log_handlers
+        logging.root.setLevel(log_level)
         for number, handler in handlers.items():
             signal.signal(number, handler)
     return exit_info.value.code

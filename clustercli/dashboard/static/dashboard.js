@@ -221,7 +221,7 @@ function nodes({ nodes }) {
     node.memory_total_bytes ? bytes(node.memory_total_bytes) : "–",
     node.shards,
   ]);
-  return table(["Node", "State", "GPUs", "Memory", "Shards"], rows, "No GPU host runs akv-agent.");
+  return table(["Node", "State", "GPUs", "Memory", "Shards"], rows);
 }
 
 function shards({ shards, unplaced, waiting }) {
@@ -239,7 +239,7 @@ function shards({ shards, unplaced, waiting }) {
       shard.address,
     ]),
   ];
-  const list = table(["Shard", "State", "Node", "Address"], rows, "No model is scheduled.");
+  const list = table(["Shard", "State", "Node", "Address"], rows);
   return [waiting && notice("warn", waiting), list];
 }
 
@@ -253,7 +253,6 @@ function events({ events }) {
 }
 
 function fabrics({ fabrics }) {
-  if (!fabrics.length) return empty("No node reports an InfiniBand or RoCE port.");
   return fabrics.map((fabric) => {
     const facts = [fabric.kind, count(fabric.node_ids.length, "node")];
     if (fabric.scan_age_seconds !== null) {
@@ -359,7 +358,7 @@ function fillTile({ cards }) {
 }
 
 function gatewaysTile({ gateway_count: all, late_gateway_count: late, window_seconds }) {
-  if (!window_seconds) return ["unknown", "the leader is new", "muted"];
+  if (!window_seconds) return ["unknown", "no numbers yet", "muted"];
   return all ? [`${all - late} of ${all}`, "reporting", late ? "warn" : "good"] : ["none", "", "muted"];
 }
 
@@ -390,6 +389,17 @@ const PANELS = {
   nodes: ["Nodes", "nodes", nodes],
   shards: ["Shards", "shards", shards],
 };
+// The fleet is optional, so its sources appear only once they have something to show.
+const FLEET_ITEMS = {
+  fabrics: ({ fabrics }) => fabrics,
+  nodes: ({ nodes }) => nodes,
+  shards: ({ shards, unplaced }) => [...shards, ...unplaced],
+};
+
+function isShown([, name], state) {
+  const { data, supported } = state[name];
+  return name in FLEET_ITEMS ? data !== null && FLEET_ITEMS[name](data).length > 0 : supported;
+}
 
 const ageText = (seconds) => (seconds === null ? "age unknown" : `${duration(seconds)} old`);
 
@@ -436,7 +446,7 @@ function renderPanel(section, [title, name, render], state) {
 }
 
 function renderPage(state, offline) {
-  const name = state.members.data?.cluster_name ?? "";
+  const name = (state.members.data ?? state.cards.data)?.cluster_name ?? "";
   const standing = state.status.data?.alarms.length;
   const stale = Object.values(state).some((source) => source.stale);
   const connection = offline ? "no response from clustercli dashboard" : stale ? "stale data" : "live";
@@ -445,9 +455,13 @@ function renderPage(state, offline) {
   patch(document.getElementById("connection"), [badge(connection)]);
   patch(
     document.getElementById("summary"),
-    TILES.map((tile) => renderTile(tile, state)),
+    TILES.filter((tile) => isShown(tile, state)).map((tile) => renderTile(tile, state)),
   );
-  for (const [id, panel] of Object.entries(PANELS)) renderPanel(document.getElementById(id), panel, state);
+  for (const [id, panel] of Object.entries(PANELS)) {
+    const section = document.getElementById(id);
+    if (isShown(panel, state)) renderPanel(section, panel, state);
+    else section.replaceChildren();
+  }
 }
 
 let last = null;

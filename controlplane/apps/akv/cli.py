@@ -12,12 +12,15 @@ from pathlib import Path
 
 from akv_client import ClientError
 
-from controlplane.apps.akv import demo, replay, size, up
+from controlplane.apps.akv import demo, replay, serve, size
+from controlplane.base.addresses import canonical_address
+from controlplane.base.config.errors import ConfigError
 from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.version import program_version
 from controlplane.local import LocalClusterError
 from controlplane.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from controlplane.replay.workload import DEFAULT_CONCURRENCY
+from controlplane.server.errors import ServerError
 from controlplane.sizing.layout import DTYPE_BYTES, Engine
 from controlplane.sizing.report import Deployment
 
@@ -34,7 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except KeyboardInterrupt:
         print("akv: interrupted", file=sys.stderr)
         sys.exit(_EXIT_INTERRUPTED)
-    except (LocalClusterError, ClientError, OSError, ValueError) as error:
+    except (LocalClusterError, ServerError, ConfigError, ClientError, OSError, ValueError) as error:
         print(f"akv: {error}", file=sys.stderr)
         sys.exit(_EXIT_ERROR)
 
@@ -47,7 +50,7 @@ def _interrupt_once(*_: object) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser("akv", description="Size a cache, or try a card cluster on one machine.")
+    parser = argparse.ArgumentParser("akv", description="Run, size and check a KV cache.")
     parser.add_argument("--version", action="version", version=program_version("akv"))
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
@@ -55,24 +58,9 @@ def _parser() -> argparse.ArgumentParser:
     command.set_defaults(run=size.run)
     _add_size_options(command)
 
-    command = commands.add_parser("up", help="run a local cluster until Ctrl-C", description=up.__doc__)
-    command.set_defaults(run=up.run)
-    _add_backend_option(command)
-    command.add_argument(
-        "--cards",
-        type=_integer(1, MAX_CARD_LIMIT),
-        metavar="N",
-        help="number of cards (default: as in the last run, or 4)",
-    )
-    command.add_argument(
-        "--dir", type=Path, default="~/.cache/akv/cluster", help="data directory (default: %(default)s)"
-    )
-    command.add_argument(
-        "--capacity",
-        type=_capacity,
-        metavar="SIZE",
-        help="size of each card, such as 512M or 4G (default: as in the last run, or 1G)",
-    )
+    command = commands.add_parser("serve", help="run the cache on this server", description=serve.__doc__)
+    command.set_defaults(run=serve.run)
+    _add_serve_options(command)
 
     command = commands.add_parser(
         "demo",
@@ -111,6 +99,41 @@ def _parser() -> argparse.ArgumentParser:
         "--allow-evictions", action="store_true", help="tolerate blocks that vanish between lookup and read"
     )
     return parser
+
+
+def _add_serve_options(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "drives",
+        nargs="*",
+        type=Path,
+        metavar="DRIVE",
+        help="blank block device, file or directory (default: the drives of the last run, or a file in DIR)",
+    )
+    command.add_argument(
+        "--capacity",
+        type=_capacity,
+        metavar="SIZE",
+        help="size of each new card, such as 512M or 4T (default: all of a device, half of a directory's "
+        "free space, and in DIR a quarter, up to 64G)",
+    )
+    command.add_argument(
+        "--dir",
+        type=Path,
+        help="directory for sockets, state and the log (default: ~/.cache/akv/server, or for root /run/akv "
+        "and /var/lib/akv)",
+    )
+    command.add_argument("--group", help="group that may use the cache (default: yours, also under sudo)")
+
+    service = command.add_argument_group("options that the installer uses")
+    service.add_argument("--prepare", action="store_true", help="format and remember the drives, then exit")
+    service.add_argument("--card-user", metavar="USER", help="run the cards as this user")
+    service.add_argument(
+        "--cluster-address",
+        type=canonical_address,
+        metavar="IP",
+        help="run no gateway, and serve the cards to a cluster at this address, from port 4420 up",
+    )
+    service.add_argument("--secret-file", type=Path, metavar="FILE", help="the cards' DH-HMAC-CHAP secret")
 
 
 def _add_size_options(command: argparse.ArgumentParser) -> None:

@@ -117,7 +117,7 @@ class ClusterQueries:
         alarms: list[Alarm] = []
         if state.snapshot is not None:
             faults = {serial: summary.gateways for serial, summary in reports.card_faults.items()}
-            alarms += gateway_alarms(state.snapshot, faults)
+            alarms += gateway_alarms((entry.serial for entry in state.snapshot.registry), faults)
             alarms += namespace_alarms(state.snapshot)
             client = self._connection.client
             try:

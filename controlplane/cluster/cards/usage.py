@@ -46,22 +46,24 @@ class CardUsageReader:
 
     async def _read_card(self, card: CardRecord) -> pb.CardUsage:
         # All paths at once, so that dead ones cost one timeout in total.
-        readings = await asyncio.gather(*(self._read_path(card, path) for path in card.paths))
+        readings = await asyncio.gather(
+            *(read_usage(self._identifier, card.xdp_serial, card.nqn, path) for path in card.paths)
+        )
         no_path = pb.CardUsage(xdp_serial=card.xdp_serial, error="the card has no address")
         return min(readings, key=lambda usage: bool(usage.error), default=no_path)
 
-    async def _read_path(self, card: CardRecord, path: CardPath) -> pb.CardUsage:
-        try:
-            found = await self._identifier.identify(path, card.nqn)
-        except IdentifyError as error:
-            return pb.CardUsage(xdp_serial=card.xdp_serial, error=str(error))
-        if found.serial != card.xdp_serial:
-            return pb.CardUsage(
-                xdp_serial=card.xdp_serial, error=f"card {found.serial} answers at its address"
-            )
-        return pb.CardUsage(
-            xdp_serial=card.xdp_serial,
-            capacity_bytes=found.capacity_bytes,
-            used_bytes=found.used_bytes,
-            eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
-        )
+
+async def read_usage(identifier: CardIdentifier, serial: str, nqn: str, path: CardPath) -> pb.CardUsage:
+    """Read a card's fill through one path. A failure is reported in the `error` field."""
+    try:
+        found = await identifier.identify(path, nqn)
+    except IdentifyError as error:
+        return pb.CardUsage(xdp_serial=serial, error=str(error))
+    if found.serial != serial:
+        return pb.CardUsage(xdp_serial=serial, error=f"card {found.serial} answers at its address")
+    return pb.CardUsage(
+        xdp_serial=serial,
+        capacity_bytes=found.capacity_bytes,
+        used_bytes=found.used_bytes,
+        eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
+    )

@@ -144,25 +144,25 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
 
 
-def gateway_alarms(snapshot: ClusterSnapshot, faults: Mapping[str, Mapping[str, int]]) -> Iterator[Alarm]:
+def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int]]) -> Iterator[Alarm]:
     """Yield the warnings about cards that fail on the data path, which their exporters may not see.
 
     Args:
-        snapshot: Only its registered cards count, so that a gateway cannot invent alarms without limit.
+        serials: Only these cards count, so that a gateway cannot invent alarms without limit.
         faults: Number of gateways by serial and fault.
     """
-    for entry in snapshot.registry:
-        counts = dict(faults.get(entry.serial, {}))
+    for serial in serials:
+        counts = dict(faults.get(serial, {}))
         if saturated := counts.pop(SATURATED, 0):
             text = f"gateways whose transfers queue for it: {saturated}"
             remedy = "check the rate of its link and drive, or add cards"
-            yield Alarm("warning", "card-saturated", entry.serial, text, remedy)
+            yield Alarm("warning", "card-saturated", serial, text, remedy)
         if slow := counts.pop(SLOW, 0):
             text, remedy = (
                 f"gateways that find it slow: {slow}",
                 "check the load on the card, its drive and link",
             )
-            yield Alarm("warning", "card-slow", entry.serial, text, remedy)
+            yield Alarm("warning", "card-slow", serial, text, remedy)
         if counts:
             listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))
             remedy = (
@@ -171,7 +171,7 @@ def gateway_alarms(snapshot: ClusterSnapshot, faults: Mapping[str, Mapping[str, 
                 else "check the card and the storage network; the gateways' logs have the details"
             )
             yield Alarm(
-                "warning", "card-unreachable", entry.serial, f"gateways that cannot use it: {listed}", remedy
+                "warning", "card-unreachable", serial, f"gateways that cannot use it: {listed}", remedy
             )
 
 

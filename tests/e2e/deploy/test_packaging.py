@@ -94,13 +94,12 @@ def installed(tmp_path_factory: pytest.TempPathFactory, dist: Path) -> Path:
 
 @pytest.fixture
 def gateway_socket(installed: Path, short_path: Path) -> Iterator[Path]:
-    """The socket of a cluster that runs only installed programs, and etcd."""
-    (installed / "etcd").symlink_to(TOOLS / "etcd")
-    options: list[str | Path] = ["--dir", short_path, "--cards", "1", "--capacity", "64M"]
+    """The socket of a server that runs only installed programs."""
+    options: list[str | Path] = ["--dir", short_path, "--capacity", "64M"]
     with Program(
-        ["env", "--chdir", short_path, installed / "akv", "up", *options], env=clean_environment()
-    ) as up:
-        up.wait_line("Ready", START_TIMEOUT)
+        ["env", "--chdir", short_path, installed / "akv", "serve", *options], env=clean_environment()
+    ) as server:
+        server.wait_line("Ready", START_TIMEOUT)
         yield short_path / "gateway.sock"
 
 

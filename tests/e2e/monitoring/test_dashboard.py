@@ -1,4 +1,4 @@
-"""The dashboard and the alert rules against a real Prometheus that scrapes `akv up`."""
+"""The dashboard and the alert rules against a real Prometheus that scrapes a local cluster."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ import urllib.request
 from functools import partial
 from pathlib import Path
 from string import Template
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlencode
 
 import akv_client
 import yaml
 
+from controlplane.local import LocalCluster
 from tests.support.addresses import LoopbackNet
-from tests.support.akv_command import START_TIMEOUT, start_akv
+from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 from tests.support.prometheus import PORT, RULES_FILE, alert_rules, is_ready, scrape_checked, start_prometheus
@@ -47,8 +48,8 @@ def dashboard_queries() -> list[str]:
 
 def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
-    with start_akv("up", "--dir", short_path, "--cards", 2, "--capacity", "64M") as up:
-        target = urlsplit(up.wait_line("Metrics:", START_TIMEOUT).split()[1]).netloc
+    with LocalCluster(short_path, cards=2, capacity=64 << 20, hosts=1, http=True) as cluster:
+        target = cluster.gateway.settings["metrics"]
         job = {"job_name": "akv", "scrape_interval": "1s", "static_configs": [{"targets": [target]}]}
         (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
         with (
@@ -78,7 +79,7 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
             # It exists only during a fault. tests/unit/gateway/test_status.py covers it.
             names.remove("xkv_gateway_storage_group_fault")
-            # `akv up` has no certificates. tests/e2e/gateway/test_modes.py covers their metric.
+            # A local cluster has no certificates. tests/e2e/gateway/test_modes.py covers their metric.
             # A scrape that times out marks every series stale, so look back beyond it.
             absent = {name for name in names if not query(address, f"last_over_time({name}[5m])")}
             assert absent == {"xkv_gateway_certificate_expiry_timestamp_seconds"}

@@ -13,16 +13,16 @@ from tests.support.akv_command import run_akv, write_trace
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("up --cards 0", "from 1 to 64"),
-        ("up --cards 65", "from 1 to 64"),
-        ("up --capacity lots", "such as 512M"),
-        ("up --capacity 1K", "at least 16M"),
-        ("up --capacity 1.5G", "whole-number"),
-        ("up --dir new --capacity 9999T", "MiB free"),
-        ("up --dir .", "contains other files"),
-        ("up --dir bad.jsonl", "cannot create directory"),
-        ("up --dir " + "x" * 100, "too long"),
-        *((f"up --dir a{character}41", "choose a path without") for character in "#?%,"),
+        ("serve --capacity lots", "such as 512M"),
+        ("serve --capacity 1K", "at least 16M"),
+        ("serve --capacity 1.5G", "whole-number"),
+        ("serve --dir new --capacity 9999T", "has room for"),
+        ("serve --dir . bad.jsonl", "holds other data"),
+        ("serve --group no-such-group", "no group"),
+        ("serve --cluster-address 127.0.0.1", "needs --secret-file"),
+        ("serve --dir bad.jsonl", "cannot create directory"),
+        ("serve --dir " + "x" * 100, "too long"),
+        *((f"serve --dir a{character}41", "choose a path without") for character in "#?%,"),
         ("demo --requests 10", "from 50 to"),
         ("demo --requests x", "got 'x'"),
         ("demo --block-bytes 1", "from 64 to"),
@@ -50,12 +50,10 @@ def test_bad_input_is_explained(
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ["cards.json", "network.json"])
-def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixture[str], name: str) -> None:
-    (short_path / "akv-up.lock").touch()
-    (short_path / name).write_text("{")
-    assert run_akv("up", "--dir", short_path, "--capacity", "16M") == 2
-    assert f"{name} is corrupt" in capsys.readouterr().err
+def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (short_path / "drives.json").write_text("{")
+    assert run_akv("serve", "--dir", short_path, "--capacity", "16M") == 2
+    assert "drives.json is corrupt" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("command", "text"), [("--version", "akv "), ("demo --help", "exit codes")])

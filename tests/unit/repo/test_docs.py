@@ -34,7 +34,7 @@ def test_undocumented_setting_fails_the_build() -> None:
 
 def test_subcommands_are_documented() -> None:
     assert "# clustercli pki issue\n" in "".join(describe_command(clustercli_main, ["clustercli", "pki"]))
-    assert "# akv up\n" in "".join(describe_command(akv_main, ["akv"]))
+    assert "# akv serve\n" in "".join(describe_command(akv_main, ["akv"]))
 
 
 def test_generated_pages_are_current() -> None:

@@ -48,7 +48,9 @@ def test_card_faults_are_warnings_about_registered_cards() -> None:
         table.add("liar", report(number, card_faults={"L0P2": letter, f"X{number}": "hung"}), 0.0)
     table.add("pod", report(2, card_faults={"L0P2": "hung"}), 0.0)
     faults = {serial: summary.gateways for serial, summary in table.summary(0.0).card_faults.items()}
-    slow, limited, slandered = gateway_alarms(SimulatedCluster.of(3).snapshot(), faults)
+    slow, limited, slandered = gateway_alarms(
+        (entry.serial for entry in SimulatedCluster.of(3).snapshot().registry), faults
+    )
     assert (slow.name, slow.subject, slow.text) == ("card-slow", "L0P0", "gateways that find it slow: 2")
     assert limited.text == "gateways that cannot use it: 1 (connection-limit), 1 (hung)"
     assert "--max-connections" in limited.remedy
@@ -61,7 +63,9 @@ def test_a_saturated_card_is_named_until_its_gateways_stop_reporting_it() -> Non
     for reported, expected in ({"L0P1": "saturated"}, [("card-saturated", "L0P1")]), ({}, []):
         table.add("pod", report(0, card_faults=reported), 0.0)
         faults = {serial: summary.gateways for serial, summary in table.summary(0.0).card_faults.items()}
-        alarms = gateway_alarms(SimulatedCluster.of(3).snapshot(), faults)
+        alarms = gateway_alarms(
+            (entry.serial for entry in SimulatedCluster.of(3).snapshot().registry), faults
+        )
         assert [(alarm.name, alarm.subject) for alarm in alarms] == expected
 
 

@@ -1,0 +1,50 @@
+"""The limits of this process's cgroup, in version 1 or 2. `root` is where /sys and /proc are found."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+_ROOT = Path("/")
+
+
+def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int | None:
+    """Return the lowest limit of the cgroup and its ancestors, or None if there is none."""
+    texts = [_read(directory / v2_file) for directory in _directories(root, "")]
+    texts += [_read(directory / v1_file) for directory in _directories(root, controller)]
+    return min((int(text) for text in texts if text.isdecimal()), default=None)
+
+
+def memory_limit(root: Path = _ROOT) -> int | None:
+    """Return the memory limit in bytes, or None if there is none."""
+    return cgroup_limit(root, "memory", "memory.max", "memory.limit_in_bytes")
+
+
+def cpu_limit(root: Path = _ROOT) -> float | None:
+    """Return the CPU quota in cores, or None if there is none."""
+    quotas = []
+    for directory in _directories(root, ""):
+        quota, _, period = _read(directory / "cpu.max").partition(" ")
+        quotas.append((quota, period))
+    for directory in _directories(root, "cpu"):
+        quotas.append((_read(directory / "cpu.cfs_quota_us"), _read(directory / "cpu.cfs_period_us")))
+    return min((int(quota) / int(period) for quota, period in quotas if quota.isdecimal()), default=None)
+
+
+def _directories(root: Path, controller: str) -> list[Path]:
+    """Return the cgroup and its ancestors in a version 1 controller's hierarchy, or for "" in version 2.
+
+    A privileged container shares the host's cgroup namespace, so its limit is not at the mount's root.
+    """
+    group = Path()
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controller in controllers.split(","):
+            group = Path(path.lstrip("/"))
+    return [root / "sys/fs/cgroup" / controller / directory for directory in (group, *group.parents)]
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,113 @@
+"""The read-only part of the cluster API that has a meaning on one server. Other calls are UNIMPLEMENTED."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import asdict
+from typing import Any
+
+import grpc
+from akv.v1 import cache_pb2
+from akv.v1 import cluster_pb2 as pb
+from google.protobuf.message import Message
+
+from controlplane.base.addresses import unix_target
+from controlplane.base.identify import CardIdentifier
+from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.cluster.cards.usage import read_usage
+from controlplane.model.cards import Health
+from controlplane.server.checks import check_server, list_alarms
+from controlplane.server.gateway import Gateway
+from controlplane.server.server import Server
+
+_MAX_CALLS = 32
+
+
+class _Handlers:
+    def __init__(self, server: Server, gateway: Gateway) -> None:
+        self._server = server
+        self._gateway = gateway
+        self._host = socket.gethostname()
+        self._identifier = CardIdentifier(dhchap_secret_file=server.secret_file)
+
+    async def get_traffic(self, _request: bytes, _context: Any) -> cache_pb2.GetTrafficResponse:
+        return self._gateway.reports.traffic(time.monotonic())
+
+    async def get_card_usage(self, _request: bytes, _context: Any) -> pb.GetCardUsageResponse:
+        cards = self._gateway.plan.cards
+        readings = (read_usage(self._identifier, card.serial, card.nqn, card.paths[0]) for card in cards)
+        return pb.GetCardUsageResponse(cards=await asyncio.gather(*readings))
+
+    async def list_alarms(self, _request: bytes, _context: Any) -> pb.ListAlarmsResponse:
+        alarms = list_alarms(self._server, self._gateway, await self._server.problems())
+        return pb.ListAlarmsResponse(alarms=[pb.Alarm(**asdict(alarm)) for alarm in alarms], age_seconds=0)
+
+    async def check_host(self, request: bytes, context: Any) -> pb.CheckHostResponse:
+        if pb.CheckHostRequest.FromString(request).via_host:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only a cluster host can probe other hosts")
+        findings = await check_server(self._server, self._gateway)
+        checks = [pb.HostCheck(**asdict(finding)) for finding in findings]
+        return pb.CheckHostResponse(host=self._host, checks=checks)
+
+    async def list_cards(self, _request: bytes, _context: Any) -> pb.ListCardsResponse:
+        plan = self._gateway.plan
+        slots = {card.serial: card.slot for card in plan.cards}
+        problems = await self._server.problems()
+        response = pb.ListCardsResponse(
+            cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
+        )
+        for number, card in enumerate(self._server.cards, start=1):
+            entry = response.cards.add(
+                xdp_serial=card.serial, nqn=card.drive.nqn, join_seq=number, slot=slots.get(card.serial, -1)
+            )
+            entry.places.add(
+                host=self._host,
+                device=str(card.path),
+                addresses=[str(card.endpoint)],
+                state="running" if card.running else "stopped",
+                health_xdp=Health.SICK if card in problems else Health.HEALTHY,
+                reason=problems.get(card, ""),
+                check="checked",
+                in_use=True,
+            )
+        return response
+
+
+@asynccontextmanager
+async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
+    """Serve on a Unix socket that the server's group can open."""
+    handlers = _Handlers(server, gateway)
+    services: dict[str, dict[str, Any]] = {
+        "akv.v1.CacheService": {"GetTraffic": handlers.get_traffic},
+        "akv.v1.OperatorService": {
+            "CheckHost": handlers.check_host,
+            "GetCardUsage": handlers.get_card_usage,
+            "ListAlarms": handlers.list_alarms,
+            "ListCards": handlers.list_cards,
+        },
+    }
+    api = grpc.aio.server(maximum_concurrent_rpcs=_MAX_CALLS)
+    for service, methods in services.items():
+        table: dict[str, Any] = {
+            name: grpc.unary_unary_rpc_method_handler(method, response_serializer=_serialize)
+            for name, method in methods.items()
+        }
+        api.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, table)])
+    path = server.paths.api_socket
+    api.add_secure_port(unix_target(str(path)), grpc.local_server_credentials(grpc.LocalConnectionType.UDS))
+    await api.start()
+    try:
+        os.chown(path, -1, server.options.group)
+        path.chmod(0o660)
+        yield
+    finally:
+        await api.stop(None)
+
+
+def _serialize(message: Message) -> bytes:
+    return message.SerializeToString()

@@ -1,0 +1,52 @@
+"""`akv serve` when it, its processes or its drives go away."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import akv_client
+import psutil
+from akv.v1 import cluster_pb2
+
+from clustercli.session import Output, Session
+from clustercli.target import Target
+from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
+from tests.support.procs import wait_until
+
+
+def wait_hit(directory: Path) -> None:
+    with akv_client.connect(str(directory / "gateway.sock"), namespace="test") as client:
+        wait_until(lambda: client.match_prefix(["key"]), "the block is found", START_TIMEOUT)
+
+
+def alarm_texts(directory: Path) -> str:
+    session = Session(Target(f"unix:{directory}/server.sock"), Output.JSON, START_TIMEOUT)
+    return " ".join(alarm.text for alarm in session.call("alarms", cluster_pb2.ListAlarmsRequest()).alarms)
+
+
+def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) -> None:
+    first, second = short_path / "first", short_path / "second"
+    socket = str(short_path / "gateway.sock")
+    with start_akv("serve", "--dir", short_path, "--capacity", "16M", first, second) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
+            assert client.put(["key"], [b"value"]) == [akv_client.Status.OK]
+        children = psutil.Process(server.pid).children()
+        for child in children:
+            child.kill()
+        wait_until(lambda: not any(child.is_running() for child in children), "the children are reaped")
+        wait_hit(short_path)
+
+        os.kill(server.pid, signal.SIGKILL)
+        wait_until(lambda: not processes_using(short_path), "the children exit with their parent")
+
+    hidden = second.rename(short_path / "hidden")
+    with start_akv("serve", "--dir", short_path) as server:
+        assert str(second) in server.wait_line("NOT SERVING", START_TIMEOUT)
+        wait_until(lambda: "missing" in alarm_texts(short_path), "an alarm names the missing drive")
+        assert not second.exists()
+        hidden.rename(second)
+        wait_until(lambda: not alarm_texts(short_path), "the card returns", START_TIMEOUT, every=0.5)
+        wait_hit(short_path)
