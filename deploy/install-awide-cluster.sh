@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Installs or uninstalls the cluster service on a storage or witness host.
+# Installs or uninstalls akv as a single server, or as a storage or witness host of a cluster.
 #
 # Idempotent: outdated programs and units are replaced, and existing settings are kept. See
 # docs/deploy/install.md.
 set -euo pipefail
+umask 022 # the services run as another user, and read what this creates
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 readonly here
@@ -11,11 +12,13 @@ readonly program=${0##*/}
 readonly home=/opt/awide
 readonly config=/etc/adp/awide-cluster
 readonly agent_config=/etc/akv
+readonly serve_settings=/etc/akv/serve.env
+readonly serve_state=/var/lib/akv
 readonly links=/usr/local/bin
 readonly units=/etc/systemd/system
 readonly user=awide
 readonly commands=(awide-cluster clustercli akv-card-exporter akv-ping-exporter akv-witness-exporter akv-gateway
-  akv-dataplane akv-softcard akv-nvme akv-agent)
+  akv-dataplane akv-softcard akv-nvme akv-agent akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
 readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/lib/awide-prometheus /var/log/adp /srv/docker/awide/monitoring)
@@ -31,13 +34,27 @@ host=
 address=127.0.0.1
 venv=
 from=
+drives=()
+capacity=
+group=
+card_secret=
+cluster=0
+new_secret=
+gateway_ends=0
 changed=0
 units_changed=0
 
 usage() {
   cat <<END
-Usage: $program [install|uninstall] [options]
+Usage: $program [install|uninstall] [options] [DRIVE...]
 
+Each DRIVE (the path of a blank block device, a file or a directory) becomes a card that returns after a reboot.
+Drives alone make a single server with a gateway. With --host or --address, or on a cluster host, they serve the
+cluster. Without drives, those of the last installation are kept.
+
+  --capacity SIZE        size of each new card (default: all of a device, half of a directory's free space)
+  --group NAME           group that may use a single server's cache, created if needed (default: inference)
+  --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
   --from PATH            source tree, or akv wheel; an akv_client wheel beside it is installed too
                          (default: the tree that contains this script)
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
@@ -80,6 +97,7 @@ require_value() { if [ $# -lt 2 ] || [ -z "$2" ]; then fail 2 "$1 needs a value"
 
 parse() {
   while [ $# -gt 0 ]; do
+    case $1 in --host | --address | --witness | --insecure-loopback | --card-secret) cluster=1 ;; esac
     case $1 in
       install | uninstall) action=$1 ;;
       --dry-run) dry_run=1 ;;
@@ -87,11 +105,17 @@ parse() {
       --insecure-loopback) insecure=1 ;;
       --no-start) start=0 ;;
       --purge) purge=1 ;;
-      --from | --venv | --host | --address | --root)
+      --from | --venv | --host | --address | --root | --capacity | --group)
         require_value "$@"
         printf -v "${1#--}" %s "$2"
         shift
         ;;
+      --card-secret)
+        require_value "$@"
+        card_secret=$2
+        shift
+        ;;
+      /* | [!-]*/*) drives+=("$1") ;;
       -h | --help)
         usage
         exit 0
@@ -104,10 +128,33 @@ parse() {
 
 is_loopback() { [[ $address =~ ^(127\.|::1$) ]]; }
 
+has_cards() { ((${#drives[@]})) || [ -e "$root$serve_settings" ]; }
+
+# setting NAME: prints a value of awide-cluster.env, if there is one.
+setting() {
+  [ -r "$root$config/awide-cluster.env" ] || return 0
+  sed -n -E "s/^[[:space:]]*(export )?$1=[\"']?([^\"' ]*).*/\2/p" "$root$config/awide-cluster.env" | tail -n 1
+}
+
+check_drive_options() {
+  if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
+  if ((${#drives[@]})); then
+    [ "$action" = install ] || fail 2 "uninstall takes no drives"
+    [[ $witness == 0 && $(setting AWC_WITNESS) != 1 ]] || fail 2 "a witness has no cards: omit the drives"
+  else
+    [ -z "$capacity" ] || fail 2 "--capacity requires drives"
+  fi
+  [[ $group == "" || $cluster == 0 ]] || fail 2 "--group is for a single server; a cluster's gateway has client_socket_group"
+  [[ $group =~ ^[A-Za-z0-9_.@-]*$ ]] || fail 2 "--group $group is not a group name"
+  [ -z "$card_secret" ] || grep -qs '^DHHC-1:' "$card_secret" ||
+    fail 2 "--card-secret $card_secret holds no secret: copy $config/card.secret from the first host"
+}
+
 check_options() {
   [[ $root == "" || $root == /* ]] || fail 2 "--root $root is not an absolute path"
   root=${root%/}
   [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge requires uninstall"
+  check_drive_options
   [ "$action" = install ] || return 0
   [[ $address =~ ^[0-9a-fA-F.:]+$ ]] || fail 2 "--address $address is not a literal IPv4 or IPv6 address"
   [[ $host == "" || $host =~ ^[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?$ ]] ||
@@ -210,7 +257,7 @@ source_digest() {
   fi
 }
 
-# Both distributions are installed by path. akv-client is optional: only the `akv` command needs it.
+# Both distributions are installed by path. akv-client is optional: only `akv`, and so drives, need it.
 find_distributions() {
   local client
   from=$(realpath "$from")
@@ -304,6 +351,67 @@ agent_file() {
 }
 install_agent_settings() { keep_or_create <(agent_file) "$agent_config/agent.yaml"; }
 
+# ---- cards --------------------------------------------------------------------------------------------
+prepare_drives() {
+  ((${#drives[@]})) || return 0
+  if ((dry_run)); then
+    act "check ${drives[*]}, and make a card of each blank one"
+    return
+  fi
+  local list=$root$serve_state/drives.json before=
+  [ ! -e "$list" ] || before=$(<"$list")
+  "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} "${drives[@]}" ||
+    fail 1 "the drives cannot be used; no service or setting was changed"
+  [ "$(<"$list")" = "$before" ] || changed=1
+}
+
+# put_setting FILE NAME VALUE: sets one variable, and keeps the rest of the file.
+put_setting() {
+  mkdir -p "$(dirname "$1")"
+  # The second expression ends an unterminated last line.
+  [ ! -e "$1" ] || sed -i -e "/^$2=/d" -e "\$a\\" "$1"
+  echo "$2=$3" >>"$1"
+}
+set_serve_flags() { act "set $1 in $serve_settings" put_setting "$root$serve_settings" AKV_SERVE_FLAGS "$1"; }
+
+configure_single_server() {
+  if [ -z "$group" ] && [ -e "$root$serve_settings" ]; then return; fi
+  group=${group:-inference}
+  [ -n "$root" ] || getent group "$group" >/dev/null || act "create the group $group" groupadd --system "$group"
+  grep -qsxF "AKV_SERVE_FLAGS=--group $group" "$root$serve_settings" || set_serve_flags "--group $group"
+}
+
+create_secret() {
+  local key
+  key=$("$venv/bin/akv-nvme" gen-dhchap-key)
+  put_file <(echo "$key") "$1" 0640
+}
+
+configure_cluster_cards() {
+  has_cards || [ -n "$card_secret" ] || return 0
+  local secret listen
+  secret=$(setting AWC_DHCHAP_SECRET_FILE)
+  if [ -z "$secret" ]; then
+    secret=$config/card.secret
+    act "add AWC_DHCHAP_SECRET_FILE to $config/awide-cluster.env" \
+      put_setting "$root$config/awide-cluster.env" AWC_DHCHAP_SECRET_FILE "$secret"
+  fi
+  if [ -n "$card_secret" ]; then
+    sync_file "$card_secret" "$secret" 0640
+  elif [ ! -e "$root$secret" ]; then
+    act "create $secret" create_secret "$root$secret"
+    new_secret=$secret
+  fi
+  [ -n "$root" ] || ((dry_run)) || chgrp "$user" "$secret"
+  if has_cards && ! grep -qse --cluster-address "$root$serve_settings"; then
+    [ ! -e "$root$serve_settings" ] || gateway_ends=1
+    listen=$(setting AWC_LISTEN_ADDRESS)
+    listen=${listen:-$(setting AWC_ADDRESS)}
+    set_serve_flags "--cluster-address ${listen:-$address} --secret-file $secret"
+  fi
+}
+
+# ---- services -----------------------------------------------------------------------------------------
 install_units() {
   local file
   for file in "$here"/systemd/*.service; do
@@ -315,7 +423,7 @@ install_units() {
 read_witness_setting() {
   local file=$root$config/awide-cluster.env wanted=$witness
   [ -r "$file" ] || return 0
-  witness=$(sed -n -E "s/^[[:space:]]*(export )?AWC_WITNESS=[\"']?([01]).*/\2/p" "$file")
+  witness=$(setting AWC_WITNESS)
   witness=${witness:-0}
   if ((wanted && !witness)); then
     say "AWC_WITNESS is 0 in $config/awide-cluster.env, which is never overwritten: set it to 1 there and run this again"
@@ -323,6 +431,8 @@ read_witness_setting() {
 }
 
 services() {
+  if has_cards; then echo akv-serve.service; fi
+  ((cluster)) || return 0
   echo awide-cluster.service akv-ping-exporter.service
   if ((witness)); then echo akv-witness-exporter.service; else echo akv-card-exporter.service; fi
 }
@@ -371,24 +481,47 @@ install_etcd() {
   "$here/install-etcd.sh" --check "$venv/bin" || act "install etcd into $venv/bin" "$here/install-etcd.sh" "$venv/bin"
 }
 
-install_all() {
-  install_program
-  install_etcd
+say_next_steps() {
+  # The cards, and on a single server the engine's flag, as the service has printed them.
+  if has_cards && with_systemd && ((start)); then
+    journalctl --sync && journalctl --no-pager --output cat \
+      "_SYSTEMD_INVOCATION_ID=$(systemctl show --value --property InvocationID akv-serve.service)" || true
+  fi
+  if ((!cluster)); then
+    say "done${group:+; next: let the user of the engine in with usermod -aG $group USER, and log in again}"
+    return
+  fi
+  say "done; next: clustercli doctor, then clustercli create_cluster on the first host, add_node on others"
+  [ -z "$new_secret" ] ||
+    say "all hosts and gateways need one card secret: give $new_secret to the other hosts as --card-secret, or theirs to this one"
+  ((!gateway_ends)) || say "this server's own gateway has ended: start one for the cluster (docs/deploy/install.md)"
+  say "node agent: fill in $agent_config/agent.yaml, then systemctl enable --now akv-shards akv-agent"
+}
+
+install_cluster_host() {
   local name
-  for name in "${commands[@]}"; do link "$name" "$venv"; done
-  install_user
+  install_etcd
   for name in "${data_dirs[@]}"; do directory "$name" 0750; done
   install_settings
   read_witness_setting
   install_agent_settings
+  configure_cluster_cards
+}
+
+install_all() {
+  install_program
+  prepare_drives
+  local name
+  for name in "${commands[@]}"; do link "$name" "$venv"; done
+  install_user
+  if ((cluster)); then install_cluster_host; else configure_single_server; fi
   install_units
   install_completion
   start_services
   if ((!changed)); then
     say "nothing to do: the installation is complete"
   elif ((!dry_run)); then
-    say "done; next: clustercli doctor, then clustercli create_cluster on the first host, add_node on others"
-    say "node agent: fill in $agent_config/agent.yaml, then systemctl enable --now akv-shards akv-agent"
+    say_next_steps
   fi
 }
 
@@ -415,7 +548,11 @@ uninstall_all() {
   remove /usr/share/bash-completion/completions/clustercli
   remove /usr/lib/sysusers.d/awide.conf
   remove "$home"
+  if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
+    for name in "$serve_settings" "$serve_state"/{drives.json,card.secret,serve.lock,serve.log,serve.log.1}; do
+      remove "$name"
+    done
     for name in "$config" "$agent_config/agent.yaml" "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}"; do
       remove "$name"
     done

@@ -12,9 +12,11 @@ from pathlib import Path
 
 from controlplane.base.addresses import HostPort
 from controlplane.server.child import Child, Output
+from controlplane.server.contents import read_label
 from controlplane.server.drives import Drive, locate
+from controlplane.server.errors import ServerError
 
-_PRIVATE_NODES = Path("/dev/akv")
+_ALIASES = Path("/dev/akv")
 
 
 class Card(Child):
@@ -49,33 +51,33 @@ class Card(Child):
 
     async def _run_once(self) -> str:
         self.path = await asyncio.to_thread(locate, self.drive)
-        with self._grant_access() as path:
-            command = self.drive.card_command(path, self._records)
-            return await self._execute([*command, *self._options], self._user)
+        if self._user is None:
+            return await self._execute(self._command(self.path))
+        with _lend(self.drive, self.path, self._user) as (alias, descriptor):
+            return await self._execute(self._command(alias), self._user, [descriptor])
 
-    @contextmanager
-    def _grant_access(self) -> Iterator[Path]:
-        """Yield a path at which the card's user can open the drive."""
-        user = self._user
-        if user is None:
-            yield self.path
-        elif self.drive.is_device:
-            with _private_node(self.path, user) as node:
-                yield node
-        else:
-            os.chown(self.path, user.pw_uid, user.pw_gid, follow_symlinks=False)
-            yield self.path
+    def _command(self, path: Path) -> list[str]:
+        return [*self.drive.card_command(path, self._records), *self._options]
 
 
 @contextmanager
-def _private_node(device: Path, user: pwd.struct_passwd) -> Iterator[Path]:
-    """Make a second device node. udev resets the owner of the first, and group `disk` opens all drives."""
-    _PRIVATE_NODES.mkdir(exist_ok=True)
-    node = _PRIVATE_NODES / device.resolve().name
-    node.unlink(missing_ok=True)
-    os.mknod(node, stat.S_IFBLK | 0o600, device.stat().st_rdev)
+def _lend(drive: Drive, path: Path, user: pwd.struct_passwd) -> Iterator[tuple[Path, int]]:
+    """Yield a path at which `user` can open the drive, and a descriptor that its process must inherit."""
+    _ALIASES.mkdir(exist_ok=True)
+    alias = _ALIASES / f"{drive.label.serial}-{path.resolve().name}"
+    alias.unlink(missing_ok=True)
+    descriptor = os.open(path, os.O_PATH)
     try:
-        os.chown(node, user.pw_uid, user.pw_gid)
-        yield node
+        if drive.is_device:
+            # udev would reset the owner of the original node, and the group `disk` opens every drive.
+            os.mknod(alias, stat.S_IFBLK | 0o600, os.fstat(descriptor).st_rdev)
+        else:
+            # The directories above the file may be closed to the user.
+            alias.symlink_to(f"/proc/self/fd/{descriptor}")
+        if read_label(alias) != drive.label:
+            raise ServerError(f"{path} was replaced while its card was starting")
+        os.chown(alias, user.pw_uid, user.pw_gid)
+        yield alias, descriptor
     finally:
-        node.unlink(missing_ok=True)
+        alias.unlink(missing_ok=True)
+        os.close(descriptor)

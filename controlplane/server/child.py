@@ -64,7 +64,9 @@ class Child(ABC):
     async def _run_once(self) -> str:
         """Run the process to its end, and return the reason for that."""
 
-    async def _execute(self, command: Sequence[str], user: pwd.struct_passwd | None = None) -> str:
+    async def _execute(
+        self, command: Sequence[str], user: pwd.struct_passwd | None = None, descriptors: Sequence[int] = ()
+    ) -> str:
         identity: dict[str, Any] = {}
         if user is not None:
             identity = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
@@ -75,6 +77,7 @@ class Child(ABC):
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
+            pass_fds=descriptors,
             cwd="/",  # `python -m` would import packages from the user's directory.
             start_new_session=True,  # Ctrl-C reaches only the parent, which stops its children in order.
             **identity,

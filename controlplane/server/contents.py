@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 import struct
 import subprocess
@@ -11,13 +12,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.base.nvme import is_serial
 from controlplane.server.errors import ServerError
 
 # Magic, capacity, serial and alignment of `Superblock` in dataplane/core/softcard/store/file_format.hpp.
 # The card checks the other fields and the checksum.
 _SUPERBLOCK = struct.Struct("<8s16xQ12x20sI4x")
 _MAGIC = b"AKVCARD1"
+_SERIAL = re.compile(r"[A-Za-z0-9._-]+")
 _BLOCK_BYTES = 4096
 _CHUNK_BYTES = 64 << 10
 # Reading all of a 15 TB drive would take most of an hour, so only its ends are read in full.
@@ -49,7 +50,7 @@ def read_label(path: Path) -> Label | None:
         return None
     magic, capacity, padded_serial, alignment = _SUPERBLOCK.unpack_from(block)
     serial = padded_serial.decode("latin-1").strip()
-    if magic != _MAGIC or not is_serial(serial):
+    if magic != _MAGIC or not _SERIAL.fullmatch(serial):
         return None
     return Label(serial, capacity, direct=alignment == _BLOCK_BYTES)
 

@@ -12,8 +12,8 @@ from tests.support.k8s.commands import image, run, succeeds, wait_for
 
 SHELL = ("podman", "exec", "--interactive", "systemd-host", "bash", "-euc")
 INSTALLER = "/deploy/install-awide-cluster.sh"
-INSTALL = f"{INSTALLER} --host storage-1 --from /wheels/akv-*.whl"
-CLUSTER_UNITS = ("awide-cluster", "akv-card-exporter", "akv-ping-exporter", "awide-prometheus")
+INSTALL = f"{INSTALLER} --host storage-1 --from /wheels/akv-*.whl --capacity 64M /srv/card"
+CLUSTER_UNITS = ("akv-serve", "awide-cluster", "akv-card-exporter", "akv-ping-exporter", "awide-prometheus")
 GATEWAY_UNITS = ("akv-gateway@main", "akv-dataplane@main")
 GATEWAY_YAML = """
 cluster_hostname: 127.0.0.1
@@ -21,12 +21,9 @@ cluster_ca: /etc/adp/gateway/main/ca.pem
 cluster_cert: /etc/adp/gateway/main/cert.pem
 cluster_key: /etc/adp/gateway/main/key.pem
 client_socket_group: inference
+dhchap_secret_file: /etc/adp/awide-cluster/card.secret
 state_dir: /var/lib/akv
 """
-CARD = (
-    "systemd-run --unit card --uid awide --property RuntimeDirectory=akv/cards akv-softcard serve --id xdp0"
-    " --serial L0P0 --nqn nqn.2026-01.example.akv:0 --listen 127.0.0.1:4420 --capacity 64M"
-)
 
 
 def shell(command: str, stdin: str = "") -> str:
@@ -58,7 +55,6 @@ def host(sandbox: None, log_dir: Path) -> Iterator[None]:
     try:
         wait_command("systemctl is-active multi-user.target")
         shell(INSTALL)
-        shell(CARD)
         wait_command("test -S /run/awide-cluster/admin.sock")
         shell("clustercli create_cluster --name kv-cache")
         wait_command("test -f /srv/docker/awide/monitoring/prometheus.yml")
@@ -125,7 +121,7 @@ def test_agent_joins_the_cluster() -> None:
 
 def test_installer_switches_the_host_to_a_witness() -> None:
     shell("sed -i s/^AWC_WITNESS=0/AWC_WITNESS=1/ /etc/adp/awide-cluster/awide-cluster.env")
-    shell(INSTALL)
+    shell(f"{INSTALLER} --from /wheels/akv-*.whl")
     assert show("akv-card-exporter", "ActiveState") == "inactive"
     wait_command("systemctl is-active akv-witness-exporter && : </dev/tcp/127.0.0.1/7891")
 

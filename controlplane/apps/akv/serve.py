@@ -34,12 +34,13 @@ def run(arguments: argparse.Namespace) -> int:
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
-    prepare_directory(paths.state)
-    prepare_directory(paths.runtime)
     if arguments.prepare:
+        paths.state.mkdir(parents=True, exist_ok=True)
         for drive in choose_drives(arguments.drives, arguments.capacity, paths.state):
             print(f"Card:    {drive.label.serial}  {format_bytes(drive.label.capacity)}  {drive.path}")
         return 0
+    prepare_directory(paths.state)
+    prepare_directory(paths.runtime)
     lock = try_lock(paths.state / "serve.lock")
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -22,6 +23,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from controlplane.local import LocalCluster
 from controlplane.replay.replayer import Replayer, unlimited_cache_hits
 from controlplane.replay.synthetic import load_prompts
+from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import store_blocks
 from tests.support.cli import cli, query, run_cli
 from tests.support.ibsim import simulated_fabric
@@ -137,6 +139,29 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
     expect(filled).to_contain_text("unreachable")
     expect(page.locator("#alarms")).to_contain_text("Unreachable cards are unknown")
     expect(page.locator(".tile", has_text="Cards")).to_contain_text("0 of 2")
+
+
+def test_single_server_has_no_cluster_or_fleet_panels(browser: Browser, short_path: Path) -> None:
+    with start_akv("serve", "--dir", short_path, "--capacity", "16M") as server:
+        command = shlex.split(server.wait_line(".sock dashboard", START_TIMEOUT))
+        with Program(command) as dashboard, closing(browser.new_page()) as page:
+            page.goto(dashboard.wait_line("http://").strip())
+            expect(page.locator("h2")).to_have_text(["Alarms", "Cache", "Cards", "Gateways"])
+            expect(page.locator("#cards")).to_contain_text("healthy")
+            expect(page.locator("#connection")).to_have_text("live")
+
+
+def test_empty_fleet_panels_are_omitted(page: Page) -> None:
+    state = page.request.get(f"{page.url}state.json").json()
+    state["nodes"]["data"] = {"nodes": []}
+    state["shards"]["data"] = {"shards": [], "unplaced": []}
+    state["fabrics"]["data"] = {"fabrics": []}
+    page.route("**/state.json", lambda route: route.fulfill(json=state))
+    page.reload()
+    expect(page.locator("h2")).to_have_text(
+        ["Alarms", "Cache", "Cards", "Gateways", "Quorum", "Recent events"]
+    )
+    expect(page.locator(".tile", has_text="Nodes")).to_have_count(0)
 
 
 def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Path) -> None:

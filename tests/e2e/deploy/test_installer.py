@@ -18,7 +18,7 @@ SCRIPT = REPO_ROOT / "deploy" / "install-awide-cluster.sh"
 UNITS = sorted((REPO_ROOT / "deploy" / "systemd").glob("*.service"))
 CONFIG = "etc/adp/awide-cluster"
 # Exposure limits of `systemd-analyze security` for units that need root or devices.
-THRESHOLDS = {"akv-dataplane@": "70", "akv-agent": "70", "akv-shards": "45"}
+THRESHOLDS = {"akv-dataplane@": "70", "akv-agent": "70", "akv-shards": "45", "akv-serve": "50"}
 VENV = Path(sys.prefix)
 
 
@@ -126,6 +126,24 @@ def test_witness_with_non_loopback_address(root: Path) -> None:
     assert "AWC_EXPORTER_TLS=1" in settings
     flags = (root / CONFIG / "exporters.env").read_text()
     assert "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-cluster/pki" in flags
+
+
+def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, tmp_path: Path) -> None:
+    common = ("--root", root, "--venv", VENV)
+    settings = root / "etc/akv/serve.env"
+    result = run(*common, "--group", "engines", "--capacity", "16M", tmp_path / "card")
+    assert result.returncode == 0, result.stderr
+    assert "nothing to do" in run(*common).stdout
+    assert settings.read_text() == "AKV_SERVE_FLAGS=--group engines\n"
+    assert not (root / CONFIG).exists()
+    drives = (root / "var/lib/akv/drives.json").read_text()
+
+    settings.write_text(settings.read_text() + "MINE=1")
+    assert run(*common, "--address", "192.0.2.10").returncode == 0
+    flags = f"AKV_SERVE_FLAGS=--cluster-address 192.0.2.10 --secret-file /{CONFIG}/card.secret"
+    assert settings.read_text().splitlines() == ["MINE=1", flags]
+    assert (root / CONFIG / "card.secret").stat().st_mode & 0o777 == 0o640
+    assert (root / "var/lib/akv/drives.json").read_text() == drives
 
 
 def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
@@ -267,6 +285,8 @@ def test_foreign_program_is_not_overwritten(root: Path) -> None:
         (["--address", "storage-1"], 2, "not a literal"),
         (["--address", "192.0.2.1", "--insecure-loopback"], 2, "loopback addresses only"),
         (["--host", "a/b"], 2, "not a host name"),
+        (["--witness", "/dev/nvme1n1"], 2, "a witness has no cards"),
+        (["--card-secret", "/dev/null"], 2, "holds no secret"),
         (["--purge"], 2, "requires uninstall"),
         (["--venv", "/v", "--from", "/f"], 2, "mutually exclusive"),
     ],
