@@ -14,6 +14,7 @@ validation:
 nav:
   - Overview: index.md
   - Get started:
+      - get-started/one-server.md
       - get-started/local-cluster.md
       - get-started/three-hosts.md
   - Evaluate:

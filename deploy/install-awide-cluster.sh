@@ -550,7 +550,7 @@ uninstall_all() {
   remove "$home"
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
-    for name in "$serve_settings" "$serve_state"/{drives.json,card.secret,serve.lock,serve.log,serve.log.1}; do
+    for name in "$serve_settings" "$serve_state"/{drives.json,serve.secret,serve.lock,serve.log,serve.log.1}; do
       remove "$name"
     done
     for name in "$config" "$agent_config/agent.yaml" "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}"; do

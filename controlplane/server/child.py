@@ -11,7 +11,6 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
@@ -67,10 +66,11 @@ class Child(ABC):
     async def _execute(
         self, command: Sequence[str], user: pwd.struct_passwd | None = None, descriptors: Sequence[int] = ()
     ) -> str:
-        identity: dict[str, Any] = {}
-        if user is not None:
-            identity = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
         guard = [sys.executable, "-I", "-S", child_guard.__file__, str(os.getpid())]
+        if user is not None:
+            # Popen's `user` needs a full fork, which is unsafe beside gRPC's threads. The guard comes second,
+            # because a change of user cancels its effect.
+            guard = ["setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups", *guard]
         process = await asyncio.create_subprocess_exec(
             *guard,
             *command,
@@ -80,7 +80,6 @@ class Child(ABC):
             pass_fds=descriptors,
             cwd="/",  # `python -m` would import packages from the user's directory.
             start_new_session=True,  # Ctrl-C reaches only the parent, which stops its children in order.
-            **identity,
         )
         assert process.stdout is not None
         self.running = True

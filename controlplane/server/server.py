@@ -92,7 +92,7 @@ class Server:
 
     def _create_secret(self) -> Path:
         """Without a secret, every local user could read and replace blocks through the cards' ports."""
-        path = self.paths.state / "card.secret"
+        path = self.paths.state / "serve.secret"
         command = [find_program("akv-nvme"), "gen-dhchap-key"]
         write_atomically(path, subprocess.check_output(command, text=True, timeout=DEFAULT_TIMEOUT), 0o600)
         self._give_to_cards(path)

@@ -15,6 +15,7 @@ from typing import Any
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, until_first
+from controlplane.model.alarms import DRIVE_FAILED
 from controlplane.server.api import serve_api
 from controlplane.server.child import Child
 from controlplane.server.drives import Drive
@@ -81,7 +82,7 @@ async def _wait_started(server: Server) -> dict[Child, str]:
         failed = {
             child: child.last_failure or reason
             for child, reason in problems.items()
-            if child.last_failure or deadline.expired
+            if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
         }
         gateway_failed = any(child not in server.cards for child in failed)
         no_card_started = all(card in failed and card.last_failure for card in server.cards)

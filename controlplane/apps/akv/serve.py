@@ -111,7 +111,8 @@ def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
         "kv_connector_extra_config": {"socket": config.client_socket},
     }
     program = find_program("clustercli")
-    words = ["clustercli" if shutil.which("clustercli") == program else program]
+    on_path = shutil.which("clustercli")
+    words = ["clustercli" if on_path and os.path.samefile(on_path, program) else program]
     if paths != default_paths():
         words += ["--host", f"unix:{paths.api_socket}"]
     clustercli = shlex.join(words)
