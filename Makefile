@@ -36,7 +36,7 @@ demo: setup-run ## Replay a trace through a local cluster while injecting faults
 	@$(BIN)/akv demo $(if $(REPORT),--report "$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
 	  $(if $(REQUESTS),--requests "$(REQUESTS)") $(if $(BACKEND),--backend "$(BACKEND)")
 
-demo-vllm: setup-run ## Restore a long prompt in real vLLM after a restart (downloads vLLM and a small model)
+demo-vllm: setup-run ## Restore a prompt in real vLLM after a restart, and run akv verify (downloads vLLM and a small model)
 	@tools/setup-engines
 	@$(BIN)/python -m bench.vllm.demo
 

@@ -16,6 +16,7 @@ nav:
   - Get started:
       - get-started/one-server.md
       - get-started/local-cluster.md
+      - get-started/verify.md
       - get-started/three-hosts.md
   - Evaluate:
       - models.md

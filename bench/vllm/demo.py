@@ -1,9 +1,10 @@
-"""`make demo-vllm`: a long prompt survives an engine restart, and its request survives the loss of a card."""
+"""`make demo-vllm`: a long prompt survives an engine restart and the loss of a card, then `akv verify`."""
 
 from __future__ import annotations
 
 import random
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
 from controlplane.local import LocalCluster, LocalClusterError
 
 _LOG_DIR = Path("build/engines/demo")
+_VERIFY_TIMEOUT = 1800
 _ROW = "{:<34}{:>9}{:>18}   {}"
 
 
@@ -44,6 +46,14 @@ class _Demo:
         if not matches or (completion.cached_tokens > 0) != expect_hit:
             self.failed_steps.append(label)
 
+    def verify(self) -> None:
+        """Run `akv verify` as a user would, with prompts that a CPU computes in seconds."""
+        arguments = ["verify", self._engine.url, "--max-context", "4096"]
+        print("\n$ akv", *arguments, flush=True)
+        command = [sys.executable, "-m", "controlplane.apps.akv", *arguments]
+        if subprocess.run(command, check=False, timeout=_VERIFY_TIMEOUT).returncode:
+            self.failed_steps.append("akv verify")
+
 
 def _run(cluster: LocalCluster) -> list[str]:
     config = connector_config(socket=cluster.gateway.socket)
@@ -62,6 +72,7 @@ def _run(cluster: LocalCluster) -> list[str]:
         cluster.wait_active()
         demo.step("after killing the prompt's card", expect_hit=False)
         demo.step("again, from another card", expect_hit=True)
+        demo.verify()
     return demo.failed_steps
 
 
@@ -72,7 +83,7 @@ def main() -> None:
     try:
         with LocalCluster(cards=4, capacity=512 << 20, persistent=True) as cluster:
             failed_steps = _run(cluster)
-    except LocalClusterError as error:
+    except (LocalClusterError, subprocess.TimeoutExpired) as error:
         sys.exit(f"demo-vllm: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

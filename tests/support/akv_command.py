@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import os
 import signal
 from collections.abc import Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import psutil
@@ -38,6 +40,20 @@ def run_akv(*arguments: object) -> object:
         for number, handler in handlers.items():
             signal.signal(number, handler)
     return exit_info.value.code
+
+
+def run_verify(*arguments: object) -> tuple[set[str], dict[str, str]]:
+    """Run `akv verify`. Returns the passed checks and the causes of the failed ones, except for `speed`."""
+    with redirect_stdout(io.StringIO()) as output:
+        code = run_akv("verify", "--json", *arguments)
+    print(output.getvalue())
+    assert "127.0.0.1" not in output.getvalue()
+    checks = json.loads(output.getvalue())["checks"]
+    passed = {name for name, check in checks.items() if check["status"] == "passed"}
+    causes = {name: check["cause"] for name, check in checks.items() if check["status"] == "failed"}
+    assert (code == 1) == bool(causes)
+    causes.pop("speed", None)
+    return passed - {"speed"}, causes
 
 
 def start_akv(*arguments: object, **environment: str) -> Program:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from akv_client import ClientError
 
-from controlplane.apps.akv import demo, replay, serve, size
+from controlplane.apps.akv import demo, replay, serve, size, verify
 from controlplane.base.addresses import canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.nvme import MAX_CARD_LIMIT
@@ -23,6 +23,7 @@ from controlplane.replay.workload import DEFAULT_CONCURRENCY
 from controlplane.server.errors import ServerError
 from controlplane.sizing.layout import DTYPE_BYTES, Engine
 from controlplane.sizing.report import Deployment
+from controlplane.verify.measure import Options as VerifyOptions
 
 _EXIT_ERROR, _EXIT_INTERRUPTED = 2, 130
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -61,6 +62,15 @@ def _parser() -> argparse.ArgumentParser:
     command = commands.add_parser("serve", help="run the cache on this server", description=serve.__doc__)
     command.set_defaults(run=serve.run)
     _add_serve_options(command)
+
+    command = commands.add_parser(
+        "verify",
+        help="check akv on running vLLM servers",
+        description=verify.__doc__,
+        epilog="exit codes: 0 passed, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted",
+    )
+    command.set_defaults(run=verify.run)
+    _add_verify_options(command)
 
     command = commands.add_parser(
         "demo",
@@ -199,6 +209,34 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         metavar="TOKENS",
         help="the connector's option, or 0 for no periodic checkpoints (default: %(default)s)",
     )
+
+
+def _add_verify_options(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "urls",
+        nargs="+",
+        metavar="URL",
+        help="each replica's own address, such as http://localhost:8000; set $VLLM_API_KEY if it needs a key",
+    )
+    command.add_argument(
+        "--stress",
+        action="store_true",
+        help="also overflow each device cache, which slows other requests and evicts their blocks",
+    )
+    command.add_argument(
+        "--max-context",
+        type=_integer(1, 1 << 30),
+        metavar="TOKENS",
+        help="longest context to test (default: that of the servers)",
+    )
+    command.add_argument(
+        "--timeout",
+        type=_integer(1, 86_400),
+        default=VerifyOptions.timeout,
+        metavar="SECONDS",
+        help="limit for one request (default: %(default)s)",
+    )
+    command.add_argument("--json", action="store_true", help="print a report without secrets or addresses")
 
 
 def _add_concurrency_option(command: argparse.ArgumentParser) -> None:

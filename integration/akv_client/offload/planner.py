@@ -65,6 +65,7 @@ class Restore:
         end: The position in the prompt at which it ends, in tokens.
         host_chunks: The room that it takes in a pool.
         keeps_prefix: If it is declined halfway, the request can use what has arrived.
+        is_forced: It is loaded even if recomputing would be faster, so that it can be timed.
         remaining: The bytes that have not arrived.
         blocked_seconds: The time for which it has waited for a pool in which nothing moved.
         deadline: The time at which recomputing would have finished, or None unless it is admitted.
@@ -78,6 +79,7 @@ class Restore:
     end: int = 0
     host_chunks: int = 0
     keeps_prefix: bool = False
+    is_forced: bool = False
     remaining: int = field(init=False)
     started: bool = False
     declined: bool = False
@@ -162,7 +164,9 @@ class RestorePlanner:
     def is_worth_loading(self, request: str, now: float) -> bool:
         """Return False if the request's restore should be declined. Call it in every step, oldest first."""
         restore = self.restores[request]
-        if self._always_load or not (restore.card in self._cards or restore.blocked_seconds):
+        if self._always_load or restore.is_forced:
+            return True
+        if not (restore.card in self._cards or restore.blocked_seconds):
             return True
         wait = self._transfer_seconds(restore) + restore.blocked_seconds
         short_wait = _SHORT_WAIT if self.prefill.is_measured else _SHORT_WAIT_UNMEASURED

@@ -2,7 +2,8 @@
 
 vLLM's block hashes do so for tokens, salts and prompt embeddings. But they know a LoRA adapter by its name
 and path, and an image or other media item either by a client's UUID or by a hash that covers the model's
-path. Requests with these are hashed a second time, with content in place of the names.
+path. Requests with these are hashed a second time, with content in place of the names. So are the probes of
+`akv verify`, with only the shared part of their salt.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from vllm.v1.request import Request
 
 from akv_client.connector.adapters import AdapterFingerprints
 from akv_client.connector.keys import fingerprint
+from akv_client.offload.probe import ProbeSalt
 
 logger = init_logger("vllm.akv")
 
@@ -63,12 +65,13 @@ class RequestKeys:
         self.root = root
         self._request = request
         self._media = media
+        self._probe = ProbeSalt.parse(request.cache_salt)
         self._renamed: Request | None = None
 
     def block_hashes(self) -> Sequence[bytes]:
         """Return one hash for each of the request's `block_hashes`. Call it for each lookup or store."""
         request = self._request
-        if request.lora_request or request.mm_features:
+        if request.lora_request or request.mm_features or self._probe:
             request = self._rename()
             request.update_block_hashes()
         hashes: Sequence[bytes] = request.block_hashes
@@ -88,6 +91,8 @@ class RequestKeys:
         renamed = copy.copy(self._request)
         renamed.block_hashes = []
         renamed.lora_request = None
+        if self._probe:
+            renamed.cache_salt = self._probe.for_cards
         renamed.mm_features = [
             replace(feature, identifier=digest, data=None)
             for feature, digest in zip(self._request.mm_features, digests, strict=True)

@@ -31,6 +31,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from akv_client.offload.admission import DeviceAdmission
 from akv_client.offload.planner import HashedPrompt, Restore
+from akv_client.offload.probe import ProbeSalt
 from akv_client.offload.prompt import Prompt
 from akv_client.vllm.paths.base import IOPath, PathManager
 from akv_client.vllm.prefill import PrefillObserver
@@ -310,6 +311,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
             restore = self._enqueue(request_id, prompt.card, reads.keys, num_hit_tokens)
             restore.end = req_status.num_locally_computed_tokens + num_hit_tokens
             restore.host_chunks = reads.host_chunks
+            restore.is_forced = ProbeSalt.parse(req_status.req.cache_salt) is not None
             if not self._planner.is_worth_loading(request_id, time.monotonic()):
                 self._decline(request_id)
                 return None

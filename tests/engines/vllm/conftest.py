@@ -9,6 +9,7 @@ import pytest
 from bench.vllm.server import VllmServer
 from controlplane.local import LocalCluster
 from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
+from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed
 
 
@@ -21,7 +22,12 @@ def testbed(models: Path) -> Iterator[VllmTestbed]:
 @pytest.fixture(scope="session")
 def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Full attention, through the shared pool."""
-    with testbed.connector_server("dense", max_num_batched_tokens=200) as server:
+    with testbed.connector_server(
+        "dense",
+        max_num_batched_tokens=200,
+        worker_extension_cls="tests.support.vllm_corruption.Corruption",
+        environment={"PYTHONPATH": REPO_ROOT},
+    ) as server:
         testbed.reference("llama")
         yield server.wait_ready()
 

@@ -8,6 +8,7 @@ import pytest
 
 from bench.vllm.server import Completion, VllmServer, server_port
 from controlplane.local import LocalClusterError
+from tests.support.akv_command import run_verify
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
 
@@ -64,6 +65,8 @@ def test_engines_of_different_sizes_share_blocks_through_different_gateways(
     with testbed.connector_server("tp2", "copy/llama", gateway=1, tensor_parallel_size=2) as peer:
         assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 6 * BLOCK
         testbed.expect_metrics(peer, load_bytes_total=6 * BLOCK_BYTES, store_bytes_total=3 * BLOCK_BYTES)
+        passed, _ = run_verify(engine.url, peer.url, "--max-context", 3 * BLOCK)
+        assert passed == {"connection", "fingerprints", "source", "outputs", "sharing"}
     assert testbed.verify(engine, prompt).cached_tokens == 9 * BLOCK
 
 

@@ -50,6 +50,12 @@ def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
     assert planner.is_worth_loading("request", now=0) == loads
 
 
+def test_forced_restore_is_never_declined() -> None:
+    planner = planner_with(0.1)
+    add(planner, "request").is_forced = True
+    assert planner.is_worth_loading("request", now=0)
+
+
 @pytest.mark.parametrize("shared_with", ["request", "each other"])
 def test_shared_prefix_counts_as_one_prefill(shared_with: str) -> None:
     planner = planner_with(2)

@@ -1,0 +1,112 @@
+"""The measurements from which the verdicts follow."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from akv_client.offload.probe import EngineInfo, ProbeReport
+
+
+@dataclass(frozen=True)
+class Step:
+    """A generated token, and the log probabilities of the likeliest tokens in its place."""
+
+    token: str
+    logprobs: dict[str, float]
+
+
+@dataclass(frozen=True)
+class Run:
+    """One response. `seconds` is the time to its first token."""
+
+    output: list[Step]
+    seconds: float
+    report: ProbeReport
+
+
+@dataclass
+class Case:
+    """The runs of one prompt on one server.
+
+    Attributes:
+        server: The server's name in the report.
+        tokens: The length of the prompt.
+        computed: Runs that neither loaded anything nor reused the KV of the first, which stored the prompt.
+        resumed: Runs that could reuse the first run's KV on the device, and loaded nothing.
+        restored: Runs that could load the first run's KV.
+        shared: Runs that could load the KV of the server `peer`.
+        decoy: A run of another prompt with the same ending. It shows the effect of wrong KV.
+    """
+
+    server: str
+    tokens: int
+    computed: list[Run] = field(default_factory=list)
+    resumed: list[Run] = field(default_factory=list)
+    restored: list[Run] = field(default_factory=list)
+    shared: list[Run] = field(default_factory=list)
+    peer: str | None = None
+    decoy: Run | None = None
+
+    @property
+    def label(self) -> str:
+        return f"{self.server}, {self.tokens:,} tokens"
+
+    @property
+    def engine(self) -> EngineInfo:
+        return self.computed[0].report.engine
+
+    @property
+    def references(self) -> list[Run]:
+        """The runs whose KV never left the device."""
+        return self.computed + self.resumed
+
+    @property
+    def loaded(self) -> list[Run]:
+        """The runs that used any KV from akv."""
+        runs = self.restored + self.shared
+        return [run for run in runs if run.report.sources.cards or run.report.sources.host]
+
+    def whole(self, runs: list[Run]) -> list[Run]:
+        """Select the runs that read the whole prompt from the cards."""
+        # Besides the incomplete block, a model with a drafter may compute the last complete one again.
+        blocks = max(1, self.tokens // self.engine.block_tokens - 1)
+        enough = blocks * self.engine.block_tokens
+        return [run for run in runs if run.report.sources.cards >= enough and not run.report.load_failed]
+
+    @property
+    def prefill_seconds(self) -> float:
+        """The best time, because other traffic can only add to it."""
+        return min(run.seconds for run in self.computed if not run.report.sources.device)
+
+    @property
+    def restore_seconds(self) -> float | None:
+        """The best time of a whole restore, if there was one."""
+        return min((run.seconds for run in self.whole(self.restored + self.shared)), default=None)
+
+    @property
+    def is_slow(self) -> bool:
+        return self.restore_seconds is not None and self.restore_seconds >= self.prefill_seconds
+
+
+@dataclass(frozen=True)
+class Replica:
+    """A server's first answer. `report` is None if it does not run akv's connector."""
+
+    name: str
+    model: str
+    report: ProbeReport | None
+
+
+@dataclass
+class Evidence:
+    """All measurements.
+
+    Attributes:
+        stress: The prompts of the flood, or None if it was not asked for.
+        error: The failure of a request that ended the measurements early.
+    """
+
+    replicas: list[Replica]
+    cases: list[Case] = field(default_factory=list)
+    stress: list[Case] | None = None
+    error: str | None = None

@@ -1,0 +1,48 @@
+"""The lengths and tokens of the test prompts."""
+
+from __future__ import annotations
+
+import math
+import random
+
+OUTPUT_TOKENS = 8
+# A prompt is whole blocks and a cue. A hybrid model has a checkpoint there, however sparse its others are.
+_CUE_TOKENS = 8
+_SHORT_TOKENS = 2048
+_MIN_BLOCKS = 2
+
+
+def plan_lengths(max_tokens: int, block_tokens: int) -> list[int]:
+    """Return a short, a medium and the longest prompt length, or fewer if they coincide.
+
+    Raises:
+        ValueError: A context of `max_tokens` is too short for a test.
+    """
+    longest = (max_tokens - _CUE_TOKENS - OUTPUT_TOKENS) // block_tokens
+    if longest < _MIN_BLOCKS:
+        needed = _MIN_BLOCKS * block_tokens + _CUE_TOKENS + OUTPUT_TOKENS
+        raise ValueError(
+            f"a context of {max_tokens} tokens is too short to test; "
+            f"raise --max-context or vLLM's --max-model-len to {needed}"
+        )
+    short = max(_MIN_BLOCKS, min(_SHORT_TOKENS // block_tokens, longest // 4))
+    medium = math.isqrt(short * longest)
+    return [blocks * block_tokens + _CUE_TOKENS for blocks in sorted({short, medium, longest})]
+
+
+def make_prompt(length: int, vocabulary: int, seed: int = 0) -> list[int]:
+    """Return random tokens that end by quoting their middle, which a model continues from its KV."""
+    body = _random_tokens(length - _CUE_TOKENS, vocabulary, f"{length}/{seed}")
+    middle = len(body) // 2
+    return body + body[middle : middle + _CUE_TOKENS]
+
+
+def make_decoy(prompt: list[int], vocabulary: int) -> list[int]:
+    """Return a short prompt that has only its cue in common with `prompt`."""
+    length = min(len(prompt) - _CUE_TOKENS, _SHORT_TOKENS // 8)
+    return _random_tokens(length, vocabulary, "decoy") + prompt[-_CUE_TOKENS:]
+
+
+def _random_tokens(count: int, vocabulary: int, seed: str) -> list[int]:
+    # Special tokens are at either end of a vocabulary.
+    return random.Random(seed).choices(range(vocabulary // 16, vocabulary // 4), k=count)

@@ -1,0 +1,91 @@
+"""Probes: the requests with which `akv verify` tests a running engine. See docs/get-started/verify.md.
+
+A probe's `cache_salt` has two parts. The engine's own caches use both, and the keys on the cards only the
+first. Repeating a prompt with a new second part therefore misses the engine's memory and hits the cards.
+Probes share no block with any other request, and their keys cover the same content.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from dataclasses import dataclass, field
+
+REPORT_KEY = "akv_probe"
+_SALT = re.compile(r"akv-probe-([0-9a-f]{32})-([0-9a-f]{32})")
+
+
+def _random_part() -> str:
+    return secrets.token_hex(16)
+
+
+@dataclass(frozen=True)
+class ProbeSalt:
+    """The two parts of a probe's salt. Each is random unless it is given."""
+
+    shared: str = field(default_factory=_random_part)
+    local: str = field(default_factory=_random_part)
+
+    @classmethod
+    def parse(cls, cache_salt: str | None) -> ProbeSalt | None:
+        """Return the parts of a request's salt, or None if the request is not a probe."""
+        match = _SALT.fullmatch(cache_salt or "")
+        return cls(match[1], match[2]) if match else None
+
+    @property
+    def for_engine(self) -> str:
+        """The request's `cache_salt`."""
+        return f"akv-probe-{self.shared}-{self.local}"
+
+    @property
+    def for_cards(self) -> str:
+        """The salt of the keys on the cards. It is a probe's salt too, so no other request can have it."""
+        return ProbeSalt(self.shared, "0" * 32).for_engine
+
+
+@dataclass(frozen=True)
+class EngineInfo:
+    """The properties of an engine that determine how it is tested.
+
+    Attributes:
+        fingerprint: A digest of each part of the fingerprint, and of the namespace.
+        block_tokens: The distance between the positions at which a restore can end.
+        max_tokens: The longest context that the engine can both serve and restore.
+        device_capacity: An upper bound of the tokens that the device's cache holds.
+    """
+
+    version: str
+    dtype: str
+    fingerprint: dict[str, str]
+    vocabulary: int
+    block_tokens: int
+    max_tokens: int
+    device_capacity: int
+    loads: bool
+    stores: bool
+
+
+@dataclass
+class TokenSources:
+    """The prompt tokens that a request did not compute, by where their KV was found."""
+
+    device: int = 0
+    host: int = 0
+    cards: int = 0
+
+
+@dataclass(frozen=True)
+class ProbeReport:
+    """The value of `REPORT_KEY` in the `kv_transfer_params` of a probe's response.
+
+    Attributes:
+        connected: The gateway responded when the request ended.
+        load_failed: Blocks were found on the cards, but did not arrive.
+        storing: An earlier probe with the same shared salt has unfinished stores.
+    """
+
+    engine: EngineInfo
+    sources: TokenSources
+    connected: bool
+    load_failed: bool
+    storing: bool

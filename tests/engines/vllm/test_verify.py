@@ -1,0 +1,72 @@
+"""`akv verify` against real servers. `test_keys.py` runs it on two equal replicas."""
+
+import pytest
+from akv_client.offload.probe import ProbeSalt
+
+from bench.vllm.server import VllmServer
+from tests.support.akv_command import run_verify
+from tests.support.vllm_testbed import BLOCK, VllmTestbed
+
+ONE_LENGTH = ("--max-context", 3 * BLOCK)
+
+
+def test_healthy_server_passes_under_stress(engine: VllmServer) -> None:
+    assert run_verify(engine.url, "--stress") == ({"connection", "source", "outputs", "stress"}, {})
+
+
+@pytest.mark.parametrize("engine", ["state"], indirect=True)
+def test_recurrent_model_is_restored(engine: VllmServer) -> None:
+    passed, causes = run_verify(engine.url, "--max-context", 5 * BLOCK)
+    assert "source" in passed
+    assert not causes
+
+
+def test_different_fingerprints_are_named(
+    testbed: VllmTestbed, engine: VllmServer, window_server: VllmServer
+) -> None:
+    testbed.wait_until_caching(window_server)
+    passed, causes = run_verify(engine.url, window_server.url, *ONE_LENGTH)
+    assert passed == {"connection", "source", "outputs"}
+    assert "weight files" in causes["fingerprints"]
+    assert "--dtype" not in causes["fingerprints"]
+
+
+def test_server_without_the_connector_fails(testbed: VllmTestbed) -> None:
+    passed, causes = run_verify(testbed.reference().url)
+    assert not passed
+    assert "without akv's --kv-transfer-config" in causes["connection"]
+
+
+def test_stopped_gateway_fails(testbed: VllmTestbed, engine: VllmServer) -> None:
+    testbed.cluster.gateway.dataplane.kill()
+    passed, causes = run_verify(engine.url, *ONE_LENGTH)
+    assert not passed
+    assert "gateway is stopped" in causes["connection"]
+
+
+@pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
+def test_recomputed_load_is_no_hit(testbed: VllmTestbed, engine: VllmServer) -> None:
+    with testbed.card_fault("retrieve error"):
+        passed, causes = run_verify(engine.url, *ONE_LENGTH)
+    assert passed == {"connection"}
+    assert "could not be read" in causes["source"]
+
+
+def test_one_corrupted_block_fails(engine: VllmServer) -> None:
+    engine.post("/collective_rpc", {"method": "corrupt_restores", "args": [str(BLOCK), "0"]})
+    try:
+        passed, causes = run_verify(engine.url, *ONE_LENGTH)
+    finally:
+        engine.post("/collective_rpc", {"method": "repair_restores"})
+    assert passed == {"connection", "source"}
+    assert "KV is corrupted" in causes["outputs"]
+
+
+def test_probe_shares_blocks_only_with_its_twins(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt = testbed.stored_prompt(engine, blocks=2)
+    probe = ProbeSalt()
+    for salt in (probe.shared, probe.for_engine, ProbeSalt().for_engine, f"{probe.for_engine}-tenant"):
+        assert testbed.verify(engine, prompt, cache_salt=salt).cached_tokens == 0
+        testbed.evict(engine)
+    twin = ProbeSalt(probe.shared)
+    assert testbed.verify(engine, prompt, cache_salt=twin.for_engine).cached_tokens == 2 * BLOCK
