@@ -85,7 +85,7 @@ def base_url(text: str) -> str:
 
 
 class Server:
-    """One vLLM server. Its methods raise `RequestError`, at the latest after `timeout` seconds per request."""
+    """One vLLM server. Its methods raise `RequestError`. A request may take `timeout` seconds."""
 
     def __init__(
         self, session: aiohttp.ClientSession, name: str, url: str, api_key: str | None, timeout: float
