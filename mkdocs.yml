@@ -52,6 +52,7 @@ nav:
       - operate/fleet.md
       - operate/fabrics.md
   - Respond to an incident:
+      - troubleshoot/hit-ratio.md
       - troubleshoot/alerts.md
       - runbooks/repair.md
       - runbooks/recovery.md

@@ -72,6 +72,9 @@ class NamespaceStatus:
     def generation(self) -> str: ...
     @property
     def sessions(self) -> int: ...
+    @property
+    def announcements(self) -> dict[bytes, int]:
+        """The number of sessions by the body of their latest ANNOUNCE."""
 
 class NamespaceTable:
     """See dataplane/core/gateway/session/namespaces.hpp."""

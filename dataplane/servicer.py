@@ -19,6 +19,7 @@ from dataplane._native import (
     Dataplane,
     LatencySnapshot,
 )
+from dataplane.fingerprints import parse_announcements
 from dataplane.generations import GenerationStore
 from dataplane.plans import (
     StalePlanError,
@@ -103,6 +104,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     ) -> dataplane_pb2.GetStatusResponse:
         cards = await asyncio.to_thread(self._dataplane.status)
         counters = self._dataplane.counters()
+        states = self._dataplane.namespaces.status()
         return dataplane_pb2.GetStatusResponse(
             cards=map(_card_status, cards),
             card_metric_help=CARD_METRIC_HELP,
@@ -122,8 +124,9 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 dataplane_pb2.NamespaceState(
                     name=state.name, generation=state.generation, sessions=state.sessions
                 )
-                for state in self._dataplane.namespaces.status()
+                for state in states
             ],
+            announcements=parse_announcements({state.name: state.announcements for state in states}),
             draining_serials=self._draining_serials(),
             host_uuid=self._host_uuid,
             version=self._version,

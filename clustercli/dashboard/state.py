@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from clustercli.call import CallError, UnsupportedCallError
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import escape_document, to_document
-from clustercli.render.traffic import eviction_text, period_text, rates_text, traffic_warnings
+from clustercli.render.traffic import detail_tables, eviction_text, period_text, rates_text, traffic_warnings
 from clustercli.session import Session
 
 REFRESH_SECONDS = 1.5
@@ -116,6 +116,7 @@ class DashboardState:
         document = self._call(cache_pb2.GetTrafficRequest())
         for series in (document["cluster"], *document["namespaces"], *document["cards"]):
             series["text"] = rates_text(series["current"])
+        document["details"] = detail_tables(document)
         return {**document, "period": period_text(document), "warnings": traffic_warnings(document)}
 
     def _fabrics(self) -> Document:

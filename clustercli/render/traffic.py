@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from akv.v1 import cache_pb2, cluster_pb2
@@ -9,6 +10,7 @@ from rich.console import Group, RenderableType
 
 from clustercli.output import to_document
 from clustercli.render.common import new_table
+from controlplane.base.misses import MISS_REASONS
 from controlplane.base.units import format_bytes
 
 Document = dict[str, Any]
@@ -62,8 +64,8 @@ def period_text(traffic: Document) -> str:
 
 
 def traffic_warnings(traffic: Document) -> list[str]:
-    """Name the reasons why traffic may be missing."""
-    warnings = []
+    """Name the replicas that share no blocks, and the reasons why traffic may be missing."""
+    warnings = _fingerprint_warnings(traffic)
     if late := traffic["late_gateway_count"]:
         warnings.append(
             f"The recent traffic of late gateways is missing: {late} of {traffic['gateway_count']}."
@@ -71,6 +73,64 @@ def traffic_warnings(traffic: Document) -> list[str]:
     if names := traffic["over_quota"]:
         warnings.append(f"Traffic is missing from certificates over their quota: {', '.join(names)}.")
     return warnings
+
+
+def _fingerprint_warnings(traffic: Document) -> list[str]:
+    differing: dict[str, set[str]] = {}
+    for group in traffic["engine_groups"]:
+        differing.setdefault(group["namespace"], set()).update(group["differing_parts"])
+    warnings = [
+        f"Engines of one model in namespace {namespace} have different fingerprints and share no blocks. "
+        f"They differ in: {', '.join(sorted(parts))}."
+        for namespace, parts in differing.items()
+        if parts
+    ]
+    if unlisted := traffic["unlisted_engine_groups"]:
+        warnings.append(f"Fingerprints that are not listed: {unlisted}.")
+    return warnings
+
+
+def detail_tables(traffic: Document) -> list[Document]:
+    """Return the `title`, `headings` and `rows` of the tables that explain the hit ratio and have rows."""
+    tables: list[Document] = [
+        {
+            "title": "misses",
+            "headings": ["namespace", "reason", "blocks", "of all asked", "meaning"],
+            "rows": _miss_rows(traffic),
+        },
+        {
+            "title": "engines by fingerprint",
+            "headings": ["namespace", "model", "engines", "hosts", "fingerprint"],
+            "rows": _engine_rows(traffic["engine_groups"]),
+        },
+    ]
+    return [table for table in tables if table["rows"]]
+
+
+def _miss_rows(traffic: Document) -> list[list[str]]:
+    rows = []
+    for series in traffic["namespaces"]:
+        for reason, blocks in sorted(series["missed_blocks"].items(), key=lambda item: (-item[1], item[0])):
+            asked = series["current"]["blocks_per_second"] * traffic["window_seconds"]
+            share = blocks / max(asked, blocks)  # A load's lookup may have been before the period.
+            meaning = MISS_REASONS.get(reason, "")
+            rows.append([series["name"], reason, f"{max(blocks, 1):,.0f}", f"{share:.1%}", meaning])
+    return rows
+
+
+def _engine_rows(groups: list[Document]) -> list[list[str]]:
+    fingerprints = Counter(group["namespace"] for group in groups)
+    rows = []
+    for group in groups:
+        if names := group["differing_parts"]:
+            text = "differs: " + " ".join(f"{name}={group['parts'].get(name, 'none')}" for name in names)
+        elif fingerprints[group["namespace"]] > 1:
+            text = "separate model"
+        else:
+            text = "all the same"
+        models = ", ".join(group["models"])
+        rows.append([group["namespace"], models, str(group["engines"]), ", ".join(group["hosts"]), text])
+    return rows
 
 
 def stats_document(
@@ -84,6 +144,12 @@ def stats_tables(document: Document) -> RenderableType:
     namespaces.add_row("(all)", *_series_cells(document["cluster"]), end_section=True)
     for series in document["namespaces"]:
         namespaces.add_row(series["name"], *_series_cells(series))
+
+    details = []
+    for table in detail_tables(document):
+        details.append(new_table(table["title"], table["headings"]))
+        for row in table["rows"]:
+            details[-1].add_row(*row)
 
     by_serial = {series["name"]: series for series in document["cards"]}
     cards = new_table("cards", ("serial", "part of hit ratio", *_HEADINGS[1:], "fill", "evicts after"))
@@ -101,7 +167,7 @@ def stats_tables(document: Document) -> RenderableType:
         state = ("unknown", f"{age} (late)") if gateway["late"] else (str(gateway["clients"]), age)
         gateways.add_row(gateway["hostname"], gateway["gateway_id"][:8], gateway["certificate"], *state)
     period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
-    return Group(namespaces, cards, gateways, period, *traffic_warnings(document))
+    return Group(namespaces, *details, cards, gateways, period, *traffic_warnings(document))
 
 
 def _series_cells(series: Document) -> list[str]:

@@ -10,6 +10,7 @@ from akv.v1 import dataplane_pb2
 from prometheus_client import generate_latest
 from prometheus_client.core import HistogramMetricFamily, Metric
 
+from controlplane.base.misses import MISS_REASONS
 from controlplane.base.version import package_version
 from controlplane.model.plan import GatewayPlan
 
@@ -27,10 +28,15 @@ _RENAMED = {
 }
 # Totals that are exported as their parts, which begin with this prefix and become the label `reason`.
 _BY_REASON = {"misses": "miss_", "lost_puts": "lost_"}
+# Only namespaces count these. The gateway's total leaves out failed loads, whose GETs have their own reasons.
+_PROMPT_MISSES = {f"miss_{reason}": reason for reason in MISS_REASONS}
+_SUMMED_MISSES = _PROMPT_MISSES.keys() - {"miss_load_failed"}
+# Suffixes of names, with their replacements and the divisors that convert the values to seconds.
+_TIME_UNITS = (("_ns_total", "_seconds_total", 1e9), ("_ms", "_seconds", 1e3))
 _DESCRIPTIONS = {
     "gets": "Blocks that clients requested.",
     "hits": "Blocks returned to clients.",
-    "misses": "Requested blocks that were not returned.",
+    "misses": "Blocks that clients looked up or requested, and did not get.",
     "puts": "Blocks that clients sent.",
     "stored": "Blocks stored.",
     "lost_puts": "Blocks that could not be stored.",
@@ -149,7 +155,10 @@ def _card_metrics(status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | N
 
 
 def _stats_metrics(status: dataplane_pb2.GetStatusResponse) -> Iterator[Metric]:
-    values = sorted(status.counters.items())
+    totals = dict(status.counters)
+    for key in _SUMMED_MISSES:
+        totals[key] = sum(namespace.counters.get(key, 0) for namespace in status.namespaces.values())
+    values = sorted(totals.items())
     for key, value in values:
         if key in status.gauge_names:
             yield _gauge(key, _describe(key), value)
@@ -163,8 +172,14 @@ def _stats_metrics(status: dataplane_pb2.GetStatusResponse) -> Iterator[Metric]:
 def _namespace_metrics(namespaces: Mapping[str, dataplane_pb2.NamespaceStatus]) -> Iterator[Metric]:
     # Kubernetes service discovery already uses the label `namespace`.
     rows = [({"cache_namespace": name}, namespaces[name].counters) for name in sorted(namespaces)]
-    for key in sorted({key for _, counters in rows for key in counters}):
+    for key in sorted({key for _, counters in rows for key in counters} - _PROMPT_MISSES.keys()):
         yield _counter(key, [(labels, counters.get(key, 0)) for labels, counters in rows], "namespace_")
+    misses = [
+        (labels | {"reason": reason}, counters.get(key, 0))
+        for labels, counters in rows
+        for key, reason in _PROMPT_MISSES.items()
+    ]
+    yield _family("namespace_prompt_misses_total", "Blocks of prompts that engines did not get.", misses)
 
 
 def _latency_metric(histograms: Sequence[dataplane_pb2.LatencyHistogram]) -> Metric:
@@ -195,9 +210,10 @@ def _gauge(name: str, description: str, value: float) -> Metric:
 
 def _family(name: str, description: str, samples: Iterable[Sample]) -> Metric:
     """Build a metric family: a counter if the name ends in `_total`, otherwise a gauge."""
-    if name.endswith("_ns_total"):
-        name = name.removesuffix("_ns_total") + "_seconds_total"
-        samples = [(labels, value / 1e9) for labels, value in samples]
+    for suffix, replacement, divisor in _TIME_UNITS:
+        if name.endswith(suffix):
+            name = name.removesuffix(suffix) + replacement
+            samples = [(labels, value / divisor) for labels, value in samples]
     name = PREFIX + name
     family = Metric(
         name.removesuffix("_total"), description, "counter" if name.endswith("_total") else "gauge"

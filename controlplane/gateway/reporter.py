@@ -36,7 +36,9 @@ class ReportBuilder:
         self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan
     ) -> cache_pb2.ReportGatewayRequest:
         report = cache_pb2.ReportGatewayRequest(
-            gateway_id=status.host_uuid, draining_serials=status.draining_serials
+            gateway_id=status.host_uuid,
+            draining_serials=status.draining_serials,
+            announcements=status.announcements,
         )
         routable = {card.serial for card in plan.cards if card.reason is None}
         for card in status.cards:

@@ -7,14 +7,22 @@ from collections.abc import Sequence
 
 from akv.v1 import cache_pb2, dataplane_pb2
 
+from controlplane.base.misses import MISS_REASONS
 from controlplane.model.namespaces import REPORT_TTL_SECONDS
 
 # The leader recognises a repeated sample only while it has the gateway's report.
 MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
 
-# The counters behind the fields of TrafficCounts, in their order. A card has no "prompt_blocks_total".
-_NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written")
-_CARD_COUNTERS = ("prompt_blocks_total", "prompt_hits_total", "read_bytes_total", "written_bytes_total")
+# The counters behind the fields of TrafficCounts, in their order. A card counts no lookups and no misses.
+_MISS_COUNTERS = tuple(f"miss_{reason}" for reason in MISS_REASONS)
+_NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written", *_MISS_COUNTERS)
+_CARD_COUNTERS = (
+    "prompt_blocks_total",
+    "prompt_hits_total",
+    "read_bytes_total",
+    "written_bytes_total",
+    *_MISS_COUNTERS,
+)
 
 
 class Reading:
@@ -80,12 +88,13 @@ def _increase(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[in
 
 
 def _counts(name: str, values: Sequence[int]) -> cache_pb2.TrafficCounts:
-    blocks, hits, read, written, *latency = values
+    blocks, hits, read, written, *rest = values
     return cache_pb2.TrafficCounts(
         name=name,
         prompt_blocks=blocks,
         prompt_hits=hits,
         read_bytes=read,
         written_bytes=written,
-        lookup_latency=latency,
+        misses={reason: count for reason, count in zip(MISS_REASONS, rest, strict=False) if count},
+        lookup_latency=rest[len(MISS_REASONS) :],
     )

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
+from controlplane.base.fingerprints import MAX_PER_GATEWAY, Announcement
 from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.nvme import MAX_CARD_LIMIT
 
@@ -51,6 +52,7 @@ class GatewayReport:
     status_age_seconds: Annotated[float, Field(ge=0, le=1e9)]
     # The ID of the latest `TrafficSample`.
     sample_id: int
+    announcements: Annotated[tuple[Announcement, ...], Field(max_length=MAX_PER_GATEWAY)]
 
     @property
     def serials(self) -> set[str]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 from akv_client._memory.buffers import pin_buffer
 from akv_client._memory.regions import Region, allocate_region, wrap_region
+from akv_client._protocol.wire import encode_announcement
 from akv_client._transport.io_thread import IoThread
 from akv_client._transport.operations import (
     Anchor,
@@ -25,7 +26,7 @@ from akv_client._transport.operations import (
 from akv_client.config import ClientConfig, check_timeout
 from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 from akv_client.request import Completion, Request
-from akv_client.values import Buffer, GetResult, Key, Status, Value
+from akv_client.values import Buffer, GetResult, Key, LoadMiss, Status, Value
 
 _T = TypeVar("_T")
 
@@ -250,6 +251,20 @@ class Client:
             if self.config.strict:
                 raise error
         return counters or {}
+
+    def count_misses(self, reason: LoadMiss, keys: int) -> None:
+        """Take this many of a lookup's hits out of the namespace's hit ratio. It does not block."""
+        if keys > 0:
+            self._transport.count_misses(reason, keys)
+
+    def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
+        """Name this engine's fingerprints for `clustercli stats`, until the next call. It does not block.
+
+        Args:
+            fingerprints: By model name, up to 24 inputs of the model's keys. Each has a name of up to 24
+                lowercase letters, digits or underscores, and a digest of 8 hexadecimal digits.
+        """
+        self._transport.announce(encode_announcement(fingerprints))
 
     def _timeout(self, timeout: float | None) -> float:
         return self.config.timeout if timeout is None else check_timeout(timeout)

@@ -31,6 +31,20 @@ class Status(IntEnum):
     TOO_SMALL = 5
 
 
+class LoadMiss(IntEnum):
+    """The reason why an engine computes blocks although a lookup found them.
+
+    Attributes:
+        DECLINED: Computing was expected to be faster than loading.
+        FAILED: They, or a block before them, did not arrive.
+        UNUSABLE: The engine cannot resume there, for example without a recurrent state.
+    """
+
+    DECLINED = 4
+    FAILED = 5
+    UNUSABLE = 6
+
+
 class GetResult(NamedTuple):
     """Outcome of reading one key. `length` is the value's size in bytes for OK and TOO_SMALL, otherwise 0."""
 

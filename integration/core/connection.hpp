@@ -28,11 +28,15 @@ enum Opcode : uint16_t {
   stats,
   add_region,
   clear = 12,
-  anchor
+  anchor,
+  announce
 };
 enum Status : uint8_t { ok, miss, not_stored, too_large, bad_buffer, too_small, late };
+// The reasons that the transport itself reports. The gateway and the caller have more.
+enum MissReason : uint16_t { lookup_unavailable = 1, lookup_timeout, lookup_declined };
 
 inline constexpr uint16_t reply_bit = 0x8000, released = 0x800B, error = 0xFFFF;
+inline constexpr uint16_t busy = 1;
 inline constexpr uint16_t prefix_only = 1;
 inline constexpr uint16_t arena_region = 0, inline_region = 0xFFFF;
 inline constexpr uint16_t entry_has_headroom = 1;
@@ -52,6 +56,11 @@ struct Buffer {
   uint64_t offset;
   uint32_t length;
   uint16_t region, flags;
+};
+
+struct Report {
+  uint64_t hits_discarded = 0, puts_too_large = 0;
+  uint32_t misses = 0, miss_reason = 0;
 };
 
 template <typename T>

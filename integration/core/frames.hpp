@@ -110,11 +110,21 @@ class FrameCodec {
     }
   }
 
+  // Reports the rest of a lookup that ends early, so that the gateway counts the whole prompt.
+  void count_unsent(Operation& op, uint16_t reason) {
+    if (op.keys_counted < op.count) {
+      misses[reason] += op.count - std::exchange(op.keys_counted, op.count);
+    }
+  }
+
+  bool has_report() const { return hits_discarded > 0 || puts_too_large > 0 || !misses.empty(); }
+
   Limits limits;
   Arena arena;
-  std::map<uint16_t, Region> regions;                                 // Registered ones, by id.
-  size_t staged_in_flight = 0;                                        // Staged frames that await a reply.
-  uint64_t hits_discarded = 0, puts_too_large = 0, keys_skipped = 0;  // Increments for the next REPORT.
+  std::map<uint16_t, Region> regions;               // Registered ones, by id.
+  size_t staged_in_flight = 0;                      // Staged frames that await a reply.
+  uint64_t hits_discarded = 0, puts_too_large = 0;  // Increments for the next REPORT.
+  std::map<uint16_t, uint64_t> misses;              // Likewise: blocks by reason.
 
  private:
   static constexpr size_t min_frame_bytes = 1 << 20, max_frame_bytes = 8 << 20;
@@ -254,7 +264,7 @@ class FrameCodec {
     constexpr size_t bitmap_offset = 8;
     Operation& op = *frame.operation;
     reply.check_length(bitmap_offset + (frame.count + 7) / 8);
-    const auto prefix = wire::load<uint32_t>(reply.body);
+    const auto prefix = wire::load<uint16_t>(reply.body);
     const auto bits_from = [&](size_t i) {
       return wire::load<uint8_t>(reply.body, bitmap_offset + i / 8) >> i % 8;
     };
@@ -271,7 +281,9 @@ class FrameCodec {
     }
     if (op.matches_prefix()) {
       op.results[0] += prefix;
-      keys_skipped += prefix < frame.count ? op.count - frame.start - frame.count : 0;
+      if (prefix < frame.count) {
+        count_unsent(op, wire::load<uint16_t>(reply.body, 1));
+      }
       return;
     }
     for (size_t i = 0; i < frame.count; ++i) {

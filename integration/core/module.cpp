@@ -8,6 +8,7 @@
 #include <unordered_map>
 
 #include "portability.hpp"
+#include "python_api.hpp"
 #include "transport.hpp"
 
 // Py_buffer joined the stable ABI only in 3.11. These two have always been in it, although newer headers omit
@@ -24,55 +25,6 @@ namespace {
 constexpr size_t max_completions = 2 * max_operations;
 constexpr Seconds signal_check_interval = 1;
 
-struct PythonError {};  // The Python exception is already set.
-
-template <typename T>
-T check(T result) {
-  if (!result) {
-    throw PythonError{};
-  }
-  return result;
-}
-
-[[noreturn]] void raise(PyObject* type, const std::string& message) {
-  PyErr_SetString(type, message.c_str());
-  throw PythonError{};
-}
-
-template <typename Body>
-PyObject* translate_exceptions(Body body) {
-  try {
-    return body();
-  } catch (const PythonError&) {
-    return nullptr;
-  } catch (const std::system_error& error) {
-    errno = error.code().value();
-    return PyErr_SetFromErrno(PyExc_OSError);
-  } catch (const std::bad_alloc&) {
-    return PyErr_NoMemory();
-  }
-}
-
-template <typename Body>
-void without_gil(Body body) {
-  PyThreadState* thread = PyEval_SaveThread();
-  try {
-    body();
-  } catch (const std::exception&) {
-    PyEval_RestoreThread(thread);
-    throw;
-  }
-  PyEval_RestoreThread(thread);
-}
-
-PyObject* none() {
-  return Py_NewRef(Py_None);
-}
-
-std::string_view to_view(PyObject* bytes) {
-  return {PyBytes_AsString(bytes), static_cast<size_t>(PyBytes_Size(bytes))};
-}
-
 // An enumerator and a message, which may quote arbitrary bytes from the gateway.
 template <typename Enum>
 PyObject* to_pair(Enum code, const std::string& text) {
@@ -83,60 +35,6 @@ PyObject* to_pair(Enum code, const std::string& text) {
 PyObject* to_python(const std::optional<Error>& error) {
   return error ? to_pair(error->kind, error->message) : none();
 }
-
-template <typename Make>
-PyObject* make_list(size_t size, Make make) {
-  PyObject* list = check(PyList_New(static_cast<Py_ssize_t>(size)));
-  for (size_t i = 0; list != nullptr && i < size; ++i) {
-    PyObject* item = make(i);
-    if (item == nullptr || PyList_SetItem(list, static_cast<Py_ssize_t>(i), item) < 0) {
-      Py_CLEAR(list);
-    }
-  }
-  return list;
-}
-
-// A Python object around a T, which has `init(args)` and `clear()`.
-template <typename T>
-struct Object {
-  PyObject base;
-  T value;
-
-  static T& of(PyObject* self) { return reinterpret_cast<Object*>(self)->value; }
-
-  static PyObject* create(PyTypeObject* type, PyObject* args, PyObject* /*keywords*/) {
-    PyObject* self = PyType_GenericAlloc(type, 0);
-    const auto init = [&] {
-      std::construct_at(&of(self))->init(args);
-      return self;
-    };
-    if (self != nullptr && translate_exceptions(init) == nullptr) {
-      Py_CLEAR(self);
-    }
-    return self;
-  }
-
-  static void destroy(PyObject* self) {
-    auto* type = reinterpret_cast<PyObject*>(Py_TYPE(self));
-    of(self).clear();
-    std::destroy_at(&of(self));
-    PyObject_Free(self);
-    Py_DECREF(type);
-  }
-
-  template <PyObject* (*function)(T&, PyObject*)>
-  static PyObject* method(PyObject* self, PyObject* args) {
-    return translate_exceptions([&] { return function(of(self), args); });
-  }
-
-  static PyObject* make_type(const char* name, PyMethodDef* methods) {
-    std::array<PyType_Slot, 4> slots{{{Py_tp_new, reinterpret_cast<void*>(create)},
-                                      {Py_tp_dealloc, reinterpret_cast<void*>(destroy)},
-                                      {Py_tp_methods, methods}}};
-    PyType_Spec spec{name, sizeof(Object), 0, Py_TPFLAGS_DEFAULT, slots.data()};
-    return PyType_FromSpec(&spec);
-  }
-};
 
 // ---- buffers ---------------------------------------------------------------------------------------
 
@@ -448,6 +346,21 @@ PyObject* transport_report(Handle& handle, PyObject* args) {
   return none();
 }
 
+PyObject* transport_count_misses(Handle& handle, PyObject* args) {
+  uint16_t reason = 0;
+  uint64_t blocks = 0;
+  check(PyArg_ParseTuple(args, "HK", &reason, &blocks));
+  handle.core->count_misses(reason, blocks);
+  return none();
+}
+
+PyObject* transport_announce(Handle& handle, PyObject* args) {
+  PyObject* text = nullptr;
+  check(PyArg_ParseTuple(args, "S", &text));
+  handle.core->announce(std::string(to_view(text)));
+  return none();
+}
+
 PyObject* transport_attach(Handle& handle, PyObject* args) {
   Grant grant{};
   Limits& limits = grant.limits;
@@ -543,6 +456,8 @@ std::array transport_methods{
     transport_method<transport_is_busy>("is_busy", METH_VARARGS),
     transport_method<transport_add_region>("add_region", METH_VARARGS),
     transport_method<transport_report>("report", METH_VARARGS),
+    transport_method<transport_count_misses>("count_misses", METH_VARARGS),
+    transport_method<transport_announce>("announce", METH_VARARGS),
     transport_method<transport_attach>("attach", METH_VARARGS),
     transport_method<transport_run>("run", METH_VARARGS),
     transport_method<transport_take_log>("take_log"),

@@ -71,6 +71,7 @@ struct Operation {
   // Progress.
   uint64_t sequence = 0;
   size_t cursor = 0;                  // The first key that has not been sent.
+  size_t keys_counted = 0;            // Keys that the gateway knows of, from a frame or a REPORT.
   std::vector<uint64_t> request_ids;  // Frames that await a reply.
   size_t direct_frames = 0;           // Frames through which the gateway may access the caller's memory.
   bool confirmed = false;             // A CLEAR was answered, possibly after its deadline.

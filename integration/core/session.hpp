@@ -37,7 +37,7 @@ class Session {
   size_t pending() const { return operations_.size(); }
   Seconds next_deadline() const { return next_deadline_; }  // No operation expires earlier.
   bool holds_caller_memory() const { return direct_frames_ > 0; }
-  bool is_drained() const { return in_flight_.empty() && codec_.hits_discarded == 0 && direct_frames_ == 0; }
+  bool is_drained() const { return in_flight_.empty() && !codec_.has_report() && direct_frames_ == 0; }
 
   // True if there is nothing to send, to receive or to time.
   bool is_idle() const {
@@ -47,6 +47,7 @@ class Session {
 
   void start(const OperationPtr& operation) {
     operation->sequence = next_id_++;
+    matches_prefixes_ = matches_prefixes_ || operation->matches_prefix();
     operations_[operation->sequence] = operation;
     next_deadline_ = std::min(next_deadline_, operation->deadline);
     if (operation->opcode != wire::clear) {
@@ -69,6 +70,9 @@ class Session {
       quarantine(frame, all);
       connection_->queue({.opcode = wire::cancel, .request_id = request_id});
     }
+    if (is_prompt_lookup(*operation)) {
+      codec_.count_unsent(*operation, wire::lookup_timeout);
+    }
     operations_.erase(operation->sequence);
     unsent(*operation).erase(operation->sequence);
     if (now() >= operation->gateway_deadline) {
@@ -88,6 +92,12 @@ class Session {
   }
 
   void discard_hits(uint64_t hits) { codec_.hits_discarded += hits; }
+  void count_misses(uint16_t reason, uint64_t blocks) { codec_.misses[reason] += blocks; }
+
+  void announce(const std::string& text) {
+    const wire::Header header{.length = static_cast<uint32_t>(text.size()), .opcode = wire::announce};
+    std::ranges::copy(text, connection_->queue(header));
+  }
 
   // Finishes the operations whose deadline has passed.
   void expire(Seconds time) {
@@ -119,7 +129,7 @@ class Session {
     const bool more_lookups = send_from(unsent_lookups_, credits, entries);
     // The reserve keeps lookups working while transfers wait for a slow card.
     const bool more_transfers = send_from(unsent_transfers_, credits - credits / 4, entries - entries / 4);
-    return more_lookups || more_transfers || codec_.puts_too_large > 0;
+    return more_lookups || more_transfers || codec_.has_report();
   }
 
   void receive() {
@@ -156,6 +166,11 @@ class Session {
 
   Operations& unsent(const Operation& op) { return op.is_lookup() ? unsent_lookups_ : unsent_transfers_; }
 
+  // The gateway's rule for the lookups that count towards the hit ratio.
+  bool is_prompt_lookup(const Operation& op) const {
+    return op.matches_prefix() || (op.opcode == wire::exists && op.flags == 0 && !matches_prefixes_);
+  }
+
   // True if frames are outstanding and all were cancelled, so that their replies are due.
   bool all_cancelled() const {
     return !in_flight_.empty() &&
@@ -163,11 +178,16 @@ class Session {
   }
 
   void queue_report() {
-    if (codec_.hits_discarded > 0 || codec_.puts_too_large > 0 || codec_.keys_skipped > 0) {
-      const std::array body{std::exchange(codec_.hits_discarded, 0), std::exchange(codec_.puts_too_large, 0),
-                            std::exchange(codec_.keys_skipped, 0)};
+    while (codec_.has_report()) {
+      wire::Report body{.hits_discarded = std::exchange(codec_.hits_discarded, 0),
+                        .puts_too_large = std::exchange(codec_.puts_too_large, 0)};
+      if (const auto first = codec_.misses.begin(); first != codec_.misses.end()) {
+        body.miss_reason = first->first;
+        body.misses = static_cast<uint32_t>(std::min<uint64_t>(first->second, UINT32_MAX));
+        codec_.misses.erase(first);
+      }
       wire::store(connection_->queue({.length = sizeof body, .opcode = wire::report}), body);
-      shared_.diagnostics.count(Counter::hits_discarded, body[0]);
+      shared_.diagnostics.count(Counter::hits_discarded, body.hits_discarded);
     }
   }
 
@@ -204,6 +224,7 @@ class Session {
     const Frame& frame = in_flight_[request_id] = std::move(unsent_frame);
     frame.operation->request_ids.push_back(request_id);
     frame.operation->direct_frames += frame.direct;
+    frame.operation->keys_counted += frame.count;
     direct_frames_ += frame.direct;
     codec_.staged_in_flight += frame.staging.has_value();
     entries_in_flight_ += frame.count;
@@ -235,6 +256,10 @@ class Session {
       shared_.diagnostics.count_and_log_once(Counter::refused, 1, "Request failed: ", refusal->message);
       if (!operation->done()) {
         operation->error = refusal;
+      }
+      if (operation->matches_prefix()) {
+        codec_.count_unsent(*operation,
+                            reply.status == wire::busy ? wire::lookup_declined : wire::lookup_unavailable);
       }
     } else if (reply.count != frame.count) {
       protocol_error("reply has " + std::to_string(reply.count) + " entries instead of " +
@@ -332,6 +357,7 @@ class Session {
   Operations operations_, unsent_lookups_, unsent_transfers_;
   Frames in_flight_, awaiting_release_;
   Seconds next_deadline_ = never;
+  bool matches_prefixes_ = false;
   uint64_t next_id_ = 1;
   size_t entries_in_flight_ = 0, prefix_keys_in_flight_ = 0, direct_frames_ = 0, regions_tried_ = 0;
   std::optional<uint64_t> registering_;  // The request id of the outstanding REGISTER.

@@ -61,6 +61,25 @@ class Transport : public Shared {
     }
   }
 
+  // Has the gateway count blocks that the caller did not get. Without a session, they are not counted.
+  void count_misses(uint16_t reason, uint64_t blocks) {
+    post([this, reason, blocks] {
+      if (session_) {
+        session_->count_misses(reason, blocks);
+      }
+    });
+  }
+
+  // Sends an ANNOUNCE in this session and in all later ones.
+  void announce(const std::string& text) {
+    post([this, text] {
+      announcement_ = text;
+      if (session_) {
+        session_->announce(text);
+      }
+    });
+  }
+
   void add_region(const Region& region) {
     post([this, region] { regions_.push_back(region); });
   }
@@ -144,6 +163,9 @@ class Transport : public Shared {
           Counter::arenas_reduced, 1,
           "Gateway reduced the arena; raise its shared_memory_size. Bytes granted: ",
           std::to_string(grant.arena.size()));
+    }
+    if (!announcement_.empty()) {
+      guard([&] { session_->announce(announcement_); });
     }
     if (last_clear_ && !last_clear_->confirmed) {
       const auto clear = std::make_shared<Operation>();
@@ -350,6 +372,7 @@ class Transport : public Shared {
   std::unique_ptr<Session> session_;
   std::list<std::unique_ptr<Session>> lost_sessions_;  // Closed, but still holding region memory.
   OperationPtr last_clear_;
+  std::string announcement_;
   Seconds drain_deadline_ = never;
   bool session_ended_ = false, signalled_ = false;
 };

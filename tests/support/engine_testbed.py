@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import random
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from akv.v1.cache_pb2 import EngineAnnouncement
 
 from bench.vllm.server import Completion
+from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
 from controlplane.local import LocalCard, LocalCluster
 
 GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
@@ -46,6 +49,37 @@ class EngineTestbed:
 
     def counter(self, name: str) -> int:
         return self.cluster.gateway.status().counters[name]
+
+    def misses(self) -> Counter[str]:
+        """Return the gateway's missed blocks of prompts by reason.
+
+        Those of lookups are summed as "lookup", because an earlier test may have left a card marked as slow.
+        """
+        total: Counter[str] = Counter()
+        for namespace in self.cluster.gateway.status().namespaces.values():
+            for reason in MISS_REASONS:
+                total["lookup" if reason in LOOKUP_MISSES else reason] += namespace.counters[f"miss_{reason}"]
+        return total
+
+    @contextmanager
+    def expect_misses(self, **blocks: int) -> Iterator[Counter[str]]:
+        """Require that the body causes exactly these misses, and those that it adds to the result."""
+        before = self.misses()
+        expected = Counter(blocks)
+        yield expected
+        self.cluster.wait_until(
+            lambda: (self.misses() - before).total() >= expected.total(), f"the misses {expected}"
+        )
+        assert self.misses() - before == expected, self.misses() - before
+
+    def announcements(self, namespace: str) -> list[EngineAnnouncement]:
+        """Wait for the first fingerprint in a namespace, and return all."""
+
+        def announced() -> list[EngineAnnouncement]:
+            return [row for row in self.cluster.gateway.status().announcements if row.namespace == namespace]
+
+        self.cluster.wait_until(announced, "an announcement")
+        return announced()
 
     @contextmanager
     def card_fault(self, fault: str) -> Iterator[None]:

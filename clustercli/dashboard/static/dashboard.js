@@ -72,6 +72,7 @@ function patch(parent, children) {
 // --- Text ---
 
 const count = (number, noun, plural = `${noun}s`) => `${number} ${number === 1 ? noun : plural}`;
+const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 const percent = (used, total) => `${Math.round((100 * used) / total)}%`;
 const utc = (seconds) => `${new Date(seconds * 1000).toLocaleString("sv", { timeZone: "UTC" })}Z`;
 
@@ -109,7 +110,7 @@ function plot(history, field) {
 const measureCells = ({ text, history }) =>
   MEASURES.map(([, key, field]) => [text[key], plot(history, field)]);
 
-function cache({ cluster, namespaces, period, warnings }) {
+function cache({ cluster, namespaces, details, period, warnings }) {
   const charts = MEASURES.map(([title, key, field]) =>
     html("div", "", small(title), html("strong", "", cluster.text[key]), plot(cluster.history, field)),
   );
@@ -119,6 +120,10 @@ function cache({ cluster, namespaces, period, warnings }) {
     html("div", "charts", charts),
     small(`${period} The plots span 5 min.`),
     html("div", "rows", table(["Namespace", ...MEASURES.map(([title]) => title)], rows, "No namespace is in use.")),
+    details.map((detail) => [
+      html("h3", "detail", capitalize(detail.title)),
+      html("div", "rows", table(detail.headings.map(capitalize), detail.rows)),
+    ]),
   ];
 }
 

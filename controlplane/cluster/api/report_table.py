@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Container, Iterable
+from dataclasses import asdict, replace
 from typing import TypeVar
 
 from akv.v1 import cache_pb2 as pb
 from pydantic import TypeAdapter, ValidationError
 
+from controlplane.base.fingerprints import group_engines
 from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.cluster.api.traffic_history import TrafficHistory, parse_sample
@@ -20,6 +22,8 @@ MAX_GATEWAYS = 5000
 MAX_NAMESPACE_ENTRIES = 100_000
 # Different namespace generations and card serials. It bounds the size of the summary.
 MAX_SUBJECTS = 4096
+# Summed over the reports. Clients choose them, so a report with more loses them instead of being refused.
+MAX_ANNOUNCEMENTS = 10_000
 MAX_LISTED_GATEWAYS = 1000
 
 T = TypeVar("T")
@@ -36,10 +40,15 @@ class _CertificateReports:
         self.users: Counter[tuple[str, str]] = Counter()
         self.over_quota_until = float("-inf")
         self._serials: Counter[str] = Counter()
+        self._announcements = 0
 
     def add(self, gateway_id: str, report: GatewayReport, now: float) -> None:
         self.expire(now)
         self._remove(gateway_id)
+        report = replace(
+            report, announcements=report.announcements[: MAX_ANNOUNCEMENTS - self._announcements]
+        )
+        self._announcements += len(report.announcements)
         self.reports[gateway_id] = now + REPORT_TTL_SECONDS, report
         self.users.update(report.namespaces.items())
         self._serials.update(report.serials)
@@ -75,6 +84,7 @@ class _CertificateReports:
             _, report = self.reports.pop(gateway_id)
             _discard(self.users, report.namespaces.items())
             _discard(self._serials, report.serials)
+            self._announcements -= len(report.announcements)
 
 
 class ReportTable:
@@ -101,7 +111,7 @@ class ReportTable:
             self._history.add(certificate, sample, now)
 
     def traffic(self, now: float, revoked: Container[str] = ()) -> pb.GetTrafficResponse:
-        """Return the recent traffic and the gateways, and drop the reports of `revoked` names."""
+        """Return the recent traffic, gateways and engines, and drop the reports of `revoked` names."""
         self._expire(now, revoked)
         response = self._history.summary(now)
         response.over_quota.extend(self._over_quota(now))
@@ -124,6 +134,13 @@ class ReportTable:
                 late=age > REPORT_WARMUP_SECONDS,
             )
         response.gateways.sort(key=lambda row: (not row.late, row.hostname, row.gateway_id))
+        groups, response.unlisted_engine_groups = group_engines(
+            (report.hostname, announcement)
+            for sent in self._certificates.values()
+            for _, report in sent.reports.values()
+            for announcement in report.announcements
+        )
+        response.engine_groups.extend(pb.EngineGroup(**asdict(group)) for group in groups)
         return response
 
     def summary(
@@ -187,6 +204,10 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "clients": request.clients,
         "status_age_seconds": request.status_age_seconds,
         "sample_id": request.traffic.id,
+        "announcements": [
+            {"namespace": row.namespace, "model": row.model, "parts": row.parts, "engines": row.engines}
+            for row in request.announcements
+        ],
     }
     try:
         return _REPORT.validate_python(fields)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from akv.v1 import cache_pb2 as pb
 
+from controlplane.base.misses import LOAD_MISSES, MISS_REASONS
 from controlplane.base.namespaces import is_namespace_name
 from controlplane.base.nvme import MAX_CARD_LIMIT, is_serial
 from controlplane.base.request_errors import InvalidRequest
@@ -38,7 +39,8 @@ LATENCY_BOUNDS = (
 
 # The numbers of a TrafficCounts in the order of its fields.
 Counts = Sequence[float]
-_NO_TRAFFIC: Counts = (0.0,) * (4 + len(LATENCY_BOUNDS) + 1)
+_FIRST_MISS = 4 + len(LATENCY_BOUNDS) + 1
+_NO_TRAFFIC: Counts = (0.0,) * (_FIRST_MISS + len(MISS_REASONS))
 
 
 class Sample(NamedTuple):
@@ -65,6 +67,7 @@ def parse_sample(sample: pb.TrafficSample) -> Sample:
 
 def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Counts:
     counts = [row.prompt_blocks, row.prompt_hits, row.read_bytes, row.written_bytes, *row.lookup_latency]
+    counts += (row.misses.get(reason, 0) for reason in MISS_REASONS)
     if not is_name(row.name) or len(counts) != len(_NO_TRAFFIC) or max(counts) >= MAX_COUNT:
         raise InvalidRequest(f"traffic: invalid name or counts of {row.name[:40]!r}")
     return counts
@@ -156,19 +159,29 @@ class TrafficHistory:
             blocks = sum(asked.get(step, _NO_TRAFFIC)[0] for step in steps)
             return _rates(_sum(own[step] for step in steps if step in own), blocks, len(steps) * STEP_SECONDS)
 
-        current = rates(self._shown[-WINDOW_STEPS:]) if self._shown else None
-        return pb.TrafficSeries(name=name, current=current, history=[rates([step]) for step in self._shown])
+        window = self._shown[-WINDOW_STEPS:]
+        return pb.TrafficSeries(
+            name=name,
+            current=rates(window) if window else None,
+            history=[rates([step]) for step in self._shown],
+            missed_blocks=_misses(_sum(own[step] for step in window if step in own)),
+        )
 
 
 def _sum(rows: Iterable[Counts]) -> Counts:
     return list(map(sum, zip(_NO_TRAFFIC, *rows, strict=True)))
 
 
+def _misses(counts: Counts) -> dict[str, float]:
+    return {reason: count for reason, count in zip(MISS_REASONS, counts[_FIRST_MISS:], strict=True) if count}
+
+
 def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
-    _, hits, read, written, *latency = counts
+    _, found, read, written, *latency = counts[:_FIRST_MISS]
+    hits = found - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
     return pb.TrafficRates(
-        # The dataplane's counters are not read at one instant, so hits can run ahead of their blocks.
-        hit_ratio=min(1.0, hits / blocks_asked) if blocks_asked else None,
+        # A card's hits are not read at the same instant as the blocks, and a load ends after its lookup.
+        hit_ratio=min(1.0, max(0.0, hits) / blocks_asked) if blocks_asked else None,
         blocks_per_second=blocks_asked / seconds,
         read_bytes_per_second=read / seconds,
         written_bytes_per_second=written / seconds,

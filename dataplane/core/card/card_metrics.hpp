@@ -27,6 +27,8 @@ namespace akv::card {
   X(queue_ns, "queue_ns_total", "Time that gets and puts waited in the gateway and on the link.")    \
   X(inflight, "queue_depth", "Commands in flight.")                                                  \
   X(strikes, "strikes", "Consecutive command timeouts.")                                             \
+  X(eviction_age_ms, "eviction_age_ms", "Mean time for which evicted blocks had been unused.")       \
+  X(since_eviction_ms, "since_eviction_ms", "Time since the card last evicted a block.")             \
   X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \
   X(used_bytes, "used_bytes", "Space in use on the card, by all gateways.")
 // clang-format on
@@ -78,8 +80,10 @@ inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept
     sums.lookup_latency[i] += counters.lookup_latency[i].get();
 }
 
-// False for the size and fill of a card that has not reported them yet.
+// False for the size, fill and evictions of a card that has not reported them.
 [[nodiscard]] inline bool is_known(const CardMetrics& values, const CardMetricInfo& metric) noexcept {
+  if (metric.value == &CardMetrics::eviction_age_ms || metric.value == &CardMetrics::since_eviction_ms)
+    return values.eviction_age_ms != 0;
   const bool reported =
       metric.value == &CardMetrics::capacity_bytes || metric.value == &CardMetrics::used_bytes;
   return !reported || values.capacity_bytes != 0;

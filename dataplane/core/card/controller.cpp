@@ -240,6 +240,7 @@ void Controller::go_live() {
   logged_fault_ = card_.recent_fault.at(live_since_);
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
   card_.used_bytes.store(bring_up_->info().used_bytes);
+  card_.eviction_age_ms.store(0);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   card_.serving.store(connected_mask_);
   card_.live_generation.store(generation_);
@@ -329,6 +330,12 @@ void Controller::on_usage(nvme::Status status) {
   usage_pending_ = false;
   if (status != nvme::kSuccess) return;
   card_.used_bytes.store(usage_.nuse);
+  using Report = nvme::EvictionReport;
+  const Report& eviction = usage_.eviction;
+  if (eviction.signature == Report::kSignature && (eviction.flags & Report::kHasEvicted) != 0) {
+    card_.since_eviction_ms.store(eviction.ms_since_eviction);
+    card_.eviction_age_ms.store(std::max<std::uint64_t>(eviction.idle_ms, 1));
+  }
   // Covers controllers that send no notice. A detached namespace reports size 0.
   if (usage_.nsze != bring_up_->info().capacity_bytes)
     reconnect(CardFault::namespaces_changed, "the namespace changed its size");

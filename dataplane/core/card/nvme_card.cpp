@@ -81,7 +81,11 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.capacity_bytes = capacity_bytes.load(std::memory_order_relaxed);
   snapshot.used_bytes = used_bytes.load(std::memory_order_relaxed);
   status.add_to(snapshot);
-  if (snapshot.state == CardState::live) snapshot.fault = recent_fault.at(monotonic_now());
+  if (snapshot.state == CardState::live) {
+    snapshot.fault = recent_fault.at(monotonic_now());
+    snapshot.eviction_age_ms = eviction_age_ms.load();
+    snapshot.since_eviction_ms = since_eviction_ms.load();
+  }
   health.add_to(snapshot);
   accumulate(snapshot, counters);
   for (const auto& queue : queues)

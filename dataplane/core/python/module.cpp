@@ -146,6 +146,13 @@ nb::dict namespace_metrics(const Dataplane& dataplane) {
   return all;
 }
 
+nb::dict announcements(const gateway::NamespaceStatus& status) {
+  nb::dict all;
+  for (const auto& [text, sessions] : status.announcements)
+    all[nb::bytes(text.data(), text.size())] = sessions;
+  return all;
+}
+
 void set_secrets(Dataplane& dataplane, const nb::dict& names) {
   gateway::Secrets secrets = to_secrets(names);
   const nb::gil_scoped_release unlocked;
@@ -217,7 +224,8 @@ void bind_namespaces(nb::module_& module) {
   nb::class_<NamespaceStatus>(module, "NamespaceStatus")
       .def_ro("name", &NamespaceStatus::name)
       .def_ro("generation", &NamespaceStatus::generation)
-      .def_ro("sessions", &NamespaceStatus::sessions);
+      .def_ro("sessions", &NamespaceStatus::sessions)
+      .def_prop_ro("announcements", &announcements);
   nb::class_<NamespaceTable>(module, "NamespaceTable")
       .def(nb::init<>())
       .def("configure", &NamespaceTable::configure, "policies"_a)

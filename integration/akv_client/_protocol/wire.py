@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ from akv_client.values import Key
 
 # Opcodes.
 HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER = range(1, 10)
-CLEAR, ANCHOR = 12, 13
+CLEAR, ANCHOR, ANNOUNCE = 12, 13, 14
 REPLY = 0x8000
 RELEASED = 0x800B
 ERROR = 0xFFFF
@@ -35,6 +36,8 @@ KEY_BYTES = 32
 ENTRY_BYTES = 48
 MAX_PREFIX_KEYS = 65_536
 MAX_HELLO_BYTES = 4096
+MAX_ANNOUNCEMENT_BYTES = 4096
+MAX_MODEL_NAME = 96
 
 MAGIC = b"AKV1"
 HEADER = struct.Struct("<4sIHHIQII")
@@ -86,3 +89,17 @@ def _encode_key(key: Any) -> bytes:
     if not raw:
         raise ValueError("a key must not be empty")
     return raw if len(raw) == KEY_BYTES else blake2b(raw, digest_size=KEY_BYTES).digest()
+
+
+def encode_announcement(fingerprints: Mapping[str, Mapping[str, str]]) -> bytes:
+    """Return the body of an ANNOUNCE, with the models that fit."""
+    body = b""
+    for model, parts in fingerprints.items():
+        # A name that is a URL may contain credentials.
+        name = re.sub(r"(?<=://)[^/]*@|\?.*", "", model)
+        name = re.sub(r"[^!-~]", "_", name)[-MAX_MODEL_NAME:] or "unnamed"
+        digests = " ".join(f"{part}={digest}" for part, digest in sorted(parts.items()))
+        line = f"{name} {digests}\n".encode()
+        if len(body) + len(line) <= MAX_ANNOUNCEMENT_BYTES:
+            body += line
+    return body

@@ -11,7 +11,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.scheduler import TRICKLE_TOKENS_PER_SECOND
+from akv_client.connector.scheduler import TRICKLE_TOKENS_PER_SECOND, Outcome
+from akv_client.values import LoadMiss
 
 # Slow on purpose: loading frees the GPU, so it wins when in doubt.
 _ASSUMED_PREFILL_TOKENS_PER_SECOND = 5000
@@ -24,11 +25,18 @@ def max_load_wait(options: ConnectorOptions, tokens: int) -> float:
     return 2 * options.io_timeout + tokens / _ASSUMED_PREFILL_TOKENS_PER_SECOND
 
 
+def miss_reason(outcome: Outcome | None) -> LoadMiss:
+    """Return the reason for the blocks that a load with this outcome did not deliver."""
+    return LoadMiss.DECLINED if outcome is Outcome.SHED else LoadMiss.FAILED
+
+
 class Restore:
     """A lookup's hit. If the engine loads it in many calls, only this object sees their common pace."""
 
-    def __init__(self, card: int) -> None:
+    def __init__(self, card: int, blocks: int = 0) -> None:
         self.card = card
+        self.blocks = blocks
+        self._abandoned = 0
         self._tokens = 0
         self._seconds = 0.0
 
@@ -36,6 +44,12 @@ class Restore:
         """Note the progress and the duration of one call."""
         self._tokens += tokens
         self._seconds += seconds
+
+    def abandon(self, blocks: int) -> int:
+        """Give up this many of its last blocks, and return how many of them were not given up before."""
+        added = max(0, min(blocks, self.blocks) - self._abandoned)
+        self._abandoned += added
+        return added
 
     def check_pace(self, options: ConnectorOptions, tokens_left: int) -> bool:
         """Return False if the rest is not worth waiting for. Judged once per `io_timeout` of loading."""
@@ -58,7 +72,7 @@ class RecentHits:
 
     def record(self, hashes: Sequence[bytes], card: int) -> None:
         """Remember the blocks of one hit, given in order."""
-        restore = Restore(card)
+        restore = Restore(card, len(hashes))
         with self._lock:
             for following, block in enumerate(reversed(hashes)):
                 self._blocks[block] = (restore, following)

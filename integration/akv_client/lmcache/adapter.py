@@ -22,10 +22,11 @@ from lmcache.v1.memory_management import MemoryObj
 
 from akv_client.connector.chains import ChainIndex
 from akv_client.connector.gateway import memory_at
+from akv_client.connector.keys import fingerprint_parts
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.parts import Part
 from akv_client.connector.releases import may_clear_namespace
-from akv_client.connector.restores import RecentHits, max_load_wait
+from akv_client.connector.restores import RecentHits, max_load_wait, miss_reason
 from akv_client.connector.scheduler import Outcome, Transfer
 from akv_client.connector.stats import COUNTERS, HISTOGRAMS
 from akv_client.connector.store import BlockStore
@@ -73,6 +74,7 @@ class AkvL2Adapter(L2AdapterInterface):
         self._models = ModelFingerprints(self._options.model_id)
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._chains = ChainIndex()
+        self._announced: dict[str, dict[str, str]] = {}
         self._hits = RecentHits()
         # The parts that have been named so far and their object groups, by model and rank.
         self._parts: dict[tuple[str, int], dict[bytes, int]] = {}
@@ -128,12 +130,25 @@ class AkvL2Adapter(L2AdapterInterface):
             hashes += group.hashes
             cache_keys += group.cache_keys()
             positions += group.positions
+        self._announce(keys, layouts)
         # Not a prefix match: L1 may hold the chunks in a gap, and a sliding window needs only the last ones.
         found = await self._store.exists(cache_keys, deadline)
         stored = set(compress(hashes, found.value))
         self._hits.record([chunk for chunk in dict.fromkeys(hashes) if chunk in stored], found.card)
         self._count(lookup_blocks=len(keys), hit_blocks=sum(found.value))
         return _bitmap(len(keys), compress(positions, found.value))
+
+    def _announce(self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc]) -> None:
+        """Tell the gateway of a lookup's model. Only lookups show the layouts of all its object groups."""
+        if not keys:
+            return
+        name = keys[0].model_name
+        shapes = {group: [layout.shapes, layout.dtypes] for group, layout in layouts.items()}
+        parts = self._models.parts().get(name, {}) | fingerprint_parts({"layout": shapes})
+        if self._announced.get(name) != parts:
+            self._announced[name] = parts
+            logger.info("akv: fingerprint parts of %s: layout=%s", name, parts["layout"])
+            self._store.client.announce(self._announced)
 
     def _note_part(self, group: KeyGroup) -> None:
         key = group.first
@@ -176,8 +191,9 @@ class AkvL2Adapter(L2AdapterInterface):
         has_window = any(
             (group.first.model_name, group.first.object_group_id) in self._windows for group in groups
         )
-        if has_window and count < len(targets):
-            self._count(load_unused_bytes=sum(target.nbytes for target in targets[:count]))
+        used = 0 if has_window and count < len(targets) else count
+        self._count(load_unused_bytes=sum(target.nbytes for target in targets[used:count]))
+        self._store.client.count_misses(miss_reason(transfer.outcome), len(targets) - used)
         if transfer.outcome is Outcome.SHED:
             self._count(declined_loads=1)
         else:

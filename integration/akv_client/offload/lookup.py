@@ -20,10 +20,17 @@ _TRAILING_TIME_FRACTION = 1 / 4
 
 @dataclass
 class Found:
-    """For each chunk that a lookup settled, True if all its slices are stored, and the card of the hit."""
+    """The result of a lookup.
+
+    Attributes:
+        chunks: For each chunk that it settled, True if all its slices are stored.
+        card: The card of the hit.
+        matches: For each prefix match, the ends of the chunks asked for, and the number of slices found.
+    """
 
     chunks: dict[Chunk, bool] = field(default_factory=dict)
     card: int = 0
+    matches: list[tuple[range, int]] = field(default_factory=list)
 
 
 class Lookup:
@@ -82,6 +89,7 @@ class Lookup:
         """Return the end of the first missing chunk, or infinity."""
         reply = await self._store.match_prefix(keys, deadline)
         self._store.stats.record("lookup_blocks", len(ends))
+        self._found.matches.append((ends, reply.value))
         count = reply.value // len(self._slices)
         self._found.card = self._found.card or reply.card
         self._found.chunks.update((Chunk(group, end), True) for end in ends[:count])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
@@ -10,6 +11,7 @@ from concurrent.futures import Future, wait
 from akv_client.connector.store import BlockStore
 from akv_client.offload.chunks import Chunk, ChunkList, Geometry
 from akv_client.offload.lookup import Found, Lookup
+from akv_client.values import LoadMiss
 
 
 class Prompt:
@@ -25,6 +27,7 @@ class Prompt:
     Attributes:
         card: The id of the card on which a lookup found it, or 0.
         declines: The number of calls of `stop_loading`.
+        miss_reason: The reason for which the engine would compute chunks that a lookup has found.
     """
 
     def __init__(
@@ -44,6 +47,8 @@ class Prompt:
         self._unknown: set[Chunk] = set()
         self._lookup: Future[Found] | None = None
         self._load_limit = math.inf
+        self._matches: list[tuple[range, int]] = []
+        self.miss_reason = LoadMiss.UNUSABLE
         self.card = 0
         self.declines = 0
 
@@ -84,6 +89,14 @@ class Prompt:
     def record_card_lost(self) -> None:
         """Take all known chunks as missing, so that they are stored again."""
         self.record(self._stored, stored=False)
+        self.miss_reason = LoadMiss.FAILED
+
+    def count_unused_hits(self, cached_tokens: int) -> None:
+        """Tell the gateway, once, of the hits after `cached_tokens`, where the engine starts to compute."""
+        while self._matches:
+            ends, found = self._matches.pop()
+            used = bisect_right(ends, cached_tokens) * len(self._slices)
+            self._store.client.count_misses(self.miss_reason, found - used)
 
     @property
     def needs_lookup(self) -> bool:
@@ -126,6 +139,7 @@ class Prompt:
             found = self._lookup.result()
             self._stored = found.chunks | self._stored  # A chunk that failed to load stays missing.
             self.card = found.card or self.card
+            self._matches += found.matches
         else:
             self.record(self._unknown, stored=False)
         self._unknown.clear()

@@ -19,7 +19,7 @@ from akv_client.connector.keys import fingerprint, fingerprint_parts, format_par
 from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.parts import Part
 from akv_client.connector.releases import may_clear_namespace
-from akv_client.connector.restores import RecentHits, max_load_wait
+from akv_client.connector.restores import RecentHits, max_load_wait, miss_reason
 from akv_client.connector.scheduler import Direction, Outcome
 from akv_client.connector.store import BlockStore
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
@@ -27,6 +27,7 @@ from akv_client.sglang.identity import describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
 from akv_client.sglang.pool import HostPages
 from akv_client.sglang.updates import WeightUpdates
+from akv_client.values import LoadMiss
 
 logger = logging.getLogger(__name__)
 
@@ -135,6 +136,10 @@ class AkvStorage(hicache.HiCacheStorage):
         layout = {name: pages.parts for name, pages in self._pools.items()}
         parts = fingerprint_parts(self._model | {"update": update, "layout": layout})
         self._metrics.set_fingerprint(parts)
+        config = self._config
+        # One rank speaks for the engine, because each has a `layout` of its own.
+        if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
+            self._store.client.announce({config.model_name or "": parts})
         logger.info("akv: fingerprint parts: %s", format_parts(parts))
 
     def exists(self, key: str) -> bool:
@@ -163,6 +168,7 @@ class AkvStorage(hicache.HiCacheStorage):
             restorable &= lengths
         self._store.stats.record("lookup_blocks", len(keys))
         self._store.stats.record("hit_blocks", hit := max(restorable, default=0))
+        self._store.client.count_misses(LoadMiss.UNUSABLE, found.value - hit * len(self._pools[_KV].parts))
         self._hits.record(hashes[:hit], found.card)
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
@@ -217,6 +223,8 @@ class AkvStorage(hicache.HiCacheStorage):
             done, outcome = self._transfer(direction, transfer, prefix, deadline)
             missed = len(transfer.keys) - done
             flags += [True] * done + [False] * missed
+            if missed and direction == "load":
+                self._count_abandoned(transfer, missed, outcome)
             if outcome is not Outcome.SHED:
                 self._store.stats.record(f"{direction}_failed_blocks", missed)
             elif direction == "store":
@@ -225,6 +233,15 @@ class AkvStorage(hicache.HiCacheStorage):
                 self._store.stats.record("declined_loads", 1)
         self._metrics.export()
         return results
+
+    def _count_abandoned(self, transfer: PoolTransfer, missed: int, outcome: Outcome) -> None:
+        """Count the rest of a restore as misses, including the pages that SGLang will no longer request."""
+        restore, pages_after = self._hits.find(self._hashes(transfer.keys[-1:])[0])
+        # Without its window or state, none of the prefix is of use.
+        is_trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
+        pages = restore.abandon(restore.blocks if is_trailing else missed + pages_after)
+        keys = pages * len(self._pools[_KV].parts)
+        self._store.client.count_misses(miss_reason(outcome), keys)
 
     def _transfer(
         self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float

@@ -33,6 +33,7 @@ from akv_client.offload.admission import DeviceAdmission
 from akv_client.offload.planner import HashedPrompt, Restore
 from akv_client.offload.probe import ProbeSalt
 from akv_client.offload.prompt import Prompt
+from akv_client.values import LoadMiss
 from akv_client.vllm.paths.base import IOPath, PathManager
 from akv_client.vllm.prefill import PrefillObserver
 
@@ -182,6 +183,9 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
             self._waiting.pop(request_id, None)
             self._planner.backlog.pop(request_id, None)
             self._planner.prompts.pop(request_id, None)
+        for request_id in scheduler_output.num_scheduled_tokens:
+            if prompt := self._path.index.prompts.get(request_id):
+                prompt.count_unused_hits(self._req_status[request_id].req.num_computed_tokens)
         if scheduler_output.total_num_scheduled_tokens:  # A paused engine must start nothing.
             self._look_ahead()
         metadata = super().build_connector_meta(scheduler_output)
@@ -344,6 +348,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
 
     def _decline(self, request_id: str) -> None:
         self._path.store.stats.record("declined_loads", 1)
+        if prompt := self._path.index.prompts.get(request_id):
+            prompt.miss_reason = LoadMiss.DECLINED
         if self._planner.restores[request_id].started:
             self.manager.cancel_load(request_id)
         else:

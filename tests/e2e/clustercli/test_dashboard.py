@@ -238,6 +238,7 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
             "a sample in this term",
             every=1.0,
         )
+        client.announce({"<i>a</i>": {"weights": "0" * 8}, "b": {"weights": "0" * 8, "dtype": "1" * 8}})
         replayer = Replayer(client, block_bytes)
         for keys in prompts:
             replayer.serve(keys)
@@ -250,7 +251,10 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
         assert re.search(rf"{re.escape(HOSTILE_NAMESPACE)} +{ratio} ", table)
         assert re.search(r"filler +no lookups", table)
         assert re.search(r"L0P0 .* \d+ (s|min) idle", table)
-        expect(page.locator("#cache tr", has_text=HOSTILE_NAMESPACE)).to_contain_text(ratio)
+        expect(page.locator("#cache tr", has_text=HOSTILE_NAMESPACE).first).to_contain_text(ratio)
+        assert re.search(rf"lookup_absent +{blocks - hits:,} ", table)
+        expect(page.locator("#cache tr", has_text="lookup_absent")).to_contain_text(f"{blocks - hits:,}")
+        expect(page.locator("#cache tr", has_text="<i>a</i>")).to_contain_text("differs: dtype=none")
         expect(page.locator("#cache .charts")).to_contain_text(ratio)
         expect(page.locator("#cards tr", has_text="L0P0")).to_contain_text(re.compile(r"\d (s|min) idle"))
         expect(page.locator("#gateways")).to_contain_text(socket.gethostname())

@@ -69,6 +69,7 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
                 visible = "rate(xkv_gateway_namespace_hits_total[5m]) > 0"
                 return is_ready(address) and bool(query(address, visible))
 
+            store_blocks(client, 160, 1 << 20)  # more than the cards hold, so that they evict
             wait_until(traffic_is_visible, "Prometheus sees the traffic", START_TIMEOUT, every=0.5)
             send_traffic()  # the first scrape may have come after the last put and lookup
             scrape_checked(target)

@@ -91,8 +91,10 @@ def test_slow_restore_is_declined_and_the_next_reads_nothing(
     first, second = (stored_on(testbed, engine, cluster.cards[0], LONG) for _ in range(2))
     cluster.set_rate(MEGABYTE)
 
-    reply = engine.complete(first)
-    assert engine.complete(second).computed_tokens == len(second)
+    with testbed.expect_misses() as misses:
+        reply = engine.complete(first)
+        assert engine.complete(second).computed_tokens == len(second)
+        misses["load_declined"] = reply.computed_tokens // DENSE.block_size + LONG
     metrics = engine.stats().metrics
     assert (metrics["akv_declined_loads"], metrics["akv_load_failed_blocks"]) == (2, 0)
     assert metrics["akv_load_queue_seconds_count"] == 1

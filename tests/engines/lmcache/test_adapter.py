@@ -157,6 +157,15 @@ def test_keys_cover_the_small_files_of_a_local_model(
         assert f"files={digest}" in cache.read_log()
 
 
+def test_gateway_learns_the_misses_and_the_fingerprint(testbed: EngineTestbed, cache: Lmcache) -> None:
+    cache.open(namespace="announced")
+    tokens = testbed.tokens(10)
+    with testbed.expect_misses(lookup=10):
+        assert [cache.serve(tokens[:4]), cache.serve(tokens)] == [0, 4]
+    [announced] = testbed.announcements("announced")
+    assert f"weights={cache.status('fingerprints')[announced.model]['weights']}" in announced.parts
+
+
 def test_prefix_needs_every_rank(testbed: EngineTestbed, cache: Lmcache) -> None:
     tokens = testbed.tokens(10)
     cache.serve(tokens, world_size=2, rank=0)
@@ -218,8 +227,9 @@ def test_failed_retrieve_is_not_reported_as_done(
     testbed: EngineTestbed, cache: Lmcache, prompt: list[int], fault: str
 ) -> None:
     cache.open()  # A new pool, in which the right bytes cannot be left over.
-    with testbed.card_fault(f"retrieve {fault}"):
+    with testbed.card_fault(f"retrieve {fault}"), testbed.expect_misses() as misses:
         hits = cache.retrieve(prompt)
+        misses["load_failed"] = 10 - hits
     assert cache.status("hit_blocks") == 10
     assert cache.status("load_failed_blocks") == 10 - hits > 0
 
@@ -263,8 +273,10 @@ def test_restore_from_a_slow_card_is_declined(testbed: EngineTestbed, cache: Lmc
     shape = (2, 4, 1024, 64)
     assert cache.serve(tokens, shape=shape) == 0
     cache.open(io_timeout=2, always_load=False)
-    with testbed.card_fault("retrieve delay ms=1000"):
-        assert cache.retrieve(tokens, shape=shape) < 30
+    with testbed.card_fault("retrieve delay ms=1000"), testbed.expect_misses() as misses:
+        hits = cache.retrieve(tokens, shape=shape)
+        misses["load_declined"] = 30 - hits
+    assert hits < 30
     assert (cache.status("declined_loads"), cache.status("load_failed_blocks")) == (1, 0)
 
 

@@ -234,10 +234,23 @@ def test_restore_from_a_trickling_card_is_declined(testbed: EngineTestbed, backe
     assert all(backend.rpc.store(keys, [0] * 64))
     assert backend.rpc.look_up(keys) == 64
     declined = backend.rpc.counter("declined_loads")
-    with testbed.card_fault("retrieve delay ms=250"):
+    with testbed.card_fault("retrieve delay ms=250"), testbed.expect_misses() as misses:
         first_miss = next(index for index, key in enumerate(keys) if backend.rpc.load([key], [0]) == [False])
+        misses["load_declined"] = 2 * (64 - first_miss)  # K and V.
     assert first_miss <= 8
     assert backend.rpc.counter("declined_loads") == declined + 1
+
+
+def test_gateway_learns_the_misses_and_the_fingerprint(
+    testbed: EngineTestbed, backend: Backend, keys: list[str]
+) -> None:
+    backend.open(namespace="announced")
+    assert all(backend.rpc.store(keys[:1], [0]))
+    with testbed.expect_misses(lookup=2 * 2):  # K and V.
+        assert backend.rpc.look_up(keys) == 1
+        assert all(backend.rpc.store(keys, [0, 1, 2]))
+    [announced] = testbed.announcements("announced")
+    assert "layout=" in announced.parts
 
 
 def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:

@@ -8,6 +8,8 @@ from tests.support.dataplane import Dataplane, TestCard
 from tests.support.procs import wait_until
 from tests.support.softcard import Card
 
+EVICTION_METRICS = {"eviction_age_ms", "since_eviction_ms"}
+
 
 def test_requests_are_counted_by_namespace_operation_and_card(
     tmp_path: Path, loopback_net: LoopbackNet
@@ -37,6 +39,7 @@ def test_requests_are_counted_by_namespace_operation_and_card(
         **{"puts": 3, "stored": 3, "bytes_written": 3000},
         **{"gets": 3, "hits": 3, "bytes_read": 3000},
         **{"exists_keys": 4, "exists_present": 3, "prompt_blocks": 4, "prompt_hits": 3},
+        "miss_lookup_absent": 1,
     }
     assert [sum(status.namespaces[name].lookup_latency) for name in "ab"] == [1, 0]
     latency = {histogram.operation: histogram for histogram in status.latency}
@@ -51,7 +54,7 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     [reported] = status.cards
     assert min(reported.metrics["read_bytes_total"], reported.metrics["written_bytes_total"]) >= 3000
     assert reported.metrics["capacity_bytes"] == 64 * MIB
-    assert set(reported.metrics) == set(status.card_metric_help)
+    assert set(reported.metrics) == set(status.card_metric_help) - EVICTION_METRICS
     assert "sessions" in status.gauge_names
     assert "gets" not in status.gauge_names
 
@@ -106,7 +109,11 @@ def test_size_of_an_unreachable_card_is_unknown(tmp_path: Path) -> None:
     with Dataplane(tmp_path) as dataplane:
         dataplane.apply([TestCard("A", dataplane.host, free_port(dataplane.host))], wait_active=False)
         status = dataplane.status()
-    assert set(status.card_metric_help) - set(status.cards[0].metrics) == {"capacity_bytes", "used_bytes"}
+    assert set(status.card_metric_help) - set(status.cards[0].metrics) == {
+        "capacity_bytes",
+        "used_bytes",
+        *EVICTION_METRICS,
+    }
 
 
 def test_number_of_namespaces_is_bounded(tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ TEST_F(GatewayBlock, NamespacesAreIsolated) {
   ASSERT_TRUE(other.hello(0, "other"));
   const Bytes entry = Entries().add(key_of(1), 0, kLength, wire::kRegionInline).body;
   EXPECT_EQ(other.call(frame(Opcode::get, entry, 1, 2))->entry(0), EntryStatus::miss);
-  EXPECT_EQ(other.call(frame(Opcode::exists, key_of(1), 1, 3))->number<std::uint32_t>(0), 0U);
+  EXPECT_EQ(other.call(frame(Opcode::exists, key_of(1), 1, 3))->number<std::uint16_t>(0), 0U);
 }
 
 TEST_F(GatewayBlock, CardThatLeftWhileBusyRejoins) {

@@ -53,7 +53,7 @@ class GatewayTransfer : public testing::Test {
     return client.call(request(Opcode::get, key, offset, length, 1))->entry(0);
   }
   std::uint32_t match_prefix(const Keys& keys) {
-    return client.call(keys_frame(Opcode::exists, keys, 1, wire::kPrefixOnly))->number<std::uint32_t>(0);
+    return client.call(keys_frame(Opcode::exists, keys, 1, wire::kPrefixOnly))->number<std::uint16_t>(0);
   }
   void fill(std::uint64_t offset, const Bytes& bytes) {
     std::ranges::copy(bytes, memory.subspan(offset).begin());
@@ -111,7 +111,7 @@ class GatewayBlock : public GatewayTransfer {
            content(buffer, kLength) == payload_of(kLength, seed);
   }
   bool exists(unsigned key) {
-    return client.call(frame(Opcode::exists, key_of(key), 1, 1))->number<std::uint32_t>(0) == 1;
+    return client.call(frame(Opcode::exists, key_of(key), 1, 1))->number<std::uint16_t>(0) == 1;
   }
   EntryStatus remove(unsigned key) { return client.call(frame(Opcode::remove, key_of(key), 1, 1))->entry(0); }
 

@@ -68,6 +68,9 @@ class GatewayPlacement : public GatewayTransfer {
     wait_for_copies();
     return reply->number<std::uint8_t>(wire::kExistsReplyBytes);
   }
+  std::uint64_t misses(const std::string& reason) {
+    return harness.shared.namespace_metrics.snapshot().begin()->second.counters.at("miss_" + reason);
+  }
   void wait_for_copies() {
     ASSERT_TRUE(harness.run_until([this] { return harness.shared.prefix_copies.load() == 0; }));
   }
@@ -189,7 +192,7 @@ TEST_F(GatewayPlacement, DeadlineBelowLookupTimeoutLeavesTimeForOtherCards) {
   store_on(0, dialog);
   queue(0).hold = true;
   const auto reply = client.call(with_timeout(keys_frame(Opcode::exists, dialog, 1, wire::kPrefixOnly), 3s));
-  EXPECT_EQ(reply->number<std::uint32_t>(0), 10U);
+  EXPECT_EQ(reply->number<std::uint16_t>(0), 10U);
 }
 
 TEST_F(GatewayPlacement, AbandonedLookupsHoldNoCredits) {
@@ -312,7 +315,7 @@ TEST_F(GatewayReadCopies, LookupInPiecesEarnsOneWholeCopy) {
     ASSERT_EQ(match_prefix(key_range(0, 4)), 4U);
     for (const unsigned first : {4U, 7U}) {
       const auto piece = keys_frame(Opcode::exists, key_range(first, 3), 1, wire::kPrefixOnly, {first - 1});
-      ASSERT_EQ(client.call(piece)->number<std::uint32_t>(0), 3U);
+      ASSERT_EQ(client.call(piece)->number<std::uint16_t>(0), 3U);
     }
     for (const unsigned first : {0U, 5U})
       ASSERT_EQ(client.call(inline_get(key_range(first, 5), kLargeBytes, 1))->entry(0), EntryStatus::ok);
@@ -329,7 +332,7 @@ TEST_F(GatewayReadCopies, PiecesOfAnExistsJoinInAnyOrder) {
     for (const unsigned first : firsts) {
       const Keys previous = first == 0 ? Keys{} : Keys{first - 1};
       const auto piece = keys_frame(Opcode::exists, key_range(first, 4), 1, 0, previous);
-      ASSERT_EQ(client.call(piece)->number<std::uint32_t>(0), 4U);
+      ASSERT_EQ(client.call(piece)->number<std::uint16_t>(0), 4U);
     }
     std::ranges::next_permutation(firsts);
     for (const unsigned first : {0U, 6U})
@@ -548,6 +551,7 @@ TEST_F(GatewayHungCard, LookupWaitsOnceAndRedirectsTheGet) {
   EXPECT_TRUE(reads_back(dialog));
   EXPECT_EQ(harness.counter(Counter::lookup_timeouts), 1U);
   EXPECT_EQ(harness.counter(Counter::exists_unanswered), 1U);
+  EXPECT_EQ(misses("lookup_timeout"), 10U);
 }
 
 TEST_F(GatewayHungCard, GetWithoutHintsReadsFromHealthyCards) {
@@ -601,6 +605,7 @@ TEST_F(GatewayPlacement, DialogOnAnIdleCardDoesNotWaitForACongestedOne) {
   EXPECT_EQ(match_prefix(key_range(0, 11)), 10U);
   EXPECT_EQ(gather(9, {8, 100}), 0b01U);
   store({10}, dialog);
+  EXPECT_EQ(misses("lookup_declined"), 1U);
   EXPECT_TRUE(reads_back(key_range(0, 11)));
 }
 
@@ -679,7 +684,7 @@ TEST_F(GatewayPlacement, LookupsOvertakeARestoreThatFillsTheQueue) {
   harness.run_loop();
   const auto reply = client.call(keys_frame(Opcode::exists, dialog, 2, wire::kPrefixOnly));
   ASSERT_TRUE(reply);
-  EXPECT_EQ(reply->number<std::uint32_t>(0), 10U);
+  EXPECT_EQ(reply->number<std::uint16_t>(0), 10U);
 }
 
 TEST_F(GatewayPlacement, FailedPutTriesTheOtherCards) {

@@ -119,7 +119,7 @@ TEST_F(GatewayTransfer, PrefixLookupStopsAfterOneWindow) {
   for (unsigned i = 0; i < 1000; ++i)
     append(keys, key_of(i));
   const auto reply = client.call(frame(Opcode::exists, keys, 1000, 1, wire::kPrefixOnly));
-  EXPECT_EQ(reply->number<std::uint32_t>(0), 2U);
+  EXPECT_EQ(reply->number<std::uint16_t>(0), 2U);
   EXPECT_LE(commands(card::IoOp::exist), 64);
 }
 

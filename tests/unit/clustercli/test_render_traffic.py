@@ -67,3 +67,10 @@ def test_history_late_gateways_and_invented_cards() -> None:
     assert "gpu-1 pods unknown 40 s ago (late)" in text
     assert "late gateways is missing: 1 of 1" in text
     assert "INVENTED" not in text
+
+
+def test_misses_are_listed_with_their_share() -> None:
+    rates = pb.TrafficRates(hit_ratio=0.75, blocks_per_second=100)
+    series = pb.TrafficSeries(name="chat", current=rates, missed_blocks={"lookup_timeout": 1500})
+    text = rendered(pb.GetTrafficResponse(window_seconds=60, cluster=series, namespaces=[series]))
+    assert "chat lookup_timeout 1,500 25.0%" in text

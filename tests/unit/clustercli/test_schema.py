@@ -46,6 +46,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             cards=[SERIES],
             gateways=[cache_pb2.ConnectedGateway()],
             over_quota=["c"],
+            engine_groups=[cache_pb2.EngineGroup(models=["m"], hosts=["h"], differing_parts=["p"])],
         ),
         pb.GetCardUsageResponse(cards=[pb.CardUsage(eviction=pb.CardEviction(idle_seconds=1))]),
     ),
@@ -90,12 +91,17 @@ TYPES = {
     **dict.fromkeys(("capacity_bytes", "used_bytes"), "int"),
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
     **dict.fromkeys(("late", "lower_bound"), "bool"),
-    "over_quota": "list of str",
+    **dict.fromkeys(("over_quota", "models", "differing_parts"), "list of str"),
+    **dict.fromkeys(("missed_blocks", "parts"), "object"),
+    **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),
+    "engine_groups": "list of object",
+    "namespace": "str",
 }
 # Keys whose type depends on their position.
 TYPES_BY_PATH = {
     "get_cluster.hosts.addresses": "object",
     "get_cluster.hosts.cards.addresses": "list of str",
+    "stats.engine_groups.hosts": "list of str",
     "get_members.members": "list of object",
     "cards.cards.places.addresses": "list of str",
 }

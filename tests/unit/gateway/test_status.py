@@ -71,7 +71,13 @@ def test_card_metrics_are_exported_as_the_dataplane_describes_them() -> None:
 def test_stats_entries_get_their_own_names_types_and_units() -> None:
     lines = render(make_status()).splitlines()
     assert [line for line in lines if line.startswith("xkv_gateway_miss")] == [
-        'xkv_gateway_misses_total{reason="timeout"} 9.0'
+        'xkv_gateway_misses_total{reason="load_declined"} 0.0',
+        'xkv_gateway_misses_total{reason="load_unusable"} 0.0',
+        'xkv_gateway_misses_total{reason="lookup_absent"} 0.0',
+        'xkv_gateway_misses_total{reason="lookup_declined"} 0.0',
+        'xkv_gateway_misses_total{reason="lookup_timeout"} 0.0',
+        'xkv_gateway_misses_total{reason="lookup_unavailable"} 0.0',
+        'xkv_gateway_misses_total{reason="timeout"} 9.0',
     ]
     assert "# TYPE xkv_gateway_sessions gauge" in lines
     assert "# TYPE xkv_gateway_novel_total counter" in lines

@@ -190,6 +190,8 @@ void Operation::record_lookup(Slot slot, const Batch& batch) {
       lookup_.record({slot, entry.tag}, present);
     } else if (entry.outcome != Outcome::cancelled) {
       lookup_.exclude(slot);
+      const bool too_slow = entry.outcome == Outcome::timeout || entry.outcome == Outcome::deadline;
+      if (!too_slow) lookup_failures_ |= mask_of(slot);
     }
   }
   if (lookup_.round_satisfied()) cancel_round(Outcome::cancelled);

@@ -112,6 +112,8 @@ class Operation : public std::enable_shared_from_this<Operation> {
   [[nodiscard]] std::optional<Slot> likely_card(const std::vector<kv::EngineKey>& keys) const noexcept;
 
   [[nodiscard]] const Lookup& lookup() const noexcept { return lookup_; }
+  // The cards that failed a lookup with an error or a disconnect, rather than by being slow.
+  [[nodiscard]] SlotMask lookup_failures() const noexcept { return lookup_failures_; }
   [[nodiscard]] const OperationContext& context() const noexcept { return context_; }
   [[nodiscard]] const UsableCards& cards() const noexcept { return cards_; }
   [[nodiscard]] std::uint64_t hash_of(const kv::EngineKey& key) const noexcept {
@@ -146,6 +148,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
 
   std::vector<kv::EngineKey> lookup_keys_;
   Lookup lookup_{Lookup::Goal::prefix, 0, 0};
+  SlotMask lookup_failures_{0};
   Step after_lookup_;
   TimerId lookup_timer_{0};
 

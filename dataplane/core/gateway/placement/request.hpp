@@ -46,6 +46,8 @@ struct Request {
   std::vector<Entry> entries;             // those with an unusable buffer are resolved from the start
   arena::Reservation key_budget;          // for `prefix` and `entries`
   std::uint32_t card_id{0};               // EXISTS: where the prompt is, or 0
+  // EXISTS: the reason of the first key that was not found. An engine recomputes from there on.
+  wire::MissReason miss_reason{wire::MissReason::lookup_absent};
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;

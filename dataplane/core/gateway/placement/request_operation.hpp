@@ -131,6 +131,7 @@ class RequestOperation : public Operation {
 
   void copy_result(const BatchEntry& result) { entries()[result.tag] = static_cast<const Entry&>(result); }
   void report_card(Slot slot) noexcept { request_->card_id = card_id(*cards().routing->routable[slot]); }
+  void report_miss(wire::MissReason reason) noexcept { request_->miss_reason = reason; }
 
  private:
   // Clients read in pieces, so only the lookup before a restore shows the whole of it.

@@ -28,6 +28,8 @@ class ExistsOperation final : public RequestOperation {
   void on_located(const BatchEntry& result) override { copy_result(result); }
 
   void on_finished(std::optional<Outcome> abort_reason) override {
+    if (const std::size_t found = lookup().prefix_length(); found < entries().size())
+      report_miss(miss_reason(found, abort_reason.has_value()));
     bool past_prefix = false;
     std::optional<Slot> last_holder;
     for (std::size_t i = 0; i < entries().size(); ++i) {
@@ -43,6 +45,18 @@ class ExistsOperation final : public RequestOperation {
     if (last_holder) report_card(*last_holder);
     if (request().prompt_lookup && request().sink != nullptr) credit_cards();
     RequestOperation::on_finished(abort_reason);
+  }
+
+  // There is no directory, so a key is known to be absent only if every card of the plan has said so.
+  [[nodiscard]] wire::MissReason miss_reason(std::size_t index, bool aborted) const noexcept {
+    using wire::MissReason;
+    if (cards().mask == 0) return MissReason::lookup_unavailable;
+    const SlotMask unanswered = cards().routing->planned & ~lookup().answered(index);
+    if (unanswered == 0) return MissReason::lookup_absent;
+    const SlotMask working = unanswered & cards().mask & ~lookup_failures();
+    if (working == 0) return MissReason::lookup_unavailable;
+    const SlotMask spared = cards().congested & lookup().responsive();
+    return !aborted && (working & ~spared) == 0 ? MissReason::lookup_declined : MissReason::lookup_timeout;
   }
 
   // A block with several copies counts for the card that answered first.

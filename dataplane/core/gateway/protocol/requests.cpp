@@ -113,7 +113,8 @@ ReportBody decode_report(const Frame& frame) {
   check_body_size(frame, wire::kReportBytes);
   return {.hits_discarded = load_le<std::uint64_t>(frame.body.data()),
           .puts_too_large = load_le<std::uint64_t>(frame.body.data() + 8),
-          .keys_skipped = load_le<std::uint64_t>(frame.body.data() + 16)};
+          .misses = load_le<std::uint32_t>(frame.body.data() + 16),
+          .miss_reason = load_le<std::uint32_t>(frame.body.data() + 20)};
 }
 
 }  // namespace akv::gateway

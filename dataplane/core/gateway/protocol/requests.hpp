@@ -30,7 +30,8 @@ struct RegisterBody {
 struct ReportBody {
   std::uint64_t hits_discarded{0};
   std::uint64_t puts_too_large{0};
-  std::uint64_t keys_skipped{0};
+  std::uint32_t misses{0};
+  std::uint32_t miss_reason{0};  // a MissReason, unless the client knows more of them
 };
 
 [[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);

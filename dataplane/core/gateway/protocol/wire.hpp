@@ -41,6 +41,7 @@ inline constexpr std::size_t kGetReplyEntryBytes = 8;
 inline constexpr std::size_t kExistsReplyBytes = 8;
 inline constexpr std::size_t kWelcomeBytes = 80;
 inline constexpr std::size_t kReportBytes = 24;
+inline constexpr std::size_t kMaxAnnouncementBytes = 4096;
 inline constexpr std::size_t kRegisterBytes = 16;
 inline constexpr std::size_t kRegionBytes = 8;  // reply to REGISTER
 
@@ -57,6 +58,7 @@ enum class Opcode : std::uint16_t {
   released = 11,  // sent only by the gateway
   clear = 12,
   anchor = 13,
+  announce = 14,
 };
 
 enum class FrameStatus : std::uint16_t {
@@ -79,6 +81,22 @@ enum class EntryStatus : std::uint32_t {
   too_small = 5,
   late = 6,
 };
+
+// The reason why an engine did not get a block of its prompt.
+enum class MissReason : std::uint8_t {
+  // The lookup did not find it.
+  lookup_absent,
+  lookup_unavailable,
+  lookup_timeout,
+  lookup_declined,
+  // The lookup found it. Only the client knows these.
+  load_declined,
+  load_failed,
+  load_unusable,
+};
+inline constexpr std::array kMissReasonNames{"lookup_absent",   "lookup_unavailable", "lookup_timeout",
+                                             "lookup_declined", "load_declined",      "load_failed",
+                                             "load_unusable"};
 
 using Nonce = std::array<std::byte, kNonceBytes>;
 using Mac = std::array<std::byte, kMacBytes>;

@@ -78,7 +78,8 @@ void Session::cancel_requests() {
 
 void Session::handle(const Frame& frame) {
   if (state_ == State::hello) return handle_hello(frame);
-  const bool has_reply = !frame.header.is(wire::Opcode::cancel) && !frame.header.is(wire::Opcode::report);
+  const bool has_reply = !frame.header.is(wire::Opcode::cancel) && !frame.header.is(wire::Opcode::report) &&
+                         !frame.header.is(wire::Opcode::announce);
   if (shutting_down_ && has_reply)
     return refuse(frame.header, FrameStatus::shutting_down, "the gateway is shutting down");
   if (frame.dropped) return refuse(frame.header, FrameStatus::busy, "no memory for a frame of this size");
@@ -98,6 +99,8 @@ void Session::dispatch(const Frame& frame) {
       return handle_cancel(frame);
     case wire::Opcode::report:
       return handle_report(frame);
+    case wire::Opcode::announce:
+      return handle_announce(frame);
     case wire::Opcode::put:
       return handle_transfer(frame, Op::put);
     case wire::Opcode::get:
@@ -286,14 +289,17 @@ void Session::handle_keys(const Frame& frame, Op op) {
   for (std::size_t i = 0; i < frame.header.count; ++i)
     request->entries[i].key = keys[i];
   request->prefix.assign(keys.begin() + frame.header.count, keys.end());
-  if (op == Op::exists) {
-    // A client that matches prefixes uses other lookups to probe for windows and recurrent states. Most of
-    // those are never stored, so they say nothing about the share of a prompt that was found.
-    const bool prefix_only = frame.header.status == wire::kPrefixOnly;
-    matches_prefixes_ = matches_prefixes_ || prefix_only;
-    request->prompt_lookup = prefix_only || (frame.header.status == 0 && !matches_prefixes_);
-  }
+  request->prompt_lookup = is_prompt_lookup(frame.header);
+  if (op == Op::exists && frame.header.status == wire::kPrefixOnly) matches_prefixes_ = true;
   start(request, 0);
+}
+
+// A client that matches prefixes uses other lookups to probe for windows and recurrent states. Most of those
+// are never stored, so they say nothing about the share of a prompt that was found. Nor does an anchored
+// lookup, which prepares a store.
+bool Session::is_prompt_lookup(const wire::Header& header) const noexcept {
+  if (!header.is(wire::Opcode::exists)) return false;
+  return header.status == wire::kPrefixOnly || (header.status == 0 && !matches_prefixes_);
 }
 
 void Session::handle_cancel(const Frame& frame) {
@@ -308,7 +314,15 @@ void Session::handle_report(const Frame& frame) {
   context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
   context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
-  namespace_counters_->count_skipped(std::min<std::uint64_t>(report.keys_skipped, limits().max_keys));
+  if (report.miss_reason >= wire::kMissReasonNames.size()) return;
+  namespace_counters_->count_misses(static_cast<wire::MissReason>(report.miss_reason),
+                                    std::min<std::uint64_t>(report.misses, limits().max_keys));
+}
+
+void Session::handle_announce(const Frame& frame) {
+  if (frame.body.size() > wire::kMaxAnnouncementBytes)
+    throw wire::BadBody{"ANNOUNCE takes at most " + std::to_string(wire::kMaxAnnouncementBytes) + " bytes"};
+  namespace_->announce(id_, std::string(reinterpret_cast<const char*>(frame.body.data()), frame.body.size()));
 }
 
 void Session::handle_clear(const Frame& frame) {
@@ -476,6 +490,11 @@ std::span<std::byte> Session::reply(const wire::Header& request, std::size_t bod
 
 void Session::refuse(const wire::Header& request, FrameStatus status, std::string_view message) {
   if (status == FrameStatus::busy) context_.counters.add(Counter::busy);
+  if (established() && is_prompt_lookup(request)) {
+    const auto reason = status == FrameStatus::busy ? wire::MissReason::lookup_declined
+                                                    : wire::MissReason::lookup_unavailable;
+    namespace_counters_->count_misses(reason, std::min(request.count, wire::kMaxBatch));
+  }
   append_refusal(request.request_id, request.opcode, status, as_byte_span(message), output_);
   flush_.request();
 }

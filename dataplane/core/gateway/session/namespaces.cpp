@@ -28,6 +28,24 @@ bool Namespace::admit_write(std::uint32_t bytes, TimePoint now) noexcept {
   return false;
 }
 
+void Namespace::announce(std::uint64_t session_id, std::string text) {
+  const std::lock_guard lock(announcements_mutex_);
+  announcements_[session_id] = std::move(text);
+}
+
+void Namespace::withdraw(std::uint64_t session_id) {
+  const std::lock_guard lock(announcements_mutex_);
+  announcements_.erase(session_id);
+}
+
+std::map<std::string, std::size_t> Namespace::announcements() const {
+  const std::lock_guard lock(announcements_mutex_);
+  std::map<std::string, std::size_t> sessions;
+  for (const auto& [session_id, text] : announcements_)
+    ++sessions[text];
+  return sessions;
+}
+
 NamespaceTable::NamespaceTable() : cleared_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
   if (!cleared_) throw std::system_error(errno, std::generic_category(), "eventfd");
 }
@@ -59,7 +77,7 @@ std::vector<NamespaceStatus> NamespaceTable::status() const {
   std::vector<NamespaceStatus> listed;
   for (const auto& [name, entry] : namespaces_) {
     const auto sessions = static_cast<std::size_t>(entry.use_count() - 1);
-    if (sessions != 0) listed.push_back({name, current_generation(name), sessions});
+    if (sessions != 0) listed.push_back({name, current_generation(name), sessions, entry->announcements()});
   }
   return listed;
 }

@@ -36,18 +36,27 @@ class Namespace {
   // Charges a write to the rate limit, which allows bursts of one second. Returns false if it is exhausted.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
 
+  // Keeps the body of a session's latest ANNOUNCE until it is withdrawn. dataplane/fingerprints.py parses it.
+  void announce(std::uint64_t session_id, std::string text);
+  void withdraw(std::uint64_t session_id);
+  // Returns the number of sessions by text.
+  [[nodiscard]] std::map<std::string, std::size_t> announcements() const;
+
  private:
   friend class NamespaceTable;
 
   const NamespacePolicy policy_;
   std::atomic<std::uint64_t> generation_changes_{0};
   std::atomic<TimePoint> paid_until_{};  // when the admitted writes would end if sent at exactly the limit
+  mutable std::mutex announcements_mutex_;
+  std::map<std::uint64_t, std::string> announcements_;
 };
 
 struct NamespaceStatus {
   std::string name;
   std::string generation;
   std::size_t sessions{0};
+  std::map<std::string, std::size_t> announcements;
 };
 
 // A generation is part of every card key, so a new one makes all stored blocks unreachable. A namespace uses

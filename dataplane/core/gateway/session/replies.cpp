@@ -56,13 +56,14 @@ void append_get_result(const Request& request, SendQueue& output) {
 void append_exists_result(const Request& request, SendQueue& output) {
   const std::size_t count = request.entries.size();
   const auto body = append_reply(request.header, wire::kExistsReplyBytes + (count + 7) / 8, output);
-  std::uint32_t prefix = 0;
+  std::uint16_t prefix = 0;
   for (std::size_t i = 0; i < count; ++i) {
     if (request.entries[i].outcome != Outcome::ok) continue;
     if (prefix == i) ++prefix;
     body[wire::kExistsReplyBytes + i / 8] |= std::byte{1} << (i % 8);
   }
   store_le(body.data(), prefix);
+  store_le(body.data() + 2, static_cast<std::uint16_t>(request.miss_reason));
   store_le(body.data() + 4, request.card_id);
 }
 

@@ -1,5 +1,8 @@
 #include "gateway/session/request_metrics.hpp"
 
+#include <algorithm>
+#include <utility>
+
 namespace akv::gateway {
 
 void RequestLatency::observe(Op op, std::chrono::nanoseconds duration) noexcept {
@@ -41,25 +44,34 @@ void NamespaceCounters::count(const Request& request, std::chrono::nanoseconds d
   if (request.op == Op::put) put_.add(request);
   if (request.op != Op::exists) return;
   exists_.add(request);
-  if (request.prompt_lookup) prompt_.add(request);
+  if (request.prompt_lookup) {
+    const auto hits =
+        static_cast<std::uint64_t>(std::ranges::count(request.entries, Outcome::ok, &Entry::outcome));
+    prompt_hits_.fetch_add(hits, std::memory_order_relaxed);
+    count_misses(request.miss_reason, request.entries.size() - hits);
+  }
   lookup_latency_[latency_bucket(duration)].fetch_add(1, std::memory_order_relaxed);
 }
 
-void NamespaceCounters::count_skipped(std::uint64_t blocks) noexcept {
-  prompt_.entries.fetch_add(blocks, std::memory_order_relaxed);
+void NamespaceCounters::count_misses(wire::MissReason reason, std::uint64_t blocks) noexcept {
+  misses_[static_cast<std::size_t>(reason)].fetch_add(blocks, std::memory_order_relaxed);
 }
 
 NamespaceSnapshot NamespaceCounters::snapshot() const {
-  return {.counters = {{"gets", get_.entries.load()},
-                       {"hits", get_.succeeded.load()},
-                       {"bytes_read", get_.bytes.load()},
-                       {"puts", put_.entries.load()},
-                       {"stored", put_.succeeded.load()},
-                       {"bytes_written", put_.bytes.load()},
-                       {"exists_keys", exists_.entries.load()},
-                       {"exists_present", exists_.succeeded.load()},
-                       {"prompt_blocks", prompt_.entries.load()},
-                       {"prompt_hits", prompt_.succeeded.load()}},
+  CounterValues values{{"gets", get_.entries.load()},           {"hits", get_.succeeded.load()},
+                       {"bytes_read", get_.bytes.load()},       {"puts", put_.entries.load()},
+                       {"stored", put_.succeeded.load()},       {"bytes_written", put_.bytes.load()},
+                       {"exists_keys", exists_.entries.load()}, {"exists_present", exists_.succeeded.load()},
+                       {"prompt_hits", prompt_hits_.load()}};
+  std::uint64_t prompt_blocks = values["prompt_hits"];
+  for (std::size_t i = 0; i < misses_.size(); ++i) {
+    const std::uint64_t blocks = misses_[i].load();
+    values[std::string("miss_") + wire::kMissReasonNames[i]] = blocks;
+    // The misses of loads are among the hits of their lookups.
+    if (static_cast<wire::MissReason>(i) < wire::MissReason::load_declined) prompt_blocks += blocks;
+  }
+  values["prompt_blocks"] = prompt_blocks;
+  return {.counters = std::move(values),
           .lookup_latency = std::vector<std::uint64_t>(lookup_latency_.begin(), lookup_latency_.end())};
 }
 

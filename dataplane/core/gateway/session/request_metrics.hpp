@@ -1,6 +1,7 @@
 // Latency histograms and per-namespace counters of client requests.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <chrono>
 #include <cstddef>
@@ -48,8 +49,8 @@ struct NamespaceSnapshot {
 class NamespaceCounters {
  public:
   void count(const Request& request, std::chrono::nanoseconds duration) noexcept;
-  // Counts blocks of a prompt that the client did not look up, because an earlier one was missing.
-  void count_skipped(std::uint64_t blocks) noexcept;
+  // Counts blocks of a prompt that no finished request has counted as misses.
+  void count_misses(wire::MissReason reason, std::uint64_t blocks) noexcept;
   [[nodiscard]] NamespaceSnapshot snapshot() const;
 
  private:
@@ -63,7 +64,8 @@ class NamespaceCounters {
   Totals get_;
   Totals put_;
   Totals exists_;
-  Totals prompt_;
+  std::atomic<std::uint64_t> prompt_hits_{0};
+  std::array<std::atomic<std::uint64_t>, wire::kMissReasonNames.size()> misses_{};
   LatencyBuckets<std::atomic<std::uint64_t>> lookup_latency_{};
 };
 

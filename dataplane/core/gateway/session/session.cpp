@@ -36,6 +36,7 @@ Session::Session(const SessionContext& context, ClientSocket socket)
 }
 
 Session::~Session() {
+  if (namespace_ != nullptr) namespace_->withdraw(id_);
   context_.shared.sessions.fetch_sub(1, std::memory_order_relaxed);
 }
 

@@ -103,8 +103,10 @@ class Session final : private FdHandler, private RequestSink {
                                                    const Frame& frame);
   void limit_write_rate(Request& request);
   void handle_keys(const Frame& frame, Op op);
+  [[nodiscard]] bool is_prompt_lookup(const wire::Header& header) const noexcept;
   void handle_cancel(const Frame& frame);
   void handle_report(const Frame& frame);
+  void handle_announce(const Frame& frame);
   void handle_clear(const Frame& frame);
   void confirm_saved_clears();
   void handle_stats(const Frame& frame);

@@ -157,6 +157,22 @@ def test_a_gateway_without_its_dataplane_is_late() -> None:
     assert (listed.certificate, listed.age_seconds, listed.late) == ("pod", 41, True)
 
 
+def test_misses_and_the_hit_ratio_add_up() -> None:
+    sampler = TrafficSampler()
+    status = dataplane_pb2.GetStatusResponse()
+    sampler.sample(Reading(status, 0), 0)
+    counters = {"prompt_blocks": 100, "prompt_hits": 70, "miss_lookup_absent": 30, "miss_load_declined": 20}
+    status.namespaces["chat"].counters.update(counters)
+    status.namespaces["chat"].lookup_latency.extend(histogram(1))
+    table = ReportTable(0.0)
+    sample = sampler.sample(Reading(status, 10), 10)
+    table.add("pod", pb.ReportGatewayRequest(gateway_id=str(UUID(int=1)), traffic=sample), 10)
+    traffic = table.traffic(25)
+    for series in (traffic.cluster, *traffic.namespaces):
+        assert series.current.hit_ratio == 0.5
+        assert dict(series.missed_blocks) == {"lookup_absent": 30, "load_declined": 20}
+
+
 def test_ratios_and_percentiles_come_from_the_summed_counts() -> None:
     table = ReportTable(0.0)
     busy = row("a", prompt_blocks=900, prompt_hits=900, lookup_latency=histogram(980))

@@ -1,0 +1,42 @@
+"""The gateway's misses equal the blocks that vLLM computes. test_overload.py has the declined loads."""
+
+from uuid import uuid4
+
+import pytest
+
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+
+BLOCK = DENSE.block_size
+
+
+@pytest.mark.parametrize("path", IO_PATHS)
+def test_each_computed_block_has_a_reason(testbed: EmulatedTestbed, path: IoPath) -> None:
+    engine = testbed.engine(DENSE, path)
+    prompt = testbed.tokens(30 * BLOCK + 1)
+    with testbed.expect_misses(lookup=30):
+        engine.complete(prompt[: 20 * BLOCK + 1])
+        testbed.evict(engine)
+        assert engine.complete(prompt).cached_tokens == 20 * BLOCK
+        testbed.evict(engine)
+    with testbed.expect_misses() as misses, testbed.card_fault("retrieve corrupt after=4 count=1"):
+        misses["load_failed"] = engine.complete(prompt).computed_tokens // BLOCK
+    assert misses["load_failed"] > 0
+
+
+def test_a_prefix_without_its_window_is_unusable(testbed: EmulatedTestbed) -> None:
+    layout = LAYOUTS["window"]
+    engine = testbed.engine(layout)
+    prompt = testbed.tokens(20 * layout.block_size + 1)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    with testbed.expect_misses(load_unusable=10):
+        assert engine.complete(prompt[: 10 * layout.block_size + 1]).cached_tokens == 0
+
+
+def test_an_engine_announces_the_fingerprint_that_it_logs(testbed: EmulatedTestbed) -> None:
+    namespace = uuid4().hex
+    engine = testbed.engine(DENSE, "staged", ranks=2, options={"namespace": namespace})
+    [announced] = testbed.announcements(namespace)
+    assert announced.engines == 1
+    assert set(announced.parts.split()) <= set(testbed.read_log(engine).split())
