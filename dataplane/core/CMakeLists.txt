@@ -18,6 +18,7 @@ endfunction()
 # One static library per folder. tools/check_includes.py enforces the dependency order.
 foreach(part base nvme verbs transport card kv arena gateway softcard)
   add_subdirectory(${part})
+  akv_unity_build(akv_${part} 50)
 endforeach()
 if(AKV_PYTHON)
   add_subdirectory(python)

@@ -2,12 +2,13 @@
 
 #include <poll.h>
 #include <sys/socket.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <array>
 #include <cerrno>
 #include <mutex>
+
+#include "base/pidfd.hpp"
 
 namespace akv::arena {
 namespace {
@@ -22,7 +23,7 @@ UniqueFd open_peer_process(int socket) noexcept {
   ucred peer{};
   size = sizeof peer;
   if (::getsockopt(socket, SOL_SOCKET, SO_PEERCRED, &peer, &size) != 0) return {};
-  return UniqueFd(static_cast<int>(::syscall(SYS_pidfd_open, peer.pid, 0)));
+  return open_pidfd(peer.pid);
 }
 
 }  // namespace

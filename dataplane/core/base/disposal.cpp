@@ -1,5 +1,6 @@
 #include "base/disposal.hpp"
 
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <csignal>
@@ -30,7 +31,7 @@ class Interrupter {
     sigevent event{};
     event.sigev_notify = SIGEV_THREAD_ID;
     event.sigev_signo = kSignal;
-    event._sigev_un._tid = ::gettid();
+    event._sigev_un._tid = static_cast<pid_t>(::syscall(SYS_gettid));  // glibc 2.28 has no gettid()
     created_ = ::timer_create(CLOCK_MONOTONIC, &event, &timer_) == 0;
     const itimerspec schedule{.it_interval = kPeriod, .it_value = kPeriod};
     if (created_) ::timer_settime(timer_, 0, &schedule, nullptr);

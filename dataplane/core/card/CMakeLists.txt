@@ -4,6 +4,7 @@ add_library(akv_card STATIC blocking_queue.cpp bring_up.cpp card_health.cpp card
 target_link_libraries(akv_card PUBLIC akv_transport)
 
 add_executable(akv-nvme nvme_main.cpp)
+akv_skip_optimisation(nvme_main.cpp)
 target_link_libraries(akv-nvme PRIVATE akv_card CLI11::CLI11 nlohmann_json::nlohmann_json)
 target_compile_definitions(akv-nvme PRIVATE AKV_VERSION="${PROJECT_VERSION}")
 

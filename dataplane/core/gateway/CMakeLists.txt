@@ -13,5 +13,5 @@ target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv ak
                       PRIVATE PkgConfig::SODIUM)
 if(TARGET akv_spdk)
   target_link_libraries(akv_gateway PRIVATE akv_spdk)
-  set_source_files_properties(dataplane.cpp PROPERTIES COMPILE_DEFINITIONS AKV_WITH_SPDK)
+  target_compile_definitions(akv_gateway PRIVATE AKV_WITH_SPDK)
 endif()

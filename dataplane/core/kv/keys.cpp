@@ -13,12 +13,12 @@ namespace {
 
 using Hash = crypto_generichash_blake2b_state;
 
-const unsigned char* raw(const std::byte* bytes) {
+const unsigned char* sodium_input(const std::byte* bytes) {
   return reinterpret_cast<const unsigned char*>(bytes);
 }
 
 void update(Hash& hash, std::span<const std::byte> bytes) {
-  crypto_generichash_blake2b_update(&hash, raw(bytes.data()), bytes.size());
+  crypto_generichash_blake2b_update(&hash, sodium_input(bytes.data()), bytes.size());
 }
 
 template <std::unsigned_integral T>
@@ -52,7 +52,7 @@ Hash unkeyed() {
 
 std::string to_hex(const CardKey& bytes) {
   std::array<char, 2 * sizeof bytes + 1> text;
-  return sodium_bin2hex(text.data(), text.size(), raw(bytes.data()), bytes.size());
+  return sodium_bin2hex(text.data(), text.size(), sodium_input(bytes.data()), bytes.size());
 }
 
 }  // namespace
@@ -60,7 +60,7 @@ std::string to_hex(const CardKey& bytes) {
 // The hash after the fields that all keys of a namespace share.
 struct KeyDeriver::Prefix {
   Prefix(std::string_view label, std::string_view name, const Secret& secret, std::uint32_t num_dbs) {
-    crypto_generichash_blake2b_init(&hash, raw(secret.data()), secret.size(), sizeof(CardKey));
+    crypto_generichash_blake2b_init(&hash, sodium_input(secret.data()), secret.size(), sizeof(CardKey));
     update_field(hash, as_byte_span(label));
     update_u32_field(hash, kLayoutVersion);
     update_field(hash, as_byte_span(name));
@@ -92,7 +92,7 @@ std::uint32_t namespace_id(std::string_view name) {
 Secret derive_secret(const Secret& secret, std::string_view label, std::span<const std::byte> input) {
   Secret derived;
   Hash hash;
-  crypto_generichash_blake2b_init(&hash, raw(secret.data()), secret.size(), derived.size());
+  crypto_generichash_blake2b_init(&hash, sodium_input(secret.data()), secret.size(), derived.size());
   update_field(hash, as_byte_span(label));
   update_field(hash, input);
   crypto_generichash_blake2b_final(&hash, reinterpret_cast<unsigned char*>(derived.data()), derived.size());

@@ -16,4 +16,5 @@ target_link_libraries(akv_softcard PUBLIC akv_nvme akv_verbs nlohmann_json::nloh
 target_compile_definitions(akv_softcard PUBLIC AKV_VERSION="${PROJECT_VERSION}")
 
 add_executable(akv-softcard cli/main.cpp)
+akv_skip_optimisation(cli/main.cpp)
 target_link_libraries(akv-softcard PRIVATE akv_softcard CLI11::CLI11)

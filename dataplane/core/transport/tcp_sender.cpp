@@ -17,7 +17,7 @@ namespace {
 constexpr std::size_t kBytesPerCall = std::size_t{1} << 20U;
 constexpr std::size_t kVectorsPerPdu = kMaxVectors + 2;
 // One retry is enough unless a client keeps truncating and extending its region.
-constexpr int kMaxEfaultRetries = 64;
+constexpr int kMaxSendEfaultRetries = 64;
 
 }  // namespace
 
@@ -105,7 +105,7 @@ std::optional<TransportError> TcpSender::flush(int fd, bool& blocked) noexcept {
       if (errno == EINTR) continue;
       // A client truncated its region. touch_pages() replaces it with zeros, which fail the value's checksum
       // on read.
-      if (errno == EFAULT && ++efault_retries <= kMaxEfaultRetries) {
+      if (errno == EFAULT && ++efault_retries <= kMaxSendEfaultRetries) {
         touch_pages(std::span(batch.vectors).first(batch.count));
         continue;
       }

@@ -6,7 +6,7 @@
 namespace akv::gateway {
 namespace {
 
-constexpr std::size_t kMaxQueuedKeys = 16'384;
+constexpr std::size_t kMaxKeysToRefresh = 16'384;
 // A card may read a whole value to return its envelope.
 constexpr std::size_t kRetrievesPerBatch = 2;
 // Far less than it takes to fill a hardware card: 4 TB at 3 GB/s is 22 minutes.
@@ -53,7 +53,7 @@ PrefixRefresher::Queue& PrefixRefresher::queue_for(const std::string& serial,
 }
 
 bool PrefixRefresher::push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash) {
-  if (queue.keys.size() == kMaxQueuedKeys) return false;
+  if (queue.keys.size() == kMaxKeysToRefresh) return false;
   if (queue.hashes.insert(hash).second) queue.keys.push_back(key);
   return true;
 }

@@ -11,14 +11,14 @@
 namespace akv::gateway {
 namespace {
 
-constexpr std::size_t kChunkBytes = std::size_t{64} << 10U;
+constexpr std::size_t kSendChunkBytes = std::size_t{64} << 10U;
 constexpr std::size_t kVectors = 64;
 
 }  // namespace
 
 std::span<std::byte> SendQueue::grow(std::size_t size) {
-  const bool needs_chunk =
-      chunks_.empty() || chunks_.back().owner != nullptr || chunks_.back().owned.size() + size > kChunkBytes;
+  const bool needs_chunk = chunks_.empty() || chunks_.back().owner != nullptr ||
+                           chunks_.back().owned.size() + size > kSendChunkBytes;
   // attach_descriptors() leaves an empty chunk for this call to fill.
   const bool after_attach =
       !chunks_.empty() && !chunks_.back().descriptors.empty() && chunks_.back().owned.empty();
@@ -96,7 +96,7 @@ void SendQueue::consume(std::size_t count) noexcept {
     front_offset_ -= chunks_.front().bytes().size();
     held_ -= chunks_.front().held;
     auto& owned = chunks_.front().owned;
-    if (owned.capacity() != 0 && owned.capacity() <= kChunkBytes) {
+    if (owned.capacity() != 0 && owned.capacity() <= kSendChunkBytes) {
       owned.clear();
       spare_ = std::move(owned);
     }

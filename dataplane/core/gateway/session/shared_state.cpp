@@ -1,10 +1,10 @@
 #include "gateway/session/shared_state.hpp"
 
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include "base/events.hpp"
 #include "base/guarded_memory.hpp"
+#include "base/pidfd.hpp"
 
 namespace akv::gateway {
 
@@ -29,7 +29,7 @@ SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::
               .request_keys = arena::Budget::make(initial_limits.max_keys)},
       limits(initial_limits),
       secrets(std::move(namespace_secrets)),
-      pidfd(static_cast<int>(::syscall(SYS_pidfd_open, ::getpid(), 0))),
+      pidfd(open_pidfd(::getpid())),
       counters(workers) {
   if (!pidfd)
     log_event(Level::warning, "pidfd_unavailable", {{"fix", "use Linux 5.3 or newer and allow pidfd_open"}});

@@ -88,7 +88,7 @@ Superblock plan_layout(const CardFileSpec& spec) {
                              " is too small for a file-backed card; use at least " +
                              std::to_string(kMinValueBytes * (2 * kMinSegments + 2)) + " bytes");
   }
-  plan.align = spec.direct ? kDirectAlign : kRecordAlign;
+  plan.align = static_cast<std::uint32_t>(spec.direct ? kDirectAlign : kRecordAlign);
   const auto need =
       plan.align + 2 * record_bytes(plan.max_value_bytes, plan.align) + footer_bytes(2, plan.align);
   const auto wanted = std::min(spec.capacity / kTargetSegments, kMaxSegmentBytes);

@@ -13,7 +13,7 @@
 namespace akv::softcard {
 namespace {
 
-constexpr int kBacklog = 1024;
+constexpr int kRdmaBacklog = 1024;
 constexpr auto kRebindInterval = std::chrono::seconds(1);
 
 void reject(const verbs::CmId& request, nvme::RdmaStatus status) noexcept {
@@ -39,7 +39,7 @@ class RdmaListener final : public Listener, private FdHandler {
   void bind() {
     auto id = verbs::create_id(events_);
     verbs::check(::rdma_bind_addr(id.get(), to_socket_address(endpoint_).get()), "rdma_bind_addr");
-    verbs::check(::rdma_listen(id.get(), kBacklog), "rdma_listen");
+    verbs::check(::rdma_listen(id.get(), kRdmaBacklog), "rdma_listen");
     endpoint_.port = ntohs(::rdma_get_src_port(id.get()));
     id_ = std::move(id);
   }
