@@ -23,16 +23,17 @@ DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: ## Install system packages (as root), development tools and the native build (AKV_SPDK=on requires kv-spdk)
+setup: ## Install a toolchain, development tools and the native build (AKV_SPDK=on requires kv-spdk)
 	@tools/setup
 
-setup-run: ## The same without development tools
+setup-run: ## The same without development tools and etcd
 	@tools/setup run
 
 protos: ## Generate the protobuf modules into build/gen
 	@$(BIN)/python tools/protogen.py . build/gen
 
-demo: setup-run ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N BACKEND=kv-spdk)
+demo: ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N BACKEND=kv-spdk)
+	@tools/setup demo
 	@$(BIN)/akv demo $(if $(REPORT),--report "$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
 	  $(if $(REQUESTS),--requests "$(REQUESTS)") $(if $(BACKEND),--backend "$(BACKEND)")
 

@@ -4,14 +4,18 @@
 # Provides etcd, etcdctl and etcdutl. BIN_DIR is the directory of the Python interpreter that runs
 # awide-cluster, such as .venv/bin.
 #
-# Does nothing if BIN_DIR already has a supported etcd. Otherwise copies a supported etcd from PATH or, failing
-# that, extracts it from a newer Debian release, using the mirror that apt is configured with. No package is
-# installed, no service is started, and root is not required.
+# Does nothing if BIN_DIR already has a supported etcd. Otherwise takes the first that works: the etcd on PATH;
+# on Debian, a newer release's packages from apt's mirror; etcd's own release, checked against its SHA256SUMS.
+# No package is installed, no service is started, and root is not required.
+#
+# AKV_ETCD_MIRROR=URL downloads etcd's release from URL/vVERSION/ instead, also on Debian.
 #
 #   --check   change nothing; exit with 0 if BIN_DIR has a supported etcd and 1 if not
 set -euo pipefail
 
 readonly min_version=3.5.28 # keep equal to MIN_VERSION in controlplane/cluster/etcd/binary.py
+readonly release=v3.5.30
+readonly releases=${AKV_ETCD_MIRROR:-https://github.com/etcd-io/etcd/releases/download}
 readonly suites=(forky trixie)
 readonly keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
@@ -30,21 +34,46 @@ is_supported() {
 # Extracts the packages into $work/root. apt gets private sources, lists and cache.
 extract_packages() {
   local mirror suite package
-  command -v apt-get >/dev/null || fail "apt-get is not available"
+  grep -qsx ID=debian /etc/os-release && command -v apt-get >/dev/null || return 1
   # shellcheck disable=SC2016  # apt expands these
   mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI) $(COMPONENT)' |
     awk '$2 == "main" && $1 !~ /security/ && !found++ {print $1}')
-  [ -n "$mirror" ] || fail "apt has no Debian mirror configured"
+  [ -n "$mirror" ] || return 1
   mkdir -p "$work/lists/partial" "$work/cache/archives/partial"
   for suite in "${suites[@]}"; do echo "deb [signed-by=$keyring] $mirror $suite main"; done >"$work/sources.list"
   local apt=(timeout 300 apt-get -qq -o "Dir::Etc::sourcelist=$work/sources.list" -o Dir::Etc::sourceparts=/dev/null
     -o "Dir::State::lists=$work/lists" -o "Dir::Cache=$work/cache" -o APT::Sandbox::User=root)
-  (cd "$work" && "${apt[@]}" update && "${apt[@]}" download etcd-server etcd-client) ||
-    fail "cannot download Debian's etcd packages"
+  (cd "$work" && "${apt[@]}" update && "${apt[@]}" download etcd-server etcd-client) || return 1
   for package in "$work"/*.deb; do dpkg-deb -x "$package" "$work/root"; done
 }
 
-usage() { sed -n '2,11s/^# \{0,1\}//p' "$0"; }
+# download FILE: saves a file of the release in $work. Every host of akv has Python, but not every one has curl.
+download() {
+  local python=$bin_dir/python
+  [ -x "$python" ] || python=python3
+  timeout 900 "$python" - "$releases/$release/$1" >"$work/$1" <<'END' && return
+import shutil, sys, urllib.request
+try:
+    shutil.copyfileobj(urllib.request.urlopen(sys.argv[1], timeout=30), sys.stdout.buffer)
+except OSError as error:
+    sys.exit(str(error))
+END
+  fail "cannot download $1 of etcd $release; check the network, or set AKV_ETCD_MIRROR"
+}
+
+# Extracts etcd's own release into $work/release.
+extract_release() {
+  local archive digest
+  archive=etcd-$release-linux-$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/').tar.gz
+  download SHA256SUMS
+  download "$archive"
+  digest=$(sha256sum <"$work/$archive" | cut -d' ' -f1)
+  grep -qxE "$digest [ *](\./)?$archive" "$work/SHA256SUMS" || fail "$archive does not match its published checksum"
+  mkdir "$work/release"
+  tar -xzf "$work/$archive" -C "$work/release" --strip-components 1 --no-same-owner || fail "cannot unpack $archive"
+}
+
+usage() { sed -n '2,13s/^# \{0,1\}//p' "$0"; }
 case $#:${1:-} in
   1:-h | 1:--help) usage && exit 0 ;;
   2:--check) if is_supported "$2/etcd"; then exit 0; else exit 1; fi ;;
@@ -57,10 +86,12 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 if on_path=$(command -v etcd) && is_supported "$on_path"; then
   source_dir=$(dirname "$on_path")
-else
-  extract_packages
+elif [ -z "${AKV_ETCD_MIRROR:-}" ] && extract_packages && is_supported "$work/root/usr/bin/etcd"; then
   source_dir=$work/root/usr/bin
-  is_supported "$source_dir/etcd" || fail "Debian's etcd is too old or does not run on this system"
+else
+  extract_release
+  source_dir=$work/release
+  is_supported "$source_dir/etcd" || fail "etcd $release does not run on this system"
 fi
 
 # etcd is renamed into place last, so an interrupted run is repeated in full.

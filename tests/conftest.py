@@ -18,6 +18,8 @@ from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.dns import FakeDns
 from tests.support.etcd import EtcdCluster, run_etcd
+from tests.support.paths import REPO_ROOT
+from tests.support.prerequisites import check_marks
 
 # Fixed examples keep CI deterministic; `make properties` searches for new ones. No deadline, because timing
 # depends on machine load. In a fresh clone, the first text example also has to build Unicode tables.
@@ -30,6 +32,10 @@ settings.load_profile("repeatable")
 # Containers often disable bytecode caching, which slows each of the hundreds of processes that tests start.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# Some tests compile, with the toolchain that tools/setup chose.
+if (REPO_ROOT / "build/activate").exists():
+    os.environ["PATH"] = f"{REPO_ROOT}/build/toolchain/bin:{os.environ['PATH']}"
 
 # Software cards use several threads, and no more, whatever the machine's core count.
 os.environ.setdefault("AKV_SOFTCARD_THREADS", "3")
@@ -67,6 +73,10 @@ class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist h
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _FaultAwareScheduling:
     return _FaultAwareScheduling(config, log)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    check_marks(item)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

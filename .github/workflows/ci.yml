@@ -28,9 +28,6 @@ jobs:
           persist-credentials: false
       - name: Trust the checkout, which belongs to the runner's user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
       - name: Try the newest vLLM
         if: github.event_name == 'schedule'
         run: make test-engines VLLM=latest

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support.agents import agent_process
+from tests.support.prerequisites import require_programs
 from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
 from tests.support.sysfs import infiniband
 
@@ -25,6 +26,7 @@ _OPENSM_CONFIG = "sminfo_polling_timeout 1000\npolling_retry_number 3\nsweep_int
 
 class SimulatedFabric:
     def __init__(self, folder: Path, stack: ExitStack) -> None:
+        require_programs("ibsim", "opensm", "ibstat")
         self._folder = folder
         self._stack = stack
         self._managers: dict[str, Program] = {}

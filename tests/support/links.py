@@ -6,5 +6,5 @@ from bench.links import unavailable_reason
 
 REQUIRES_LINKS = [
     pytest.mark.root,
-    pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or ""),
+    pytest.mark.unavailable(unavailable_reason()),
 ]

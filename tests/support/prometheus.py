@@ -16,6 +16,7 @@ from typing import Any
 import yaml
 
 from tests.support.paths import REPO_ROOT
+from tests.support.prerequisites import unavailable
 from tests.support.procs import DEFAULT_TIMEOUT, Program
 
 PORT = 9090
@@ -68,6 +69,8 @@ def _extracted() -> Path:
     root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "akv" / "prometheus"
     if (root / _SERVER).exists():
         return root
+    if shutil.which("apt-get") is None:
+        unavailable("needs prometheus and promtool on PATH, or apt-get to download them")
     root.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=root.parent) as work:
         run = functools.partial(subprocess.run, cwd=work, timeout=300, check=True)

@@ -12,12 +12,15 @@ from bench.peers.install import run_command
 from bench.results import BenchmarkError, Result
 from controlplane.local import LocalCluster
 from controlplane.local.process import find_program
+from tests.support.prerequisites import require_programs
 
 _NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving", "overload")
 
 
 @pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])
 def test_quick_run(name: str, tmp_path: Path) -> None:
+    if name == "drive":
+        require_programs("fio")
     main([name, "--quick", "--output", str(tmp_path)])
     result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())
     assert result.quick

@@ -15,6 +15,7 @@ from tests.hosts import namespace_skip_reason
 from tests.support.blocks import MISS
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy, patch_frame
+from tests.support.prerequisites import unavailable
 from tests.support.procs import Program, wait_until
 
 SCENARIOS = Path(__file__).with_name("engine_scenarios.py")
@@ -58,7 +59,6 @@ def test_blocking_call_takes_the_gil_back_once_and_submit_keeps_it(
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="changing the user needs root")
 def test_socket_group_grants_access_to_another_user(short_path: Path) -> None:
     short_path.chmod(0o755)
     socket = short_path / "created-by-gateway/gateway.sock"
@@ -71,7 +71,7 @@ def test_socket_group_grants_access_to_another_user(short_path: Path) -> None:
 @pytest.mark.root
 def test_engine_in_a_pid_namespace_recovers_from_a_gateway_crash() -> None:
     if reason := namespace_skip_reason():
-        pytest.skip(reason)
+        unavailable(reason)
     with LocalCluster(settings={"io_timeout_ms": 120_000}) as cluster:
         card, gateway = cluster.cards[0], cluster.gateway
         card.control("fault retrieve hang")

@@ -27,6 +27,7 @@ from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import store_blocks
 from tests.support.cli import cli, query, run_cli
 from tests.support.ibsim import simulated_fabric
+from tests.support.prerequisites import require_programs
 from tests.support.procs import Program, python_module, suspend, wait_until
 
 HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
@@ -57,8 +58,8 @@ def dashboard(cluster: LocalCluster) -> Iterator[Program]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
+    require_programs("chromium")
     chromium = shutil.which("chromium")
-    assert chromium, "chromium is not installed; run make setup"
     flags = ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
     with (
         sync_playwright() as playwright,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -298,7 +297,7 @@ def test_usage_errors_are_one_line(arguments: list[str], code: int, message: str
     assert result.stderr.count("\n") == 1
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.programs("systemd-analyze")
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
 def test_units_are_valid_and_hardened(unit: Path) -> None:
     result = subprocess.run(
@@ -318,7 +317,7 @@ def test_units_are_valid_and_hardened(unit: Path) -> None:
     assert hardened.returncode == 0, hardened.stdout.splitlines()[-1:]
 
 
-@pytest.mark.skipif(shutil.which("shellcheck") is None, reason="needs shellcheck")
+@pytest.mark.programs("shellcheck")
 def test_shellcheck_passes() -> None:
     result = subprocess.run(["shellcheck", SCRIPT], capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stdout

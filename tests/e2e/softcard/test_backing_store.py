@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ import pytest
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host
+from tests.support.prerequisites import require_programs
 from tests.support.procs import wait_until
 from tests.support.softcard import Card, card_cli, list_cards
 
@@ -221,8 +221,7 @@ class LoopDevice:
     """Attach a loop device to a file, or skip the test if that is not possible."""
 
     def __init__(self, image: Path) -> None:
-        if shutil.which("losetup") is None:
-            pytest.skip("no losetup")
+        require_programs("losetup")
         result = subprocess.run(
             ["losetup", "--find", "--show", str(image)], capture_output=True, text=True, check=False
         )

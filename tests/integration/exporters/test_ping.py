@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -56,7 +55,6 @@ def exporter(loopback_net: LoopbackNet, targets: Path) -> Iterator[Program]:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="opens raw ICMP sockets")
 def test_loss_per_destination_and_target_reload(
     exporter: Program, targets: Path, loopback_net: LoopbackNet
 ) -> None:
@@ -77,7 +75,7 @@ def test_loss_per_destination_and_target_reload(
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="drops a capability")
+@pytest.mark.programs("setpriv")
 def test_missing_cap_net_raw_is_reported_without_loss(loopback_net: LoopbackNet, targets: Path) -> None:
     low, high = map(int, Path("/proc/sys/net/ipv4/ping_group_range").read_text().split())
     if low <= os.getegid() <= high:
@@ -94,7 +92,6 @@ def test_missing_cap_net_raw_is_reported_without_loss(loopback_net: LoopbackNet,
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="opens raw ICMP sockets")
 @pytest.mark.parametrize("bound", [True, False])
 async def test_concurrent_probes_get_their_own_replies(loopback_net: LoopbackNet, bound: bool) -> None:
     probe = IcmpProbe(loopback_net.host(1) if bound else "")

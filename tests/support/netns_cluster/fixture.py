@@ -30,7 +30,7 @@ FIRST_CARDS = {"storage-1": "L0P0", "storage-2": "L1P0", "storage-3": "L2P0"}
 
 REQUIRES_NETNS = (
     pytest.mark.root,
-    pytest.mark.skipif(bool(namespace_skip_reason()), reason=namespace_skip_reason() or ""),
+    pytest.mark.unavailable(namespace_skip_reason()),
 )
 
 T = TypeVar("T")

@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.support.paths import REPO_ROOT
+from tests.support.prerequisites import require_programs
 
 _FENCED_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 _CODE_SPAN = re.compile(r"`[^`]+`")
@@ -23,6 +24,7 @@ def git(*arguments: str) -> list[str]:
 def tracked() -> set[str]:
     if not (REPO_ROOT / ".git").exists():
         pytest.skip("not a Git checkout")
+    require_programs("git")
     return set(git("ls-files"))
 
 

@@ -19,29 +19,42 @@ GROUPS = PYPROJECT["dependency-groups"]
 LOCKS = {
     "requirements.lock": PYPROJECT["project"]["dependencies"] + GROUPS["build"],
     "requirements-dev.lock": GROUPS["dev"],
+    "requirements-conda.lock": GROUPS["conda"],
     "requirements-plots.lock": GROUPS["plots"],
 }
 PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)
+SHELL_TOOLS = "bash cat dirname env flock grep ln mkdir mktemp rm sed tail touch xargs echo"
+CHOSE_SYSTEM = "creating the virtual environment .venv with the system's Python"
+CHOSE_CONDA = "creating the virtual environment .venv with the toolchain's Python"
 
 
 class Clone:
-    """A directory with a copy of tools/setup and fake `id`, `dpkg` and `apt-get` commands."""
+    """A copy of tools/setup on a fake system, which can build once libone-dev is installed.
+
+    Setup ends when it finds .venv empty, just after it has chosen a toolchain.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        (root / "tools").mkdir()
-        (root / "bin").mkdir()
-        shutil.copy(REPO_ROOT / "tools/setup", root / "tools/setup")
+        for folder in ("tools", "bin", "build/toolchain/bin"):
+            (root / folder).mkdir(parents=True)
+        for name in SHELL_TOOLS.split():
+            (root / "bin" / name).symlink_to(shutil.which(name) or pytest.fail(f"{name} is needed"))
+        for script in ("tools/setup", "tools/can-build"):
+            shutil.copy(REPO_ROOT / script, root / script)
         (root / "tools/apt-packages.txt").write_text(
             "# comment\nlibone-dev  build\nlibtwo-dev  test\ntidy-tool  check\n"
         )
-        self.program("dpkg", 'echo "dpkg $*" >>"$ROOT/apt.log"')
-        self.program("dpkg-query", 'grep -qx "${@: -1}" "$ROOT/installed" && printf installed')
-        self.program(
-            "apt-get",
-            'echo "$*" >>"$ROOT/apt.log"\n'
-            '[[ $* != *install* ]] || printf "%s\\n" $INSTALLS >>"$ROOT/installed"',
-        )
+        self.program("python3", '[ "$1" != --version ] || echo "the system\'s Python"')
+        self.program("../build/toolchain/bin/python", 'echo "the toolchain\'s Python"')
+        self.program("../tools/toolchain", "touch build/toolchain/activate")
+        self.program("cmake", "grep -q libone-dev installed || { echo '  Could NOT find One'; exit 1; }")
+        self.program("ninja", "")
+        self.program("pkg-config", "")
+        self.program("dpkg", 'echo "dpkg $*" >>apt.log')
+        self.program("dpkg-query", 'grep -qx "${@: -1}" installed && printf installed')
+        self.program("apt-cache", '[[ $AVAILABLE != *"$2"* ]] || echo "  Candidate: 1.0"')
+        self.program("apt-get", 'echo "$*" >>apt.log; printf "%s\\n" "$@" >>installed')
         (root / "installed").touch()
 
     def program(self, name: str, body: str) -> None:
@@ -50,23 +63,18 @@ class Clone:
         path.write_text(f"#!/bin/bash\n{body}\n")
         path.chmod(0o755)
 
-    def setup(self, *arguments: str, uid: int, installs: str = "") -> subprocess.CompletedProcess[str]:
-        """Run tools/setup as `uid`. The fake apt-get installs the packages in `installs`."""
+    def setup(self, *arguments: str, uid: int = 1000, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run tools/setup as `uid`. The fake apt knows the packages in the variable AVAILABLE."""
         self.program("id", f"echo {uid}")
-        environment = {
-            "PATH": f"{self.root / 'bin'}:{os.environ['PATH']}",
-            "ROOT": str(self.root),
-            "INSTALLS": installs,
-            "AKV_PYTHON": sys.executable,
-        }
+        environment = {"PATH": str(self.root / "bin"), **variables}
         command = ["bash", str(self.root / "tools/setup"), *arguments]
         return subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=60, check=False
         )
 
-    def apt_calls(self) -> str:
+    def apt_calls(self) -> list[str]:
         log = self.root / "apt.log"
-        return log.read_text() if log.exists() else ""
+        return log.read_text().splitlines() if log.exists() else []
 
 
 @pytest.fixture
@@ -74,93 +82,74 @@ def clone(tmp_path: Path) -> Clone:
     return Clone(tmp_path)
 
 
-def test_non_root_lists_missing_packages_and_changes_nothing(clone: Clone) -> None:
+@pytest.mark.parametrize(
+    ("mode", "missing"),
+    [("run", "libone-dev"), ("dev", "libone-dev libtwo-dev"), ("check", "libone-dev libtwo-dev tidy-tool")],
+)
+def test_non_root_is_told_what_is_missing_and_gets_a_toolchain(clone: Clone, mode: str, missing: str) -> None:
+    output = clone.setup(mode).stdout
+    assert f": {missing}\n" in output
+    assert "Could NOT find One" in output
+    assert CHOSE_CONDA in output
+    assert clone.apt_calls() == []
+
+
+@pytest.mark.parametrize(
+    ("absent", "choice"), [("dpkg-query", CHOSE_SYSTEM), ("cmake", CHOSE_CONDA), ("python3", CHOSE_CONDA)]
+)
+def test_capabilities_decide_without_apt(clone: Clone, absent: str, choice: str) -> None:
     (clone.root / "installed").write_text("libone-dev\n")
-    before = sorted(clone.root.rglob("*"))
-    result = clone.setup(uid=1000)
-    assert result.returncode == 1
-    assert "missing: libtwo-dev" in result.stderr
-    assert "apt-get install --no-install-recommends libtwo-dev" in result.stderr
-    assert clone.apt_calls() == ""
-    assert sorted(set(clone.root.rglob("*")) - {clone.root / "bin/id"}) == before
+    for name in ("apt-get", absent):
+        (clone.root / "bin" / name).unlink()
+    assert choice in clone.setup(uid=0).stdout
 
 
-def test_check_mode_requires_its_packages(clone: Clone) -> None:
-    (clone.root / "installed").write_text("libone-dev\nlibtwo-dev\n")
-    result = clone.setup("check", uid=1000)
-    assert result.returncode == 1
-    assert "missing: tidy-tool" in result.stderr
-
-
-def test_root_installs_only_missing_packages(clone: Clone) -> None:
+def test_root_installs_only_missing_packages_that_apt_knows_and_asks_once(clone: Clone) -> None:
     (clone.root / "installed").write_text("libtwo-dev\n")
-    # Stub the virtual environment; only the apt step is under test.
-    (clone.root / ".venv/bin").mkdir(parents=True)
-    clone.program("../.venv/bin/python", "exit 0")
-    result = clone.setup(uid=0, installs="libone-dev")
-    assert "installing system packages: libone-dev" in result.stdout
-    configure, update, install = clone.apt_calls().splitlines()
+    for _ in range(2):
+        assert CHOSE_SYSTEM in clone.setup("check", uid=0, AVAILABLE="libone-dev libtwo-dev").stdout
+    configure, update, install = clone.apt_calls()
     assert configure == "dpkg --configure -a"
-    assert update.endswith("update -q")
+    assert update.endswith("update")
     assert install.endswith("--no-install-recommends libone-dev")
 
 
 def test_services_are_masked_before_they_are_installed(clone: Clone) -> None:
     (clone.root / "tools/apt-packages.txt").write_text("opensm test\niperf3 test\n")
     (clone.root / "installed").write_text("iperf3\n")
-    clone.program("systemctl", 'echo "systemctl $*" >>"$ROOT/apt.log"')
+    clone.program("systemctl", 'echo "systemctl $*" >>apt.log')
     clone.setup(uid=0)
-    assert clone.apt_calls().splitlines()[:2] == ["systemctl mask opensm.service", "dpkg --configure -a"]
+    assert clone.apt_calls()[:2] == ["systemctl mask opensm.service", "dpkg --configure -a"]
 
 
-def test_package_still_missing_after_apt_is_an_error(clone: Clone) -> None:
-    result = clone.setup(uid=0, installs="libone-dev")
-    assert result.returncode == 1
-    assert "apt-get did not install: libtwo-dev" in result.stderr
-
-
-def test_apt_failure_shows_its_output(clone: Clone) -> None:
+def test_apt_failure_shows_its_output_and_setup_goes_on(clone: Clone) -> None:
     clone.program("apt-get", "echo no such mirror; exit 100")
     result = clone.setup(uid=0)
-    assert result.returncode == 1
     assert "no such mirror" in result.stderr
     assert "apt-get update failed" in result.stderr
+    assert CHOSE_CONDA in result.stdout
 
 
-def test_non_debian_system_gets_package_list(clone: Clone) -> None:
-    commands = ("bash", "awk", "dirname", "xargs", "echo")
-    for command in commands:
-        (clone.root / "bin" / command).symlink_to(
-            shutil.which(command) or pytest.fail(f"{command} is needed")
-        )
-    (clone.root / "bin/dpkg-query").unlink()
-    environment = {"PATH": str(clone.root / "bin"), "AKV_PYTHON": sys.executable}
-    result = subprocess.run(
-        ["bash", str(clone.root / "tools/setup")],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert result.returncode == 1
-    assert "install the equivalents of: libone-dev libtwo-dev" in result.stderr
+def test_clone_keeps_its_toolchain_until_told_otherwise(clone: Clone) -> None:
+    clone.setup()
+    (clone.root / "build/release").mkdir()
+    assert "cannot build akv: Could NOT find One" in clone.setup(AKV_TOOLCHAIN="system").stderr
+    (clone.root / "installed").write_text("libone-dev\n")
+    assert CHOSE_CONDA in clone.setup().stdout
+    assert (clone.root / "build/release").exists()
+    assert CHOSE_SYSTEM in clone.setup(AKV_TOOLCHAIN="system").stdout
+    assert not (clone.root / "build/release").exists()
 
 
-def test_old_python_and_unknown_argument_are_rejected(clone: Clone) -> None:
-    clone.program("oldpython", "exit 1")
-    environment = {**os.environ, "AKV_PYTHON": str(clone.root / "bin/oldpython")}
-    command = ["bash", str(clone.root / "tools/setup")]
-    old = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
-    assert (old.returncode, "is not Python 3.11 or newer" in old.stderr) == (1, True)
-    unknown = subprocess.run(
-        [*command, "everything"], capture_output=True, text=True, timeout=60, check=False
-    )
+def test_unknown_argument_and_toolchain_are_rejected(clone: Clone) -> None:
+    unknown = clone.setup("everything")
     assert (unknown.returncode, "unknown argument 'everything'" in unknown.stderr) == (2, True)
+    assert "set it to system or conda" in clone.setup(AKV_TOOLCHAIN="other").stderr
 
 
-def test_run_mode_needs_no_test_packages(clone: Clone) -> None:
-    assert "missing: libone-dev\n" in clone.setup("run", uid=1000).stderr
+def test_toolchain_lock_has_hashes_and_no_urls() -> None:
+    for line in (REPO_ROOT / "tools/toolchain.lock").read_text().splitlines():
+        assert re.fullmatch(r"(linux-\w+) (\1|noarch)/[^/ ]+ [0-9a-f]{64}", line)
 
 
 def test_uv_inherits_pip_configuration(clone: Clone) -> None:

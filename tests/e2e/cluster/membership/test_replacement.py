@@ -291,7 +291,6 @@ def wipe_state(host: ClusterHost) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
 def test_full_disk_is_reported_and_loses_no_data(hosts: list[ClusterHost]) -> None:
     host = hosts[2]
     host.running.stop()
