@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist images test-gpu-runner test-chart test-k8s
+.PHONY: dist images test-gpu-runner test-chart test-k8s test-systems
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -77,6 +77,10 @@ test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm
 	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" $(BIN)/python -m pytest tests/k8s/test_chart.py
+
+test-systems: ## The demo and tests without root, compiler or dpkg, and the demo on Debian 13, as root
+	@tools/check-system bare demo test
+	@tools/check-system debian13 demo
 
 test-k8s: MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
 test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd, as root (MODEL= leaves out vLLM)

@@ -34,6 +34,7 @@ nav:
       - deploy/kubernetes.md
       - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
+      - deploy/systems.md
       - deploy/install.md
       - deploy/release.md
       - deploy/security.md

@@ -28,6 +28,7 @@ root=
 dry_run=0
 witness=0
 start=1
+gateway_only=0
 purge=0
 insecure=0
 host=
@@ -62,7 +63,7 @@ cluster. Without drives, those of the last installation are kept.
   --address ADDRESS      IP address to listen on and advertise (default: 127.0.0.1)
   --witness              a host without cards: run the witness exporter instead of the card exporter
   --insecure-loopback    serve without certificates, on loopback addresses only
-  --no-start             don't enable and start the services
+  --no-start             don't enable and start the services; alone, it is for a gateway and installs no etcd
   --root DIR             only write files under DIR; start no service and create no user; needs --venv
   --dry-run              show what would be done, and do nothing
   --purge                with uninstall: also remove settings, state, etcd data and logs
@@ -137,6 +138,7 @@ setting() {
 }
 
 check_drive_options() {
+  if ((!start && !cluster)) && ! has_cards; then gateway_only=1; fi
   if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
   if ((${#drives[@]})); then
     [ "$action" = install ] || fail 2 "uninstall takes no drives"
@@ -175,8 +177,6 @@ check_machine() {
     for name in "${commands[@]}"; do
       [ -x "$venv/bin/$name" ] || fail 1 "$venv has no program $name: install the project there first"
     done
-  elif ! python3 -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-    fail 1 "Python 3.11 or newer with venv is needed: apt-get install python3-venv"
   fi
 }
 
@@ -286,10 +286,33 @@ install_program() {
   fi
   act "install the programs from $from into $venv" put_program "$digest"
 }
+
+# Sets `python`. A source tree needs a compiler too. If the system's will not do, a toolchain is installed in $home.
+choose_toolchain() {
+  local tools=$here/../tools problem="Python 3.11 or newer with venv is missing"
+  if [ -d "$from" ]; then
+    tools=$from/tools
+    python=$("$tools/can-build") && return
+    problem=$python
+  else
+    for python in ${AKV_PYTHON:-python3 python3.13 python3.12 python3.11}; do
+      "$python" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && return
+    done
+  fi
+  [ -x "$tools/toolchain" ] || fail 1 "$problem: install it, or run this script from a source tree"
+  say "use a toolchain in $home/toolchain (1.1 GB), because $problem"
+  AKV_TOOLCHAIN_HOME=$home "$tools/toolchain"
+  # shellcheck source=/dev/null
+  source $home/toolchain/activate
+  python=$home/toolchain/bin/python
+}
+
 put_program() {
+  local python
   mkdir -p $home
   rm -f $home/source.sha256 # so that an interrupted installation is repeated
-  [ -x "$venv/bin/python" ] || python3 -m venv "$venv"
+  choose_toolchain
+  [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
   "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --upgrade --force-reinstall "${distributions[@]}"
   echo "$1" >$home/source.sha256
 }
@@ -477,6 +500,10 @@ install_etcd() {
   [ -z "$root" ] || return 0
   if grep -Eqs "^[[:space:]]*(export )?AWC_ETCD_(BINARY=[\"']?/|RUNNER=[\"']?docker)" "$config/awide-cluster.env"; then
     return 0 # the settings select another etcd
+  fi
+  if ((gateway_only)) && [ ! -e "$venv/bin/etcd" ]; then
+    say "skipped etcd, which a gateway does not need; on a cluster host, add --host or --address"
+    return
   fi
   "$here/install-etcd.sh" --check "$venv/bin" || act "install etcd into $venv/bin" "$here/install-etcd.sh" "$venv/bin"
 }

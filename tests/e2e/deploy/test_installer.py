@@ -234,6 +234,19 @@ def enabled(machine: Path) -> set[str]:
 
 
 @pytest.mark.root
+def test_only_a_cluster_host_gets_etcd(machine: Path, tmp_path: Path) -> None:
+    programs = tmp_path / "venv/bin"
+    programs.mkdir(parents=True)
+    for program in (VENV / "bin").iterdir():
+        if program.name != "etcd":
+            (programs / program.name).symlink_to(program)
+    gateway = ("--venv", str(programs.parent), "--dry-run", "--no-start")
+    step = f"would install etcd into {programs}"
+    assert step not in on_machine(machine, *gateway)[0]
+    assert step in on_machine(machine, *gateway, "--host", "storage-1")[0]
+
+
+@pytest.mark.root
 def test_reinstall_keeps_witness_role(machine: Path) -> None:
     always = {"awide-cluster.service", "akv-ping-exporter.service"}
     venv = ("--venv", str(VENV))
