@@ -511,7 +511,8 @@ install_etcd() {
 say_next_steps() {
   # The cards, and on a single server the engine's flag, as the service has printed them.
   if has_cards && with_systemd && ((start)); then
-    journalctl --sync && journalctl --no-pager --output cat \
+    journalctl --sync || true
+    journalctl --no-pager --output cat \
       "_SYSTEMD_INVOCATION_ID=$(systemctl show --value --property InvocationID akv-serve.service)" || true
   fi
   if ((!cluster)); then

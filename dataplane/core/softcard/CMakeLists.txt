@@ -17,4 +17,6 @@ target_compile_definitions(akv_softcard PUBLIC AKV_VERSION="${PROJECT_VERSION}")
 
 add_executable(akv-softcard cli/main.cpp)
 akv_skip_optimisation(cli/main.cpp)
+# The linker keeps the first copy of an inline function, so the optimised objects must precede main.cpp.
+target_link_options(akv-softcard PRIVATE $<TARGET_OBJECTS:akv_softcard>)
 target_link_libraries(akv-softcard PRIVATE akv_softcard CLI11::CLI11)
