@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 from collections.abc import Iterator
@@ -10,6 +11,11 @@ from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field
+
+# Python builds for old glibc, such as conda's, lack these calls. x86-64 and aarch64 number them alike.
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
+_libc = ctypes.CDLL(None, use_errno=True)
 
 PROC = Path("/proc")
 _START_TIME_FIELD = 19  # field 22 in proc(5), counted from after the command name
@@ -47,6 +53,19 @@ def is_running(process: ProcessId) -> bool:
     return identify(process.pid) == process
 
 
+def _syscall(*arguments: int) -> int:
+    result: int = _libc.syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
+    return result
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that refers to the process, or raise ProcessLookupError."""
+    return _syscall(_SYS_PIDFD_OPEN, pid, 0)
+
+
 def send_signal(process: ProcessId, number: signal.Signals) -> bool:
     """Signal a process unless its PID has been reused. Return False if it is gone.
 
@@ -54,14 +73,14 @@ def send_signal(process: ProcessId, number: signal.Signals) -> bool:
         PermissionError: The process belongs to another user.
     """
     try:
-        descriptor = os.pidfd_open(process.pid)
+        descriptor = pidfd_open(process.pid)
     except ProcessLookupError:
         return False
     try:
         # Check after opening, because a pidfd always refers to the same process.
         if identify(process.pid) != process:
             return False
-        signal.pidfd_send_signal(descriptor, number)
+        _syscall(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
     except ProcessLookupError:
         return False
     finally:

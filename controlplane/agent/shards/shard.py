@@ -16,7 +16,14 @@ from typing import Any
 from akv.v1 import agent_pb2
 
 from controlplane.agent.files import DocumentError
-from controlplane.agent.procfs import ProcessId, count_connections, find_by_environment, identify, send_signal
+from controlplane.agent.procfs import (
+    ProcessId,
+    count_connections,
+    find_by_environment,
+    identify,
+    pidfd_open,
+    send_signal,
+)
 from controlplane.agent.shards.probes import ProbeConfig, drain_by_http, wait_ready, wait_unresponsive
 from controlplane.agent.shards.spec import ShardSpec
 from controlplane.agent.shards.state import (
@@ -323,7 +330,7 @@ def find_shim(directory: ShardDir, state: ShimState | None) -> ProcessId | None:
 async def wait_for_exit(process: ProcessId) -> None:
     """Wait for any process to exit, and reap it if it is a child of this one."""
     try:
-        descriptor = os.pidfd_open(process.pid)
+        descriptor = pidfd_open(process.pid)
     except ProcessLookupError:
         return
     loop = asyncio.get_running_loop()
