@@ -116,28 +116,29 @@ class _Cache:
     def serve(self, prompt: _Prompt, runs: list[_Run], number: int) -> None:
         layout = self._layout
         hit = matched = self._match(runs)
-        if layout.trailing_groups:
+        if layout.trailing_chunks:
             hit = self._last_checkpoint(prompt, matched)
             self._use_checkpoints(prompt, hit, matched, number)
         self.totals.hit_tokens += hit * layout.block_tokens
-        self.totals.read_chunks += hit * layout.full_groups
-        self.totals.written_chunks += (prompt.length - matched) * layout.full_groups
+        self.totals.read_chunks += hit * layout.full_chunks
+        self.totals.written_chunks += (prompt.length - matched) * layout.full_chunks
 
     def _match(self, runs: list[_Run]) -> int:
         """Return the number of leading blocks whose full-attention chunks are cached."""
-        matched, groups = 0, self._layout.full_groups
+        matched = 0
+        chunks = self._layout.full_chunks
         for run in runs:
             room = self._room(run.distance, run.last_use)
-            if room < run.blocks * groups:
-                return matched + (room // groups if room > 0 else 0)
+            if room < run.blocks * chunks:
+                return matched + (room // chunks if room > 0 else 0)
             matched += run.blocks
         return matched
 
     def _room(self, distance: int, request: int) -> int:
         """Return the chunks left beside `distance` blocks and the checkpoints used after a request."""
-        room = self._capacity - distance * self._layout.full_groups
-        if self._layout.trailing_groups:
-            room -= self._trailing.used_after(request) * self._layout.trailing_groups
+        room = self._capacity - distance * self._layout.full_chunks
+        if self._layout.trailing_chunks:
+            room -= self._trailing.used_after(request) * self._layout.trailing_chunks
         return room
 
     def _last_checkpoint(self, prompt: _Prompt, matched: int) -> int:
@@ -155,12 +156,12 @@ class _Cache:
     def _use_checkpoints(self, prompt: _Prompt, hit: int, matched: int, number: int) -> None:
         """Read the checkpoint at `hit`, and write those of the prefill that follows."""
         read = prompt.checkpoint(hit)
-        junction = matched if self._layout.full_groups else hit
+        junction = matched if self._layout.full_chunks else hit
         written = []
         for previous, end in pairwise([hit, *self._layout.checkpoints(hit, junction, prompt.tokens)]):
             written += prompt.checkpoint(end, previous)
             self._checkpoint_ends.add(written[-1][-1])
         for blocks in read + written:
             self._trailing.use(blocks, number)
-        self.totals.read_chunks += sum(map(len, read)) * self._layout.trailing_groups
-        self.totals.written_chunks += sum(map(len, written)) * self._layout.trailing_groups
+        self.totals.read_chunks += sum(map(len, read)) * self._layout.trailing_chunks
+        self.totals.written_chunks += sum(map(len, written)) * self._layout.trailing_chunks

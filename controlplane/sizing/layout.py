@@ -6,13 +6,17 @@ one block of one group, and becomes one value in akv. All chunks of a model have
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
-from controlplane.sizing.model import Layer, Model, State
+from controlplane.sizing.compressed import pack_chunks
+from controlplane.sizing.model import Heads, Layer, Model, State
 
-DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "float32": 4}
+DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "fp8_e4m3": 1, "fp8_e5m2": 1, "float32": 4}
 PREFILL_STRIDE = 8
 """A prefill keeps one in this many periodic checkpoints, as in `akv_client.offload.checkpoints`."""
+
+_DIMENSIONS_PER_SCALE = 128
 
 
 @dataclass(frozen=True)
@@ -34,7 +38,10 @@ class Layout:
     only checkpoints: the last blocks before each position at which a prompt can resume.
 
     Attributes:
+        block_tokens: The tokens of the longest block. Groups with shorter ones have several chunks in it.
         chunk_bytes: The size of a chunk, over all tensor parallel ranks.
+        full_chunks: Chunks per block of all full-attention groups.
+        trailing_chunks: Chunks per block of all trailing groups.
         checkpoint_blocks: Blocks per checkpoint: those of a window, or 1 for a state.
         interval_blocks: Blocks between periodic checkpoints, or 0 for none.
         step_blocks: Blocks per step of a prefill if checkpoints must end a step, as states do, or else 0.
@@ -42,8 +49,8 @@ class Layout:
 
     block_tokens: int
     chunk_bytes: int
-    full_groups: int
-    trailing_groups: int = 0
+    full_chunks: int
+    trailing_chunks: int = 0
     checkpoint_blocks: int = 0
     interval_blocks: int = 0
     step_blocks: int = 0
@@ -79,46 +86,87 @@ class Layout:
     def bytes_per_token(self) -> float:
         """Bytes stored per token of a long prompt, with its periodic checkpoints."""
         share = min(1, self.checkpoint_blocks / self.stride_blocks) if self.stride_blocks else 0
-        return (self.full_groups + share * self.trailing_groups) * self.chunk_bytes / self.block_tokens
+        return (self.full_chunks + share * self.trailing_chunks) * self.chunk_bytes / self.block_tokens
 
     @property
     def checkpoint_bytes(self) -> int:
-        return self.trailing_groups * self.checkpoint_blocks * self.chunk_bytes
+        return self.trailing_chunks * self.checkpoint_blocks * self.chunk_bytes
 
 
 def plan_layout(model: Model, engine: Engine) -> Layout:
     """Return the chunks that an engine stores.
 
     Raises:
-        ValueError: vLLM would refuse the tensor parallel size.
+        ValueError: vLLM would refuse the tensor parallel size or the dtype.
     """
-    block_tokens, ranks = engine.block_size, engine.tensor_parallel_size
-    head_bytes = model.head_elements * DTYPE_BYTES[engine.kv_cache_dtype]
-    # Ranks that hold the same KV head write it once, unless the model has states.
-    token_bytes = model.kv_heads * head_bytes
+    block_tokens = math.lcm(engine.block_size, model.block_multiple)
+    if model.compressed:
+        if DTYPE_BYTES[engine.kv_cache_dtype] != 1:
+            raise ValueError(f"vLLM keeps the KV cache of {model.model_type} in FP8; omit --kv-cache-dtype")
+        chunk_bytes, checkpoint_chunks = pack_chunks(model, block_tokens)
+        interval_blocks = _divide_up(engine.checkpoint_interval, block_tokens)
+        return Layout(block_tokens, chunk_bytes, 1, checkpoint_chunks, 1, interval_blocks)
+
+    ranks = engine.tensor_parallel_size // shared_copies(model, engine)
+    token_bytes = {kind: ranks * _token_bytes(model, heads, engine) for kind, heads in model.heads.items()}
+    if model.layers.keys() == {Layer.FULL}:
+        attention_bytes = model.layers[Layer.FULL] * token_bytes[Layer.FULL]
+        index_bytes = ranks * model.indexers * model.index_key_bytes
+        return Layout(block_tokens, block_tokens * (attention_bytes + index_bytes), full_chunks=1)
     if model.state:
-        token_bytes = max(model.kv_heads, ranks) * head_bytes
         # A block grows until a state fits into it.
-        block_tokens *= _divide_up(_state_bytes(model.state, engine), block_tokens * token_bytes)
-    if model.kv_heads % ranks and ranks % model.kv_heads:
+        block_tokens *= _divide_up(_state_bytes(model.state, engine), block_tokens * token_bytes[Layer.FULL])
+        token_bytes[Layer.STATE] = token_bytes[Layer.FULL]
+    return _hybrid_layout(model, engine, block_tokens, token_bytes)
+
+
+def shared_copies(model: Model, engine: Engine) -> int:
+    """Return the number of tensor parallel ranks that hold the same bytes and store them only once."""
+    has_plain_heads = all(heads.key_dim == heads.value_dim for heads in model.heads.values())
+    if model.state or Layer.CHUNKED in model.layers or not (model.is_mla or has_plain_heads):
+        return 1
+    return max(1, engine.tensor_parallel_size // max(heads.count for heads in model.heads.values()))
+
+
+def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
+    """Return the bytes of one token in one layer of one rank."""
+    ranks = engine.tensor_parallel_size
+    if heads.count % ranks and ranks % heads.count:
         raise ValueError(
-            f"the tensor parallel size must be a divisor or a multiple of the {model.kv_heads} KV heads"
+            f"the tensor parallel size must be a divisor or a multiple of the {heads.count} KV heads"
         )
+    element_bytes = DTYPE_BYTES[engine.kv_cache_dtype]
+    if model.is_mla and model.indexers and element_bytes == 1:
+        # Sparse MLA quantizes only the latent vector, with 32-bit scales.
+        return heads.value_dim + 4 * _divide_up(heads.value_dim, _DIMENSIONS_PER_SCALE) + 2 * heads.key_dim
+    return max(1, heads.count // ranks) * (heads.key_dim + heads.value_dim) * element_bytes
 
-    fewest, most = min(model.layers.values()), max(model.layers.values())
+
+def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dict[Layer, int]) -> Layout:
+    """Group the layers, given the block size of the widest and the bytes per token of each kind."""
+    widest = max(token_bytes.values())
+    # A narrower layer gets a longer block if that fills the page exactly, and is padded otherwise.
+    blocks = {kind: shortest * (1 if widest % size else widest // size) for kind, size in token_bytes.items()}
+    block_tokens = max(blocks.values())
+    fewest = min(model.layers.values())
+    most = max(model.layers.values())
     group_layers = most if most < 1.5 * fewest else fewest
-    groups = {kind: _divide_up(model.layers[kind], group_layers) for kind in Layer}
-    chunk_bytes = group_layers * block_tokens * token_bytes
-    if not model.state and not model.window:
-        return Layout(block_tokens, chunk_bytes, groups[Layer.FULL])
 
+    def chunks(kind: Layer, tokens: int) -> int:
+        return _divide_up(model.layers[kind], group_layers) * _divide_up(tokens, blocks.get(kind, 1))
+
+    [trailing] = model.layers.keys() - {Layer.FULL}
+    checkpoint_tokens = block_tokens if model.state else model.window
+    interval = engine.checkpoint_interval
+    if trailing is Layer.CHUNKED and not interval:
+        interval = block_tokens  # Left to itself, vLLM stores every block of these layers.
     return Layout(
         block_tokens,
-        chunk_bytes,
-        groups[Layer.FULL],
-        trailing_groups=groups[Layer.WINDOW] + groups[Layer.STATE],
-        checkpoint_blocks=1 if model.state else _divide_up(model.window, block_tokens),
-        interval_blocks=_divide_up(engine.checkpoint_interval, block_tokens),
+        chunk_bytes=group_layers * shortest * widest,
+        full_chunks=chunks(Layer.FULL, block_tokens),
+        trailing_chunks=chunks(trailing, min(block_tokens, checkpoint_tokens)),
+        checkpoint_blocks=_divide_up(checkpoint_tokens, block_tokens),
+        interval_blocks=_divide_up(interval, block_tokens),
         step_blocks=max(1, engine.max_num_batched_tokens // block_tokens) if model.state else 0,
     )
 

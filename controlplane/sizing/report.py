@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from controlplane.replay.workload import Request, Workload
 from controlplane.sizing.curve import UNLIMITED, Totals, compute_curve
-from controlplane.sizing.layout import Engine, Layout, plan_layout
-from controlplane.sizing.model import Model
+from controlplane.sizing.footprint import Footprint
+from controlplane.sizing.layout import Layout
 
 # A value's envelope and a software card's charge per key.
 VALUE_OVERHEAD_BYTES = 64 + 128
@@ -77,8 +77,7 @@ class Report:
 
 
 def build_report(
-    model: Model,
-    engine: Engine,
+    footprint: Footprint,
     workload: Workload,
     deployment: Deployment,
     progress: Callable[[Sequence[Request]], Iterable[Request]] = iter,
@@ -86,9 +85,10 @@ def build_report(
     """Size the cache. `progress` wraps the requests of the pass that computes the curve.
 
     Raises:
-        ValueError: The engine's settings do not suit the model, or the workload has no duration or no reuse.
+        ValueError: The workload has no duration or no reuse.
     """
-    layout, requests = plan_layout(model, engine), workload.requests
+    layout = footprint.layout
+    requests = workload.requests
     if not workload.seconds:
         raise ValueError("all requests of the trace arrive at once; rates need their real arrival times")
     [unlimited] = compute_curve(requests, workload.block_tokens, layout, [UNLIMITED])
@@ -132,8 +132,8 @@ def build_report(
         break_even_bytes_per_s=deployment.prefill_rate * loaded_bytes_per_token,
         suggested_bytes=next(p.capacity_bytes for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best),
         curve=curve,
-        assumptions=list(_assumptions(engine, layout, workload, deployment, scale)),
-        warnings=list(_warnings(model, workload, deployment, curve)),
+        assumptions=[*footprint.assumptions, *_assumptions(workload, deployment, scale)],
+        warnings=[*footprint.warnings, *_warnings(footprint.context, workload, deployment, curve)],
     )
 
 
@@ -145,16 +145,7 @@ def _capacities(smallest: float, largest: float) -> list[int]:
     return [factor << exponent - 1 for exponent in exponents for factor in factors] + [1 << last]
 
 
-def _assumptions(
-    engine: Engine, layout: Layout, workload: Workload, deployment: Deployment, scale: float
-) -> Iterator[str]:
-    stride = layout.stride_blocks * layout.block_tokens
-    yield (
-        f"vLLM runs with --kv-cache-dtype {engine.kv_cache_dtype} --tensor-parallel-size "
-        f"{engine.tensor_parallel_size} --block-size {layout.block_tokens}"
-        + (f", with a checkpoint every {stride} tokens of a long prefill" if stride else "")
-        + ", and without pipeline parallelism or a draft model."
-    )
+def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> Iterator[str]:
     if workload.conversations:
         yield (
             f"The workload has no start times. {workload.concurrency} conversations are open at a time, "
@@ -176,7 +167,7 @@ def _assumptions(
     )
 
 
-def _warnings(model: Model, workload: Workload, deployment: Deployment, curve: list[Point]) -> Iterator[str]:
+def _warnings(context: int, workload: Workload, deployment: Deployment, curve: list[Point]) -> Iterator[str]:
     if deployment.cards > 1 and curve[0].conversations_per_card < MIN_CONVERSATIONS_PER_CARD:
         yield (
             f"Cards that hold fewer than {MIN_CONVERSATIONS_PER_CARD} conversations each can save less than "
@@ -187,8 +178,8 @@ def _warnings(model: Model, workload: Workload, deployment: Deployment, curve: l
             f"{workload.conversations} conversations are too few to keep {workload.concurrency} open, "
             "so the curve is optimistic. Lower --concurrency and raise --request-rate."
         )
-    if model.context and (too_long := sum(request.tokens > model.context for request in workload.requests)):
+    if context and (too_long := sum(request.tokens > context for request in workload.requests)):
         yield (
-            f"{too_long:,} prompts exceed the {model.context:,} tokens of the model's "
+            f"{too_long:,} prompts exceed the {context:,} tokens of the model's "
             "max_position_embeddings. They are counted in full."
         )

@@ -1,5 +1,7 @@
 """The fields that determine the cache of well-known models, in the forms that their `config.json` has."""
 
+import json
+from pathlib import Path
 from typing import Any
 
 
@@ -14,6 +16,7 @@ def _attention(model_type: str, layers: int, heads: int, kv_heads: int, hidden: 
 
 
 _MLA = {"kv_lora_rank": 512, "qk_rope_head_dim": 64, "qk_nope_head_dim": 128, "v_head_dim": 128}
+_INDEXER = {"index_topk": 2048, "index_head_dim": 128}
 _DELTA_NET = {
     "head_dim": 256,
     "full_attention_interval": 4,
@@ -72,4 +75,61 @@ CONFIGS: dict[str, dict[str, Any]] = {
         "mamba_d_state": 128,
         "mamba_d_conv": 4,
     },
+    "DeepSeek-V3.2": _attention("deepseek_v32", 61, 128, 128, 7168) | _MLA | _INDEXER,
+    "GLM-5.2": _attention("glm_moe_dsa", 78, 64, 64, 6144)
+    | _MLA
+    | _INDEXER
+    | {"index_topk_freq": 4, "index_skip_topk_offset": 3},
+    "DeepSeek-V4-Flash": _attention("deepseek_v4", 43, 64, 1, 4096)
+    | _INDEXER
+    | {"head_dim": 512, "sliding_window": 128, "compress_ratios": [0, 0, *[4, 128] * 20, 4, 0]},
+    "gemma-4-26B": _attention("gemma4_text", 30, 16, 8, 2816)
+    | {"sliding_window": 1024, "attention_k_eq_v": True, "num_global_key_value_heads": 2},
+    "gemma-4-E4B": _attention("gemma4_text", 42, 8, 2, 2560)
+    | {"sliding_window": 512, "num_kv_shared_layers": 18},
+    "Llama-4-Scout": _attention("llama4_text", 48, 40, 8, 5120) | {"attention_chunk_size": 8192},
+    "MiMo-V2-Flash": _attention("mimo_v2_flash", 48, 64, 4, 4096)
+    | {"head_dim": 192, "v_head_dim": 128, "hybrid_layer_pattern": [0] * 9 + [1] * 39}
+    | {"swa_head_dim": 192, "swa_v_head_dim": 128, "swa_num_key_value_heads": 8, "sliding_window_size": 128},
+    "MiniMax-M3": _attention("minimax_m3_vl_text", 60, 64, 4, 6144)
+    | {
+        "head_dim": 128,
+        "sparse_attention_config": {"sparse_index_dim": 128, "sparse_attention_freq": [0] * 3 + [1] * 57},
+    },
+    "Kimi-K3": _attention("kimi_linear", 93, 96, 96, 7168)
+    | _MLA
+    | {
+        "linear_attn_config": {
+            "num_heads": 96,
+            "head_dim": 128,
+            "short_conv_kernel_size": 4,
+            "kda_layers": [number for number in range(1, 93) if number % 4],
+            "full_attn_layers": [*range(4, 93, 4), 93],
+        }
+    },
 }
+
+_FP8 = {"type": "float", "num_bits": 8, "dynamic": False, "strategy": "tensor", "symmetric": True}
+_MODELOPT = {"quant_method": "modelopt", "quant_algo": "FP8"}
+_ALGORITHMS = {"quant_algo": "FP8", "kv_cache_quant_algo": "FP8"}
+MODELOPT_FILE = {"producer": {"name": "modelopt"}, "quantization": _ALGORITHMS}
+COMPRESSED_TENSORS = {"quant_method": "compressed-tensors", "format": "dense", "kv_cache_scheme": _FP8}
+# Ways to declare an FP8 cache: fields of config.json, hf_quant_config.json, and whether vLLM follows them.
+FP8_DECLARATIONS: dict[str, tuple[dict[str, Any], dict[str, Any], bool]] = {
+    "modelopt-scheme": ({"quantization_config": _MODELOPT | {"kv_cache_scheme": _FP8}}, {}, True),
+    "modelopt-algorithm": ({"quantization_config": _MODELOPT | _ALGORITHMS}, {}, True),
+    "modelopt-file": ({}, MODELOPT_FILE, True),
+    "compressed-tensors": ({"quantization_config": COMPRESSED_TENSORS}, {}, True),
+    "compression-config": ({"compression_config": COMPRESSED_TENSORS}, {}, True),
+    "shadowed-file": ({"quantization_config": _MODELOPT}, MODELOPT_FILE, False),
+    "file-without-producer": ({}, {"quantization": _ALGORITHMS}, False),
+}
+
+
+def write_model(folder: Path, config: dict[str, Any], quantization: dict[str, Any]) -> Path:
+    """Write `config.json`, and `hf_quant_config.json` unless it would be empty."""
+    folder.mkdir(exist_ok=True)
+    (folder / "config.json").write_text(json.dumps(config))
+    if quantization:
+        (folder / "hf_quant_config.json").write_text(json.dumps(quantization))
+    return folder

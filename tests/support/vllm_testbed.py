@@ -13,10 +13,10 @@ from bench.vllm.server import Completion, VllmServer, connector_config
 from controlplane.local import LocalCard, LocalCluster
 from controlplane.local.process import WaitTimeoutError
 from controlplane.replay.workload import Request
-from controlplane.sizing.config_file import read_config
+from controlplane.sizing.catalog import parse_model
+from controlplane.sizing.config_file import read_files
 from controlplane.sizing.curve import UNLIMITED, compute_curve
 from controlplane.sizing.layout import Engine, plan_layout
-from controlplane.sizing.model import parse_model
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
 
 BLOCK = 32
@@ -127,7 +127,7 @@ class VllmTestbed(EngineTestbed):
         """Return the cached tokens and the metrics that `akv size` expects. Each id stands for one token."""
         name = self._models[server]
         dtype = str(_MODEL_FLAGS.get(name, {}).get("dtype", "float32"))
-        model = parse_model(read_config(str(self.directory / name)))
+        model = parse_model(read_files(str(self.directory / name)).config)
         layout = plan_layout(model, Engine(dtype, ranks, self.block_tokens(server), CHECKPOINT_INTERVAL))
         [totals] = compute_curve(requests, 1, layout, [UNLIMITED])
         return totals.hit_tokens, {

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
+from vllm.v1.core.single_type_kv_cache_manager import ChunkedLocalAttentionManager, SlidingWindowManager
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
 from vllm.v1.worker.utils import allocate_kv_cache, copy_kv_cache_blocks_inplace
 
@@ -77,6 +77,8 @@ class _AttentionLayer(_Layer):
         first = 0
         if isinstance(self._policy, SlidingWindowManager.Params):
             first = max(0, query.start - self._policy.sliding_window + 1)
+        elif isinstance(self._policy, ChunkedLocalAttentionManager.Params):
+            first = query.start - query.start % self._policy.attention_chunk_size
         positions, blocks, rows = self._locate(query, first, query.start)
         found = self.words[blocks, :, rows]
         wrong = found != query.hashes[positions, None, None] ^ self._pattern

@@ -11,6 +11,7 @@ import torch
 from typing_extensions import override
 from vllm.config import VllmConfig
 from vllm.model_executor.layers.attention import Attention, MLAAttention
+from vllm.model_executor.layers.attention.chunked_local_attention import ChunkedLocalAttention
 from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.model_executor.layers.mamba.gdn.base import GatedDeltaNetAttention
 from vllm.model_executor.models.deepseek_v2 import DeepseekV32IndexerCache
@@ -48,6 +49,12 @@ class _Attention(Attention):
         self.sliding_window = window
         self.kv_cache_dtype = config.cache_config.cache_dtype
         self.kv_cache_torch_dtype = _cache_dtype(config)
+
+
+class _ChunkedAttention(_Attention, ChunkedLocalAttention):
+    def __init__(self, config: VllmConfig, name: str) -> None:
+        super().__init__(config, name, window=None)
+        self.attention_chunk_size = config.model_config.hf_config.attention_chunk_size
 
 
 class _LatentAttention(MLAAttention):
@@ -114,9 +121,15 @@ def register_layers(config: VllmConfig, gpu: Gpu) -> None:
             layers[name] = _LatentAttention(config, indexer=None)
         elif kind == "linear_attention":
             layers[name] = _LinearAttention(config, name, gpu.checkpoint_alignment)
+        elif kind == "chunked_attention":
+            layers[name] = _ChunkedAttention(config, name)
         else:
             window = model.sliding_window if kind == "sliding_attention" else None
-            layers[name] = _Attention(config, name, window)
+            layer = _Attention(config, name, window)
+            if model.model_type == "gemma4_text":
+                layer.head_size = model.per_layer_config[number].head_dim
+                layer.head_size_v = layer.head_size
+            layers[name] = layer
 
 
 def _register_v4_caches(config: VllmConfig, name: str, ratio: int) -> None:

@@ -21,6 +21,7 @@ from controlplane.local import LocalClusterError
 from controlplane.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from controlplane.replay.workload import DEFAULT_CONCURRENCY
 from controlplane.server.errors import ServerError
+from controlplane.sizing.footprint import AUTO
 from controlplane.sizing.layout import DTYPE_BYTES, Engine
 from controlplane.sizing.report import Deployment
 from controlplane.verify.measure import Options as VerifyOptions
@@ -147,7 +148,15 @@ def _add_serve_options(command: argparse.ArgumentParser) -> None:
 
 
 def _add_size_options(command: argparse.ArgumentParser) -> None:
-    command.add_argument("model", metavar="MODEL", help="Hugging Face name, model folder or config.json")
+    command.add_argument(
+        "model", nargs="?", metavar="MODEL", help="Hugging Face name, model folder or config.json"
+    )
+    command.add_argument(
+        "--bytes-per-token",
+        type=_integer(1, 1 << 30),
+        metavar="N",
+        help="size of the KV cache over all layers and GPUs, for any model; MODEL is then optional",
+    )
     source = command.add_mutually_exclusive_group()
     source.add_argument("--trace", type=Path, metavar="FILE", help="Mooncake or agentic trace")
     source.add_argument(
@@ -179,21 +188,24 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
 
     engine = command.add_argument_group("vLLM's settings")
     engine.add_argument(
-        "--kv-cache-dtype", choices=DTYPE_BYTES, default=Engine.kv_cache_dtype, help="(default: %(default)s)"
+        "--kv-cache-dtype",
+        choices=(AUTO, *DTYPE_BYTES),
+        default=AUTO,
+        help="(default: %(default)s, which follows the checkpoint as vLLM does)",
     )
     engine.add_argument(
         "--tensor-parallel-size",
         type=_integer(1, 1024),
         default=Engine.tensor_parallel_size,
         metavar="N",
-        help="matters only with recurrent layers (default: %(default)s)",
+        help="some models store a copy per GPU (default: %(default)s)",
     )
     engine.add_argument(
         "--block-size",
         type=_integer(1, 1 << 16),
         default=Engine.block_size,
         metavar="TOKENS",
-        help="raised as in vLLM for recurrent layers (default: %(default)s)",
+        help="raised as in vLLM if the model needs it (default: %(default)s)",
     )
     engine.add_argument(
         "--max-num-batched-tokens",

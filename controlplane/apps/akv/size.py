@@ -19,9 +19,9 @@ from controlplane.base.units import format_bytes
 from controlplane.replay.synthetic import load_workload
 from controlplane.replay.synthetic_agents import generate_agents
 from controlplane.replay.workload import Workload, read_workload
-from controlplane.sizing.config_file import read_config
+from controlplane.sizing.config_file import read_files
+from controlplane.sizing.footprint import Footprint, derive_footprint, given_footprint
 from controlplane.sizing.layout import Engine
-from controlplane.sizing.model import Model, parse_model
 from controlplane.sizing.report import (
     MIN_CONVERSATIONS_PER_CARD,
     SUGGESTED_SHARE,
@@ -35,19 +35,12 @@ _MAX_WIDTH = 100
 
 
 def run(options: argparse.Namespace) -> int:
-    model = parse_model(read_config(options.model))
-    engine = Engine(
-        options.kv_cache_dtype,
-        options.tensor_parallel_size,
-        options.block_size,
-        options.checkpoint_interval,
-        options.max_num_batched_tokens,
-    )
+    footprint = _footprint(options)
     deployment = Deployment(options.request_rate, options.prefill_rate, options.cards)
     progress = partial(with_progress, description="Computing the curve")
-    report = build_report(model, engine, _workload(options), deployment, progress)
+    report = build_report(footprint, _workload(options), deployment, progress)
 
-    page = Group(*_render(options, model, report))
+    page = Group(*_render(options, footprint, report))
     if options.json:
         print(json.dumps(asdict(report), indent=2))
     else:
@@ -56,6 +49,22 @@ def run(options: argparse.Namespace) -> int:
     if options.svg:
         options.svg.write_text(_svg(page), encoding="utf-8")
     return 0
+
+
+def _footprint(options: argparse.Namespace) -> Footprint:
+    files = read_files(options.model) if options.model else None
+    if options.bytes_per_token:
+        return given_footprint(options.bytes_per_token, options.block_size, files)
+    if files is None:
+        raise ValueError("name a MODEL, or pass the size of its KV cache as --bytes-per-token N")
+    engine = Engine(
+        options.kv_cache_dtype,
+        options.tensor_parallel_size,
+        options.block_size,
+        options.checkpoint_interval,
+        options.max_num_batched_tokens,
+    )
+    return derive_footprint(files, engine)
 
 
 def _svg(page: RenderableType) -> str:
@@ -73,8 +82,7 @@ def _workload(options: argparse.Namespace) -> Workload:
     return Workload.from_conversations(generate_agents(), options.concurrency)
 
 
-def _render(options: argparse.Namespace, model: Model, report: Report) -> Iterator[RenderableType]:
-    layers = ", ".join(f"{count} {kind}" for kind, count in model.layers.items())
+def _render(options: argparse.Namespace, footprint: Footprint, report: Report) -> Iterator[RenderableType]:
     stored = f"{format_bytes(report.bytes_per_token)} per token"
     if report.checkpoint_bytes:
         stored += (
@@ -82,7 +90,7 @@ def _render(options: argparse.Namespace, model: Model, report: Report) -> Iterat
         )
     source = options.trace.name if options.trace else f"built-in {options.workload}"
     yield _labelled(
-        ("Model", f"{options.model}: {layers} layers{' with MLA' if model.is_mla else ''}"),
+        ("Model", f"{options.model}: {footprint.description}" if options.model else footprint.description),
         ("Stores", stored),
         (
             "Workload",

@@ -2,15 +2,16 @@
 
 import re
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
 from bench.vllm.emulated.config import EngineConfig, Gpu
-from bench.vllm.emulated.layouts import LAYOUTS, RECURRENT
+from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, LAYOUTS, RECURRENT, WINDOW
 from controlplane.replay.workload import Request
+from controlplane.sizing.catalog import parse_model
 from controlplane.sizing.curve import UNLIMITED, compute_curve
 from controlplane.sizing.layout import Engine, plan_layout
-from controlplane.sizing.model import parse_model
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
 
 both_paths = pytest.mark.parametrize("path", IO_PATHS)
@@ -102,15 +103,33 @@ def test_next_turn_resumes_near_the_end_of_a_long_reply(
     assert engine.complete(chat[:400] + testbed.tokens(5)).cached_tokens == 384
 
 
-@both_paths
-@pytest.mark.parametrize("layout", ["window", "recurrent"])
-@pytest.mark.parametrize("step", [400, 1500])
+SIZED_LAYOUTS = LAYOUTS | {
+    "llama4": DENSE.with_config(model_type="llama4_text", num_hidden_layers=4, attention_chunk_size=1024),
+    "gemma4-long-windows": WINDOW.with_config(model_type="gemma4_text", global_head_dim=16),
+    "gemma4-short-windows": WINDOW.with_config(model_type="gemma4_text", head_dim=16, global_head_dim=8),
+    "deepseek_v4": DEEPSEEK_V4.with_config(head_dim=512, index_head_dim=128),
+}
+# Groups with shorter blocks also store chunks beyond a prompt's last whole block, which `akv size` leaves out.
+TAIL_CHUNKS = {"gemma4-long-windows": 1, "gemma4-short-windows": 2, "deepseek_v4": 23}
+
+
+@pytest.mark.parametrize(
+    ("path", "layout", "step"),
+    [
+        *product(IO_PATHS, ["window", "recurrent"], [400, 1500]),
+        *product(["pool"], ["llama4", "gemma4-long-windows", "gemma4-short-windows", "deepseek_v4"], [400]),
+    ],
+)
 def test_akv_size_predicts_the_checkpoints(
     testbed: EmulatedTestbed, path: IoPath, layout: str, step: int
 ) -> None:
-    flags = SHORT_STEPS | {"max_num_batched_tokens": step}
+    is_fp8 = layout == "deepseek_v4"
+    flags = SHORT_STEPS | {
+        "max_num_batched_tokens": step,
+        "kv_cache_dtype": "fp8_ds_mla" if is_fp8 else "auto",
+    }
     engine = testbed.engine(
-        LAYOUTS[layout], path, host_blocks=HOST_BLOCKS[path], options=SHORT_INTERVAL, flags=flags
+        SIZED_LAYOUTS[layout], path, host_blocks=HOST_BLOCKS[path], options=SHORT_INTERVAL, flags=flags
     )
     tokens = testbed.tokens(9000)
     chat = [(range(length),) for length in (2500, 3713)]
@@ -126,11 +145,19 @@ def test_akv_size_predicts_the_checkpoints(
         cached += engine.complete([tokens[at] for at in request.block_ids]).cached_tokens
         testbed.evict(engine)
 
-    model = parse_model({"num_attention_heads": 4, "hidden_size": 32, **LAYOUTS[layout].hf_config})
+    model = parse_model({"num_attention_heads": 4, "hidden_size": 32, **SIZED_LAYOUTS[layout].hf_config})
     block = 64 if layout == "recurrent" else 32
     chunks = plan_layout(
-        model, Engine(block_size=block, checkpoint_interval=128, max_num_batched_tokens=step)
+        model,
+        Engine(
+            "fp8" if is_fp8 else "bfloat16",
+            block_size=block,
+            checkpoint_interval=128,
+            max_num_batched_tokens=step,
+        ),
     )
     [totals] = compute_curve(requests, 1, chunks, [UNLIMITED])
     assert cached == totals.hit_tokens
-    assert engine.stats().metrics["akv_store_bytes"] == totals.written_chunks * chunks.chunk_bytes
+    written_chunks = totals.written_chunks + TAIL_CHUNKS.get(layout, 0)
+    assert engine.stats().metrics["akv_store_bytes"] == written_chunks * chunks.chunk_bytes
+    assert engine.stats().metrics["akv_load_bytes"] == totals.read_chunks * chunks.chunk_bytes

@@ -23,7 +23,7 @@ def test_full_cards_hit_as_predicted(cards: int, tolerance: float) -> None:
     requests = [
         Request(BLOCK_TOKENS * len(r.block_ids), r.ranges) for r in load_workload(None, 1200).requests
     ]
-    layout = Layout(BLOCK_TOKENS, BLOCK_BYTES, full_groups=1)
+    layout = Layout(BLOCK_TOKENS, BLOCK_BYTES, full_chunks=1)
     predicted, unlimited = compute_curve(requests, BLOCK_TOKENS, layout, [CAPACITY_BLOCKS, UNLIMITED])
     assert predicted.read_chunks < 0.7 * unlimited.read_chunks
 

@@ -13,9 +13,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from controlplane.sizing.config_file import read_config
+from controlplane.sizing.config_file import ModelFiles, read_files
 from tests.support.akv_command import run_akv, write_conversations, write_trace
-from tests.support.model_configs import CONFIGS
+from tests.support.model_configs import CONFIGS, MODELOPT_FILE, write_model
 from tests.support.paths import REPO_ROOT
 
 LLAMA = CONFIGS["Llama-3.3-70B"]
@@ -56,6 +56,21 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
 def test_capacity_follows_the_rate_and_the_dtype(size: Size) -> None:
     assert json.loads(size("--json", "--request-rate", 6.4))["suggested_bytes"] == 64 << 30
     assert json.loads(size("--json", "--kv-cache-dtype", "fp8"))["suggested_bytes"] == 8 << 30
+
+
+def test_checkpoint_chooses_the_dtype_unless_it_is_given(size: Size, model: Path) -> None:
+    write_model(model, LLAMA, MODELOPT_FILE)
+    assert json.loads(size("--json"))["suggested_bytes"] == 8 << 30
+    assert json.loads(size("--json", "--kv-cache-dtype", "bfloat16"))["suggested_bytes"] == 16 << 30
+
+
+def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
+    known = json.loads(size("--json"))
+    write_model(model, {"model_type": "new", "is_causal": False}, {})
+    given = json.loads(size("--json", "--bytes-per-token", 320 * 1024))
+    assert given["curve"] == known["curve"]
+    assert "AkvConnector refuses" in given["warnings"][0]
+    assert run_akv("size", "--bytes-per-token", 1000, "--trace", model / "trace") == 0
 
 
 def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) -> None:
@@ -99,6 +114,7 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
         assert run_akv("size", *arguments) == 2
         return capsys.readouterr().err
 
+    assert "--bytes-per-token" in error()
     assert "neither a file" in error(model / "missing")
     assert "neither a file" in error("missing/config.json")
     trace = write_trace(model / "trace", [[0], [0]])
@@ -111,16 +127,21 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
 
 
 class Hub(BaseHTTPRequestHandler):
-    """Has one gated model, behind a redirect as on Hugging Face."""
+    """Has two gated models, behind a redirect as on Hugging Face."""
 
     def do_GET(self) -> None:
-        statuses = {"/org/gated/resolve/main/config.json": 307, "/cached": 200}
+        statuses = {
+            "/org/gated/resolve/main/config.json": 307,
+            "/org/fp8/resolve/main/config.json": 307,
+            "/org/fp8/resolve/main/hf_quant_config.json": 200,
+            "/cached": 200,
+        }
         self.send_response(
             statuses.get(self.path, 404) if self.headers["Authorization"] == "Bearer t" else 401
         )
         self.send_header("Location", "/cached")
         self.end_headers()
-        self.wfile.write(json.dumps(LLAMA).encode())
+        self.wfile.write(json.dumps(MODELOPT_FILE if "quant" in self.path else LLAMA).encode())
 
     def log_message(self, *_: Any) -> None:
         pass
@@ -139,12 +160,13 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[HTTPServer]:
 
 def test_name_is_downloaded_from_the_hub(hub: HTTPServer, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match=r"401 for org/gated: .*HF_TOKEN"):
-        read_config("org/gated")
+        read_files("org/gated")
     monkeypatch.setenv("HF_TOKEN", "t")
-    assert read_config("org/gated") == LLAMA
+    assert read_files("org/gated") == ModelFiles(LLAMA)
+    assert read_files("org/fp8") == ModelFiles(LLAMA, MODELOPT_FILE)
     with pytest.raises(ValueError, match="404 for org/missing: check the name"):
-        read_config("org/missing")
+        read_files("org/missing")
     hub.shutdown()
     hub.server_close()
     with pytest.raises(ValueError, match=r"cannot download org/gated .*config\.json"):
-        read_config("org/gated")
+        read_files("org/gated")

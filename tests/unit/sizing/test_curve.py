@@ -52,11 +52,11 @@ def simulate(requests: Sequence[Request], layout: Layout, capacity: int) -> Tota
         OrderedDict()
     )  # The last use, by (is full attention, block).
     totals, used, window = Totals(), 0, layout.checkpoint_blocks
-    chunks = {True: layout.full_groups, False: layout.trailing_groups}
+    chunks = {True: layout.full_chunks, False: layout.trailing_chunks}
     for number, request in enumerate(requests):
         blocks = blocks_of(request, layout)
-        chain = [(True, block) for block in blocks if layout.full_groups]
-        trailing = [(False, block) for block in blocks if layout.trailing_groups]
+        chain = [(True, block) for block in blocks if layout.full_chunks]
+        trailing = [(False, block) for block in blocks if layout.trailing_chunks]
         matched = len(list(takewhile(cache.__contains__, chain))) if chain else len(blocks)
         hit = matched
         while not all(key in cache for key in trailing[max(0, hit - window) : hit]):
@@ -66,7 +66,7 @@ def simulate(requests: Sequence[Request], layout: Layout, capacity: int) -> Tota
             key for at, key in enumerate(trailing) if any(end - window <= at < end for end in ends)
         ]
         totals.hit_tokens += hit * layout.block_tokens
-        totals.read_chunks += hit * layout.full_groups + min(hit, window) * layout.trailing_groups
+        totals.read_chunks += hit * layout.full_chunks + min(hit, window) * layout.trailing_chunks
         for key in checkpoints + chain[::-1]:
             if cache.pop(key, None) is None:
                 totals.written_chunks += chunks[key[0]]
@@ -95,7 +95,7 @@ def test_stack_counts_distinct_blocks(uses: list[tuple[int, int, int]]) -> None:
 @settings(deadline=None)
 @given(prefix_trees(), st.integers(1, 9), st.lists(st.integers(0, 80), min_size=1, max_size=5))
 def test_full_attention_equals_lru(requests: list[Request], block_tokens: int, capacities: list[int]) -> None:
-    layout, capacities = Layout(block_tokens, 1, full_groups=1), [*capacities, UNLIMITED]
+    layout, capacities = Layout(block_tokens, 1, full_chunks=1), [*capacities, UNLIMITED]
     expected = [simulate(requests, layout, capacity) for capacity in capacities]
     assert compute_curve(requests, TRACE_BLOCK, layout, capacities) == expected
 
@@ -103,7 +103,7 @@ def test_full_attention_equals_lru(requests: list[Request], block_tokens: int, c
 @settings(deadline=None)
 @given(prefix_trees(), st.integers(1, 9), st.integers(0, 5))
 def test_states_equal_an_unlimited_cache(requests: list[Request], block_tokens: int, interval: int) -> None:
-    layout = Layout(block_tokens, 1, 1, trailing_groups=3, checkpoint_blocks=1, interval_blocks=interval)
+    layout = Layout(block_tokens, 1, 1, trailing_chunks=3, checkpoint_blocks=1, interval_blocks=interval)
     assert compute_curve(requests, TRACE_BLOCK, layout, [UNLIMITED]) == [
         simulate(requests, layout, UNLIMITED)
     ]
@@ -123,13 +123,13 @@ def overlapping_chats() -> list[Request]:
 
 
 @pytest.mark.parametrize(
-    ("full_groups", "trailing_groups", "checkpoint_blocks", "interval_blocks"),
+    ("full_chunks", "trailing_chunks", "checkpoint_blocks", "interval_blocks"),
     [(1, 3, 1, 2), (1, 3, 1, 0), (1, 5, 4, 4), (1, 1, 2, 8), (0, 1, 8, 4), (2, 1, 3, 0)],
 )
 def test_windows_and_states_are_close_to_lru(
-    full_groups: int, trailing_groups: int, checkpoint_blocks: int, interval_blocks: int
+    full_chunks: int, trailing_chunks: int, checkpoint_blocks: int, interval_blocks: int
 ) -> None:
-    layout = Layout(TRACE_BLOCK, 1, full_groups, trailing_groups, checkpoint_blocks, interval_blocks)
+    layout = Layout(TRACE_BLOCK, 1, full_chunks, trailing_chunks, checkpoint_blocks, interval_blocks)
     requests = overlapping_chats()
     tokens, stored = sum(r.tokens for r in requests), simulate(requests, layout, UNLIMITED).written_chunks
     capacities = [stored // share for share in (16, 8, 4, 1)]

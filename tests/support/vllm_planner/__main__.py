@@ -1,0 +1,18 @@
+"""Reads a JSON list of engine flags from standard input, and writes their plans to the file that is named."""
+
+import json
+import sys
+from pathlib import Path
+
+from tests.support.vllm_planner import hopper
+
+
+def main() -> None:
+    hopper.install()
+    from tests.support.vllm_planner.plan import plan  # noqa: PLC0415 - It makes vLLM choose a platform.
+
+    Path(sys.argv[1]).write_text(json.dumps([plan(flags) for flags in json.load(sys.stdin)]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,82 @@
+"""The steps of an engine's start that decide the layout of its KV cache."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import MagicMock
+
+import torch
+from akv_client.offload.options import OffloadOptions
+from akv_client.vllm.layout import canonical_sharding, offloading_config, rank_sharding
+from akv_client.vllm.support import check_supported
+from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
+from vllm.engine.arg_utils import EngineArgs
+from vllm.model_executor.model_loader.utils import initialize_model
+from vllm.platforms import current_platform
+from vllm.utils.torch_utils import set_default_torch_dtype
+from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, resolve_kv_cache_layout
+from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups, plan_kv_cache
+from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
+from vllm.v1.worker.utils import allocate_kv_cache
+
+from tests.support.vllm_planner.hopper import WithoutMemory
+
+_MEMORY_BYTES = 1 << 44
+
+
+def plan(flags: dict[str, Any]) -> dict[str, int]:
+    """Return the chunks that the connector stores for an engine with these flags."""
+    connector = KVTransferConfig(
+        kv_connector="AkvConnector", kv_connector_module_path="akv_client.vllm", kv_role="kv_both"
+    )
+    config = EngineArgs(
+        skip_tokenizer_init=True,
+        enforce_eager=True,
+        language_model_only=True,
+        load_format="dummy",
+        kv_transfer_config=connector,
+        **flags,
+    ).create_engine_config()
+    _join_groups(config.parallel_config.tensor_parallel_size)
+    with set_current_vllm_config(config):
+        kv_config = _plan_cache(config)
+        check_supported(config, kv_config)
+        layout = config.cache_config.get_resolved_kv_cache_layout()
+        caches = allocate_kv_cache(kv_config, torch.device("meta"), layout)
+        offloading = offloading_config(config, kv_config, OffloadOptions())
+        canonical = canonical_sharding(config, offloading, kv_config, caches)
+
+    groups = offloading.groups
+    block_tokens = max(group.tokens_per_block for group in groups)
+    full_groups = [group for group in groups if group.sliding_window_size_in_chunks is None]
+    return {
+        "block_tokens": block_tokens,
+        "chunk_bytes": (canonical or rank_sharding(offloading, kv_config)).chunk_bytes,
+        "full_chunks": sum(block_tokens // group.tokens_per_block for group in full_groups),
+        "checkpoint_chunks": sum(group.sliding_window_size_in_chunks or 0 for group in groups),
+    }
+
+
+def _join_groups(ranks: int) -> None:
+    """Become the first of the tensor parallel ranks."""
+    sizes = {"_WORLD": ranks, "_TP": ranks, "_EP": ranks, "_PP": 1, "_DP": 1, "_PCP": 1, "_DCP": 1}
+    for name, size in sizes.items():
+        group = MagicMock(world_size=size, rank=0, rank_in_group=0, is_first_rank=True, is_last_rank=True)
+        group.device_group.size.return_value = size
+        group.device_group.rank.return_value = 0
+        setattr(parallel_state, name, group)
+
+
+def _plan_cache(config: VllmConfig) -> KVCacheConfig:
+    with set_default_torch_dtype(config.model_config.dtype), torch.device("meta"), WithoutMemory():
+        initialize_model(config)
+    current_platform.update_block_size_for_backend(config)
+    layers = get_kv_cache_layer_configs(config)
+    layouts = get_supported_kv_cache_layouts(get_current_attn_backends(config))
+    resolve_kv_cache_layout(config, [[layout.name for layout in layouts]], layers.values())
+    groups = get_global_kv_cache_groups(config, [layers])
+    _, [worker] = plan_kv_cache(config, [layers], [_MEMORY_BYTES], groups)
+    return worker
