@@ -42,7 +42,7 @@ def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
     source = ""
     if engine.kv_cache_dtype == AUTO:
         engine = replace(engine, kv_cache_dtype=automatic_dtype(model, files))
-        if engine.kv_cache_dtype == "fp8":
+        if DTYPE_BYTES[engine.kv_cache_dtype] == 1:
             source = " (chosen by the checkpoint)"
         else:
             warnings += _fp8_warnings(model, files)
@@ -96,7 +96,7 @@ def _fp8_warnings(model: Model, files: ModelFiles) -> Iterator[str]:
     if model.is_mla and model.indexers:
         yield (
             "On Blackwell GPUs, vLLM may choose an FP8 cache for this model. If its log says so, pass "
-            "--kv-cache-dtype fp8."
+            "--kv-cache-dtype fp8_e4m3."
         )
 
 

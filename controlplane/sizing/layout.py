@@ -136,8 +136,8 @@ def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
             f"the tensor parallel size must be a divisor or a multiple of the {heads.count} KV heads"
         )
     element_bytes = DTYPE_BYTES[engine.kv_cache_dtype]
-    if model.is_mla and model.indexers and element_bytes == 1:
-        # Sparse MLA quantizes only the latent vector, with 32-bit scales.
+    if model.is_mla and model.indexers and engine.kv_cache_dtype == "fp8":
+        # Only this name selects FlashMLA's format, with 32-bit scales and 16-bit positions.
         return heads.value_dim + 4 * _divide_up(heads.value_dim, _DIMENSIONS_PER_SCALE) + 2 * heads.key_dim
     return max(1, heads.count // ranks) * (heads.key_dim + heads.value_dim) * element_bytes
 

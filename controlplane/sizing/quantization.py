@@ -10,7 +10,7 @@ from controlplane.sizing.model import Model, UnsupportedModelError
 
 
 def automatic_dtype(model: Model, files: ModelFiles) -> str:
-    """Return `fp8`, or `bfloat16` for any cache of 16 bits.
+    """Return vLLM's name of an FP8 format, or `bfloat16` for any cache of 16 bits.
 
     Raises:
         UnsupportedModelError: The checkpoint asks for a cache of 4 bits.
@@ -27,7 +27,7 @@ def automatic_dtype(model: Model, files: ModelFiles) -> str:
             )
         is_static = isinstance(scheme, dict) and scheme.get("dynamic") is False
         if (is_static and _is_float(scheme, 8)) or str(scheme).lower() == "fp8":
-            return "fp8"
+            return "fp8_e4m3"
 
     settings = top_level or _other_settings(files)
     is_compressed_tensors = _method(settings) in ("compressed-tensors", "compressed_tensors")

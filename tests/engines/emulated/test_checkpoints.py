@@ -109,7 +109,7 @@ SIZED_LAYOUTS = LAYOUTS | {
     "gemma4-short-windows": WINDOW.with_config(model_type="gemma4_text", head_dim=16, global_head_dim=8),
     "deepseek_v4": DEEPSEEK_V4.with_config(head_dim=512, index_head_dim=128),
 }
-# Groups with shorter blocks also store chunks beyond a prompt's last whole block, which `akv size` leaves out.
+# Groups with shorter blocks also store chunks beyond a prompt's last whole block, which `akv size` omits.
 TAIL_CHUNKS = {"gemma4-long-windows": 1, "gemma4-short-windows": 2, "deepseek_v4": 23}
 
 

@@ -77,6 +77,7 @@ def test_replicated_heads_are_stored_once_except_beside_states() -> None:
 
 def test_sparse_attention_keeps_positions_and_index_keys_in_their_own_formats() -> None:
     assert layout_of("DeepSeek-V3.2", kv_cache_dtype="fp8").bytes_per_token == 61 * (656 + 132)
+    assert layout_of("DeepSeek-V3.2", kv_cache_dtype="fp8_e4m3").bytes_per_token == 61 * (576 + 132)
 
 
 def test_compressed_attention() -> None:
