@@ -12,7 +12,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from controlplane.base.backoff import Deadline
+from controlplane.base.logging import get_logger
+from controlplane.base.units import format_bytes
 from controlplane.server.errors import ServerError
+
+log = get_logger("drives")
 
 # Magic, capacity, serial and alignment of `Superblock` in dataplane/core/softcard/store/file_format.hpp.
 # The card checks the other fields and the checksum.
@@ -24,6 +29,7 @@ _CHUNK_BYTES = 64 << 10
 # Reading all of a 15 TB drive would take most of an hour, so only its ends are read in full.
 _END_BYTES = 1 << 30
 _MAX_SAMPLES = 65536
+_PROGRESS_SECONDS = 5.0
 _BLKID_SECONDS = 30.0
 _BLKID_AMBIVALENT = 8
 
@@ -96,7 +102,11 @@ def require_blank(path: Path) -> None:
     with path.open("rb") as drive:
         descriptor = drive.fileno()
         offsets = sample_offsets(size) if path.is_block_device() else _allocated_offsets(descriptor)
+        next_progress = Deadline(_PROGRESS_SECONDS)
         for offset in offsets:
+            if next_progress.expired:
+                next_progress = Deadline(_PROGRESS_SECONDS)
+                log.info("Still checking", drive=str(path), at=format_bytes(offset), of=format_bytes(size))
             chunk = os.pread(descriptor, _CHUNK_BYTES, offset)
             if chunk != bytes(len(chunk)):
                 zeros = len(chunk) - len(chunk.lstrip(b"\0"))

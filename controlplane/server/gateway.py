@@ -29,7 +29,8 @@ from controlplane.server.child import Child, Output
 log = get_logger("server")
 
 _POLL_SECONDS = 2.0
-_PROBE_SECONDS = 5.0
+# Two probes and a status call must fit into clustercli's deadline.
+_PROBE_SECONDS = 3.0
 _STARTUP_SECONDS = 120.0
 _HANG_SECONDS = 30.0
 _NO_CERTIFICATE = "-"

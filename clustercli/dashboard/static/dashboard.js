@@ -204,7 +204,7 @@ function cards({ cards }, state) {
       return [
         bold(card.xdp_serial),
         card.slot < 0 ? "none" : card.slot,
-        place && `${place.host} ${place.device}`,
+        place && html("span", "name", `${place.host} ${place.device}`),
         [states.map(badge), card.draining && badge("draining"), reason && small(reason)],
         ...cardTraffic(card.xdp_serial, state.traffic),
         ...cardUsage(card.xdp_serial, state.usage),
