@@ -6,9 +6,10 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import asdict
+from operator import methodcaller
 from typing import Any
 
 import grpc
@@ -35,26 +36,26 @@ class _Handlers:
         self._host = socket.gethostname()
         self._identifier = CardIdentifier(dhchap_secret_file=server.secret_file)
 
-    async def get_traffic(self, _request: bytes, _context: Any) -> cache_pb2.GetTrafficResponse:
+    async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
         return self._gateway.reports.traffic(time.monotonic())
 
-    async def get_card_usage(self, _request: bytes, _context: Any) -> pb.GetCardUsageResponse:
+    async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
         cards = self._gateway.plan.cards
         readings = (read_usage(self._identifier, card.serial, card.nqn, card.paths[0]) for card in cards)
         return pb.GetCardUsageResponse(cards=await asyncio.gather(*readings))
 
-    async def list_alarms(self, _request: bytes, _context: Any) -> pb.ListAlarmsResponse:
+    async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
         alarms = list_alarms(self._server, self._gateway, await self._server.problems())
         return pb.ListAlarmsResponse(alarms=[pb.Alarm(**asdict(alarm)) for alarm in alarms], age_seconds=0)
 
-    async def check_host(self, request: bytes, context: Any) -> pb.CheckHostResponse:
-        if pb.CheckHostRequest.FromString(request).via_host:
+    async def check_host(self, request: pb.CheckHostRequest, context: Any) -> pb.CheckHostResponse:
+        if request.via_host:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only a cluster host can probe other hosts")
         findings = await check_server(self._server, self._gateway)
         checks = [pb.HostCheck(**asdict(finding)) for finding in findings]
         return pb.CheckHostResponse(host=self._host, checks=checks)
 
-    async def list_cards(self, _request: bytes, _context: Any) -> pb.ListCardsResponse:
+    async def list_cards(self, _request: Message, _context: Any) -> pb.ListCardsResponse:
         plan = self._gateway.plan
         slots = {card.serial: card.slot for card in plan.cards}
         problems = await self._server.problems()
@@ -82,22 +83,19 @@ class _Handlers:
 async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
     """Serve on a Unix socket that the server's group can open."""
     handlers = _Handlers(server, gateway)
-    services: dict[str, dict[str, Any]] = {
-        "akv.v1.CacheService": {"GetTraffic": handlers.get_traffic},
-        "akv.v1.OperatorService": {
-            "CheckHost": handlers.check_host,
-            "GetCardUsage": handlers.get_card_usage,
-            "ListAlarms": handlers.list_alarms,
-            "ListCards": handlers.list_cards,
-        },
+    cache = {"GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest)}
+    operator = {
+        "CheckHost": _unary(handlers.check_host, pb.CheckHostRequest),
+        "GetCardUsage": _unary(handlers.get_card_usage, pb.GetCardUsageRequest),
+        "ListAlarms": _unary(handlers.list_alarms, pb.ListAlarmsRequest),
+        "ListCards": _unary(handlers.list_cards, pb.ListCardsRequest),
     }
-    api = grpc.aio.server(maximum_concurrent_rpcs=_MAX_CALLS)
-    for service, methods in services.items():
-        table: dict[str, Any] = {
-            name: grpc.unary_unary_rpc_method_handler(method, response_serializer=_serialize)
-            for name, method in methods.items()
-        }
-        api.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, table)])
+    # The generated servicers would log a traceback for every method that is left out.
+    services = [
+        grpc.method_handlers_generic_handler("akv.v1.CacheService", cache),
+        grpc.method_handlers_generic_handler("akv.v1.OperatorService", operator),
+    ]
+    api = grpc.aio.server(handlers=services, maximum_concurrent_rpcs=_MAX_CALLS)
     path = server.paths.api_socket
     api.add_secure_port(unix_target(str(path)), grpc.local_server_credentials(grpc.LocalConnectionType.UDS))
     await api.start()
@@ -109,5 +107,5 @@ async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
         await api.stop(None)
 
 
-def _serialize(message: Message) -> bytes:
-    return message.SerializeToString()
+def _unary(method: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
+    return grpc.unary_unary_rpc_method_handler(method, request.FromString, methodcaller("SerializeToString"))

@@ -102,6 +102,13 @@ def _announce(server: Server, problems: Mapping[Child, str]) -> None:
     print("Ready.", flush=True)
 
 
+def _command_name(name: str) -> str:
+    """Return the name of one of our programs, or its path if the name would not find it."""
+    program = find_program(name)
+    on_path = shutil.which(name)
+    return name if on_path and os.path.samefile(on_path, program) else program
+
+
 def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
     config = gateway.config
     transfer_config = {
@@ -110,9 +117,7 @@ def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"socket": config.client_socket},
     }
-    program = find_program("clustercli")
-    on_path = shutil.which("clustercli")
-    words = ["clustercli" if on_path and os.path.samefile(on_path, program) else program]
+    words = [_command_name("clustercli")]
     if paths != default_paths():
         words += ["--host", f"unix:{paths.api_socket}"]
     clustercli = shlex.join(words)
@@ -122,6 +127,9 @@ Metrics: http://{config.metrics}/metrics
 
 Serve a model (with akv-client installed next to vLLM):
   vllm serve MODEL --kv-transfer-config {shlex.quote(json.dumps(transfer_config))}
+
+Check that it works:
+  {shlex.quote(_command_name("akv"))} verify http://localhost:8000
 
 Watch the cache:
   {clustercli} stats
