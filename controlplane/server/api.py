@@ -46,7 +46,10 @@ class _Handlers:
 
     async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
         alarms = list_alarms(self._server, self._gateway, await self._server.problems())
-        return pb.ListAlarmsResponse(alarms=[pb.Alarm(**asdict(alarm)) for alarm in alarms], age_seconds=0)
+        response = pb.ListAlarmsResponse(age_seconds=0)
+        for alarm in alarms:
+            response.alarms.add(**asdict(alarm))
+        return response
 
     async def check_host(self, request: pb.CheckHostRequest, context: Any) -> pb.CheckHostResponse:
         if request.via_host:
