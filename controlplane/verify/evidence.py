@@ -6,6 +6,9 @@ from dataclasses import dataclass, field
 
 from akv_client.offload.probe import EngineInfo, ProbeReport
 
+# Stands for NaN, which would pass every comparison. vLLM reports minus infinity this way too.
+INVALID_LOGPROB = -9999.0
+
 
 @dataclass(frozen=True)
 class Step:
@@ -22,6 +25,10 @@ class Run:
     output: list[Step]
     seconds: float
     report: ProbeReport
+
+    @property
+    def is_valid(self) -> bool:
+        return all(max(step.logprobs.values()) > INVALID_LOGPROB for step in self.output)
 
 
 @dataclass
@@ -57,8 +64,9 @@ class Case:
 
     @property
     def references(self) -> list[Run]:
-        """The runs whose KV never left the device."""
-        return self.computed + self.resumed
+        """The runs whose KV never left the device, except those spoiled by NaN that a restore left there."""
+        first, *later = self.computed + self.resumed
+        return [first, *(run for run in later if run.is_valid)]
 
     @property
     def loaded(self) -> list[Run]:

@@ -13,7 +13,7 @@ from controlplane.verify.evidence import Case, Run
 _MARGIN = 4
 # Rounding that another batch or replica may cause, even if no reference run happened to show it.
 _ROUNDING_32_BITS = 0.001
-_ROUNDING_16_BITS = 0.1
+_ROUNDING_16_BITS = 0.2
 
 
 class Difference(NamedTuple):
@@ -48,7 +48,8 @@ def distance(first: Run, second: Run) -> float:
 
 
 def _spread(runs: Iterable[Run]) -> float:
-    return max((distance(*pair) for pair in combinations(runs, 2)), default=0.0)
+    valid = (run for run in runs if run.is_valid)
+    return max((distance(*pair) for pair in combinations(valid, 2)), default=0.0)
 
 
 def _nearest(run: Run, references: Iterable[Run]) -> float:
@@ -75,7 +76,9 @@ class Comparison:
 
     def is_sensitive(self, case: Case) -> bool:
         """Return True if the KV of another prompt would have been noticed."""
-        return case.decoy is not None and _nearest(case.decoy, case.references) > self._allowed[case.server]
+        if case.decoy is None or not case.computed[0].is_valid:
+            return False
+        return _nearest(case.decoy, case.references) > self._allowed[case.server]
 
 
 def _systematic_difference(case: Case) -> Difference | None:

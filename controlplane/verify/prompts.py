@@ -10,6 +10,8 @@ OUTPUT_TOKENS = 8
 _CUE_TOKENS = 8
 _SHORT_TOKENS = 2048
 _MIN_BLOCKS = 2
+# A small model does not recall a passage that it has seen only once.
+_REPEATS = 4
 
 
 def plan_lengths(max_tokens: int, block_tokens: int) -> list[int]:
@@ -31,10 +33,13 @@ def plan_lengths(max_tokens: int, block_tokens: int) -> list[int]:
 
 
 def make_prompt(length: int, vocabulary: int, seed: int = 0) -> list[int]:
-    """Return random tokens that end by quoting their middle, which a model continues from its KV."""
+    """Return random tokens that end with the start of a recurring passage, to be continued from the KV."""
     body = _random_tokens(length - _CUE_TOKENS, vocabulary, f"{length}/{seed}")
-    middle = len(body) // 2
-    return body + body[middle : middle + _CUE_TOKENS]
+    passage = _random_tokens(_CUE_TOKENS + OUTPUT_TOKENS, vocabulary, f"passage/{length}/{seed}")
+    spacing = max(len(body) // _REPEATS, 2 * len(passage))
+    for end in range(len(body) - spacing // 2, len(passage), -spacing):
+        body[end - len(passage) : end] = passage
+    return body + passage[:_CUE_TOKENS]
 
 
 def make_decoy(prompt: list[int], vocabulary: int) -> list[int]:

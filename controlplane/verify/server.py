@@ -14,12 +14,11 @@ from aiohttp.http_exceptions import HttpProcessingError
 from akv_client.offload.probe import REPORT_KEY, ProbeReport, ProbeSalt
 from pydantic import BaseModel, Field, ValidationError
 
-from controlplane.verify.evidence import Replica, Run, Step
+from controlplane.verify.evidence import INVALID_LOGPROB, Replica, Run, Step
 from controlplane.verify.prompts import OUTPUT_TOKENS
 
 API_KEY_VARIABLE = "VLLM_API_KEY"
 _TOP_LOGPROBS = 10
-_IMPOSSIBLE_LOGPROB = -9999.0  # As vLLM reports it.
 _CONTACT_SECONDS = 15.0
 _MAX_RESPONSE_BYTES = 4 << 20
 _MAX_QUOTED_CHARACTERS = 300
@@ -68,8 +67,7 @@ class _Event(BaseModel):
 
 
 def _finite(logprob: float | None) -> float:
-    """Corrupted KV can give NaN, which would pass every comparison."""
-    return logprob if logprob is not None and math.isfinite(logprob) else _IMPOSSIBLE_LOGPROB
+    return logprob if logprob is not None and math.isfinite(logprob) else INVALID_LOGPROB
 
 
 def base_url(text: str) -> str:

@@ -182,8 +182,8 @@ def _check_outputs(cases: Sequence[Case], comparison: Comparison) -> Verdict:
     conclusive = [case for case, _ in compared if comparison.is_sensitive(case)]
     if noisy := sorted(from_cards - {case.server for case in conclusive}):
         detail = (
-            f"The output of {', '.join(noisy)} varies so much without akv that wrong KV would not show. "
-            "Repeat this without other traffic."
+            f"The output of {', '.join(noisy)} is so unstable without akv, or depends so little on the "
+            "prompt, that wrong KV would not show. Repeat this without other traffic."
         )
         return Verdict(Status.NOT_CHECKED, detail)
     worst = max(difference for _, difference in compared)

@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 import os
+import signal
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -33,7 +34,7 @@ def run(options: argparse.Namespace) -> int:
     api_key = os.environ.get(API_KEY_VARIABLE, "").strip()
     settings = Options(options.stress, options.max_context, options.timeout, api_key)
     with _show_progress() as progress:
-        evidence = asyncio.run(measure(urls, settings, progress))
+        evidence = _measure_until_interrupted(urls, settings, progress)
     verdicts = judge(evidence)
     if options.json:
         print(json.dumps(_report(evidence, verdicts), indent=2))
@@ -43,6 +44,19 @@ def run(options: argparse.Namespace) -> int:
     if Status.FAILED in statuses:
         return _EXIT_FAILED
     return _EXIT_INCONCLUSIVE if Status.NOT_CHECKED in statuses else 0
+
+
+def _measure_until_interrupted(urls: Sequence[str], settings: Options, progress: Progress) -> Evidence:
+    """Cancel on a signal: a KeyboardInterrupt inside the event loop can leave a task waiting for ever."""
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        task = loop.create_task(measure(urls, settings, progress))
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, task.cancel)
+        try:
+            return loop.run_until_complete(task)
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
 
 
 @contextmanager

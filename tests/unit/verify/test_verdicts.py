@@ -5,12 +5,13 @@ from dataclasses import replace
 import pytest
 from akv_client.offload.probe import EngineInfo, ProbeReport, TokenSources
 
-from controlplane.verify.evidence import Case, Evidence, Replica, Run, Step
+from controlplane.verify.evidence import INVALID_LOGPROB, Case, Evidence, Replica, Run, Step
 from controlplane.verify.outputs import distance
-from controlplane.verify.prompts import plan_lengths
+from controlplane.verify.prompts import make_prompt, plan_lengths
 from controlplane.verify.verdicts import Status, Verdict, judge
 
 WHOLE = 2048
+NAN = -INVALID_LOGPROB
 ENGINE = EngineInfo(
     version="0.36.0",
     dtype="bfloat16",
@@ -100,6 +101,7 @@ def test_miss_is_explained_and_not_timed(restore: Run, cause: str) -> None:
         pytest.param([0, 0.2], [0.5, 0.6], Status.PASSED, id="noisy engine"),
         pytest.param([0, 0.2], [0, 2], Status.FAILED, id="one wrong restore on a noisy engine"),
         pytest.param([0, 0], [0.01, 0.01], Status.FAILED, id="slight damage in every restore"),
+        pytest.param([0, NAN], [NAN, NAN], Status.FAILED, id="NaN that spreads to a reference"),
         pytest.param([0, 1], [0, 0], Status.NOT_CHECKED, id="noise that would hide wrong KV"),
     ],
 )
@@ -114,6 +116,11 @@ def test_outputs_allow_for_the_engines_variation(
 
 def test_restore_to_another_position_may_round_differently() -> None:
     assert "outputs" in passed(verdicts(replace(healthy(), restored=[run(0.01, cards=WHOLE - 16)] * 2)))
+
+
+def test_engine_that_computes_only_nan_does_not_pass() -> None:
+    case = replace(healthy(), computed=[run(NAN)], resumed=[], restored=[run(NAN, cards=WHOLE)])
+    assert verdicts(case)["outputs"].status is Status.NOT_CHECKED
 
 
 def test_comparison_ends_at_a_tie() -> None:
@@ -166,6 +173,7 @@ def test_stress_needs_an_overflow_and_a_restore(restored: list[Run], status: Sta
 )
 def test_prompts_end_just_after_a_block(context: int, block: int, lengths: list[int]) -> None:
     assert plan_lengths(context, block) == lengths
+    assert [len(make_prompt(length, 1000)) for length in lengths] == lengths
 
 
 def test_context_must_hold_two_blocks() -> None:
