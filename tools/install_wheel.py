@@ -11,6 +11,7 @@ import io
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,9 +25,19 @@ TIMEOUT_SECONDS = 180
 MAX_DOWNLOAD_BYTES = 256 << 20
 
 
-def install_with_pip(python: str, lock: Path, target: Path) -> None:
+def install_with_pip(pip: list[str], lock: Path, target: Path) -> None:
     options = ["--quiet", "--disable-pip-version-check", "--require-hashes", "--only-binary=:all:"]
-    subprocess.run([python, "-m", "pip", "install", *options, "--target", target, "-r", lock], check=True)
+    subprocess.run([*pip, "install", *options, "--target", target, "-r", lock], check=True)
+
+
+def unpack_pip_from_apt(scratch: Path) -> Path | None:
+    """Return the distribution's wheel of pip, or None if apt cannot download it. This needs no root."""
+    if shutil.which("apt-get") is None:
+        return None
+    subprocess.run(["apt-get", "-qq", "download", "python3-pip-whl"], cwd=scratch, check=False)
+    for package in scratch.glob("*.deb"):
+        subprocess.run(["dpkg-deb", "--extract", package, scratch], check=True)
+    return next(scratch.rglob("pip-*.whl"), None)
 
 
 def download(url: str) -> bytes:
@@ -50,15 +61,16 @@ def install_from_index(index: str, lock: Path, target: Path) -> None:
         archive.extractall(target)
 
 
-def install(lock: Path, target: Path) -> None:
+def install(lock: Path, target: Path, scratch: Path) -> None:
     if find_spec("pip"):
-        install_with_pip(sys.executable, lock, target)
+        install_with_pip([sys.executable, "-m", "pip"], lock, target)
     elif find_spec("ensurepip"):
-        with tempfile.TemporaryDirectory() as venv:
-            subprocess.run([sys.executable, "-m", "venv", venv], check=True)
-            install_with_pip(f"{venv}/bin/python", lock, target)
+        subprocess.run([sys.executable, "-m", "venv", scratch], check=True)
+        install_with_pip([f"{scratch}/bin/python", "-m", "pip"], lock, target)
     elif index := os.environ.get("PIP_INDEX_URL"):
         install_from_index(index, lock, target)
+    elif wheel := unpack_pip_from_apt(scratch):
+        install_with_pip([sys.executable, f"{wheel}/pip"], lock, target)
     else:
         sys.exit(
             f"{sys.executable} has neither pip nor venv. Install python3-venv or, without root, "
@@ -68,6 +80,7 @@ def install(lock: Path, target: Path) -> None:
 
 if __name__ == "__main__":
     try:
-        install(Path(sys.argv[1]), Path(sys.argv[2]))
+        with tempfile.TemporaryDirectory() as directory:
+            install(Path(sys.argv[1]), Path(sys.argv[2]), Path(directory))
     except (OSError, subprocess.CalledProcessError) as error:
         sys.exit(f"cannot install {sys.argv[1]}: {error}; check that the package index is reachable")
