@@ -20,6 +20,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.blocks import MIB, assert_round_trip, random_keys, region_buffers
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import read_frame
+from tests.support.memfd import shrinkable_memfd
 from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
 from tests.support.softcard import Card
 
@@ -140,11 +141,7 @@ def test_truncated_region_closes_only_its_own_session(
     dataplane: Dataplane, client: Client, kind: str
 ) -> None:
     before = dataplane.status()
-    with (
-        open(os.memfd_create("region"), "r+b")
-        if kind == "memfd"
-        else tempfile.TemporaryFile(dir="/dev/shm") as file
-    ):
+    with shrinkable_memfd() if kind == "memfd" else tempfile.TemporaryFile(dir="/dev/shm") as file:
         file.truncate(FILE_BYTES)
         for _ in range(12):
             assert b"truncated" in transfer_while_truncating(dataplane, file.fileno())

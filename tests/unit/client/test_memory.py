@@ -1,16 +1,17 @@
 """Buffer resolution, the mapping of the arena, and regions. See also tests/native/client."""
 
-import fcntl
 import mmap
-import os
 
 import numpy as np
 import pytest
 from akv_client import ProtocolError
 from akv_client._memory.arena import map_arena
 from akv_client._memory.buffers import pin_buffer
+from akv_client._memory.memfd import create_sealed
 from akv_client._memory.regions import allocate_region, wrap_region
 from akv_client._transport.operations import Get
+
+from tests.support.memfd import shrinkable_memfd
 
 
 def test_buffer_is_resolved_to_its_address() -> None:
@@ -34,13 +35,12 @@ def test_call_pins_its_buffers() -> None:
 
 
 def test_arena_must_be_sealed_and_large_enough() -> None:
-    with open(os.memfd_create("arena", os.MFD_ALLOW_SEALING), "r+b") as file:
+    with shrinkable_memfd() as file:
         file.truncate(4096)
         with pytest.raises(ProtocolError):
             map_arena(file.fileno(), 4096)
-        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
-        with pytest.raises(ProtocolError):
-            map_arena(file.fileno(), 8192)
+    with open(create_sealed("arena", 4096), "r+b") as file, pytest.raises(ProtocolError):
+        map_arena(file.fileno(), 8192)
 
 
 def test_only_a_shared_file_mapping_can_be_a_region() -> None:
