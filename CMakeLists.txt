@@ -65,6 +65,8 @@ pkg_check_modules(ISAL REQUIRED IMPORTED_TARGET libisal)
 find_package(nlohmann_json 3.11 REQUIRED)
 find_package(OpenSSL 3 REQUIRED COMPONENTS Crypto)
 find_package(CLI11 REQUIRED)
+# As GoogleTest does. Otherwise enabling the tests changes the flags on an old glibc, and rebuilds everything.
+set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 
 # akv_unity_build(TARGET BATCH_SIZE): compiles the target's sources in batches. File-local names must be unique

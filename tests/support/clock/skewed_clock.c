@@ -50,7 +50,13 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
   return result;
 }
 
-int gettimeofday(struct timeval *restrict now, void *restrict zone) {
+#if __GLIBC_PREREQ(2, 31)
+typedef void zone_type;
+#else
+typedef struct timezone zone_type;
+#endif
+
+int gettimeofday(struct timeval *restrict now, zone_type *restrict zone) {
   (void)zone;
   struct timespec moment;
   const int result = clock_gettime(CLOCK_REALTIME, &moment);
