@@ -11,6 +11,9 @@ CARD_METRIC_HELP: dict[str, str]
 # The storage backends in this build.
 BACKENDS: list[str]
 
+def load_rdma_libraries() -> None:
+    """Load the host's libibverbs and librdmacm, or raise a RuntimeError that names the fix."""
+
 class ListenError(OSError):
     """Binding a socket failed. The message names the address and the fix."""
 

@@ -21,7 +21,7 @@ from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
-from dataplane._native import BACKENDS
+from dataplane._native import BACKENDS, load_rdma_libraries
 
 log = get_logger("dataplane")
 
@@ -30,7 +30,8 @@ _MIB = 1 << 20
 _HUGEPAGE_BYTES = 2 * _MIB
 _CAP_IPC_LOCK = 14
 # Queues and bounce buffers, and SPDK's heap (card/spdk/environment.cpp).
-_LOCKED_BASE_BYTES, _LOCKED_BYTES_PER_QUEUE = 64 * _MIB, 2 * _MIB
+_LOCKED_BASE_BYTES = 64 * _MIB
+_LOCKED_BYTES_PER_QUEUE = 2 * _MIB
 # A memory limit must leave this much besides the arenas: for the process itself, and for inline values.
 _PROCESS_BYTES, _MIN_INLINE_BYTES = 128 * _MIB, 128 * _MIB
 _INLINE_BYTES = 1024 * _MIB
@@ -121,7 +122,9 @@ def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
     found = free - reserved
     problem = f"hugepages_size: {size} needs {needed} hugepages of 2 MiB, but"
     if found < needed:
-        return [f"{problem} {found} are free; run `sysctl vm.nr_hugepages={total + needed - found}`"]
+        # vm.nr_hugepages would reserve pages of the default size, which can be 512 MiB or 1 GiB.
+        command = f"echo {total + needed - found} | sudo tee {pool}/nr_hugepages"
+        return [f"{problem} {found} are free; run `{command}`"]
     limit = cgroup_limit(root, "hugetlb", "hugetlb.2MB.max", "hugetlb.2MB.limit_in_bytes")
     if limit is not None and limit // _HUGEPAGE_BYTES < needed:
         return [
@@ -136,6 +139,7 @@ def rdma_problems(config: GatewayConfig, cards: int, root: Path = _ROOT) -> list
     return (
         _device_node_problems(root)
         or memlock_problems(config, cards, raise_memlock_limit(), root)
+        or _library_problems()
         or verbs_problems(load_pyverbs())
     )
 
@@ -148,6 +152,14 @@ def _device_node_problems(root: Path) -> list[str]:
                 f"RDMA needs 1 accessible /dev/infiniband/{pattern} device, but found 0; run `modprobe "
                 "rdma_ucm` on the host, and mount /dev/infiniband into the container"
             ]
+    return []
+
+
+def _library_problems() -> list[str]:
+    try:
+        load_rdma_libraries()
+    except RuntimeError as error:
+        return [str(error)]
     return []
 
 

@@ -151,7 +151,7 @@ def check_hugepages(sys_root: Path) -> HostCheck:
     if free_kib:
         return _check("hugepages", "ok", text)
     return _check(
-        "hugepages", "warning", text, "raise vm.nr_hugepages before starting a gateway that uses hugepages"
+        "hugepages", "warning", text, "reserve 2 MiB hugepages before starting a gateway that uses them"
     )
 
 

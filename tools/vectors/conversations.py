@@ -81,12 +81,12 @@ def _inline_steps() -> list[Step]:
 
 
 def _region_steps() -> list[Step]:
-    """Use 16 KiB of a 20 KiB file as region 1, at unaligned offsets."""
+    """Use 16 KiB of a file as region 1, at unaligned offsets. It starts at 64 KiB, the largest page size."""
     number = struct.pack("<Q", 1)
     put = _entry(KEY_A, 1, 4096, 1) + _entry(KEY_B, 0x3FFF, 1, 1)
     get = _entry(KEY_A, 0x1001, 8192, 1) + _entry(KEY_B, 0x3FFE, 2, 1)
     outside = _entry(KEY_A, 0x3001, 4096, 1) + _entry(KEY_A, 0, 4096, 2)
-    register = _call("register", wire.REGISTER, 1, struct.pack("<QQ", 4096, 16_384), number)
+    register = _call("register", wire.REGISTER, 1, struct.pack("<QQ", 65_536, 16_384), number)
     too_long = _error(
         "register past the end of the file",
         frame(wire.REGISTER, struct.pack("<QQ", 0, 8192), count=1),
@@ -94,7 +94,7 @@ def _region_steps() -> list[Step]:
     )
     return [
         _hello(wire.FEATURE_REGIONS),
-        register | {"descriptor_bytes": 20_480},
+        register | {"descriptor_bytes": 81_920},
         too_long | {"descriptor_bytes": 4096},
         _call("put", wire.PUT, 2, put, u32(wire.OK, wire.OK)),
         _call("get", wire.GET, 2, get, u32(wire.OK, 4096, wire.OK, 1)),

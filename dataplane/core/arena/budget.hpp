@@ -10,7 +10,8 @@
 
 namespace akv::arena {
 
-inline constexpr std::uint32_t kPageBytes = 4096;
+// Arenas are granted in multiples of this, whatever the page size is.
+inline constexpr std::uint32_t kGranuleBytes = 4096;
 
 class Budget;
 

@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "base/disposal.hpp"
+#include "base/page_size.hpp"
 
 namespace akv::arena {
 namespace {
@@ -32,7 +33,7 @@ std::uint64_t checked_page_size(int fd, std::uint64_t end) {
     throw RegionError{"the file has " + std::to_string(file.st_size) + " bytes, but the region ends at " +
                       std::to_string(end)};
   }
-  return huge ? static_cast<std::uint64_t>(file.st_blksize) : kPageBytes;
+  return huge ? static_cast<std::uint64_t>(file.st_blksize) : page_size();
 }
 
 struct CountedMapping {

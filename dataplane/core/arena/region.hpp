@@ -21,6 +21,7 @@ struct RegionError {
   bool out_of_resources{false};  // if false, the file or the range is unsuitable
 };
 
+// Requested by size, because the default can be 512 MiB on aarch64. It has this size with every page size.
 inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
 
 // Creates a memfd that cannot be resized. Throws RegionError.

@@ -12,12 +12,13 @@
 #include <mutex>
 #include <system_error>
 
+#include "base/page_size.hpp"
+
 namespace akv {
 namespace {
 
 constexpr std::size_t kSlots = GuardedMapping::kMaxMappings;
 constexpr std::size_t kUnmapStep = std::size_t{256} << 20U;
-constexpr std::size_t kPage = 4096;
 
 // A mapping's address range, readable from the signal handler. `version` is a seqlock: odd during an update.
 struct Slot {
@@ -139,7 +140,7 @@ bool GuardedMapping::broken() const noexcept {
 void touch_pages(std::span<const iovec> vectors) noexcept {
   for (const iovec& vector : vectors) {
     const auto* const bytes = static_cast<const volatile std::byte*>(vector.iov_base);
-    for (std::size_t at = 0; at < vector.iov_len; at += kPage)
+    for (std::size_t at = 0; at < vector.iov_len; at += page_size())
       static_cast<void>(bytes[at]);
     if (vector.iov_len != 0) static_cast<void>(bytes[vector.iov_len - 1]);
   }

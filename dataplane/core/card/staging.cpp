@@ -11,7 +11,8 @@
 namespace akv::card {
 namespace {
 
-constexpr std::size_t kPageBytes = 4096;
+// Not the page size: with 64 KiB pages, the envelopes of a full queue would overflow the idle pool.
+constexpr std::size_t kBufferSizeStep = 4096;
 
 // Calls visit(staged address, request's address, length) for the pieces of the request's first `bytes`.
 template <typename Visit>
@@ -70,7 +71,7 @@ StagedData Staging::lay_out(const IoRequest& request) {
 }
 
 std::unique_ptr<DmaMemory> Staging::acquire(std::size_t bytes) {
-  const std::size_t size = (bytes + kPageBytes - 1) / kPageBytes * kPageBytes;
+  const std::size_t size = (bytes + kBufferSizeStep - 1) / kBufferSizeStep * kBufferSizeStep;
   if (const auto fit = idle_.lower_bound(size); fit != idle_.end() && fit->first <= 2 * size) {
     idle_bytes_ -= fit->first;
     return std::move(idle_.extract(fit).mapped());

@@ -21,6 +21,7 @@
 #include "base/events.hpp"
 #include "gateway/dataplane.hpp"
 #include "nvme/dhchap_crypto.hpp"
+#include "verbs/libraries.hpp"
 
 namespace nb = nanobind;
 using nb::literals::operator""_a;
@@ -296,6 +297,7 @@ NB_MODULE(_native, module) {
   bind_dataplane(module);
   module.def("read_dhchap_secret",
              [](const std::string& path) { return nvme::dhchap::Secret::load(path).text(); });
+  module.def("load_rdma_libraries", &verbs::load_libraries);
   module.def("capture_events", &capture_events);
   module.def("take_events", [] { return take_events(*installed_queue()); });
 }

@@ -10,12 +10,13 @@
 #include <vector>
 
 #include "base/guarded_memory.hpp"
+#include "base/page_size.hpp"
 #include "base/unique_fd.hpp"
 
 namespace akv {
 namespace {
 
-constexpr std::size_t kPage = 4096;
+const std::size_t kPage = page_size();
 
 UniqueFd make_memfd(std::size_t bytes) {
   UniqueFd fd(::memfd_create("test", MFD_CLOEXEC));
@@ -35,7 +36,7 @@ TEST(GuardedMemory, ReadPastEofReturnsZerosAndMarksBroken) {
   const GuardedMapping mapping(fd.get(), kPage, 7 * kPage);
   std::memset(mapping.bytes().data(), 1, mapping.bytes().size());
   EXPECT_EQ(sum(mapping.bytes()), 7 * kPage);
-  ASSERT_EQ(::ftruncate(fd.get(), 4 * kPage), 0);
+  ASSERT_EQ(::ftruncate(fd.get(), static_cast<off_t>(4 * kPage)), 0);
   EXPECT_EQ(sum(mapping.bytes().first(kPage)), kPage);
   EXPECT_FALSE(mapping.broken()) << "no truncated page was accessed yet";
   EXPECT_EQ(sum(mapping.bytes().last(kPage)), 0U);
@@ -48,7 +49,7 @@ TEST(GuardedMemory, WritePastEofIsDiscarded) {
   ASSERT_EQ(::ftruncate(fd.get(), 0), 0);
   std::memset(mapping.bytes().data(), 7, mapping.bytes().size());
   EXPECT_TRUE(mapping.broken());
-  ASSERT_EQ(::ftruncate(fd.get(), 2 * kPage), 0);
+  ASSERT_EQ(::ftruncate(fd.get(), static_cast<off_t>(2 * kPage)), 0);
   std::byte byte{9};
   ASSERT_EQ(::pread(fd.get(), &byte, 1, 0), 1);
   EXPECT_EQ(byte, std::byte{0});
@@ -97,7 +98,7 @@ TEST(GuardedMemory, ConcurrentTruncationAndMapping) {
       const GuardedMapping mapping(fd.get(), 0, 16 * kPage);
       mapping.bytes()[15 * kPage] = std::byte{1};
       if ((round + number) % 2 == 0) {
-        ASSERT_EQ(::ftruncate(fd.get(), kPage), 0);
+        ASSERT_EQ(::ftruncate(fd.get(), static_cast<off_t>(kPage)), 0);
         EXPECT_EQ(sum(mapping.bytes()), 0U);
         EXPECT_TRUE(mapping.broken());
       } else {

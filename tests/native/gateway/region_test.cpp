@@ -11,7 +11,9 @@
 namespace akv::gateway::test {
 namespace {
 
-constexpr std::size_t kRegionBytes = 64U << 10U;
+// Truncation takes effect at a page boundary. This is one with every page size.
+constexpr std::uint32_t kPageBoundary = 64U << 10U;
+constexpr std::size_t kRegionBytes = 128U << 10U;
 
 UniqueFd memfd(std::size_t bytes) {
   UniqueFd fd(::memfd_create("region", MFD_CLOEXEC | MFD_ALLOW_SEALING));
@@ -259,8 +261,8 @@ TEST_F(GatewayRegion, TruncationBeforePutClosesOnlyThatSession) {
   TestClient other(harness);
   ASSERT_TRUE(other.hello(0));
   fill(0, payload_of(kRegionBytes, 1));
-  truncate_file(4096);
-  client.send(request(Opcode::put, 1, 0, 10'000));
+  truncate_file(kPageBoundary);
+  client.send(request(Opcode::put, 1, kPageBoundary - 4096, 10'000));
   expect_truncation_error();
   EXPECT_EQ(harness.counter(Counter::lost_memory_lost), 1U);
   EXPECT_TRUE(queue().values.empty());
@@ -295,9 +297,9 @@ TEST_P(GatewayTruncatedRegion, PutStoresNoValidValue) {
 TEST_F(GatewayRegion, TruncationDuringGetIsNotBlamedOnTheCard) {
   ASSERT_EQ(put(1, 0, 10'000), EntryStatus::ok);
   queue().hold = true;
-  client.send(request(Opcode::get, 1, 20'000, 10'000));
+  client.send(request(Opcode::get, 1, kPageBoundary - 480, 10'000));
   wait_held(1);
-  truncate_file(20'480);
+  truncate_file(kPageBoundary);
   queue().resume();
   expect_truncation_error();
   EXPECT_EQ(queue().corrupt_reports, 0U);
@@ -308,13 +310,13 @@ TEST_F(GatewayRegion, TruncationDoesNotAffectAnotherReaderOfTheBlock) {
   TestClient other(harness);
   ASSERT_TRUE(other.hello(0));
   queue().hold = true;
-  client.send(request(Opcode::get, 1, 20'480, 10'000));
+  client.send(request(Opcode::get, 1, kPageBoundary, 10'000));
   wait_held(1);
   queue().deliver_part(0, 5000);
   const Bytes entry = Entries().add(key_of(1), 0, 10'000, wire::kRegionInline).body;
   other.send(frame(Opcode::get, entry, 1, 5));
   wait_held(2);
-  truncate_file(20'480);
+  truncate_file(kPageBoundary);
   queue().resume();
   expect_truncation_error();
   EXPECT_EQ(other.reply()->entry(0), EntryStatus::ok);

@@ -43,7 +43,7 @@ def test_hugepages_of_the_host_and_the_container(tmp_path: Path) -> None:
     write(tmp_path / "sys/fs/cgroup/hugetlb.2MB.max", "max")
     assert not hugepage_problems(16 * MIB, tmp_path)
     [problem] = hugepage_problems(17 * MIB, tmp_path)
-    assert all(part in problem for part in ("needs 9", "8 are free", "vm.nr_hugepages=21"))
+    assert all(part in problem for part in ("needs 9", "8 are free", "echo 21 ", "2048kB/nr_hugepages"))
     write(tmp_path / "sys/fs/cgroup/hugetlb.2MB.max", 0)
     [problem] = hugepage_problems(16 * MIB, tmp_path)
     assert all(part in problem for part in ("needs 8", "may use 0", "hugepages-2Mi: 16Mi"))

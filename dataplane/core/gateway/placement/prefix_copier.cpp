@@ -317,7 +317,7 @@ void PrefixCopier::evacuate(const UsableCards& cards, std::shared_ptr<const Keys
        .keyspace = std::move(keyspace),
        .keys = std::move(keys),
        .sources = {},
-       .block_bytes = arena::kPageBytes,
+       .block_bytes = arena::kGranuleBytes,
        .evacuation = true});
 }
 

@@ -112,7 +112,7 @@ class GatherOperation final : public RequestOperation {
         if (!entry.resolved() && lookup().all_answered(i))
           context().hints.remember_absent(hash_of(entry.key));
       }
-      copy_to(target, holders, arena::kPageBytes);  // The first read reports the real block size.
+      copy_to(target, holders, arena::kGranuleBytes);  // The first read reports the real block size.
       finish();
     });
   }

@@ -203,8 +203,8 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
 // Allocates an arena of up to `requested` bytes and records its size in `welcome`. Returns its memfd, if any.
 UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   arena::Budget& budget = *budgets_.arena;
-  auto reservation =
-      budget.reserve_up_to(std::min(requested, budget.limit()) + arena::kPageBytes - 1, arena::kPageBytes);
+  auto reservation = budget.reserve_up_to(std::min(requested, budget.limit()) + arena::kGranuleBytes - 1,
+                                          arena::kGranuleBytes);
   const std::uint64_t granted = reservation.bytes();
   if (granted < requested) {
     context_.counters.add(Counter::no_memory);
