@@ -14,6 +14,7 @@ if(compiler MATCHES "^(GNU 12|Clang 14)\\.")
 endif()
 
 option(AKV_PYTHON "Build the Python extension" ON)
+option(AKV_MANYLINUX "Build for the manylinux wheel, as tools/dist does" OFF)
 option(AKV_TESTS "Build the native tests" OFF)
 option(AKV_FUZZ "Build the fuzz targets (requires Clang)" OFF)
 option(AKV_UNITY "Compile several source files as one, since shared headers dominate the build time" ON)

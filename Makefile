@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist images test-gpu-runner test-chart test-k8s test-systems
+.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -92,9 +92,16 @@ test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd,
 	@AKV_TEST_MODEL=$(if $(MODEL),build/k8s/model) \
 	  tools/sandbox $(BIN)/python -m pytest -v -raP --durations 12 --timeout 1200 tests/k8s
 
-dist: setup ## Build a release into dist/: both wheels, the chart and checksums (AKV_SPDK=on requires kv-spdk)
+dist: ## Build a release into dist/: manylinux wheels of both packages, the chart and checksums
 	@tools/setup-k8s helm
-	@PATH="$(CURDIR)/$(BIN):$$PATH:$(CURDIR)/build/k8s/bin" tools/dist
+	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" tools/dist
+
+dist-host: setup ## The same with this host's compiler and libraries (AKV_SPDK=on requires kv-spdk)
+	@tools/setup-k8s helm
+	@PATH="$(CURDIR)/$(BIN):$$PATH:$(CURDIR)/build/k8s/bin" tools/dist --host
+
+test-dist: setup dist ## The packaging tests on the manylinux wheels
+	@AKV_TEST_DIST=dist $(BIN)/python -m pytest tests/e2e/deploy/test_packaging.py
 
 images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker AKV_SPDK=on)
 	@tools/images

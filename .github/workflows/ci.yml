@@ -31,7 +31,7 @@ jobs:
       - name: Try the newest vLLM
         if: github.event_name == 'schedule'
         run: make test-engines VLLM=latest
-      - run: .ci/run && make dist
+      - run: .ci/run && make test-dist
         if: github.event_name != 'schedule'
       - uses: actions/upload-artifact@v4
         if: github.event_name != 'schedule'

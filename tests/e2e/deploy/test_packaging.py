@@ -1,6 +1,11 @@
-"""The release that `make dist` builds installs into clean environments and works without the source tree."""
+"""A release installs into clean environments and works without the source tree.
+
+AKV_TEST_DIST names the output of `make dist`. Without it, the tests build that of `make dist-host`, which
+reuses the objects of the development build.
+"""
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -21,8 +26,10 @@ PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 VERSION = PROJECT["version"]
 COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme"]
-CLIENT_WHEEL = f"akv_client-{VERSION}-cp310-abi3-manylinux_2_28_x86_64.whl"
-AKV_WHEEL = "akv-{0}-cp{1}{2}-cp{1}{2}-linux_x86_64.whl".format(VERSION, *sys.version_info)
+MANYLINUX_DIST = os.environ.get("AKV_TEST_DIST")
+MACHINE = platform.machine()
+AKV_TAGS = "cp311-abi3-manylinux_2_28" if MANYLINUX_DIST else "cp3{0}-cp3{0}-linux".format(sys.version_info.minor)
+AKV_WHEEL = f"akv-{VERSION}-{AKV_TAGS}_{MACHINE}.whl"
 CHART = f"akv-{VERSION}.tgz"
 TOOLS = Path(sys.executable).parent
 SCENARIOS = REPO_ROOT / "tests/e2e/client/engine_scenarios.py"
@@ -51,6 +58,11 @@ def output_of(command: list[str | Path], folder: Path, **variables: str) -> str:
     return result.stdout
 
 
+def client_wheel(dist: Path) -> Path:
+    (wheel,) = dist.glob(f"akv_client-{VERSION}-cp310-abi3-manylinux*_{MACHINE}.whl")
+    return wheel
+
+
 def pip_install(environment: Path, *arguments: str | Path) -> None:
     """Run this interpreter's pip against another virtual environment."""
     pip: list[str | Path] = [sys.executable, "-m", "pip", "--python", environment / "bin/python"]
@@ -59,7 +71,7 @@ def pip_install(environment: Path, *arguments: str | Path) -> None:
 
 @pytest.fixture(scope="module")
 def tools_path() -> str:
-    """The PATH that `make dist` sets."""
+    """The PATH that `make dist-host` sets."""
     output_of([REPO_ROOT / "tools/setup-k8s", "helm"], REPO_ROOT)
     return f"{TOOLS}:{clean_environment()['PATH']}:{REPO_ROOT / 'build/k8s/bin'}"
 
@@ -67,6 +79,8 @@ def tools_path() -> str:
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory, tools_path: str) -> Path:
     """A release built from the files that deploy/Containerfile copies, with only the declared build tools."""
+    if MANYLINUX_DIST:
+        return REPO_ROOT / MANYLINUX_DIST
     home = tmp_path_factory.mktemp("release")
     sources = home / "sources"
     copy_sources(sources)
@@ -77,7 +91,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory, tools_path: str) -> Path:
     pip_install(
         sources / ".venv", *PYPROJECT["build-system"]["requires"], *client["build-system"]["requires"]
     )
-    output_of([sources / "tools/dist"], sources, PATH=tools_path)
+    output_of([sources / "tools/dist", "--host"], sources, PATH=tools_path)
     shutil.move(sources / "dist", home)
     shutil.rmtree(sources)
     return home / "dist"
@@ -88,7 +102,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory, dist: Path) -> Path:
     """The bin folder of a virtual environment with both wheels."""
     environment = tmp_path_factory.mktemp("venv")
     venv.create(environment)
-    pip_install(environment, dist / AKV_WHEEL, dist / CLIENT_WHEEL)
+    pip_install(environment, dist / AKV_WHEEL, client_wheel(dist))
     return environment / "bin"
 
 
@@ -104,7 +118,7 @@ def gateway_socket(installed: Path, short_path: Path) -> Iterator[Path]:
 
 
 def test_checksums_cover_the_release(dist: Path) -> None:
-    files = {AKV_WHEEL, CLIENT_WHEEL, CHART}
+    files = {AKV_WHEEL, client_wheel(dist).name, CHART}
     assert {path.name for path in dist.iterdir()} == {*files, "SHA256SUMS"}
     checked = output_of(["sha256sum", "--check", "--strict", "SHA256SUMS"], dist, LC_ALL="C")
     assert set(checked.splitlines()) == {f"{name}: OK" for name in files}
@@ -130,14 +144,15 @@ def test_clients_store_and_load_through_the_installed_gateway(
 
     # The oldest Python and glibc that the wheel's tag promises, and a libstdc++ of that time.
     oldest = REPO_ROOT / "build/oldest-python"
-    packages = ["python=3.10", "sysroot_linux-64=2.28", "libstdcxx-ng=9.5"]
+    packages = ["python=3.10", f"sysroot_linux-{MACHINE.removeprefix('x86_')}=2.28", "libstdcxx-ng=9.5"]
     output_of([REPO_ROOT / "tools/conda-env", oldest, *packages], REPO_ROOT)
     site = tmp_path / "site"
-    pip_install(oldest, "--no-index", "--target", site, dist / CLIENT_WHEEL)
+    pip_install(oldest, "--no-index", "--target", site, client_wheel(dist))
     for name in ("_native.abi3.so", "_native.pyi", "py.typed", "vllm/__init__.py"):
         assert (site / "akv_client" / name).exists()
-    glibc = oldest / "x86_64-conda-linux-gnu/sysroot/lib64"
-    loader, libraries = glibc / "ld-linux-x86-64.so.2", f"{glibc}:{oldest / 'lib'}"
+    glibc = oldest / f"{MACHINE}-conda-linux-gnu/sysroot/lib64"
+    loader = next(glibc.glob("ld-linux-*"))
+    libraries = f"{glibc}:{oldest / 'lib'}"
     python: list[str | Path] = [loader, "--library-path", libraries, oldest / "bin/python"]
     script = "import os; print(os.confstr('CS_GNU_LIBC_VERSION'))"
     assert output_of([*python, "-c", script], tmp_path) == "glibc 2.28\n"
@@ -163,6 +178,18 @@ def test_wheel_contains_native_module_and_protos(installed: Path) -> None:
     assert str(installed.parent) in result.stdout
 
 
+def test_only_rdma_needs_the_rdma_libraries(installed: Path, tmp_path: Path) -> None:
+    # The loader gives up at these empty files, before it finds the host's libraries.
+    for name in ("libibverbs.so.1", "librdmacm.so.1"):
+        (tmp_path / name).touch()
+    broken = {"LD_LIBRARY_PATH": str(tmp_path)}
+    output_of([installed / "akv-softcard", "--version"], tmp_path, **broken)
+    options = ["--transport", "rdma", "--traddr", "127.0.0.1", "--nqn", "nqn.2024-01.io.example:card"]
+    result = run([installed / "akv-nvme", "identify", *options], tmp_path, **broken)
+    assert result.returncode == 1
+    assert "install librdmacm1" in result.stderr
+
+
 def test_client_imports_no_server_dependencies(installed: Path) -> None:
     script = "import sys, akv_client; print(*sys.modules)"
     result = run([installed / "python", "-c", script], installed.parent)
@@ -177,7 +204,8 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     script = "import importlib.metadata as m; print(*(f for f in m.files('akv') if '..' not in f.parts))"
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
-    assert folders == {"akv", "clustercli", "controlplane", "dataplane"}
+    bundled = {"akv.libs", "akv.scripts"} if MANYLINUX_DIST else set()
+    assert folders == {"akv", "clustercli", "controlplane", "dataplane", *bundled}
     assert not (installed / "akv-loadgen").exists()
 
 
