@@ -1,5 +1,5 @@
 // Lets a module built on Debian 12 load with the glibc and libstdc++ of manylinux_2_28. It replaces the three
-// newer symbols that the headers would use; `make dist` fails if another one appears.
+// newer symbols that the headers would use; the packaging tests fail if another one appears.
 // Include it in one translation unit only.
 #pragma once
 
