@@ -6,6 +6,7 @@ reuses the objects of the development build.
 
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -143,6 +144,8 @@ def test_clients_store_and_load_through_the_installed_gateway(
 ) -> None:
     output_of([installed / "python", SCENARIOS, "installed", gateway_socket], tmp_path)
 
+    glibc_minors = re.findall(r"manylinux_2_(\d+)", client_wheel(dist).name)
+    assert min(map(int, glibc_minors)) <= 28
     # The oldest Python and glibc that the wheel's tag promises, and a libstdc++ of that time.
     oldest = REPO_ROOT / "build/oldest-python"
     packages = ["python=3.10", f"sysroot_linux-{MACHINE.removeprefix('x86_')}=2.28", "libstdcxx-ng=9.5"]

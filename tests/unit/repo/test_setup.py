@@ -20,6 +20,7 @@ LOCKS = {
     "requirements.lock": PYPROJECT["project"]["dependencies"] + GROUPS["build"],
     "requirements-dev.lock": GROUPS["dev"],
     "requirements-conda.lock": GROUPS["conda"],
+    "requirements-dist.lock": GROUPS["build"] + GROUPS["dist"],
     "requirements-plots.lock": GROUPS["plots"],
 }
 PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)
