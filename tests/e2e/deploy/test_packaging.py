@@ -190,7 +190,7 @@ def test_only_rdma_needs_the_rdma_libraries(installed: Path, tmp_path: Path) -> 
     output_of([installed / "akv-softcard", "--version"], tmp_path, **broken)
     options = ["--transport", "rdma", "--traddr", "127.0.0.1", "--nqn", "nqn.2024-01.io.example:card"]
     result = run([installed / "akv-nvme", "identify", *options], tmp_path, **broken)
-    assert result.returncode == 1
+    assert result.returncode == 3
     assert "install librdmacm1" in result.stderr
 
 
