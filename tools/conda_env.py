@@ -93,3 +93,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    # A thread of py-rattler that is still finishing would abort the interpreter's normal shutdown.
+    sys.stdout.flush()
+    os._exit(0)
