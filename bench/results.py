@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import platform
 import re
-import statistics
 import shutil
+import statistics
 import subprocess
 from collections.abc import Iterable
 from datetime import UTC, datetime
