@@ -26,7 +26,8 @@ TEST_F(KvKeys, FingerprintsMatchVectors) {
     std::vector<PlannedCard> cards;
     for (std::size_t i = 0; i < serials.size(); ++i)
       cards.push_back({row["slots"][i]["slot"].get<std::uint8_t>(), serials[i]});
-    EXPECT_EQ(plan_fingerprint(row["num_dbs"].get<std::uint32_t>(), cards), row["fingerprint"]);
+    EXPECT_EQ(plan_fingerprint(row["num_dbs"].get<std::uint32_t>(), cards),
+              row["fingerprint"].get<std::string>());
   }
 }
 

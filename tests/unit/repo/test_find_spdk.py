@@ -1,6 +1,7 @@
 """The build's search for SPDK, against pkg-config files and empty libraries."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -40,6 +41,9 @@ def install_spdk(prefix: Path, version: tuple[int, int] = (26, 9)) -> str:
 def configure(folder: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     (folder / "CMakeLists.txt").write_text(PROJECT)
     environment = {"PATH": os.environ["PATH"], "PKG_CONFIG_LIBDIR": os.devnull, **variables}
+    # conda-forge's pkg-config is a script that adds its own modules, whatever PKG_CONFIG_LIBDIR says.
+    if unwrapped := shutil.which("pkg-config.bin"):
+        environment["PKG_CONFIG"] = unwrapped
     command: list[str | Path] = ["cmake", "-S", folder, "-B", folder / "build", "-G", "Ninja"]
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
 
