@@ -18,6 +18,9 @@ void serve_hits(int socket) {
       header.length = 9;
       wire::store(wire::store(wire::store(frame.data(), header), uint64_t{1}), uint8_t{1});
       send(socket, frame.data(), sizeof header + header.length, MSG_NOSIGNAL);
+    } else if (header.opcode == wire::report) {  // Of a lookup that was cancelled before it was sent.
+      wire::Report ignored;
+      recv(socket, &ignored, sizeof ignored, MSG_WAITALL);
     }
   }
 }
