@@ -50,6 +50,8 @@ SHIM_MARGIN = 15.0
 DEAD_STREAM_SECONDS = 60.0
 
 SHIM_MODULE = "controlplane.agent.shards.shim"
+# Python builds for old glibc, such as conda's, lack posix_spawn's `setsid`. The program keeps the process ID.
+_SETSID = "/usr/bin/setsid"
 
 _STATES = {
     Phase.STARTING: agent_pb2.SHARD_STATE_STARTING,
@@ -304,15 +306,14 @@ def launch_shim(directory: ShardDir) -> ProcessId | None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
     errors = str(directory.path / SHIM_ERRORS)
     pid = os.posix_spawn(
-        sys.executable,
-        [sys.executable, "-P", "-m", SHIM_MODULE, str(directory.path)],
+        _SETSID,
+        [_SETSID, sys.executable, "-P", "-m", SHIM_MODULE, str(directory.path)],
         {**os.environ, DIRECTORY_VARIABLE: str(directory.path)},
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
             (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
             (os.POSIX_SPAWN_OPEN, 2, errors, flags, 0o600),
         ],
-        setsid=True,
     )
     process = identify(pid)
     if process is None:
