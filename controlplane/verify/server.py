@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -188,7 +189,7 @@ class Server:
             raise RequestError(f"TLS with {self.name} failed; {fix}") from error
         except (aiohttp.ClientError, HttpProcessingError) as error:
             fix = "check its URL, and that vLLM is running"
-            raise RequestError(f"cannot reach {self.name} ({type(error).__name__}); {fix}") from error
+            raise RequestError(f"cannot reach {self.name} ({_describe(error)}); {fix}") from error
         except ValidationError as error:
             fix = "check that it is vLLM, with the same version of akv-client"
             raise RequestError(f"{self.name} answered {path} in an unknown format; {fix}") from error
@@ -205,3 +206,14 @@ class Server:
         for secret in filter(None, (self._api_key, urlsplit(self._url).hostname)):
             text = text.replace(secret, "***")
         return repr(text[:_MAX_QUOTED_CHARACTERS])
+
+
+def _describe(error: Exception) -> str:
+    """Name a connection's failure. aiohttp's own text has the address, which a report must not contain."""
+    if isinstance(error, aiohttp.InvalidURL):
+        return "invalid URL"
+    if isinstance(error, aiohttp.ClientConnectorDNSError):
+        return "unknown host"
+    if isinstance(error, aiohttp.ClientOSError) and error.errno:
+        return os.strerror(error.errno).lower()
+    return "no complete HTTP response"

@@ -1,5 +1,7 @@
 """`akv verify` against servers that refuse it, or are not vLLM."""
 
+import socket
+
 import pytest
 from aiohttp import test_utils, web
 
@@ -37,3 +39,10 @@ async def test_error_has_neither_key_nor_address(status: int, repeats: int, mess
             await measure([str(server.make_url(""))], Options(api_key="hunter2"), lambda *_: None)
     assert "hunter2" not in str(error.value)
     assert server.host not in str(error.value)
+
+
+async def test_closed_port_is_explained() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(RequestError, match="connection refused"):
+            await measure([f"http://127.0.0.1:{closed.getsockname()[1]}"], Options(), lambda *_: None)
