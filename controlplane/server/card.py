@@ -3,27 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import math
 import os
 import pwd
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from controlplane.base.addresses import HostPort
-from controlplane.server.child import Child, Output
+from controlplane.base.bounded_command import CommandError, run_bounded
+from controlplane.base.tasks import until_first
+from controlplane.local.process import find_program
+from controlplane.server.child import POLL_SECONDS, Child, Output
 from controlplane.server.contents import read_label
 from controlplane.server.drives import Drive, locate
 from controlplane.server.errors import ServerError
 
 _ALIASES = Path("/dev/akv")
+_STATS_SECONDS = 5.0
+_MAX_STATS_BYTES = 1 << 20
 
 
 class Card(Child):
-    """Looks for its drive before every start.
+    """Looks for its drive before every start, and is restarted if it hangs or the drive is removed.
 
     Args:
         drive: A formatted drive.
+        card_id: The name of its record.
         endpoint: Address to listen on.
         records: The host's directory of card records.
         options: Further arguments of `akv-softcard serve`.
@@ -34,6 +43,7 @@ class Card(Child):
     def __init__(
         self,
         drive: Drive,
+        card_id: str,
         endpoint: HostPort,
         records: Path,
         options: Sequence[str],
@@ -46,11 +56,28 @@ class Card(Child):
         self.path = drive.path
         self.endpoint = endpoint
         self._records = records
-        self._options = [f"--listen={endpoint}", *options]
+        self._id = card_id
+        self._options = [f"--id={card_id}", f"--listen={endpoint}", *options]
         self._user = user
+
+    async def stats(self) -> dict[str, Any] | None:
+        """Return the card's counters (docs/reference/softcard.md), or None if it does not answer."""
+        command = [find_program("akv-softcard"), "ctl", f"--state-dir={self._records}", f"--id={self._id}"]
+        try:
+            result = await run_bounded([*command, "stats"], _STATS_SECONDS, _MAX_STATS_BYTES)
+            return dict(json.loads(result.output))
+        except (CommandError, ValueError):
+            return None
+
+    async def is_live(self) -> bool:
+        return await self.stats() is not None
 
     async def _run_once(self) -> str:
         self.path = await asyncio.to_thread(locate, self.drive)
+        # A card is silent while it reads its index, and a restart would only begin that again.
+        return await until_first(self._serve(), self._wait_hung(math.inf), _wait_removed(self.path))
+
+    async def _serve(self) -> str:
         if self._user is None:
             return await self._execute(self._command(self.path))
         with _lend(self.drive, self.path, self._user) as (alias, descriptor):
@@ -58,6 +85,17 @@ class Card(Child):
 
     def _command(self, path: Path) -> list[str]:
         return [*self.drive.card_command(path, self._records), *self._options]
+
+
+async def _wait_removed(path: Path) -> str:
+    """Return the reason once the file is deleted, or the kernel has removed the device's node."""
+    descriptor = os.open(path, os.O_PATH)
+    try:
+        while (await asyncio.to_thread(os.fstat, descriptor)).st_nlink:  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(POLL_SECONDS)
+    finally:
+        os.close(descriptor)
+    return f"{path} was removed"
 
 
 @contextmanager

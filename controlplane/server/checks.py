@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import grp
-import json
 import stat
 import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.units import format_bytes
 from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
 from controlplane.cluster.status.alarms import gateway_alarms
-from controlplane.local.process import find_program
 from controlplane.model.alarms import Alarm
 from controlplane.server.card import Card
 from controlplane.server.child import Child
@@ -23,8 +20,6 @@ from controlplane.server.server import Server
 
 # Engines rarely store smaller values.
 _SMALL_BLOCK_BYTES = 256 << 10
-_STATS_SECONDS = 5.0
-_MAX_STATS_BYTES = 1 << 20
 
 
 def list_alarms(server: Server, gateway: Gateway, problems: Mapping[Child, str]) -> list[Alarm]:
@@ -77,11 +72,8 @@ def check_socket(path: Path) -> Finding:
 async def _check_card(server: Server, card: Card, problem: str | None) -> Finding:
     if problem is not None:
         return failed(card.name, problem, _card_remedy(server))
-    command = [find_program("akv-softcard"), "ctl", f"--state-dir={server.paths.card_records}"]
-    command += [f"--id=xdp{server.cards.index(card)}", "stats"]
-    try:
-        stats = json.loads((await run_bounded(command, _STATS_SECONDS, _MAX_STATS_BYTES)).output)
-    except (CommandError, ValueError):
+    stats = await card.stats()
+    if stats is None:
         return failed(card.name, f"the card on {card.path} does not answer", _card_remedy(server))
     text = f"{format_bytes(card.drive.label.capacity)} on {card.path}{_restart_note(card)}"
     if stats["io_engine"] != "io_uring":

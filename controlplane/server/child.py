@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from controlplane.base.backoff import Backoff
+from controlplane.base.backoff import Backoff, Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd import child_guard
@@ -26,6 +26,8 @@ _MAX_BACKOFF_SECONDS = 30.0
 _STABLE_SECONDS = 60.0
 # A card gives up on its drive after 12 s.
 _STOP_SECONDS = 15.0
+HANG_SECONDS = 30.0
+POLL_SECONDS = 2.0
 
 Output = Callable[[str], None]
 
@@ -58,6 +60,19 @@ class Child(ABC):
             delay = backoff.next()
             log.warning("Process is down", name=self.name, reason=self.last_failure, retry_s=round(delay, 1))
             await asyncio.sleep(delay)
+
+    @abstractmethod
+    async def is_live(self) -> bool:
+        """Return True if the process answers."""
+
+    async def _wait_hung(self, startup_seconds: float) -> str:
+        """Return the reason once the process stops answering, or has not begun to in `startup_seconds`."""
+        deadline = Deadline(startup_seconds)
+        while not deadline.expired:
+            await asyncio.sleep(POLL_SECONDS)
+            if await self.is_live():
+                deadline = Deadline(HANG_SECONDS)
+        return "stopped responding"
 
     @abstractmethod
     async def _run_once(self) -> str:
@@ -108,5 +123,6 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         if process.returncode is None:
             with suppress(ProcessLookupError, TimeoutError):
+                process.send_signal(signal.SIGCONT)  # A suspended process handles no SIGTERM.
                 process.send_signal(number)
                 await asyncio.wait_for(process.wait(), _STOP_SECONDS)

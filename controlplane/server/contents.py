@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import re
 import shutil
@@ -32,6 +33,7 @@ _MAX_SAMPLES = 65536
 _PROGRESS_SECONDS = 5.0
 _BLKID_SECONDS = 30.0
 _BLKID_AMBIVALENT = 8
+_BLKROGET = 0x125E  # linux/fs.h
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,12 @@ def size_of(path: Path) -> int:
     """Return the size of a device or file in bytes."""
     with path.open("rb") as drive:
         return drive.seek(0, os.SEEK_END)
+
+
+def is_read_only(device: Path) -> bool:
+    """Return True if the kernel refuses writes to a device, whatever the mode of its node."""
+    with device.open("rb") as drive:
+        return any(fcntl.ioctl(drive, _BLKROGET, bytes(4)))
 
 
 def is_busy(device: Path) -> bool:

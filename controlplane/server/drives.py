@@ -181,6 +181,8 @@ def _inspect(path: Path) -> Label | None:
         raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
     if not path.exists():
         return None
+    if path.is_block_device() and contents.is_read_only(path):
+        raise ServerError(f"{path} is read-only; run `blockdev --setrw {path}`, or name another drive")
     label = contents.read_label(path)
     if label is not None:  # It may be busy, because the installer can run while the card does.
         contents.require_no_signature(path)

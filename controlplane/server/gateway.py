@@ -13,7 +13,6 @@ import aiohttp
 import yaml
 from akv.v1 import dataplane_pb2
 
-from controlplane.base.backoff import Deadline
 from controlplane.base.config.gateway import load_gateway_config
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
@@ -32,7 +31,6 @@ _POLL_SECONDS = 2.0
 # Two probes and a status call must fit into clustercli's deadline.
 _PROBE_SECONDS = 3.0
 _STARTUP_SECONDS = 120.0
-_HANG_SECONDS = 30.0
 _NO_CERTIFICATE = "-"
 
 
@@ -54,15 +52,7 @@ class GatewayProcess(Child):
         return False
 
     async def _run_once(self) -> str:
-        return await until_first(self._execute(self._command), self._wait_hung())
-
-    async def _wait_hung(self) -> str:
-        deadline = Deadline(_STARTUP_SECONDS)
-        while not deadline.expired:
-            await asyncio.sleep(_POLL_SECONDS)
-            if await self.is_live():
-                deadline = Deadline(_HANG_SECONDS)
-        return "stopped responding"
+        return await until_first(self._execute(self._command), self._wait_hung(_STARTUP_SECONDS))
 
 
 class Gateway:
@@ -77,22 +67,25 @@ class Gateway:
         write_atomically(config_file, header + yaml.safe_dump(settings), 0o644)
         self.config = config = load_gateway_config(config_file)
         self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
+        self.dataplane = GatewayProcess(
+            "akv-dataplane", "dataplane.main", config_file, config.dataplane_probes, output
+        )
         self.processes = [
-            GatewayProcess("akv-dataplane", "dataplane.main", config_file, config.dataplane_probes, output),
+            self.dataplane,
             GatewayProcess(
                 "akv-gateway", "controlplane.apps.akv_gateway", config_file, config.metrics, output
             ),
         ]
         self.reports = ReportTable(time.monotonic())
-        self._dataplane = DataplaneClient(config.dataplane_socket)
+        self._client = DataplaneClient(config.dataplane_socket)
 
     async def close(self) -> None:
-        await self._dataplane.close()
+        await self._client.close()
 
     async def status(self) -> dataplane_pb2.GetStatusResponse | None:
         """Return the dataplane's status, or None if it does not answer."""
         try:
-            return await self._dataplane.get_status()
+            return await self._client.get_status()
         except DataplaneError:
             return None
 

@@ -71,7 +71,10 @@ class Server:
             if not await process.is_live():
                 problems[process] = _stop_reason(process) or "it does not answer"
         status = await self.gateway.status()
-        states = {card.serial: card for card in status.cards} if status is not None else {}
+        if status is None:
+            problems.setdefault(self.gateway.dataplane, "it does not answer")
+            return problems
+        states = {card.serial: card for card in status.cards}
         for card in self.cards:
             state = states.get(card.serial)
             if state is None or not state.active:
@@ -111,7 +114,6 @@ class Server:
 
     def _card(self, number: int, drive: Drive, output: Output) -> Card:
         options = [
-            f"--id=xdp{number}",
             f"--dhchap-secret-file={self.secret_file}",
             f"--max-keys={self.budget.max_keys(drive.label.capacity)}",
             f"--receive-memory={self.budget.receive_memory}",
@@ -121,7 +123,9 @@ class Server:
             endpoint = self._loopback_endpoint(port)
         else:
             endpoint = HostPort(self.options.cluster_address, port)
-        return Card(drive, endpoint, self.paths.card_records, options, self.options.card_user, output)
+        return Card(
+            drive, f"xdp{number}", endpoint, self.paths.card_records, options, self.options.card_user, output
+        )
 
     def _loopback_endpoint(self, preferred_port: int) -> HostPort:
         """Give each further directory an address of its own, so that servers do not compete for ports."""

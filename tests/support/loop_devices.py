@@ -21,8 +21,9 @@ def write_at(path: Path, offset: int, data: bytes) -> None:
 
 
 @contextmanager
-def loop_device(image: Path) -> Iterator[Path]:
-    name = subprocess.check_output(["losetup", "--find", "--show", image], text=True, timeout=60).strip()
+def loop_device(image: Path, *options: str) -> Iterator[Path]:
+    command = ["losetup", "--find", "--show", *options, str(image)]
+    name = subprocess.check_output(command, text=True, timeout=60).strip()
     try:
         yield Path(name)
     finally:

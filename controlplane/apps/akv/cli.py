@@ -116,7 +116,7 @@ def _add_serve_options(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "drives",
         nargs="*",
-        type=Path,
+        type=_drive,
         metavar="DRIVE",
         help="blank block device, file or directory (default: the drives of the last run, or a file in DIR)",
     )
@@ -315,6 +315,15 @@ def _rate(text: str) -> float:
     if not 0.001 <= rate <= 10**9:
         raise argparse.ArgumentTypeError(f"expected a positive number such as 0.5 or 8000, got {text!r}")
     return rate
+
+
+def _drive(text: str) -> Path:
+    """Refuse the two spellings whose meaning `Path` would change."""
+    if not text:
+        raise argparse.ArgumentTypeError("the name is empty; name a device, a file or a directory")
+    if text.endswith("/") and not Path(text).is_dir():
+        raise argparse.ArgumentTypeError(f"the directory {text} does not exist; create or mount it")
+    return Path(text)
 
 
 def _capacity(text: str) -> int:

@@ -35,6 +35,8 @@ def run(arguments: argparse.Namespace) -> int:
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
     if arguments.prepare:
+        if not arguments.drives:
+            raise ServerError("--prepare needs the drives; name them")
         paths.state.mkdir(parents=True, exist_ok=True)
         for drive in choose_drives(arguments.drives, arguments.capacity, paths.state):
             print(f"Card:    {drive.label.serial}  {format_bytes(drive.label.capacity)}  {drive.path}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import akv_client
@@ -35,7 +36,8 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
             assert client.put(["key"], [b"value"]) == [akv_client.Status.OK]
         children = psutil.Process(server.pid).children()
         for child in children:
-            child.kill()
+            with suppress(psutil.NoSuchProcess):  # The server also runs short commands.
+                child.kill()
         wait_until(lambda: not any(child.is_running() for child in children), "the children are reaped")
         wait_hit(short_path)
 

@@ -68,3 +68,10 @@ def test_card_is_found_when_its_name_belongs_to_another_device(device: Path, tmp
     [drive] = choose_drives([device], None, tmp_path)
     with loop_device(sparse_file(tmp_path / "other", SIZE)) as other:
         assert locate(replace(drive, path=other)) == device
+
+
+def test_read_only_device_leaves_the_other_drives_unchanged(tmp_path: Path) -> None:
+    image = sparse_file(tmp_path / "image", SIZE)
+    with loop_device(image, "--read-only") as device, pytest.raises(ServerError, match="read-only"):
+        choose_drives([tmp_path / "new", device], SIZE, tmp_path)
+    assert list(tmp_path.iterdir()) == [image]

@@ -13,6 +13,8 @@ from tests.support.akv_command import run_akv, write_trace
 @pytest.mark.parametrize(
     ("command", "message"),
     [
+        ("serve unmounted/", "does not exist"),
+        ("serve --prepare", "needs the drives"),
         ("serve --capacity lots", "such as 512M"),
         ("serve --capacity 1K", "at least 16M"),
         ("serve --capacity 1.5G", "whole-number"),
