@@ -1,5 +1,7 @@
 # Builds one test program per folder, from <part>/*_test.cpp.
 include(GoogleTest)
+# conda-forge's GoogleTest runs with a newer libstdc++ than the one that its GCC links against.
+add_link_options(LINKER:--allow-shlib-undefined)
 
 # Absolute paths are confined to this object, so that ccache hits across clones.
 add_library(akv_test_paths STATIC paths.cpp)
