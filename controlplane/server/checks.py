@@ -44,8 +44,10 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
             findings.append(failed(process.name, problems[process], _log_remedy(server)))
         else:
             findings.append(ok(process.name, f"running{_restart_note(process)}"))
+    status = None if gateway.dataplane in problems else await gateway.status()
+    errors = {card.serial: card.metrics["errors_total"] for card in status.cards} if status else {}
     findings += await asyncio.gather(
-        *(_check_card(server, card, problems.get(card)) for card in server.cards)
+        *(_check_card(server, card, problems.get(card), errors.get(card.serial, 0)) for card in server.cards)
     )
     findings.append(_check_index(server))
     findings.append(check_socket(Path(gateway.config.client_socket)))
@@ -69,13 +71,16 @@ def check_socket(path: Path) -> Finding:
     return ok("socket", f"{path} (open to the group {group})")
 
 
-async def _check_card(server: Server, card: Card, problem: str | None) -> Finding:
+async def _check_card(server: Server, card: Card, problem: str | None, errors: int) -> Finding:
     if problem is not None:
         return failed(card.name, problem, _card_remedy(server))
     stats = await card.stats()
     if stats is None:
         return failed(card.name, f"the card on {card.path} does not answer", _card_remedy(server))
     text = f"{format_bytes(card.drive.label.capacity)} on {card.path}{_restart_note(card)}"
+    if errors:
+        failures = f"{errors:,} of its commands have failed since the gateway started"
+        return warning(card.name, f"{text}; {failures}", _card_remedy(server))
     if stats["io_engine"] != "io_uring":
         remedy = "allow io_uring for the drive's full speed (docs/deploy/storage-server.md)"
         return warning(card.name, f"{text}; it uses blocking I/O", remedy)

@@ -14,6 +14,8 @@ from urllib.request import urlopen
 import akv_client
 import pytest
 
+from controlplane.base.server_paths import ServerPaths
+from controlplane.local.process import find_program
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import Program, wait_until
@@ -31,6 +33,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     short_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options = ("serve", "--dir", short_path, "--capacity", "32M")
+    records = ServerPaths(short_path, short_path).card_records
     with start_akv(*options) as server:
         server.wait_line("Ready", START_TIMEOUT)
         transfer_config = json.loads(shlex.split(server.wait_line("vllm serve"))[-1])
@@ -44,6 +47,12 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
                 return clients == [1] and stats["usage"][0]["used_bytes"] > 0
 
             wait_until(stats_show_the_client, "stats show the client and its blocks", START_TIMEOUT)
+            control = [find_program("akv-softcard"), "ctl", f"--state-dir={records}", "--id=xdp0"]
+            subprocess.run([*control, "fault", "retrieve", "error", "count=1"], check=True, timeout=60)
+            count_hits(client, blocks)
+        wait_until(
+            lambda: "have failed" in str(printed_command(server, "doctor")), "doctor warns", START_TIMEOUT
+        )
         wait_until(lambda: printed_command(server, "doctor")["failed"] == 0, "doctor passes", START_TIMEOUT)
         with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as metrics:
             assert b"xkv_gateway_" in metrics.read()
