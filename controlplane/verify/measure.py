@@ -125,7 +125,7 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
 
     Raises:
         RequestError: A server did not answer its first requests. Later failures are part of the evidence.
-        ValueError: The context is too short.
+        ValueError: The context is too short, or an engine was named twice.
     """
     # vLLM closes idle connections, which could fail a request that reuses one.
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
@@ -138,6 +138,8 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
             evidence.replicas.append(replica)
             if replica.report and replica.report.connected:
                 engines[server] = replica.report.engine
+        if len({engine.instance for engine in engines.values()}) < len(engines):
+            raise ValueError("two URLs lead to the same engine; name each replica once, by its own URL")
         try:
             if engines:
                 await _Session(engines, options.max_context, evidence, progress).run()

@@ -243,4 +243,9 @@ def _check_stress(evidence: Evidence) -> Verdict:
     evicted = [case for case in cases if case.restored and not case.restored[0].report.sources.device]
     if spared := sorted({case.server for case in cases} - {case.server for case in evicted}):
         return Verdict(Status.NOT_CHECKED, f"The device cache of {', '.join(spared)} did not overflow.")
-    return Verdict(Status.PASSED, f"The flood pushed {len(evicted)} prompts off the device. {verdict.detail}")
+    read = [case for case in cases if any(run.report.sources.cards for run in case.restored)]
+    if unread := sorted({case.server for case in cases} - {case.server for case in read}):
+        detail = f"The cards were too small or too busy to keep any of the flood of {', '.join(unread)}."
+        return Verdict(Status.NOT_CHECKED, detail)
+    counts = f"Of {len(cases)} prompts, {len(evicted)} left the device and {len(read)} came from the cards."
+    return Verdict(Status.PASSED, f"{counts} {verdict.detail}")

@@ -52,6 +52,7 @@ class EngineInfo:
         block_tokens: The distance between the positions at which a restore can end.
         max_tokens: The longest context that the engine can both serve and restore.
         device_capacity: An upper bound of the tokens that the device's cache holds.
+        instance: A random id, which reveals two URLs of one engine.
     """
 
     version: str
@@ -63,6 +64,7 @@ class EngineInfo:
     device_capacity: int
     loads: bool
     stores: bool
+    instance: str = field(default_factory=_random_part)
 
 
 @dataclass

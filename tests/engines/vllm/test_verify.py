@@ -4,7 +4,7 @@ import pytest
 from akv_client.offload.probe import ProbeSalt
 
 from bench.vllm.server import VllmServer
-from tests.support.akv_command import run_verify
+from tests.support.akv_command import run_akv, run_verify
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
 ONE_LENGTH = ("--max-context", 3 * BLOCK)
@@ -29,6 +29,11 @@ def test_different_fingerprints_are_named(
     assert passed == {"connection", "source", "outputs"}
     assert "weight files" in causes["fingerprints"]
     assert "--dtype" not in causes["fingerprints"]
+
+
+def test_one_engine_is_not_two_replicas(engine: VllmServer, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_akv("verify", engine.url, engine.url.replace("127.0.0.1", "localhost")) == 2
+    assert "same engine" in capsys.readouterr().err
 
 
 def test_server_without_the_connector_fails(testbed: VllmTestbed) -> None:

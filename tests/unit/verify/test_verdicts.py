@@ -167,6 +167,14 @@ def test_stress_needs_an_overflow_and_a_restore(restored: list[Run], status: Sta
     assert verdicts(healthy(), stress=[flooded])["stress"].status is status
 
 
+def test_stress_needs_a_restore_from_the_cards_on_every_server() -> None:
+    stored = replace(healthy(), restored=[run(host=WHOLE), run(cards=WHOLE)])
+    dropped = replace(healthy(), restored=[run(host=WHOLE), run()])
+    assert "1 came from the cards" in verdicts(healthy(), stress=[stored, dropped])["stress"].detail
+    stress = [stored, replace(dropped, server="two")]
+    assert verdicts(healthy(), healthy("two"), stress=stress)["stress"].status is Status.NOT_CHECKED
+
+
 @pytest.mark.parametrize(
     ("context", "block", "lengths"),
     [(131_072, 16, [2056, 16_376, 131_064]), (32_768, 2096, [4200, 10_488, 31_448]), (80, 32, [72])],
