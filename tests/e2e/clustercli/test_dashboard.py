@@ -252,8 +252,10 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
         assert re.search(rf"{re.escape(HOSTILE_NAMESPACE)} +{ratio} ", table)
         assert re.search(r"filler +no lookups", table)
         expect(page.locator("#cache tr", has_text=HOSTILE_NAMESPACE).first).to_contain_text(ratio)
-        assert re.search(r"lookup_absent +\d", table)
-        expect(page.locator("#cache tr", has_text="lookup_absent")).to_contain_text(HOSTILE_NAMESPACE)
+        # Another test kills a card, which might then hold any block.
+        reason = "lookup_absent" if all(card.running for card in cluster.cards) else "lookup_unavailable"
+        assert re.search(rf"{reason} +\d", table), table
+        expect(page.locator("#cache tr", has_text=reason)).to_contain_text(HOSTILE_NAMESPACE)
         expect(page.locator("#cache tr", has_text="<i>a</i>")).to_contain_text("differs: dtype=none")
         expect(page.locator("#cache .charts")).to_contain_text(ratio)
         # The filler's random keys choose its card, and the cards' usage is cached for some seconds.
