@@ -72,6 +72,7 @@ void FileStore::finish_puts(bool wait) noexcept {
     if (!file_.finish_write()) return retry_individually();
     for (bool last = false; !last; staged_.pop_front()) {
       apply(staged_.front().record.entry, in_use_.back());
+      bytes_stored_ += staged_.front().put->value.size;
       staged_.front().put->status = nvme::kSuccess;
       last = staged_.front().ends_write;
     }

@@ -48,6 +48,7 @@ StoreStats FileStore::stats() const noexcept {
           .corrupt = corrupt_,
           .index_bytes = index_.memory_bytes() + policy_.memory_bytes(),
           .max_keys = max_keys_,
+          .bytes_stored = bytes_stored_,
           .file_bytes_written = bytes_written_,
           .io_engine = file_.ring() != nullptr ? "io_uring" : "threads",
           .eviction_age = policy_.eviction_age()};
@@ -99,6 +100,7 @@ nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key, co
     errno = 0;
     if (const auto record = ensure_space(bytes) ? append(kind, key, value) : std::nullopt) {
       apply(*record, in_use_.back());
+      bytes_stored_ += value.size;
       return nvme::kSuccess;
     }
     const int error = errno;

@@ -210,6 +210,7 @@ class FileStore final : public Store {
   std::size_t unsent_{0};                 // staged records that belong to no write yet
   std::uint64_t last_sequence_{0};
   std::uint64_t gaps_{0};  // unreadable ranges skipped by recovery
+  std::atomic<std::uint64_t> bytes_stored_{0};
   std::atomic<std::uint64_t> bytes_written_{0};
 
   LogRateLimiter write_error_log_;

@@ -35,7 +35,8 @@ struct StoreStats {
   std::uint64_t corrupt{0};             // entries dropped after failing verification
   std::uint64_t index_bytes{0};         // RAM used by the index
   std::uint64_t max_keys{0};            // 0: limited only by capacity
-  std::uint64_t file_bytes_written{0};  // records appended since startup, including moves
+  std::uint64_t bytes_stored{0};        // of a file: values that hosts stored since startup
+  std::uint64_t file_bytes_written{0};  // every write to the file since startup
   std::string_view io_engine{"none"};   // of a file: "io_uring" or "threads"
   std::optional<EvictionAge> eviction_age{};
 };

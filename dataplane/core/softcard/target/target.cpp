@@ -270,6 +270,7 @@ nlohmann::ordered_json Target::stats() const {
           {"capacity", store.capacity},
           {"evictions", store.evictions},
           {"moves", store.moves},
+          {"bytes_stored", store.bytes_stored},
           {"file_bytes_written", store.file_bytes_written},
           {"io_engine", store.io_engine},
           {"corrupt", store.corrupt},
