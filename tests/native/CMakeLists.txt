@@ -33,6 +33,8 @@ foreach(part base nvme transport card kv arena gateway softcard client)
   target_link_libraries(${part}_tests PRIVATE akv_${part} akv_test_paths GTest::gtest_main)
   gtest_discover_tests(${part}_tests DISCOVERY_MODE PRE_TEST PROPERTIES TIMEOUT 120)
 endforeach()
+# The power-cut test observes what the store really writes and syncs.
+target_link_options(softcard_tests PRIVATE LINKER:--wrap=pwritev LINKER:--wrap=fdatasync)
 
 # Compiles the fuzz targets to catch API changes. Linking them needs Clang; see tools/fuzz.
 file(GLOB sources CONFIGURE_DEPENDS ${CMAKE_SOURCE_DIR}/tests/fuzz/*_fuzz.cpp)

@@ -3,10 +3,10 @@ pkg_check_modules(URING REQUIRED IMPORTED_TARGET liburing>=2.3)
 add_library(akv_softcard STATIC
             cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp cli/stop_signals.cpp
             common/faults.cpp
-            store/async_store.cpp store/card_file.cpp store/drive_health.cpp store/drive_monitor.cpp
-            store/eviction_age.cpp store/eviction_policy.cpp store/file_batch.cpp store/file_read.cpp
-            store/file_reclaim.cpp store/file_recovery.cpp store/file_store.cpp store/io_ring.cpp
-            store/key_index.cpp store/memory_store.cpp
+            store/async_store.cpp store/card_file.cpp store/card_layout.cpp store/drive_health.cpp
+            store/drive_monitor.cpp store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
+            store/io_ring.cpp store/key_index.cpp store/log_reader.cpp store/log_writer.cpp
+            store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
             target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
             target/identify.cpp target/kv_commands.cpp target/rdma_connection.cpp target/rdma_listener.cpp
             target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp

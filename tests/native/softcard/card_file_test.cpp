@@ -1,4 +1,4 @@
-// Card file creation and validation of foreign, truncated and forged files.
+// Card file creation, changes of its settings, and foreign, truncated and forged files.
 #include <functional>
 
 #include "softcard/fixtures.hpp"
@@ -46,54 +46,140 @@ TEST(FileStore, RejectsFileWithZeroPrefix) {
   EXPECT_EQ(std::string(std::istreambuf_iterator<char>(file), {}), image);
 }
 
-TEST(FileStore, RejectsTruncatedFile) {
-  const Directory directory;
-  {
-    const FileStore created(spec(directory.file()));
+// A full card that restarts after a change to `card` or to its file.
+class ChangedCard : public FileModes {
+ protected:
+  ChangedCard() { fill(); }
+
+  // Stores new values until the card evicts.
+  void fill() {
+    FileStore store(card);
+    for (; store.stats().evictions == 0; ++stored)
+      ASSERT_EQ(store.put(key_of(std::to_string(stored)), value_of(8000, stored)), nvme::kSuccess);
+    before = store.stats();
   }
-  const auto whole = fs::file_size(directory.file());
-  for (const auto size : {whole - 1, whole / 2, kSuperblockBytes}) {
-    fs::resize_file(directory.file(), size);
-    try {
-      const FileStore store(spec(directory.file()));
-      ADD_FAILURE() << "opened with " << size << " bytes";
-    } catch (const std::runtime_error& error) {
-      EXPECT_NE(std::string(error.what()).find("is truncated"), std::string::npos) << error.what();
-    }
+  void expect_kept() {
+    FileStore store(card);
+    ASSERT_EQ(store.stats().keys, before.keys);
+    for (auto number = static_cast<unsigned>(stored - before.keys); number < stored; ++number)
+      expect_value(store, std::to_string(number), 8000, number);
+  }
+  void expect_emptied(std::string_view reason) {
+    const auto found = read_struct<Superblock>(card.path, 0);
+    const auto actual = reason_to_format(found, fs::file_size(card.path), card).value_or("none");
+    EXPECT_NE(actual.find(reason), std::string::npos) << actual;
+    EXPECT_EQ(FileStore(card).stats().keys, 0U);
+    EXPECT_EQ(fs::file_size(card.path), plan_layout(card).file_bytes());
+    fill();
+    expect_kept();
+  }
+  void forge(const std::function<void(Superblock&)>& change) {
+    auto block = read_struct<Superblock>(card.path, 0);
+    change(block);
+    block.crc = superblock_crc(block);
+    write_struct(card.path, 0, block);
+  }
+  void expect_refused_and_untouched() {
+    const auto contents = [this] { return read_at(card.path, 0, fs::file_size(card.path)); };
+    const auto original = contents();
+    EXPECT_THROW(FileStore{card}, std::runtime_error);
+    EXPECT_TRUE(contents() == original);
+  }
+
+  CardFileSpec card{file_spec(512 * kKiB)};
+  unsigned stored{0};
+  StoreStats before;
+};
+INSTANTIATE_TEST_SUITE_P(PageCacheAndDirect, ChangedCard, ::testing::Bool());
+
+TEST_P(ChangedCard, GrowingKeepsTheValuesAndUsesTheSpace) {
+  const auto keys = before.keys;
+  for (const std::uint64_t capacity : {513 * kKiB, 2048 * kKiB}) {
+    card.capacity = capacity;
+    expect_kept();
+    fill();
+    EXPECT_EQ(before.capacity, capacity);
+  }
+  EXPECT_GT(before.keys, 4 * keys);
+  card.capacity = 64 * kKiB * kKiB;  // a new card would have larger segments
+  expect_kept();
+  expect_kept();
+}
+
+TEST_P(ChangedCard, KeepsItsSizeIfTheDriveIsTooSmall) {
+  const auto size = fs::file_size(card.path);
+  card.capacity = std::uint64_t{1} << 56U;
+  expect_kept();
+  EXPECT_EQ(FileStore(card).stats().capacity, size);
+  EXPECT_EQ(fs::file_size(card.path), size);
+}
+
+TEST_P(ChangedCard, ShrinkingEmptiesItForGood) {
+  card.capacity = 300 * kKiB;
+  expect_emptied("--capacity was lowered");
+  card.capacity = 512 * kKiB;
+  expect_kept();
+}
+
+TEST_P(ChangedCard, OnlyTurningDirectOnEmptiesIt) {
+  card.direct = !card.direct;
+  if (card.direct) return expect_emptied("--direct");
+  expect_kept();
+  fill();
+  card.direct = true;
+  expect_kept();
+}
+
+TEST_P(ChangedCard, OnlyLoweringMaxValueEmptiesIt) {
+  card.max_value_bytes *= 2;
+  expect_kept();
+  card.max_value_bytes /= 4;
+  expect_emptied("--max-value was lowered");
+}
+
+TEST_P(ChangedCard, OtherFormatVersionEmptiesIt) {
+  for (const std::uint32_t version : {kFileVersion - 1, kFileVersion + 1}) {
+    forge([version](Superblock& block) { block.version = version; });
+    expect_emptied("format version");
   }
 }
 
-// The CRC is valid, but the fields would cause huge allocations or out-of-range I/O.
-TEST(FileStore, RejectsInconsistentLayout) {
-  const Directory directory;
-  {
-    const FileStore created(spec(directory.file()));
+TEST_P(ChangedCard, TruncationEmptiesIt) {
+  const auto whole = fs::file_size(card.path);
+  for (const std::uint64_t size : {whole - 1, whole / 2, sizeof(Superblock)}) {
+    fs::resize_file(card.path, size);
+    expect_emptied("truncated");
   }
-  const auto good = read_struct<Superblock>(directory.file(), 0);
-  const auto refused = [&](const std::function<void(Superblock&)>& change) {
-    Superblock bad = good;
-    change(bad);
-    bad.crc = crc32c(nvme::wire_bytes(bad).first(offsetof(Superblock, crc)));
-    write_struct(directory.file(), 0, bad);
-    try {
-      const FileStore store(spec(directory.file()));
-      ADD_FAILURE() << "opened";
-    } catch (const std::runtime_error& error) {
-      EXPECT_NE(std::string(error.what()).find("does not match its capacity"), std::string::npos)
-          << error.what();
-    }
-  };
-  refused([](Superblock& block) { block.segments = UINT32_MAX; });
-  refused([](Superblock& block) { block.segment_bytes = 0; });
-  refused([](Superblock& block) {
-    block.segments = UINT32_MAX;
-    block.segment_bytes = 0;
-  });
-  refused([](Superblock& block) { block.segment_bytes = std::uint64_t{1} << 60U; });
-  refused([](Superblock& block) { block.max_value_bytes = UINT32_MAX; });
-  refused([](Superblock& block) { block.max_value_bytes = 0; });
-  write_struct(directory.file(), 0, good);
-  EXPECT_NO_THROW(FileStore(spec(directory.file())));
+}
+
+// These fields would cause huge allocations or out-of-range I/O.
+TEST_P(ChangedCard, DamagedSuperblockEmptiesIt) {
+  const std::function<void(Superblock&)> changes[] = {
+      [](Superblock& block) { block.segments = UINT32_MAX; },
+      [](Superblock& block) { block.segment_bytes = 0; },
+      [](Superblock& block) { block.segment_bytes = std::uint64_t{1} << 60U; },
+      [](Superblock& block) { block.max_value_bytes = UINT32_MAX; },
+      [](Superblock& block) { block.max_value_bytes = 0; },
+      [](Superblock& block) { block.align = 0; }};
+  for (const auto& change : changes) {
+    forge(change);
+    expect_emptied("damaged");
+  }
+  write_at(card.path, offsetof(Superblock, salt), "bad salt");
+  expect_emptied("damaged");
+}
+
+TEST_P(ChangedCard, AnotherCardsFileIsNeverFormatted) {
+  card.serial = "L0P1";
+  card.capacity /= 2;
+  expect_refused_and_untouched();
+  forge([](Superblock& block) { ++block.version; });
+  expect_refused_and_untouched();
+}
+
+TEST_P(ChangedCard, PartitionedDriveIsNoLongerItsOwn) {
+  write_at(card.path, 510, "\x55\xAA");
+  expect_refused_and_untouched();
 }
 
 // The table has valid CRCs but an impossible value size, so recovery must scan the records.

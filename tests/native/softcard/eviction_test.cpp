@@ -303,7 +303,7 @@ TEST_P(FullStore, KeepsItsPropertiesUnderChurn) {
     ASSERT_LE(stats.bytes, kCapacity);
     ASSERT_TRUE(backing() == Backing::file_with_few_keys ? stats.keys > 200 : stats.bytes > kCapacity / 2);
     ASSERT_LE(stats.index_bytes, 32 * kKiB + 220 * stats.keys);
-    ASSERT_LE(stats.file_bytes_written, 5 * stored_bytes);
+    ASSERT_LE(10 * stats.file_bytes_written, 13 * stored_bytes);
   }
   RecordProperty("write_amplification_percent",
                  static_cast<int>(100 * store->stats().file_bytes_written / stored_bytes));

@@ -87,8 +87,8 @@ TEST_P(FileModes, RecoveryReadsTablesAndNotData) {
   EXPECT_EQ(store.stats().bytes, bytes);
   const auto segment = plan_layout(big).segment_bytes;
   const auto segments = plan_layout(big).segments;
-  EXPECT_LT(store.bytes_read(), bytes / 20 + 2 * segment);
-  EXPECT_LE(store.bytes_read(), segments * 3 * kDirectAlign + 2 * segment);
+  EXPECT_LT(store.file().bytes_read(), bytes / 20 + 2 * segment);
+  EXPECT_LE(store.file().bytes_read(), segments * 3 * kDirectAlign + 2 * segment);
 }
 
 TEST_P(FileModes, RetriesFailedWrite) {
@@ -179,8 +179,7 @@ TEST_P(FileModes, CorruptTableFallsBackToScan) {
   EXPECT_FALSE(store.contains(key_of("k1"))) << "evicted despite the corrupt table";
 }
 
-// A transient read error hides the table during one run, so only the record is marked stale. The table is
-// readable again at the next start.
+// A power cut keeps the marks in the records, but loses those in their table.
 TEST_P(FileModes, StaleRecordOverridesTable) {
   {
     FileStore store(file_spec());
@@ -190,20 +189,16 @@ TEST_P(FileModes, StaleRecordOverridesTable) {
       ASSERT_EQ(store.put(key_of("k" + std::to_string(i)), value_of(8000, i)), nvme::kSuccess);
   }
   const auto newer = value_of(900, 1000);
+  const auto layout = plan_layout(file_spec());
+  const auto footer_size = footer_bytes(6, layout.align);
+  const auto footer = read_at(directory_.file(), layout.file_offset(1, 0) - footer_size, footer_size);
   {
-    const auto layout = plan_layout(file_spec());
-    unsigned headers_and_trailers = layout.segments;
-    for (std::uint32_t i = 0; i < layout.segments; ++i) {
-      if (read_at(directory_.file(), kSuperblockBytes + i * layout.segment_bytes, 4) == "ASEG")
-        ++headers_and_trailers;
-    }
-    inject("file-read error count=1 after=" + std::to_string(headers_and_trailers));
     FileStore store(file_spec());
-    faults_.clear();
     expect_value(store, "replaced", 900, 1);
     ASSERT_EQ(store.put(key_of("replaced"), newer), nvme::kSuccess);
     ASSERT_EQ(store.remove(key_of("removed")), nvme::kSuccess);
   }
+  write_at(directory_.file(), layout.file_offset(1, 0) - footer_size, footer);
   const auto bytes = read_at(directory_.file(), 0, fs::file_size(directory_.file()));
   const auto value_offset =
       bytes.find(std::string(reinterpret_cast<const char*>(newer.bytes.get()), newer.size));
@@ -216,8 +211,9 @@ TEST_P(FileModes, StaleRecordOverridesTable) {
   FileStore store(file_spec());
   for (const auto* const key : {"replaced", "removed"}) {
     Value value;
-    EXPECT_NE(store.get(key_of(key), value), nvme::kSuccess) << key;
+    ASSERT_TRUE(store.contains(key_of(key))) << key;
     EXPECT_EQ(store.get(key_of(key), value), nvme::kKvKeyDoesNotExist) << key;
+    EXPECT_FALSE(store.contains(key_of(key))) << key;
   }
 }
 
@@ -275,20 +271,6 @@ TEST_P(FileModes, EnforcesMaxKeys) {
   }
   EXPECT_EQ(FileStore(file_spec()).stats().max_keys, 65'536U);
   EXPECT_EQ(default_max_keys(std::uint64_t{1} << 40U), std::uint64_t{64} << 20U) << "64 Mi keys per TiB";
-}
-
-TEST_P(FileModes, RejectsDirectModeMismatch) {
-  {
-    const FileStore created(file_spec());
-  }
-  auto other = file_spec();
-  other.direct = !other.direct;
-  try {
-    const FileStore store(other);
-    ADD_FAILURE() << "opened";
-  } catch (const std::runtime_error& error) {
-    EXPECT_NE(std::string(error.what()).find("--direct"), std::string::npos) << error.what();
-  }
 }
 
 }  // namespace

@@ -6,6 +6,7 @@
 #include <sys/ioctl.h>
 #include <sys/random.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
@@ -21,15 +22,12 @@
 #include <thread>
 #include <utility>
 
+#include "base/events.hpp"
 #include "nvme/identify.hpp"
 
 namespace akv::softcard {
 namespace {
 
-constexpr std::uint64_t kMinSegments = 8;  // limits the fraction of data that one eviction drops
-constexpr std::uint64_t kTargetSegments = 256;
-constexpr std::uint64_t kMaxSegmentBytes = std::uint64_t{64} << 20U;
-constexpr std::uint64_t kMinValueBytes = 4096;
 constexpr std::chrono::milliseconds kMaxLockPause{1024};
 constexpr std::size_t kBlankBytes = std::size_t{1} << 20U;  // must be zero before a block device is formatted
 
@@ -49,22 +47,6 @@ std::uint64_t random_salt() {
   return salt;
 }
 
-std::uint32_t superblock_crc(const Superblock& block) {
-  return crc32c(nvme::wire_bytes(block).first(offsetof(Superblock, crc)));
-}
-
-// Recomputes the layout from the capacity, so that a corrupt superblock cannot cause huge allocations.
-bool layout_matches_capacity(const Superblock& block) {
-  if (block.max_value_bytes < kMinValueBytes) return false;
-  CardFileSpec wanted;
-  wanted.capacity = block.capacity;
-  wanted.max_value_bytes = block.max_value_bytes;
-  wanted.direct = block.align == kDirectAlign;
-  const auto plan = plan_layout(wanted);
-  return plan.max_value_bytes == block.max_value_bytes && plan.segment_bytes == block.segment_bytes &&
-         plan.segments == block.segments;
-}
-
 bool all_zero(std::span<const std::byte> bytes) {
   return std::all_of(bytes.begin(), bytes.end(), [](std::byte byte) { return byte == std::byte{0}; });
 }
@@ -75,36 +57,6 @@ struct AlignedDeleter {
 };
 
 }  // namespace
-
-Superblock plan_layout(const CardFileSpec& spec) {
-  // A segment must fit two maximum-size values: one relocated and one new.
-  const auto value_limit =
-      std::min<std::uint64_t>(spec.max_value_bytes, spec.capacity / (2 * kMinSegments + 2));
-  Superblock plan;
-  plan.capacity = spec.capacity;
-  plan.max_value_bytes = static_cast<std::uint32_t>(value_limit / kRecordAlign * kRecordAlign);
-  if (plan.max_value_bytes < kMinValueBytes) {
-    throw std::runtime_error("capacity " + std::to_string(spec.capacity) +
-                             " is too small for a file-backed card; use at least " +
-                             std::to_string(kMinValueBytes * (2 * kMinSegments + 2)) + " bytes");
-  }
-  plan.align = static_cast<std::uint32_t>(spec.direct ? kDirectAlign : kRecordAlign);
-  const auto need =
-      plan.align + 2 * record_bytes(plan.max_value_bytes, plan.align) + footer_bytes(2, plan.align);
-  const auto wanted = std::min(spec.capacity / kTargetSegments, kMaxSegmentBytes);
-  plan.segment_bytes = round_up(std::max<std::uint64_t>(need, wanted), kDirectAlign);
-  plan.segments = static_cast<std::uint32_t>((spec.capacity - kSuperblockBytes - kTestBlocks * kDirectAlign) /
-                                             plan.segment_bytes);
-  nvme::set_padded(plan.serial, spec.serial);
-  return plan;
-}
-
-std::uint64_t default_max_keys(std::uint64_t capacity) noexcept {
-  constexpr std::uint64_t minimum = 65'536;
-  constexpr std::uint64_t bytes_per_key = 16'384;
-  constexpr std::uint64_t maximum = std::uint64_t{1} << 31U;  // EvictionPolicy has 32-bit handles
-  return std::clamp(capacity / bytes_per_key, minimum, maximum);
-}
 
 SharedBytes allocate_aligned(std::size_t bytes) {
   // Align manually. aligned_alloc() trims the chunk, so freed buffers would be too small to reuse and the
@@ -158,35 +110,81 @@ std::uint64_t CardFile::size_of(const CardFileSpec& spec) {
 }
 
 void CardFile::load(const CardFileSpec& spec, std::uint64_t size) {
-  if (size > 0) {
-    std::array<std::byte, sizeof(Superblock)> raw{};
-    if (!read_raw(0, raw)) reject(spec.path, "is too short to be a card file; remove it or use another path");
-    superblock_ = nvme::read_wire<Superblock>(raw);
-  }
+  alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
+  if (::pread(fd_.get(), block.data(), block.size(), 0) < 0) fail_errno(spec.path, "cannot read file");
   // An all-zero file is new or was interrupted during creation, which writes the superblock last.
-  if (size == 0 || (all_zero(nvme::wire_bytes(superblock_)) && is_blank(size))) {
-    create(spec, size);
-  } else {
-    validate(spec, size);
+  if (all_zero(block) && is_blank(size)) return format(spec, size);
+  const auto found = nvme::read_wire<Superblock>(block);
+  // fdisk and mkswap keep the first bytes of a drive, and write behind them.
+  if (found.magic != kFileMagic || !all_zero(std::span(block).subspan(kLabelBytes)))
+    reject(spec.path, "is not a card file; remove it or use another path");
+  if (nvme::trimmed(found.serial) != spec.serial) {
+    reject(spec.path, "belongs to the card with serial " + std::string(nvme::trimmed(found.serial)) +
+                          ", not " + spec.serial + "; use that --serial or another --file");
   }
+  adopt(found, spec, size);
 }
 
-void CardFile::create(const CardFileSpec& spec, std::uint64_t size) {
+// Makes the card's own file serve `spec`. A cache that is too small or empty is better than none.
+void CardFile::adopt(const Superblock& found, CardFileSpec spec, std::uint64_t size) {
+  const auto wanted = reason_to_format(found, size, spec) ? plan_layout(spec) : extend_layout(found, spec);
+  if (const int error = wanted.file_bytes() > size ? preallocate(wanted.file_bytes(), size) : 0; error != 0) {
+    log_event(Level::error, "capacity_unavailable",
+              {{"wanted", spec.capacity},
+               {"capacity", size},
+               {"reason", std::generic_category().message(error)},
+               {"fix", "enlarge the drive or volume and restart the card, or lower --capacity"}});
+    spec.capacity = size;
+  }
+  if (const auto reason = reason_to_format(found, size, spec)) {
+    log_event(Level::warning, "store_reformatted", {{"path", spec.path.string()}, {"reason", *reason}});
+    format(spec, size_of(spec));
+    if (!device_ && ::ftruncate(fd_.get(), static_cast<off_t>(superblock_.file_bytes())) != 0)
+      fail_errno(spec.path, "cannot shrink file");
+    return;
+  }
+  superblock_ = extend_layout(found, spec);
+  if (const auto usual = plan_layout(spec).max_value_bytes; superblock_.max_value_bytes < usual) {
+    log_event(Level::info, "max_value_kept",
+              {{"max_value_bytes", superblock_.max_value_bytes},
+               {"wanted", usual},
+               {"reason", "the file's segments are too small for larger values"}});
+  }
+  if (superblock_.capacity == found.capacity && superblock_.max_value_bytes == found.max_value_bytes) return;
+  write_superblock(spec);
+  log_event(Level::info, "store_resized", {{"from", found.capacity}, {"to", superblock_.capacity}});
+}
+
+// The new salt invalidates whatever an earlier format left behind.
+void CardFile::format(const CardFileSpec& spec, std::uint64_t size) {
   superblock_ = plan_layout(spec);
   superblock_.salt = random_salt();
   superblock_.crc = superblock_crc(superblock_);
-  const auto total = total_bytes();
-  if (device_ && size < total) {
-    reject(spec.path, "has " + std::to_string(size) + " bytes; lower --capacity to fit");
-  }
-  // Preallocate so that a running card does not hit ENOSPC.
-  if (const int error = device_ ? 0 : ::posix_fallocate(fd_.get(), 0, static_cast<off_t>(total));
-      error != 0) {
+  if (const int error = preallocate(superblock_.file_bytes(), size); error != 0) {
+    if (device_) reject(spec.path, "has " + std::to_string(size) + " bytes; lower --capacity to fit");
     errno = error;
     fail_errno(spec.path, "cannot preallocate file");
   }
-  if (!write_raw(0, {nvme::wire_bytes(superblock_)})) fail_errno(spec.path, "cannot write file");
-  sync();
+  write_superblock(spec);
+}
+
+// Makes the first `bytes` of a file of `size` usable, so that a running card does not hit ENOSPC. Returns an
+// errno value, or 0.
+int CardFile::preallocate(std::uint64_t bytes, std::uint64_t size) noexcept {
+  if (device_) return bytes <= size ? 0 : ENOSPC;
+  // A failing fallocate() fills the file system first, which would hurt its other users.
+  struct statvfs space{};
+  const bool space_known = ::fstatvfs(fd_.get(), &space) == 0 && space.f_blocks > 0;
+  if (space_known && bytes > size + space.f_bavail * space.f_frsize) return ENOSPC;
+  const int error = ::posix_fallocate(fd_.get(), 0, static_cast<off_t>(bytes));
+  if (error != 0 && ::ftruncate(fd_.get(), static_cast<off_t>(size)) != 0) return errno;
+  return error;
+}
+
+// It lies in one sector, so a power cut leaves the old or the new one. The first sync covers the file's size.
+void CardFile::write_superblock(const CardFileSpec& spec) {
+  if (!sync() || !write_raw(0, {nvme::wire_bytes(superblock_)}) || !sync())
+    fail_errno(spec.path, "cannot write file");
 }
 
 // Guards against overwriting other data that starts with zeros, such as a disk image. Files are checked in
@@ -209,37 +207,6 @@ bool CardFile::is_blank(std::uint64_t size) const {
   return true;
 }
 
-void CardFile::validate(const CardFileSpec& spec, std::uint64_t size) const {
-  const auto& block = superblock_;
-  if (block.magic != kFileMagic || block.crc != superblock_crc(block)) {
-    reject(spec.path, "is not a card file; remove it or use another path");
-  }
-  if (block.version != kFileVersion) {
-    reject(spec.path, "has layout version " + std::to_string(block.version) + ", expected " +
-                          std::to_string(kFileVersion) +
-                          "; remove it or use the akv-softcard version that created it");
-  }
-  if (nvme::trimmed(block.serial) != spec.serial) {
-    reject(spec.path, "belongs to the card with serial " + std::string(nvme::trimmed(block.serial)) +
-                          ", not " + spec.serial + "; use that --serial or another --file");
-  }
-  if (block.capacity != spec.capacity) {
-    reject(spec.path, "was created with capacity " + std::to_string(block.capacity) + ", not " +
-                          std::to_string(spec.capacity) + "; use that --capacity or remove the file");
-  }
-  if (block.align != (spec.direct ? kDirectAlign : kRecordAlign)) {
-    reject(spec.path, std::string("was created with") + (spec.direct ? "out" : "") +
-                          " --direct; use the same mode or remove the file");
-  }
-  if (!layout_matches_capacity(block)) {
-    reject(spec.path, "has a layout that does not match its capacity; remove it or use another path");
-  }
-  if (const auto whole = total_bytes(); size < whole) {
-    reject(spec.path, "is truncated to " + std::to_string(size) + " of " + std::to_string(whole) +
-                          " bytes; remove it or use another path");
-  }
-}
-
 std::optional<Fault> CardFile::take_fault(FaultOp op) const noexcept {
   return faults_ == nullptr ? std::nullopt : faults_->take(op);
 }
@@ -260,7 +227,7 @@ bool CardFile::perform(FaultOp op, const std::optional<Fault>& fault, const Io& 
 bool CardFile::transfer_test_block(FaultOp op, std::uint64_t round, void* block) const noexcept {
   const int fd = test_fd_ ? test_fd_.get() : fd_.get();
   const auto offset =
-      static_cast<off_t>(segment_offset(superblock_.segments) + round % kTestBlocks * kDirectAlign);
+      static_cast<off_t>(superblock_.file_offset(superblock_.segments, round % kTestBlocks * kDirectAlign));
   return perform(op, faults_ == nullptr ? std::nullopt : faults_->peek(op), [&] {
     errno = EIO;  // for a short transfer
     const auto bytes = op == FaultOp::file_write ? ::pwrite(fd, block, kDirectAlign, offset)
@@ -399,6 +366,7 @@ void CardFile::on_written(IoRing::Completion completion) noexcept {
   Write& write = *static_cast<Write*>(completion.tag);
   tracker_.end(write.started, /*writing=*/true, 0);
   write.error = 0;
+  bytes_written_ += static_cast<std::uint64_t>(std::max(completion.result, 0));
   if (std::cmp_not_equal(completion.result, write.bytes)) write_blocking(write, std::nullopt);
 }
 
@@ -419,9 +387,9 @@ bool CardFile::finish_write() noexcept {
 
 // O_DIRECT needs each record in aligned memory: in its value's own buffer, or else in a copy.
 CardFile::Write CardFile::gather(std::uint64_t offset, std::span<const RecordBuffers> records) const {
-  static constexpr std::array<std::byte, kRecordAlign> zeros{};
+  static constexpr std::array<std::byte, kDirectAlign> zeros{};
   const auto padded = [this](const RecordBuffers& record) {
-    return round_up(record.head.size() + record.body.size(), direct_ ? kDirectAlign : kRecordAlign);
+    return round_up(record.head.size() + record.body.size(), superblock_.align);
   };
   Write write{.offset = offset};
   const auto add = [&](std::span<const std::byte> bytes) {
@@ -463,6 +431,7 @@ bool CardFile::write_vectors(std::uint64_t offset, std::span<iovec> vectors) noe
     if (written == 0) errno = EIO;
     if (written <= 0) return false;
     offset += static_cast<std::uint64_t>(written);
+    bytes_written_ += static_cast<std::uint64_t>(written);
     auto remaining = static_cast<std::size_t>(written);
     while (remaining > 0) {
       iovec& first = vectors.front();
@@ -485,9 +454,8 @@ bool CardFile::patch(std::uint64_t offset, std::span<const std::byte> bytes) noe
   return write(begin, {block});
 }
 
-void CardFile::sync() const {
-  if (::fdatasync(fd_.get()) != 0)
-    throw std::system_error(errno, std::generic_category(), "cannot sync the card file");
+bool CardFile::sync() const noexcept {
+  return perform(FaultOp::file_write, std::nullopt, [this] { return ::fdatasync(fd_.get()) == 0; });
 }
 
 }  // namespace akv::softcard

@@ -6,7 +6,6 @@
 #include <atomic>
 #include <cstdint>
 #include <deque>
-#include <filesystem>
 #include <memory>
 #include <optional>
 #include <span>
@@ -16,34 +15,23 @@
 #include "base/unique_fd.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
+#include "softcard/store/card_layout.hpp"
 #include "softcard/store/drive_health.hpp"
 #include "softcard/store/file_format.hpp"
 #include "softcard/store/io_ring.hpp"
 
 namespace akv::softcard {
 
-struct CardFileSpec {
-  std::filesystem::path path;
-  std::string serial;
-  std::uint64_t capacity{0};         // bytes
-  std::uint32_t max_value_bytes{0};  // reduced if the capacity is too small for it
-  std::uint64_t max_keys{0};         // 0 selects default_max_keys()
-  bool direct{false};                // use O_DIRECT
-  FaultInjector* faults{nullptr};    // optional, for file_read and file_write faults
-};
-
 // Supports concurrent readers and a single writer. I/O that fails in a ring is repeated with a blocking call,
 // and only that call counts against the drive.
 class CardFile {
  public:
-  // Opens the file, or creates and preallocates it with mode 0600. Throws std::runtime_error if it is in use
-  // or does not match `spec`, and std::system_error on I/O errors.
+  // Opens the file, or creates and preallocates it with mode 0600. A file with the serial of `spec` is
+  // resized or formatted again as needed. Throws std::runtime_error if it is in use or holds other data, and
+  // std::system_error on I/O errors.
   explicit CardFile(const CardFileSpec& spec);
 
   [[nodiscard]] const Superblock& superblock() const noexcept { return superblock_; }
-  [[nodiscard]] std::uint64_t segment_offset(std::uint32_t segment) const noexcept {
-    return kSuperblockBytes + segment * superblock_.segment_bytes;
-  }
   // Returns false and sets errno on an I/O error or unexpected EOF.
   [[nodiscard]] bool read(std::uint64_t offset, std::span<std::byte> to) const noexcept;
   // Reads from an aligned `offset` into a new buffer. Returns null on an I/O error. Throws std::bad_alloc if
@@ -87,8 +75,8 @@ class CardFile {
   [[nodiscard]] bool finish_write() noexcept;
   // Overwrites an unaligned range within one 4,096-byte block.
   [[nodiscard]] bool patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept;
-  // Throws std::system_error.
-  void sync() const;
+  // Makes all finished writes durable. Returns false and sets errno on an I/O error. Thread-safe.
+  [[nodiscard]] bool sync() const noexcept;
 
   // Writes one of the test blocks and reads it back, past the page cache where the file system allows it.
   // Returns the failure, if any. May run concurrently with all other I/O.
@@ -97,7 +85,9 @@ class CardFile {
   [[nodiscard]] bool is_readable() const noexcept;
   [[nodiscard]] IoTracker& tracker() const noexcept { return tracker_; }
 
+  // Totals since the file was opened, without the self-test.
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
+  [[nodiscard]] std::uint64_t bytes_written() const noexcept { return bytes_written_; }
 
  private:
   struct Write {
@@ -112,12 +102,11 @@ class CardFile {
   void open(const CardFileSpec& spec);
   [[nodiscard]] std::uint64_t size_of(const CardFileSpec& spec);
   void load(const CardFileSpec& spec, std::uint64_t size);
-  void create(const CardFileSpec& spec, std::uint64_t size);
-  void validate(const CardFileSpec& spec, std::uint64_t size) const;
+  void adopt(const Superblock& found, CardFileSpec spec, std::uint64_t size);
+  void format(const CardFileSpec& spec, std::uint64_t size);
+  [[nodiscard]] int preallocate(std::uint64_t bytes, std::uint64_t size) noexcept;
+  void write_superblock(const CardFileSpec& spec);
   [[nodiscard]] bool is_blank(std::uint64_t size) const;
-  [[nodiscard]] std::uint64_t total_bytes() const noexcept {
-    return segment_offset(superblock_.segments) + kTestBlocks * kDirectAlign;
-  }
   [[nodiscard]] std::optional<Fault> take_fault(FaultOp op) const noexcept;
   [[nodiscard]] bool transfer_test_block(FaultOp op, std::uint64_t round, void* block) const noexcept;
   template <typename Io>
@@ -139,13 +128,8 @@ class CardFile {
   std::unique_ptr<IoRing> ring_{IoRing::create()};
   std::deque<Write> writes_;  // started and not finished, oldest first
   mutable std::atomic<std::uint64_t> bytes_read_{0};
+  std::atomic<std::uint64_t> bytes_written_{0};
 };
-
-// Computes the segment size and count. Throws std::runtime_error if the capacity is too small.
-[[nodiscard]] Superblock plan_layout(const CardFileSpec& spec);
-
-// Returns the default index limit: one key per 16 KiB of capacity, and at least 65,536.
-[[nodiscard]] std::uint64_t default_max_keys(std::uint64_t capacity) noexcept;
 
 // Allocates an uninitialized buffer aligned and sized for O_DIRECT. Throws std::bad_alloc.
 [[nodiscard]] SharedBytes allocate_aligned(std::size_t bytes);

@@ -9,6 +9,9 @@
 //
 // Overwritten and deleted records are marked stale in place, so losing the newer record cannot resurrect
 // them. The table entry is marked too, because recovery reads only the tables of sealed segments.
+//
+// A power cut may lose any part of the newest two segments, so recovery verifies all their values. Older
+// segments have been synced, except for stale marks.
 #pragma once
 
 #include <array>
@@ -26,25 +29,38 @@ inline constexpr std::uint64_t kSuperblockBytes = 4096;
 inline constexpr std::uint64_t kRecordAlign = 64;
 inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
 inline constexpr std::uint64_t kDirectAlign = 4096;
-inline constexpr std::uint32_t kFileVersion = 5;
+inline constexpr std::uint32_t kFileVersion = 6;
 inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, after the last segment
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
 inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
 // XORed into a record's or table entry's CRC to mark it stale.
 inline constexpr std::uint32_t kStaleMask = 0x44414544;  // "DEAD"
+// Leaves room for the steps between sequence numbers, so that they never wrap around to 0.
+inline constexpr std::uint64_t kMaxSequence = std::uint64_t{1} << 63U;
+// The rest of the first block is zero.
+inline constexpr std::size_t kLabelBytes = 256;
 
+// Every version must stay within kLabelBytes and keep `magic`, `version` and `serial` in place, so that a
+// card recognises its own file after an upgrade or a rollback.
 struct Superblock {
   std::uint64_t magic{kFileMagic};
   std::uint32_t version{kFileVersion};
   std::uint32_t segments{0};
   std::uint64_t segment_bytes{0};
-  std::uint64_t capacity{0};  // --capacity at creation
+  std::uint64_t capacity{0};  // --capacity
   std::uint64_t salt{0};
   std::uint32_t max_value_bytes{0};
   char serial[20]{};                  // padded with spaces
   std::uint32_t align{kRecordAlign};  // or kDirectAlign
   std::uint32_t crc{0};               // covers the preceding fields
+
+  [[nodiscard]] std::uint64_t file_offset(std::uint32_t segment, std::uint64_t offset) const noexcept {
+    return kSuperblockBytes + segment * segment_bytes + offset;
+  }
+  [[nodiscard]] std::uint64_t file_bytes() const noexcept {
+    return file_offset(segments, kTestBlocks * kDirectAlign);
+  }
 };
 static_assert(sizeof(Superblock) == 72 && offsetof(Superblock, crc) == 68);
 
@@ -70,7 +86,7 @@ struct RecordHeader {
   std::uint32_t value_bytes{0};
   std::uint32_t value_crc{0};
   std::array<std::byte, nvme::kKvKeyMaxBytes> key{};
-  std::uint32_t previous{0};  // CRC of the previous header in this segment
+  std::uint32_t previous{0};  // CRC of the previous record's header in this segment
   Lineage lineage{};
   std::uint8_t padding[4]{};
   std::uint32_t crc{0};  // see header_crc() and kStaleMask
@@ -89,6 +105,7 @@ struct TableEntry {
   std::uint32_t crc{0};  // salted with salt + segment sequence; see kStaleMask
 
   [[nodiscard]] nvme::KvKey kv_key() const noexcept { return {.bytes = key, .length = key_length}; }
+  [[nodiscard]] std::uint64_t offset() const noexcept { return unit * kRecordAlign; }
 };
 static_assert(sizeof(TableEntry) == 44 && offsetof(TableEntry, crc) == 40);
 
@@ -115,6 +132,23 @@ void seal(T& header, std::uint64_t salt) noexcept {
   header.crc = header_crc(header, salt);
 }
 
+[[nodiscard]] inline std::uint32_t superblock_crc(const Superblock& block) noexcept {
+  return crc32c(nvme::wire_bytes(block).first(offsetof(Superblock, crc)));
+}
+
+// Returns the entry for the record at `offset` in its segment.
+[[nodiscard]] inline TableEntry table_entry(const RecordHeader& record, std::uint64_t offset,
+                                            std::uint64_t salt) noexcept {
+  TableEntry entry{.key = record.key,
+                   .unit = static_cast<std::uint32_t>(offset / kRecordAlign),
+                   .value_bytes = record.value_bytes,
+                   .key_length = record.key_length,
+                   .kind = record.kind,
+                   .lineage = record.lineage};
+  seal(entry, salt + record.sequence);
+  return entry;
+}
+
 [[nodiscard]] constexpr std::uint64_t round_up(std::uint64_t value, std::uint64_t unit) noexcept {
   return (value + unit - 1) / unit * unit;
 }
@@ -127,6 +161,17 @@ void seal(T& header, std::uint64_t salt) noexcept {
 // Returns the size of the table and trailer for `records` entries.
 [[nodiscard]] constexpr std::uint64_t footer_bytes(std::uint64_t records, std::uint64_t align) noexcept {
   return round_up(records * sizeof(TableEntry), align) + align;
+}
+
+// Returns the size of a segment with its header, `records` records of `bytes` in total, and its footer.
+[[nodiscard]] constexpr std::uint64_t segment_bytes_for(std::uint64_t bytes, std::uint64_t records,
+                                                        std::uint64_t align) noexcept {
+  return align + bytes + footer_bytes(records, align);
+}
+
+// Returns the offset of a table in its segment.
+[[nodiscard]] constexpr std::uint64_t table_offset(const Superblock& layout, std::uint32_t records) noexcept {
+  return layout.segment_bytes - footer_bytes(records, layout.align);
 }
 
 }  // namespace akv::softcard

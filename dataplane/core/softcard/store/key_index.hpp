@@ -9,6 +9,7 @@
 
 #include "nvme/kv.hpp"
 #include "softcard/store/eviction_policy.hpp"
+#include "softcard/store/file_format.hpp"
 #include "softcard/store/store.hpp"
 
 namespace akv::softcard {
@@ -22,12 +23,23 @@ struct IndexEntry {
   std::uint32_t unit{0};  // offset of the record in its segment, in units of kRecordAlign bytes
   std::uint32_t value_bytes{0};
 
+  [[nodiscard]] static IndexEntry of(const TableEntry& record, std::uint32_t segment) noexcept {
+    return {
+        .key = record.kv_key(), .segment = segment, .unit = record.unit, .value_bytes = record.value_bytes};
+  }
+  [[nodiscard]] std::uint64_t offset() const noexcept { return unit * kRecordAlign; }
   [[nodiscard]] bool live() const noexcept { return handle != EvictionPolicy::kNone; }
   [[nodiscard]] bool same_location(const IndexEntry& other) const noexcept {
     return segment == other.segment && unit == other.unit;
   }
 };
 static_assert(sizeof(IndexEntry) == 36);
+
+// A copy of an entry that is used without the index's lock. The sequence number detects reuse of the segment.
+struct Location {
+  IndexEntry entry;
+  std::uint64_t sequence{0};
+};
 
 class KeyIndex {
  public:

@@ -1,0 +1,61 @@
+// Reads and verifies the records and tables of a card file.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "softcard/store/card_file.hpp"
+#include "softcard/store/key_index.hpp"
+#include "softcard/store/segment_manager.hpp"
+
+namespace akv::softcard {
+
+enum class RecordState : std::uint8_t { valid, stale, damaged };
+
+// The intact records of a segment, including stale ones.
+struct SegmentScan {
+  std::vector<TableEntry> table;
+  std::uint64_t record_bytes{0};            // up to the end of the last one
+  std::optional<std::uint32_t> last_crc{};  // of the last one's header
+  std::uint64_t gaps{0};                    // damaged ranges before the last one
+};
+
+// An I/O error counts as damage. Every read may throw std::bad_alloc. Thread-safe.
+class LogReader {
+ public:
+  struct DecodedRecord {
+    RecordHeader header;  // kStaleMask is removed from its CRC
+    bool stale{false};
+  };
+
+  explicit LogReader(const CardFile& file) noexcept : file_(file), layout_(file.superblock()) {}
+
+  // Sets `value` if the record is valid.
+  [[nodiscard]] RecordState read_value(const Location& location, Value& value) const;
+  // The same for a record that has been read into `blocks`, which `value` then aliases.
+  [[nodiscard]] RecordState verify(const Location& location, const SharedBytes& blocks,
+                                   Value& value) const noexcept;
+  // Returns nullopt unless a record of the segment starts at `offset` within it.
+  [[nodiscard]] std::optional<DecodedRecord> read_header(const SegmentInfo& segment,
+                                                         std::uint64_t offset) const noexcept;
+
+  // Returns nullopt if the segment is not sealed, or if any entry is damaged.
+  [[nodiscard]] std::optional<std::vector<TableEntry>> read_table(const SegmentInfo& segment) const;
+  // Reads and verifies everything within `segment.record_bytes`, without using the table.
+  [[nodiscard]] SegmentScan scan(const SegmentInfo& segment) const;
+  // Returns the table, or the result of a scan if that is unusable.
+  [[nodiscard]] std::vector<TableEntry> list_records(const SegmentInfo& segment) const;
+
+ private:
+  [[nodiscard]] std::optional<DecodedRecord> decode(const std::byte* raw, std::uint64_t sequence,
+                                                    std::uint64_t offset) const noexcept;
+  [[nodiscard]] std::uint64_t find_header(const SegmentInfo& segment, std::uint64_t from,
+                                          std::uint64_t end) const;
+
+  const CardFile& file_;
+  const Superblock layout_;
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,75 @@
+// Writes the log of a card file, and orders its syncs so that a power cut can tear only two segments.
+#pragma once
+
+#include <cstdint>
+#include <future>
+#include <optional>
+#include <vector>
+
+#include "softcard/common/log_rate_limiter.hpp"
+#include "softcard/store/card_file.hpp"
+#include "softcard/store/log_reader.hpp"
+#include "softcard/store/segment_manager.hpp"
+
+namespace akv::softcard {
+
+// Sealing or erasing a segment makes a sync due. It runs while the active segment fills, and the next one is
+// opened only when it has ended. Not thread-safe.
+class LogWriter {
+ public:
+  struct NewRecord {
+    RecordHeader header;
+    TableEntry entry;
+  };
+
+  LogWriter(CardFile& file, SegmentManager& segments) noexcept;
+
+  // Activates a segment that recovery has scanned, to seal it or to append to it.
+  void resume(SegmentInfo segment, SegmentScan scan) noexcept;
+
+  // Returns true if the active segment has space for a value and its table entry.
+  [[nodiscard]] bool fits(std::uint32_t value_bytes) const noexcept;
+  // Writes a record that fits. Returns nullopt and sets errno on an I/O error.
+  [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key, const Value& value);
+  // Like append(), but leaves the write to the caller, which must finish it before the next rotate().
+  [[nodiscard]] NewRecord reserve(const nvme::KvKey& key, const Value& value) noexcept;
+  // Ends the active segment before a reserved record whose write failed. That record and later ones may be
+  // partly on the drive, and recovery must not replay them after newer ones.
+  void abandon_from(const TableEntry& failed) noexcept;
+
+  // Writes the active segment's footer. If that fails, recovery and reclaim scan the segment instead.
+  void seal_active();
+  // Seals the active segment and opens a free one. Returns false if none is free, or on an I/O error.
+  [[nodiscard]] bool rotate();
+  // Frees a closed segment that the index no longer refers to. Returns false on an I/O error.
+  [[nodiscard]] bool erase(std::uint32_t segment);
+  // Call this after writing a newer record. If that is lost later, the key then misses instead of returning
+  // old data. If the mark cannot be written, the segment is reclaimed next.
+  void mark_stale(const Location& location);
+
+  // Starts a sync in the background if one is due.
+  void start_sync();
+  // Returns when no sync is due or running. A failure is logged and counts against the drive.
+  void finish_sync();
+
+ private:
+  [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
+                                      const Value& value) const noexcept;
+  void advance(const NewRecord& record) noexcept;
+  [[nodiscard]] bool mark_in_table(const SegmentInfo& segment, std::uint32_t unit);
+
+  CardFile& file_;
+  SegmentManager& segments_;
+  const Superblock layout_;
+  std::vector<TableEntry> table_;  // of the active segment
+  std::uint32_t last_crc_{0};      // of its last record's header
+  bool appendable_{false};
+  std::uint64_t sequence_step_;  // from the active segment to the next
+  bool sync_due_{true};          // a killed card may have left writes in a cache
+  LogRateLimiter seal_error_log_;
+  LogRateLimiter mark_error_log_;
+  LogRateLimiter sync_error_log_;
+  std::future<void> sync_;  // last, because its thread uses the other members
+};
+
+}  // namespace akv::softcard

@@ -1,0 +1,286 @@
+#include "softcard/store/recovery.hpp"
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <cerrno>
+#include <chrono>
+#include <future>
+#include <string>
+#include <system_error>
+#include <utility>
+
+#include "base/events.hpp"
+
+namespace akv::softcard {
+namespace {
+
+// Limits of a round. Larger rounds fill the index faster, but each record takes 88 bytes until its round
+// ends.
+constexpr std::size_t kRoundRecords = std::size_t{1} << 19U;
+constexpr std::size_t kRoundSegments = 4096;
+constexpr std::chrono::seconds kProgressInterval{1};
+// At a limit on threads, the caller does the work itself.
+constexpr auto kThreadIfPossible = std::launch::async | std::launch::deferred;
+
+// Calls `work` for 0 to count - 1. The threads mostly wait for the drive, so cores do not limit their number.
+template <typename Work>
+void parallel_for(std::size_t count, const Work& work) {
+  constexpr std::size_t max_threads = 16;
+  constexpr std::size_t min_items_per_thread = 16;
+  std::atomic<std::size_t> next{0};
+  const auto run = [&] {
+    for (auto item = next++; item < count; item = next++)
+      work(item);
+  };
+  std::vector<std::future<void>> helpers;
+  while (helpers.size() + 1 < std::min(max_threads, count / min_items_per_thread))
+    helpers.push_back(std::async(kThreadIfPossible, run));
+  run();
+  for (auto& helper : helpers)
+    helper.get();
+}
+
+struct FoundSegment {
+  SegmentHeader header;
+  SegmentInfo info;                                // without table_entries if it must be scanned
+  std::optional<std::vector<TableEntry>> table{};  // without its stale entries
+};
+
+// Consecutive segments that are replayed together.
+struct Round {
+  struct Record {
+    IndexEntry entry;
+    std::uint32_t position{0};  // in the order of the log
+    RecordKind kind{RecordKind::value};
+  };
+  std::span<FoundSegment> segments;
+  std::vector<Record> by_key{};
+  std::size_t values{0};
+};
+
+// Returns the size of a segment's records from their untrusted end offset.
+std::uint64_t bytes_before(std::uint64_t end, const Superblock& layout) noexcept {
+  return std::clamp<std::uint64_t>(end, layout.align, layout.segment_bytes) - layout.align;
+}
+
+// Reads the header and the trailer. Returns nullopt if the segment is free.
+std::optional<FoundSegment> read_segment(const CardFile& file, std::uint32_t index) {
+  const Superblock& layout = file.superblock();
+  const auto start = layout.file_offset(index, 0);
+  std::array<std::byte, kRecordAlign> raw{};
+  // Skipping an unreadable segment is unsafe. Its records would never be marked stale, and would reappear
+  // if the read later succeeded.
+  if (!file.read(start, raw)) {
+    throw std::system_error(
+        errno, std::generic_category(),
+        "cannot read the card file at byte " + std::to_string(start) + " (segment header); " + kDriveRemedy);
+  }
+  const auto header = nvme::read_wire<SegmentHeader>(raw);
+  if (header.magic != kSegmentMagic || header.sequence == 0 || header.sequence > kMaxSequence ||
+      header.crc != header_crc(header, layout.salt))
+    return std::nullopt;
+  FoundSegment found{header, {.index = index, .sequence = header.sequence}};
+  if (!file.read(start + layout.segment_bytes - layout.align, raw)) return found;
+  const auto trailer = nvme::read_wire<SegmentTrailer>(raw);
+  found.info.record_bytes = bytes_before(trailer.used, layout);
+  const bool sealed =
+      trailer.magic == kTrailerMagic && trailer.sequence == header.sequence &&
+      trailer.crc == header_crc(trailer, layout.salt) &&
+      segment_bytes_for(found.info.record_bytes, trailer.records, layout.align) <= layout.segment_bytes;
+  if (sealed) found.info.table_entries = trailer.records;
+  return found;
+}
+
+// Returns the used segments, oldest first.
+std::vector<FoundSegment> find_segments(const CardFile& file) {
+  std::vector<std::optional<FoundSegment>> all(file.superblock().segments);
+  parallel_for(all.size(), [&](std::size_t index) {
+    all[index] = read_segment(file, static_cast<std::uint32_t>(index));
+  });
+  std::vector<FoundSegment> found;
+  for (const auto& segment : all) {
+    if (segment) found.push_back(*segment);
+  }
+  std::ranges::sort(found, {}, [](const FoundSegment& segment) { return segment.header.sequence; });
+  // The last two segments may not have been synced, so their tables can list records that were lost.
+  for (FoundSegment& segment : found) {
+    const bool unsynced =
+        &segment == &found.back() || segment.header.sequence == found.back().header.previous_sequence;
+    if (unsynced) segment.info.table_entries.reset();
+  }
+  return found;
+}
+
+void drop_stale(std::vector<TableEntry>& table, const SegmentInfo& segment, const Superblock& layout) {
+  std::erase_if(table, [&](const TableEntry& entry) {
+    return entry.crc != header_crc(entry, layout.salt + segment.sequence);
+  });
+}
+
+// Reads the tables of the first segments in `remaining`. A segment without one is a round of its own.
+Round load_round(const CardFile& file, std::span<FoundSegment> remaining) {
+  const auto limit = std::min(remaining.size(), kRoundSegments);
+  std::size_t count = 0;
+  std::size_t records = 0;
+  while (count < limit && records < kRoundRecords && remaining[count].info.table_entries)
+    records += *remaining[count++].info.table_entries;
+  if (count == 0) return {remaining.first(std::min<std::size_t>(limit, 1))};
+  Round round{remaining.first(count)};
+  parallel_for(count, [&](std::size_t number) {
+    FoundSegment& segment = round.segments[number];
+    segment.table = LogReader(file).read_table(segment.info);
+    if (segment.table) drop_stale(*segment.table, segment.info, file.superblock());
+  });
+  round.by_key.reserve(records);
+  for (const FoundSegment& segment : round.segments) {
+    if (!segment.table) return round;
+    for (const TableEntry& record : *segment.table) {
+      const auto position = static_cast<std::uint32_t>(round.by_key.size());
+      round.by_key.push_back({IndexEntry::of(record, segment.info.index), position, record.kind});
+      if (record.kind == RecordKind::value) ++round.values;
+    }
+  }
+  std::ranges::stable_sort(round.by_key, KeyOrder{},
+                           [](const auto& record) -> const nvme::KvKey& { return record.entry.key; });
+  return round;
+}
+
+class Recovery {
+ public:
+  Recovery(const CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer)
+      : file_(file),
+        reader_(file),
+        segments_(segments),
+        index_(index),
+        writer_(writer),
+        found_(find_segments(file)) {}
+
+  void run();
+
+ private:
+  void report_progress();
+  [[nodiscard]] bool replay_in_bulk(const Round& round);
+  void replay(const std::vector<TableEntry>& table);
+  void replay_by_scan(const FoundSegment& segment);
+  void enforce_max_keys();
+
+  const CardFile& file_;
+  const LogReader reader_;
+  SegmentManager& segments_;
+  RecordIndex& index_;
+  LogWriter& writer_;
+  std::vector<FoundSegment> found_;
+  std::size_t replayed_{0};  // the first segments of found_
+  std::size_t dropped_{0};   // likewise
+  std::uint64_t gaps_{0};
+  TimePoint next_report_{};
+};
+
+// Other threads read and sort the next round while this one fills the index and the policy.
+void Recovery::run() {
+  const auto load_from = [this](std::size_t first) {
+    return std::async(kThreadIfPossible, load_round, std::cref(file_), std::span(found_).subspan(first));
+  };
+  auto loading = load_from(0);
+  while (replayed_ < found_.size()) {
+    const Round round = loading.get();
+    loading = load_from(replayed_ + round.segments.size());
+    const bool in_bulk = replay_in_bulk(round);
+    for (FoundSegment& segment : round.segments) {
+      report_progress();
+      if (!segment.table) {
+        replay_by_scan(segment);
+      } else if (!in_bulk) {
+        segments_.activate(segment.info);
+        replay(*segment.table);
+      }
+      segment.table.reset();
+      ++replayed_;
+      enforce_max_keys();
+    }
+  }
+  index_.end_recovery();
+  const StoreStats stats = index_.stats();
+  log_event(gaps_ == 0 ? Level::info : Level::warning, "store_recovered",
+            {{"keys", stats.keys},
+             {"bytes", stats.bytes},
+             {"segments", replayed_ - dropped_},
+             {"gaps", gaps_},
+             {"read_bytes", file_.bytes_read()},
+             {"index_bytes", stats.index_bytes}});
+}
+
+void Recovery::report_progress() {
+  if (Clock::now() < next_report_) return;
+  log_event(Level::info, "store_recovering",
+            {{"segments_done", replayed_}, {"segments", found_.size()}, {"keys", index_.stats().keys}});
+  next_report_ = Clock::now() + kProgressInterval;
+}
+
+// Has the effect of replay() on each segment, with far fewer cache misses: only the policy gets the records
+// in the order of the log, and the index gets them by key. Does nothing and returns false if a table is
+// missing, max_keys would be exceeded, or a record supersedes one that a crash left unmarked.
+bool Recovery::replay_in_bulk(const Round& round) {
+  const auto lacks_table = [](const FoundSegment& segment) { return !segment.table; };
+  const auto supersedes = [](const Round::Record& older, const Round::Record& newer) {
+    return older.kind == RecordKind::value && older.entry.key == newer.entry.key;
+  };
+  const auto indexed = [this](const Round::Record& record) {
+    return index_.locate(record.entry.key).has_value();
+  };
+  if (std::ranges::any_of(round.segments, lacks_table) || !index_.has_space(round.values) ||
+      std::ranges::adjacent_find(round.by_key, supersedes) != round.by_key.end() ||
+      std::ranges::any_of(round.by_key, indexed))
+    return false;
+
+  std::vector<EvictionPolicy::Handle> handles;
+  for (const FoundSegment& segment : round.segments) {
+    segments_.activate(segment.info);
+    index_.admit_in_bulk(*segment.table, handles);
+  }
+  for (auto [entry, position, kind] : round.by_key) {
+    entry.handle = handles[position];
+    if (kind == RecordKind::value) index_.insert_admitted(entry);
+  }
+  return true;
+}
+
+void Recovery::replay(const std::vector<TableEntry>& table) {
+  for (const TableEntry& record : table) {
+    if (const auto superseded = index_.insert(record)) writer_.mark_stale(*superseded);
+  }
+}
+
+// Replays the intact records. Every segment but the newest gets a table of exactly those.
+void Recovery::replay_by_scan(const FoundSegment& segment) {
+  const Superblock& layout = file_.superblock();
+  const SegmentHeader* const next = replayed_ + 1 < found_.size() ? &found_[replayed_ + 1].header : nullptr;
+  const bool end_known = next != nullptr && next->previous_sequence == segment.header.sequence;
+  SegmentInfo extent = segment.info;
+  extent.record_bytes = bytes_before(end_known ? next->previous_used : layout.segment_bytes, layout);
+  SegmentScan scan = reader_.scan(extent);
+  gaps_ += scan.gaps;
+  writer_.resume(extent, scan);
+  drop_stale(scan.table, extent, layout);
+  replay(scan.table);
+  if (next != nullptr) writer_.seal_active();
+}
+
+// max_keys may have been lowered. Nothing can be copied before the end of the log is known.
+void Recovery::enforce_max_keys() {
+  while (!index_.has_space(0) && dropped_ + 1 < replayed_) {
+    const std::uint32_t oldest = found_[dropped_].info.index;
+    index_.drop_segment(oldest, reader_.list_records(segments_.info(oldest)));
+    if (!writer_.erase(oldest)) return;
+    ++dropped_;
+  }
+}
+
+}  // namespace
+
+void recover(const CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer) {
+  Recovery(file, segments, index, writer).run();
+}
+
+}  // namespace akv::softcard

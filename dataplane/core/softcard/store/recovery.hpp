@@ -1,0 +1,18 @@
+// Rebuilds a file card's index at startup, from the tables of synced segments and by scanning the others.
+#pragma once
+
+#include "softcard/store/card_file.hpp"
+#include "softcard/store/log_writer.hpp"
+#include "softcard/store/record_index.hpp"
+#include "softcard/store/segment_manager.hpp"
+
+namespace akv::softcard {
+
+inline constexpr const char* kDriveRemedy =
+    "replace the drive, or remove the file to start with an empty card";
+
+// Fills the empty `segments` and `index`, repairs damaged tables, and leaves `writer` at the end of the log.
+// Logs its progress. Throws std::system_error if a segment's header cannot be read.
+void recover(const CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer);
+
+}  // namespace akv::softcard

@@ -1,0 +1,138 @@
+#include "softcard/store/segment_manager.hpp"
+
+#include <algorithm>
+#include <utility>
+
+namespace akv::softcard {
+namespace {
+
+// A segment is cheap to copy if its live fraction is at most this times the others' garbage fraction.
+constexpr double kMaxCopyRatio = 0.5;
+// Above this fraction of garbage, any segment is worth copying.
+constexpr double kMaxGarbage = 0.3;
+// The fraction of the card that may be copied in one burst.
+constexpr double kCopyBurst = 0.125;
+
+double fraction_of(std::uint64_t part, std::uint64_t whole) noexcept {
+  return whole == 0 ? 0 : static_cast<double>(part) / static_cast<double>(whole);
+}
+
+}  // namespace
+
+SegmentManager::SegmentManager(std::uint32_t segments, std::uint64_t segment_bytes)
+    : max_copy_credit_(kCopyBurst * static_cast<double>(segments * segment_bytes)),
+      segments_(segments),
+      copy_credit_(max_copy_credit_) {
+  for (std::uint32_t index = 0; index < segments; ++index) {
+    segments_[index].info.index = index;
+    free_.insert(free_.end(), index);
+  }
+}
+
+SegmentInfo SegmentManager::info(std::uint32_t segment) const noexcept {
+  const std::lock_guard lock(mutex_);
+  return segments_[segment].info;
+}
+
+SegmentInfo SegmentManager::active() const noexcept {
+  const std::lock_guard lock(mutex_);
+  return segments_[active_].info;
+}
+
+std::optional<std::uint32_t> SegmentManager::next_free() const noexcept {
+  const std::lock_guard lock(mutex_);
+  return free_.empty() ? std::nullopt : std::optional(*free_.begin());
+}
+
+void SegmentManager::activate(const SegmentInfo& segment) noexcept {
+  const std::lock_guard lock(mutex_);
+  if (segments_[active_].info.sequence != 0) closed_.insert(rank(active_));
+  active_ = segment.index;
+  free_.erase(active_);
+  segments_[active_].info = segment;
+  record_bytes_ += segment.record_bytes;
+}
+
+void SegmentManager::resize_active(std::uint64_t record_bytes) noexcept {
+  const std::lock_guard lock(mutex_);
+  record_bytes_ -= std::exchange(segments_[active_].info.record_bytes, record_bytes);
+  record_bytes_ += record_bytes;
+}
+
+void SegmentManager::seal_active(std::uint32_t table_entries) noexcept {
+  const std::lock_guard lock(mutex_);
+  segments_[active_].info.table_entries = table_entries;
+}
+
+void SegmentManager::release(std::uint32_t segment) noexcept {
+  const std::lock_guard lock(mutex_);
+  closed_.erase(rank(segment));
+  record_bytes_ -= segments_[segment].info.record_bytes;
+  segments_[segment] = {.info = {.index = segment}};
+  free_.insert(segment);
+}
+
+SegmentManager::Rank SegmentManager::rank(std::uint32_t segment) const noexcept {
+  const auto& [info, live_bytes, expedited] = segments_[segment];
+  return {expedited ? -1 : fraction_of(live_bytes, info.record_bytes), info.sequence, segment};
+}
+
+// Applies a change that may alter the segment's rank.
+template <typename Change>
+void SegmentManager::update(std::uint32_t segment, const Change& change) noexcept {
+  auto node = closed_.extract(rank(segment));
+  change(segments_[segment]);
+  if (node.empty()) return;
+  node.value() = rank(segment);
+  closed_.insert(std::move(node));
+}
+
+void SegmentManager::on_stored(std::uint64_t bytes) noexcept {
+  const std::lock_guard lock(mutex_);
+  segments_[active_].live_bytes += bytes;
+  live_bytes_ += bytes;
+  copy_credit_ = std::min(copy_credit_ + kCopyBudget * static_cast<double>(bytes), max_copy_credit_);
+}
+
+void SegmentManager::on_copied(std::uint32_t from, std::uint64_t bytes) noexcept {
+  const std::lock_guard lock(mutex_);
+  update(from, [bytes](Segment& state) { state.live_bytes -= bytes; });
+  segments_[active_].live_bytes += bytes;
+  copy_credit_ = std::max(copy_credit_ - static_cast<double>(bytes), 0.0);
+}
+
+void SegmentManager::on_retired(std::uint32_t segment, std::uint64_t bytes) noexcept {
+  const std::lock_guard lock(mutex_);
+  update(segment, [bytes](Segment& state) { state.live_bytes -= bytes; });
+  live_bytes_ -= bytes;
+}
+
+void SegmentManager::expedite(std::uint32_t segment) noexcept {
+  const std::lock_guard lock(mutex_);
+  update(segment, [](Segment& state) { state.expedited = true; });
+}
+
+std::optional<std::uint32_t> SegmentManager::choose_victim() const noexcept {
+  const std::lock_guard lock(mutex_);
+  // The active segment matters when the index is full long before the file is.
+  const bool active_qualifies = !free_.empty() && segments_[active_].info.record_bytes > 0;
+  const bool take_active = closed_.empty() || (active_qualifies && rank(active_) < *closed_.begin());
+  const Segment& emptiest = segments_[take_active ? active_ : closed_.begin()->index];
+  if (emptiest.expedited || worth_copying(emptiest)) return emptiest.info.index;
+  return std::nullopt;
+}
+
+// Weighs copying the emptiest segment against evicting more. While evictions fall into that segment, as they
+// do for data that is never reused, going on empties it for free. The more they scatter, the more is copied.
+bool SegmentManager::worth_copying(const Segment& emptiest) const noexcept {
+  if (static_cast<double>(emptiest.live_bytes) > copy_credit_) return false;
+  const auto garbage = record_bytes_ - live_bytes_;
+  // Without this rule, long-lived values that are spread over all segments would waste the card for good.
+  if (fraction_of(garbage, record_bytes_) > kMaxGarbage) return true;
+  const auto size = emptiest.info.record_bytes;
+  const auto other_garbage = garbage - (size - emptiest.live_bytes);
+  return fraction_of(emptiest.live_bytes, size) <=
+         kMaxCopyRatio * fraction_of(other_garbage, record_bytes_ - size);
+}
+
+}  // namespace akv::softcard
