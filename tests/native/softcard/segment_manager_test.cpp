@@ -45,23 +45,39 @@ TEST_F(Segments, CopiesNothingWhileEvictionsFallIntoOneSegment) {
 }
 
 TEST_F(Segments, CopiesALittleWhenEvictionsScatter) {
-  retire_from_each(200);
-  manager.on_retired(5, 690);
+  retire_from_each(100);
+  manager.on_retired(5, 840);
   EXPECT_EQ(manager.choose_victim(), std::nullopt);
   manager.on_retired(5, 20);
   EXPECT_EQ(manager.choose_victim(), 5U);
 }
 
-TEST_F(Segments, CopiesALotOnlyWithinTheBudget) {
+TEST_F(Segments, ToleratesMoreGarbageAfterCopyingButNeverMoreThanHalf) {
   retire_from_each(350);
   ASSERT_EQ(manager.choose_victim(), 0U) << "the oldest of equals";
-  manager.resize_active(650);
-  manager.on_copied(0, 650);
-  manager.release(0);
-  EXPECT_EQ(manager.choose_victim(), std::nullopt);
-  manager.resize_active(950);
-  manager.on_stored(300);
-  EXPECT_EQ(manager.choose_victim(), 1U);
+  for (const std::uint32_t victim : {0U, 1U}) {
+    manager.resize_active(650);
+    manager.on_copied(victim, 650);
+    manager.release(victim);
+    open();
+    EXPECT_EQ(manager.choose_victim(), std::nullopt);
+  }
+  for (std::uint32_t segment = 2; segment < 9; ++segment)
+    manager.on_retired(segment, 250);
+  EXPECT_EQ(manager.choose_victim(), 2U);
+}
+
+TEST(SegmentManager, LargeCardEvictsInSmallSteps) {
+  constexpr std::uint32_t count = 60'000;
+  SegmentManager manager(count, 1000);
+  for (std::uint32_t segment = 0; segment < count; ++segment) {
+    manager.activate({.index = segment, .sequence = segment + 1, .record_bytes = 1000});
+    manager.on_stored(1000);
+  }
+  std::uint32_t half_empty = 0;
+  while (!manager.choose_victim())
+    manager.on_retired(half_empty++, 500);
+  EXPECT_EQ(half_empty, 32U);
 }
 
 TEST_F(Segments, ExpeditedSegmentsGoFirstAndInOrder) {

@@ -41,7 +41,7 @@ inline constexpr std::uint64_t kMaxSequence = std::uint64_t{1} << 63U;
 // The rest of the first block is zero.
 inline constexpr std::size_t kLabelBytes = 256;
 
-// Every version must stay within kLabelBytes and keep `magic`, `version` and `serial` in place, so that a
+// Every version must stay within kLabelBytes and keep these fields in place, so that a
 // card recognises its own file after an upgrade or a rollback.
 struct Superblock {
   std::uint64_t magic{kFileMagic};

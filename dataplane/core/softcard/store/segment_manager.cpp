@@ -1,6 +1,7 @@
 #include "softcard/store/segment_manager.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 namespace akv::softcard {
@@ -8,10 +9,15 @@ namespace {
 
 // A segment is cheap to copy if its live fraction is at most this times the others' garbage fraction.
 constexpr double kMaxCopyRatio = 0.5;
-// Above this fraction of garbage, any segment is worth copying.
-constexpr double kMaxGarbage = 0.3;
-// The fraction of the card that may be copied in one burst.
+// Bytes to copy per byte stored, and the fraction of the card up to which this budget is saved up.
+constexpr double kCopyBudget = 0.2;
 constexpr double kCopyBurst = 0.125;
+// Above a limit on the fraction of garbage, any segment is worth copying. The limit rises as the budget is
+// used up. A hard budget would empty the whole card whenever every segment holds some hot values.
+constexpr double kMaxGarbageWithBudget = 0.25;
+constexpr double kMaxGarbageWithoutBudget = 0.5;
+// Stores wait while reclaim evicts, so a large card must approach that limit in steps.
+constexpr std::uint64_t kMaxEvictedSegments = 16;
 
 double fraction_of(std::uint64_t part, std::uint64_t whole) noexcept {
   return whole == 0 ? 0 : static_cast<double>(part) / static_cast<double>(whole);
@@ -20,7 +26,8 @@ double fraction_of(std::uint64_t part, std::uint64_t whole) noexcept {
 }  // namespace
 
 SegmentManager::SegmentManager(std::uint32_t segments, std::uint64_t segment_bytes)
-    : max_copy_credit_(kCopyBurst * static_cast<double>(segments * segment_bytes)),
+    : segment_bytes_(segment_bytes),
+      max_copy_credit_(kCopyBurst * static_cast<double>(segments * segment_bytes)),
       segments_(segments),
       copy_credit_(max_copy_credit_) {
   for (std::uint32_t index = 0; index < segments; ++index) {
@@ -70,6 +77,7 @@ void SegmentManager::release(std::uint32_t segment) noexcept {
   record_bytes_ -= segments_[segment].info.record_bytes;
   segments_[segment] = {.info = {.index = segment}};
   free_.insert(segment);
+  retired_bytes_ = 0;
 }
 
 SegmentManager::Rank SegmentManager::rank(std::uint32_t segment) const noexcept {
@@ -105,6 +113,7 @@ void SegmentManager::on_retired(std::uint32_t segment, std::uint64_t bytes) noex
   const std::lock_guard lock(mutex_);
   update(segment, [bytes](Segment& state) { state.live_bytes -= bytes; });
   live_bytes_ -= bytes;
+  retired_bytes_ += bytes;
 }
 
 void SegmentManager::expedite(std::uint32_t segment) noexcept {
@@ -125,11 +134,13 @@ std::optional<std::uint32_t> SegmentManager::choose_victim() const noexcept {
 // Weighs copying the emptiest segment against evicting more. While evictions fall into that segment, as they
 // do for data that is never reused, going on empties it for free. The more they scatter, the more is copied.
 bool SegmentManager::worth_copying(const Segment& emptiest) const noexcept {
-  if (static_cast<double>(emptiest.live_bytes) > copy_credit_) return false;
-  const auto garbage = record_bytes_ - live_bytes_;
-  // Without this rule, long-lived values that are spread over all segments would waste the card for good.
-  if (fraction_of(garbage, record_bytes_) > kMaxGarbage) return true;
   const auto size = emptiest.info.record_bytes;
+  const auto garbage = record_bytes_ - live_bytes_;
+  const double max_garbage =
+      std::lerp(kMaxGarbageWithoutBudget, kMaxGarbageWithBudget, copy_credit_ / max_copy_credit_);
+  const bool evicted_enough = fraction_of(garbage, record_bytes_) > max_garbage ||
+                              retired_bytes_ >= kMaxEvictedSegments * segment_bytes_;
+  if (evicted_enough) return true;
   const auto other_garbage = garbage - (size - emptiest.live_bytes);
   return fraction_of(emptiest.live_bytes, size) <=
          kMaxCopyRatio * fraction_of(other_garbage, record_bytes_ - size);

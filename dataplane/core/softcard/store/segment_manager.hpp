@@ -21,9 +21,6 @@ struct SegmentInfo {
 // are bytes on the drive, including headers and padding. Thread-safe.
 class SegmentManager {
  public:
-  // Bytes that reclaim may copy per byte stored, in the long run.
-  static constexpr double kCopyBudget = 0.2;
-
   // All segments start free.
   SegmentManager(std::uint32_t segments, std::uint64_t segment_bytes);
 
@@ -74,6 +71,7 @@ class SegmentManager {
   void update(std::uint32_t segment, const Change& change) noexcept;
   [[nodiscard]] bool worth_copying(const Segment& emptiest) const noexcept;
 
+  const std::uint64_t segment_bytes_;
   const double max_copy_credit_;
   mutable std::mutex mutex_;  // guards the members below
   std::vector<Segment> segments_;
@@ -82,7 +80,8 @@ class SegmentManager {
   std::uint32_t active_{0};
   std::uint64_t record_bytes_{0};  // of all segments
   std::uint64_t live_bytes_{0};
-  double copy_credit_;  // bytes that may be copied now
+  std::uint64_t retired_bytes_{0};  // since the last release()
+  double copy_credit_;              // the unused part of the copy budget, in bytes
 };
 
 }  // namespace akv::softcard
