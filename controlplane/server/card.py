@@ -18,7 +18,7 @@ from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.tasks import until_first
 from controlplane.local.process import find_program
 from controlplane.server.child import POLL_SECONDS, Child, Output
-from controlplane.server.contents import read_label
+from controlplane.server.contents import holds_card
 from controlplane.server.drives import Drive, locate
 from controlplane.server.errors import ServerError
 
@@ -112,7 +112,7 @@ def _lend(drive: Drive, path: Path, user: pwd.struct_passwd) -> Iterator[tuple[P
         else:
             # The directories above the file may be closed to the user.
             alias.symlink_to(f"/proc/self/fd/{descriptor}")
-        if read_label(alias) != drive.label:
+        if not holds_card(alias, drive.label.serial):
             raise ServerError(f"{path} was replaced while its card was starting")
         os.chown(alias, user.pw_uid, user.pw_gid)
         yield alias, descriptor

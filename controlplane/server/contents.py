@@ -25,6 +25,7 @@ log = get_logger("drives")
 _SUPERBLOCK = struct.Struct("<8s16xQ12x20sI4x")
 _MAGIC = b"AKVCARD1"
 _SERIAL = re.compile(r"[A-Za-z0-9._-]+")
+_LABEL_BYTES = 256
 _BLOCK_BYTES = 4096
 _CHUNK_BYTES = 64 << 10
 # Reading all of a 15 TB drive would take most of an hour, so only its ends are read in full.
@@ -54,13 +55,19 @@ def read_label(path: Path) -> Label | None:
     with path.open("rb") as drive:
         block = drive.read(_BLOCK_BYTES)
     # fdisk and mkswap keep the first bytes of a drive, and write behind them.
-    if len(block) < _BLOCK_BYTES or any(block[_SUPERBLOCK.size :]):
+    if len(block) < _BLOCK_BYTES or any(block[_LABEL_BYTES:]):
         return None
     magic, capacity, padded_serial, alignment = _SUPERBLOCK.unpack_from(block)
     serial = padded_serial.decode("latin-1").strip()
     if magic != _MAGIC or not _SERIAL.fullmatch(serial):
         return None
     return Label(serial, capacity, direct=alignment == _BLOCK_BYTES)
+
+
+def holds_card(path: Path, serial: str) -> bool:
+    """Return True if a device or file holds that card, whatever its size. Raises OSError as `read_label`."""
+    label = read_label(path)
+    return label is not None and label.serial == serial
 
 
 def size_of(path: Path) -> int:

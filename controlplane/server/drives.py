@@ -9,7 +9,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
@@ -62,7 +62,8 @@ def choose_drives(named: Sequence[Path], capacity: int | None, state: Path) -> l
     Args:
         named: Devices, files and directories. Without any, the remembered drives are returned unchecked, and
             without those, a file in `state`.
-        capacity: Bytes of each new card, or None to derive them from the drive.
+        capacity: Bytes of each new card, or None to derive them from the drive. Smaller cards grow to it
+            when they next start.
         state: The server's state directory.
 
     Raises:
@@ -72,6 +73,8 @@ def choose_drives(named: Sequence[Path], capacity: int | None, state: Path) -> l
     if not named:
         remembered = _load(state / DRIVES_FILE)
         if any(drive.path != default for drive in remembered):
+            if capacity is not None and any(drive.label.capacity < capacity for drive in remembered):
+                log.warning("The cards keep their size; name the drives to grow them")
             return remembered
     if len(named) > MAX_CARD_LIMIT:
         raise ServerError(f"{len(named)} drives are too many; name at most {MAX_CARD_LIMIT}")
@@ -100,7 +103,7 @@ def locate(drive: Drive) -> Path:
     problem = ServerError(f"its drive is missing or unreadable (it was {drive.path})")
     for path in candidates:
         try:
-            if contents.read_label(path) != drive.label:
+            if not contents.holds_card(path, drive.label.serial):
                 continue
             # The members of an array or a multipath device can show the label too.
             _require_idle(path)
@@ -142,16 +145,21 @@ def _claim(paths: Sequence[Path], capacity: int | None, default: Path) -> list[D
     _require_distinct([(path, _identity(path)) for path in paths], "are the same drive")
     found = {path: label for path in paths if (label := _inspect(path))}
     _require_distinct([(path, label.serial) for path, label in found.items()], "hold the same card")
-    for path, label in found.items():
-        if capacity not in (None, label.capacity):
-            log.warning("A card keeps its size", drive=str(path), size=format_bytes(label.capacity))
     blank = [path for path in paths if path not in found]
-    new_files = Counter(path.parent.stat().st_dev for path in blank if not path.is_block_device())
+    growing = [path for path, label in found.items() if capacity is not None and capacity > label.capacity]
+    for path, label in found.items():
+        if capacity is not None and capacity < label.capacity:
+            size = format_bytes(label.capacity)
+            log.warning("A card keeps its size, because shrinking would empty it", drive=str(path), size=size)
+    sharers = Counter(path.parent.stat().st_dev for path in blank + growing if not path.is_block_device())
     labels = dict(found)
-    for path in blank:
-        size = _new_capacity(path, capacity, new_files[path.parent.stat().st_dev], is_default=path == default)
-        # The serial must stay unique in any cluster that the server joins later.
-        labels[path] = Label(f"AKV{secrets.token_hex(6).upper()}", size, _supports_direct_io(path))
+    for path in blank + growing:
+        size = _new_capacity(path, capacity, sharers[path.parent.stat().st_dev], is_default=path == default)
+        if path in growing:
+            labels[path] = replace(found[path], capacity=size)
+        else:
+            # The serial must stay unique in any cluster that the server joins later.
+            labels[path] = Label(f"AKV{secrets.token_hex(6).upper()}", size, _supports_direct_io(path))
     drives = [Drive(path, path.is_block_device(), labels[path]) for path in paths]
     for drive in drives:
         if drive.path in blank:
@@ -202,7 +210,7 @@ def _require_idle(path: Path) -> None:
 
 
 def _new_capacity(path: Path, wanted: int | None, sharers: int, *, is_default: bool) -> int:
-    """Return the bytes of a new card. `sharers` new files, including this one, share its file system."""
+    """Return the bytes of a new or growing card. `sharers` such files, with this one, share its file system."""
     size = contents.size_of(path) if path.exists() else 0
     if path.is_block_device():
         room = size

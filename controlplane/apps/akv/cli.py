@@ -125,7 +125,7 @@ def _add_serve_options(command: argparse.ArgumentParser) -> None:
         type=_capacity,
         metavar="SIZE",
         help="size of each new card, such as 512M or 4T (default: all of a device, half of a directory's "
-        "free space, and in DIR a quarter, up to 64G)",
+        "free space, and in DIR a quarter, up to 64G); smaller cards among the named drives grow to it",
     )
     command.add_argument(
         "--dir",

@@ -134,20 +134,36 @@ class TestFile:
             assert queue.retrieve(b"good", 5000).data == b"g" * 5000
             assert card.stats()["corrupt"] == 1
 
-    @pytest.mark.parametrize(
-        ("arguments", "message"),
-        [
-            (("--serial", "L0P1", "--capacity", "64M"), "belongs to the card with serial L0P0"),
-            (("--serial", "L0P0", "--capacity", "65M"), "was created with capacity 67108864"),
-        ],
-    )
-    def test_rejects_mismatched_file(
-        self, tmp_path: Path, loopback_net: LoopbackNet, arguments: tuple[str, ...], message: str
-    ) -> None:
+    def test_starts_with_other_settings(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
+        file = ("--file", str(tmp_path / "card.data"))
+        restarts = [
+            ("64M", file, None),
+            ("200M", file, None),
+            ("32M", file, "--capacity"),
+            ("32M", (*file, "--direct"), "--direct"),
+            ("48M", file, None),
+        ]
+        keys: set[bytes] = set()
+        for number, (capacity, extra, emptied_by) in enumerate(restarts):
+            card = Card(tmp_path / str(number), loopback_net.host(1), capacity=capacity, extra=extra)
+            with card, card.host() as host:
+                queue = host.queue()
+                if emptied_by:
+                    assert emptied_by in card.events("store_reformatted")[0]["reason"]
+                    keys.clear()
+                assert f"{card.stats()['capacity'] // MIB}M" == capacity
+                assert set(queue.list_keys()) == keys
+                assert all(queue.retrieve(key, MIB).data == key * 9000 for key in keys)
+                key = b"key%d" % number
+                assert queue.store(key, key * 9000).status == 0
+                keys.add(key)
+
+    def test_rejects_file_of_another_card(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
         file = tmp_path / "card.data"
         with Card(tmp_path, loopback_net.host(1), extra=("--file", str(file))) as card:
             card.kill()
-        assert message in self.refused(tmp_path, loopback_net, file, arguments)
+        arguments = ("--serial", "L0P1", "--capacity", "64M")
+        assert "belongs to the card with serial L0P0" in self.refused(tmp_path, loopback_net, file, arguments)
 
     def test_rejects_locked_or_foreign_file(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
         file = tmp_path / "card.data"

@@ -30,6 +30,17 @@ def test_card_keeps_its_label_under_another_name_and_is_remembered(tmp_path: Pat
         choose_drives([moved, Path(shutil.copy(moved, tmp_path / "copy"))], None, tmp_path)
 
 
+def test_card_grows_only_if_its_drive_has_room(tmp_path: Path) -> None:
+    [small] = choose_drives([tmp_path / "card"], MIN_CAPACITY, tmp_path)
+    with pytest.raises(ServerError, match="lower --capacity"):
+        choose_drives([small.path], 1 << 60, tmp_path)
+
+    [grown] = choose_drives([small.path], 2 * MIN_CAPACITY, tmp_path)
+    assert (grown.label.serial, grown.label.capacity) == (small.label.serial, 2 * MIN_CAPACITY)
+    assert choose_drives([], None, tmp_path) == [grown]
+    assert locate(grown) == small.path
+
+
 def test_deleted_default_card_is_created_again(tmp_path: Path) -> None:
     [first] = choose_drives([], MIN_CAPACITY, tmp_path)
     first.path.unlink()
