@@ -112,9 +112,11 @@ class Evidence:
     Attributes:
         stress: The prompts of the flood, or None if it was not asked for.
         error: The failure of a request that ended the measurements early.
+        interrupted: True if the user ended them early.
     """
 
     replicas: list[Replica]
     cases: list[Case] = field(default_factory=list)
     stress: list[Case] | None = None
     error: str | None = None
+    interrupted: bool = False

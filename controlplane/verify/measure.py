@@ -123,6 +123,8 @@ class _Trial:
 async def measure(urls: Sequence[str], options: Options, progress: Progress) -> Evidence:
     """Test the servers. Only `options.stress` floods them, and nothing resets them.
 
+    If it is cancelled after all servers have answered, it returns the evidence so far.
+
     Raises:
         RequestError: A server did not answer its first requests. Later failures are part of the evidence.
         ValueError: The context is too short, or an engine was named twice.
@@ -145,6 +147,8 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
                 await _Session(engines, options.max_context, evidence, progress).run()
         except RequestError as error:
             evidence.error = str(error)
+        except asyncio.CancelledError:
+            evidence.interrupted = True
         return evidence
 
 

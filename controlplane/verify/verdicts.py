@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from controlplane.verify.evidence import Case, Evidence, Replica, Run
@@ -78,11 +78,22 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
             for name, verdict in measured.items()
             if verdict.applies and verdict.status is not Status.FAILED
         }
+    if evidence.interrupted:
+        measured |= {name: _provisional(verdict) for name, verdict in measured.items() if verdict.applies}
     return {
         "connection": _check_connection(evidence),
         "fingerprints": _check_fingerprints(evidence.replicas),
         **measured,
     }
+
+
+def _provisional(verdict: Verdict) -> Verdict:
+    """Qualify the verdict of an interrupted test, which has not tried every length or repeated bad runs."""
+    if verdict.status is Status.FAILED:
+        return replace(verdict, detail=f"Interrupted, so possibly unconfirmed: {verdict.detail}")
+    if verdict.status is Status.PASSED:
+        return Verdict(Status.NOT_CHECKED, f"Interrupted. So far: {verdict.detail}")
+    return Verdict(Status.NOT_CHECKED, "Interrupted.")
 
 
 def _check_connection(evidence: Evidence) -> Verdict:

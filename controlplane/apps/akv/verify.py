@@ -20,7 +20,7 @@ from controlplane.base.version import program_version
 from controlplane.verify.evidence import Case, Evidence, Run
 from controlplane.verify.measure import Options, Progress, measure
 from controlplane.verify.outputs import distance
-from controlplane.verify.server import API_KEY_VARIABLE, base_url
+from controlplane.verify.server import API_KEY_VARIABLE, RequestError, base_url
 from controlplane.verify.verdicts import Status, Verdict, judge
 
 _EXIT_FAILED = 1
@@ -30,16 +30,24 @@ _STYLES = {Status.PASSED: "green", Status.FAILED: "bold red", Status.NOT_CHECKED
 
 
 def run(options: argparse.Namespace) -> int:
-    urls = list(dict.fromkeys(map(base_url, options.urls)))
     api_key = os.environ.get(API_KEY_VARIABLE, "").strip()
     settings = Options(options.stress, options.max_context, options.timeout, api_key)
-    with _show_progress() as progress:
-        evidence = _measure_until_interrupted(urls, settings, progress)
+    try:
+        urls = list(dict.fromkeys(map(base_url, options.urls)))
+        with _show_progress() as progress:
+            evidence = _measure_until_interrupted(urls, settings, progress)
+    except (RequestError, ValueError, KeyboardInterrupt) as error:
+        if options.json:
+            nothing = Evidence([], error=str(error), interrupted=isinstance(error, KeyboardInterrupt))
+            print(json.dumps(_report(nothing, {}), indent=2))
+        raise
     verdicts = judge(evidence)
     if options.json:
         print(json.dumps(_report(evidence, verdicts), indent=2))
     else:
         _print(urls, evidence, verdicts)
+    if evidence.interrupted:
+        raise KeyboardInterrupt
     statuses = {verdict.status for verdict in verdicts.values() if verdict.applies}
     if Status.FAILED in statuses:
         return _EXIT_FAILED
@@ -115,6 +123,7 @@ def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, ob
     """Describe the test without addresses, keys, salts or the names of namespaces."""
     return {
         "version": program_version("akv"),
+        "error": "interrupted" if evidence.interrupted else evidence.error,
         "checks": {name: asdict(verdict) for name, verdict in verdicts.items()},
         "servers": [
             {

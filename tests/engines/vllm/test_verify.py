@@ -1,9 +1,14 @@
 """`akv verify` against real servers. `test_keys.py` runs it on two equal replicas."""
 
+import json
+import signal
+from contextlib import nullcontext
+
 import pytest
 from akv_client.offload.probe import ProbeSalt
 
 from bench.vllm.server import VllmServer
+from controlplane.apps.akv import verify
 from tests.support.akv_command import run_akv, run_verify
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
@@ -34,6 +39,23 @@ def test_different_fingerprints_are_named(
 def test_one_engine_is_not_two_replicas(engine: VllmServer, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_akv("verify", engine.url, engine.url.replace("127.0.0.1", "localhost")) == 2
     assert "same engine" in capsys.readouterr().err
+
+
+def test_interrupt_reports_the_finished_prompts(
+    engine: VllmServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signals = [signal.SIGINT]
+
+    def interrupt_after_one_prompt(_activity: str, done: float) -> None:
+        if done and signals:
+            signal.raise_signal(signals.pop())
+
+    monkeypatch.setattr(verify, "_show_progress", lambda: nullcontext(interrupt_after_one_prompt))
+    assert run_akv("verify", "--json", "--stress", engine.url) == 130
+    report = json.loads(capsys.readouterr().out)
+    assert report["error"] == "interrupted"
+    assert len(report["prompts"]) == 1
+    assert report["checks"]["stress"]["status"] == "not checked"
 
 
 def test_server_without_the_connector_fails(testbed: VllmTestbed) -> None:

@@ -70,6 +70,14 @@ def test_nothing_passes_without_evidence(report: ProbeReport | None) -> None:
     assert not passed(results)
 
 
+def test_interrupted_test_keeps_its_findings_but_passes_no_measurement() -> None:
+    case = replace(healthy(), restored=[run(2, cards=WHOLE)])
+    results = judge(Evidence([Replica("one", "model", run().report)], [case], interrupted=True))
+    assert passed(results) == {"connection"}
+    assert verdicts(case)["speed"].detail in results["speed"].detail
+    assert_failed(results["outputs"], "corrupted")
+
+
 def test_unfinished_test_keeps_only_its_failures() -> None:
     results = verdicts(replace(healthy(), restored=[run(2, cards=WHOLE)]), error="HTTP 500")
     assert not passed(results)
