@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from akv_client.offload.checkpoints import DEFAULT_INTERVAL, PREFILL_STRIDE
+
 from controlplane.sizing.compressed import pack_chunks
 from controlplane.sizing.model import Heads, Layer, Model, State
 
 DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "fp8_e4m3": 1, "fp8_e5m2": 1, "float32": 4}
-PREFILL_STRIDE = 8
-"""A prefill keeps one in this many periodic checkpoints, as in `akv_client.offload.checkpoints`."""
 
 _DIMENSIONS_PER_SCALE = 128
 
@@ -26,7 +26,7 @@ class Engine:
     kv_cache_dtype: str = "bfloat16"
     tensor_parallel_size: int = 1
     block_size: int = 64
-    checkpoint_interval: int = 1024
+    checkpoint_interval: int = DEFAULT_INTERVAL
     max_num_batched_tokens: int = 8192
 
 

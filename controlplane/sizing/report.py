@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import StrEnum
 
+from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.replay.workload import Request, Workload
 from controlplane.sizing.curve import UNLIMITED, Totals, compute_curve
+from controlplane.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
 from controlplane.sizing.footprint import Footprint
 from controlplane.sizing.layout import Layout
 
@@ -15,10 +18,17 @@ from controlplane.sizing.layout import Layout
 VALUE_OVERHEAD_BYTES = 64 + 128
 # Cards evict independently. With room for fewer conversations each, they fall measurably short of one LRU.
 MIN_CONVERSATIONS_PER_CARD = 10
-# The suggested capacity is the smallest with this share of an unlimited cache's hits.
+# A cache has enough space if it gets this share of an unlimited cache's hits.
 SUGGESTED_SHARE = 0.99
 _MAX_POINTS = 26
-_DAY_S = 86_400
+
+
+class Limit(StrEnum):
+    """A reason to need capacity."""
+
+    SPACE = "space"
+    ENDURANCE = "endurance"
+    BANDWIDTH = "bandwidth"
 
 
 @dataclass(frozen=True)
@@ -28,11 +38,16 @@ class Deployment:
     Attributes:
         request_rate: Requests per second of all engines together, or None for that of the workload.
         prefill_rate: Tokens per second that one engine prefills.
+        cards: The least number of cards, each on its own drive.
     """
 
     request_rate: float | None = None
     prefill_rate: float = 10_000
     cards: int = 4
+    drive: Drive = field(default_factory=Drive)
+
+    def cards_for(self, capacity_bytes: int) -> int:
+        return max(self.cards, math.ceil(capacity_bytes / self.drive.size_bytes))
 
 
 @dataclass(frozen=True)
@@ -40,7 +55,9 @@ class Point:
     """The prediction for one capacity. Rates are means over the workload.
 
     Attributes:
+        capacity_bytes: The size of all cards together, including their garbage.
         prefill_saved: The share of prompt tokens that are loaded instead of computed.
+        drive_writes_per_day: Includes write amplification, which `write_bytes_per_s` does not.
         conversations_per_card: The number of conversations of typical length that fit on one card.
     """
 
@@ -59,7 +76,10 @@ class Report:
     Attributes:
         checkpoint_bytes: The size of the windows or states from which a prompt resumes.
         break_even_bytes_per_s: The bandwidth at which an engine loads a hit as fast as it would compute it.
-        suggested_bytes: The smallest capacity on the curve that is nearly as good as an unlimited one.
+        suggested_bytes: The smallest capacity on the curve that meets all of `needed_bytes`.
+        decided_by: The limit that rules out the next smaller capacity.
+        needed_bytes: The capacity that each limit requires at the traffic of the suggested one. That of
+            bandwidth is 0 if the least number of cards carries the traffic.
     """
 
     layout: Layout
@@ -71,6 +91,9 @@ class Report:
     unlimited_prefill_saved: float
     break_even_bytes_per_s: float
     suggested_bytes: int
+    suggested_cards: int
+    decided_by: Limit
+    needed_bytes: dict[Limit, int]
     curve: list[Point]
     assumptions: list[str]
     warnings: list[str]
@@ -111,15 +134,26 @@ def build_report(
             prefill_saved=totals.hit_tokens / tokens,
             read_bytes_per_s=totals.read_chunks * layout.chunk_bytes * scale / workload.seconds,
             write_bytes_per_s=write_rate,
-            drive_writes_per_day=write_rate * _DAY_S / capacity,
-            conversations_per_card=capacity / deployment.cards / conversation_bytes,
+            drive_writes_per_day=daily_writes(write_rate) / capacity,
+            conversations_per_card=capacity
+            * LIVE_SHARE
+            / deployment.cards_for(capacity)
+            / conversation_bytes,
         )
 
-    capacities = _capacities(2 * conversation_bytes * scale, unlimited.written_chunks * stored_bytes)
-    chunks = [int(capacity / stored_bytes) for capacity in capacities]
+    holds_everything = unlimited.written_chunks * stored_bytes / LIVE_SHARE
+    capacities = _capacities(2 * conversation_bytes * scale, holds_everything)
+    chunks = [int(capacity * LIVE_SHARE / stored_bytes) for capacity in capacities]
     totals = compute_curve(progress(requests), workload.block_tokens, layout, chunks)
     curve = list(map(point, capacities, totals))
+    # The last point evicts nothing, so more capacity leaves its traffic as it is.
+    for_traffic = max(_traffic_needs(curve[-1], deployment).values())
+    if for_traffic > capacities[-1]:
+        curve.append(point(_round_up(for_traffic), totals[-1]))
+
     best = unlimited.hit_tokens / tokens
+    spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
+    suggested, decided_by = _suggest(spacious, deployment)
     loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
     return Report(
         layout,
@@ -130,11 +164,45 @@ def build_report(
         mean_prompt_tokens=tokens / len(requests),
         unlimited_prefill_saved=best,
         break_even_bytes_per_s=deployment.prefill_rate * loaded_bytes_per_token,
-        suggested_bytes=next(p.capacity_bytes for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best),
+        suggested_bytes=suggested.capacity_bytes,
+        suggested_cards=deployment.cards_for(suggested.capacity_bytes),
+        decided_by=decided_by,
+        needed_bytes={Limit.SPACE: spacious[0].capacity_bytes, **_traffic_needs(suggested, deployment)},
         curve=curve,
         assumptions=[*footprint.assumptions, *_assumptions(workload, deployment, scale)],
-        warnings=[*footprint.warnings, *_warnings(footprint.context, workload, deployment, curve)],
+        warnings=[
+            *footprint.warnings,
+            *_warnings(footprint.context, workload, deployment, curve),
+            *_size_warnings(suggested, deployment),
+        ],
     )
+
+
+def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
+    """Return the capacities in bytes that a point's traffic requires."""
+    drive = deployment.drive
+    count = drive.count_to_carry(point.read_bytes_per_s, point.write_bytes_per_s)
+    return {
+        Limit.ENDURANCE: drive.capacity_to_endure(point.write_bytes_per_s),
+        Limit.BANDWIDTH: count * drive.size_bytes if count > deployment.cards else 0,
+    }
+
+
+def _suggest(spacious: Sequence[Point], deployment: Deployment) -> tuple[Point, Limit]:
+    """Return the first point that suits its own traffic, and the limit that ruled out the one before."""
+    decided_by = Limit.SPACE
+    for point in spacious:
+        needs = _traffic_needs(point, deployment)
+        if point.capacity_bytes >= max(needs.values()):
+            return point, decided_by
+        decided_by = max(needs, key=needs.__getitem__)
+    raise AssertionError("the curve ends with a point that suits its traffic")
+
+
+def _round_up(size: int) -> int:
+    """Round up to four significant bits, which adds at most an eighth."""
+    unit = 1 << max(size.bit_length() - 4, 0)
+    return -(-size // unit) * unit
 
 
 def _capacities(smallest: float, largest: float) -> list[int]:
@@ -161,10 +229,23 @@ def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> It
         "they alone save about as much as the row of their total size."
     )
     yield "The cache is one LRU that starts empty. A reply counts as new tokens of the next prompt."
+    drive = deployment.drive
     yield (
-        "Rates are means. Drive writes per day (DWPD) are for drives of exactly that capacity, before write "
-        "amplification."
+        f"A drive holds {drive.size_bytes / 1e12:g} TB (--drive-size), sustains {drive.bytes_per_s / 1e9:g} "
+        f"GB/s (--drive-bandwidth) and is rated for {drive.dwpd:g} drive writes per day (--dwpd)."
     )
+    yield (
+        f"A full card writes {WRITE_AMPLIFICATION} bytes per byte stored, and {100 * (1 - LIVE_SHARE):.0f} % "
+        "of it is garbage. Rates are means, and last all day."
+    )
+
+
+def _size_warnings(suggested: Point, deployment: Deployment) -> Iterator[str]:
+    if deployment.cards_for(suggested.capacity_bytes) > MAX_CARD_LIMIT:
+        yield (
+            f"A cluster has at most {MAX_CARD_LIMIT} cards. Choose larger, faster or more durable drives, or "
+            "divide the engines among several clusters."
+        )
 
 
 def _warnings(context: int, workload: Workload, deployment: Deployment, curve: list[Point]) -> Iterator[str]:

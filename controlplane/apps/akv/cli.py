@@ -21,6 +21,7 @@ from controlplane.local import LocalClusterError
 from controlplane.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from controlplane.replay.workload import DEFAULT_CONCURRENCY
 from controlplane.server.errors import ServerError
+from controlplane.sizing.drives import Drive
 from controlplane.sizing.footprint import AUTO
 from controlplane.sizing.layout import DTYPE_BYTES, Engine
 from controlplane.sizing.report import Deployment
@@ -181,10 +182,33 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         type=_integer(1, MAX_CARD_LIMIT),
         default=Deployment.cards,
         metavar="N",
-        help="number of cards that share the capacity (default: %(default)s)",
+        help="least number of cards, each on its own drive (default: %(default)s)",
     )
     command.add_argument("--json", action="store_true", help="print JSON instead of text")
     command.add_argument("--svg", type=_output_file, metavar="FILE", help="also save the report as an image")
+
+    drive = command.add_argument_group("one drive")
+    drive.add_argument(
+        "--dwpd",
+        type=_rate,
+        default=Drive.dwpd,
+        metavar="N",
+        help="rated drive writes per day (default: %(default)s)",
+    )
+    drive.add_argument(
+        "--drive-size",
+        type=_rate,
+        default=Drive.size_bytes / 1e12,
+        metavar="TB",
+        help="capacity in terabytes (default: %(default)s)",
+    )
+    drive.add_argument(
+        "--drive-bandwidth",
+        type=_rate,
+        default=Drive.bytes_per_s / 1e9,
+        metavar="GB/s",
+        help="sustained reads plus writes, or its link's speed if lower (default: %(default)s)",
+    )
 
     engine = command.add_argument_group("vLLM's settings")
     engine.add_argument(

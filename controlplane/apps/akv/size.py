@@ -20,12 +20,14 @@ from controlplane.replay.synthetic import load_workload
 from controlplane.replay.synthetic_agents import generate_agents
 from controlplane.replay.workload import Workload, read_workload
 from controlplane.sizing.config_file import read_files
+from controlplane.sizing.drives import Drive
 from controlplane.sizing.footprint import Footprint, derive_footprint, given_footprint
 from controlplane.sizing.layout import Engine
 from controlplane.sizing.report import (
     MIN_CONVERSATIONS_PER_CARD,
     SUGGESTED_SHARE,
     Deployment,
+    Limit,
     Report,
     build_report,
 )
@@ -36,7 +38,8 @@ _MAX_WIDTH = 100
 
 def run(options: argparse.Namespace) -> int:
     footprint = _footprint(options)
-    deployment = Deployment(options.request_rate, options.prefill_rate, options.cards)
+    drive = Drive(options.dwpd, round(options.drive_size * 1e12), options.drive_bandwidth * 1e9)
+    deployment = Deployment(options.request_rate, options.prefill_rate, options.cards, drive)
     progress = partial(with_progress, description="Computing the curve")
     report = build_report(footprint, _workload(options), deployment, progress)
 
@@ -104,10 +107,7 @@ def _render(options: argparse.Namespace, footprint: Footprint, report: Report) -
     break_even = report.break_even_bytes_per_s / 1e9
     yield _labelled(
         ("Unlimited", f"saves {100 * report.unlimited_prefill_saved:.1f} % of the prompt tokens"),
-        (
-            "Suggested",
-            f"{format_bytes(report.suggested_bytes)}, which gives {100 * SUGGESTED_SHARE:.0f} % of that",
-        ),
+        *_suggestion(options, report),
         (
             "Break-even",
             f"{break_even:,.2f} GB/s ({8 * break_even:,.1f} Gbit/s) from one card to one engine; "
@@ -117,6 +117,23 @@ def _render(options: argparse.Namespace, footprint: Footprint, report: Report) -
         *(("Warning", warning) for warning in report.warnings),
         *(("Assumes", assumption) for assumption in report.assumptions),
     )
+
+
+def _suggestion(options: argparse.Namespace, report: Report) -> Iterator[tuple[str, str]]:
+    needed = {limit: format_bytes(size) for limit, size in report.needed_bytes.items()}
+    yield "Space", f"needs {needed[Limit.SPACE]} for {100 * SUGGESTED_SHARE:.0f} % of that"
+    yield "Endurance", f"needs {needed[Limit.ENDURANCE]} at {options.dwpd:g} DWPD"
+    speed = f"{options.drive_bandwidth:g} GB/s"
+    if report.needed_bytes[Limit.BANDWIDTH]:
+        yield "Bandwidth", f"needs {needed[Limit.BANDWIDTH]} at {speed} per {options.drive_size:g} TB drive"
+    else:
+        yield "Bandwidth", f"needs no more than {_drives(options.cards)} at {speed}"
+    capacity = format_bytes(report.suggested_bytes)
+    yield "Suggested", f"{capacity} on {_drives(report.suggested_cards)}, decided by {report.decided_by}"
+
+
+def _drives(count: int) -> str:
+    return "1 drive" if count == 1 else f"{count:,} drives"
 
 
 def _plot(report: Report, cards: int) -> Table:

@@ -45,23 +45,58 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
     report = json.loads(size("--json", "--prefill-rate", 5000))
     assert (report["requests_per_s"], report["unlimited_prefill_saved"]) == (1.6, 0.5)
     assert report["break_even_bytes_per_s"] == 5000 * 320 * 1024
-    assert report["suggested_bytes"] == 16 << 30, "eight conversations take 15.6 GiB"
+    assert report["needed_bytes"]["space"] == 24 << 30, "eight conversations take 18.4 GiB with garbage"
     smallest, *_, largest = report["curve"]
     assert smallest["prefill_saved"] == smallest["read_bytes_per_s"] == 0
     assert smallest["write_bytes_per_s"] == pytest.approx(160 * (BLOCK_BYTES + 192))
     assert largest["read_bytes_per_s"] == pytest.approx(80 * BLOCK_BYTES)
-    assert largest["drive_writes_per_day"] == pytest.approx(80 * (BLOCK_BYTES + 192) * 86_400 / (128 << 30))
+    daily_writes = 1.2 * 80 * (BLOCK_BYTES + 192) * 86_400
+    assert largest["drive_writes_per_day"] == pytest.approx(daily_writes / largest["capacity_bytes"])
+    assert report["needed_bytes"]["endurance"] == pytest.approx(daily_writes / 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "limit", "capacity", "cards"),
+    [
+        ((), "endurance", "56 TiB", 17),
+        (("--dwpd", 1), "endurance", "160 TiB", 46),
+        (("--dwpd", 3000), "endurance", "64 GiB", 4),
+        (("--dwpd", 10_000), "space", "24 GiB", 4),
+        (("--drive-bandwidth", 0.1), "bandwidth", "144 TiB", 42),
+        (("--drive-bandwidth", 0.1, "--cards", 41), "endurance", "56 TiB", 41),
+        (("--drive-size", 30.72), "endurance", "56 TiB", 4),
+    ],
+)
+def test_suggestion_names_its_limit(
+    size: Size, options: tuple[object, ...], limit: str, capacity: str, cards: int
+) -> None:
+    report = json.loads(size("--json", *options))
+    assert (report["decided_by"], report["suggested_cards"]) == (limit, cards)
+    assert report["suggested_bytes"] >= report["needed_bytes"][limit] == max(report["needed_bytes"].values())
+    assert f"{capacity} on {cards} drives, decided by {limit}" in size(*options)
+
+
+def test_suggestion_for_a_busy_hybrid_model_stays_within_the_rating(size: Size, model: Path) -> None:
+    write_model(model, CONFIGS["Qwen3-Next-80B"], {})
+    report = json.loads(size("--json", "--request-rate", 20))
+    *smaller, suggested = (p for p in report["curve"] if p["capacity_bytes"] <= report["suggested_bytes"])
+    assert report["decided_by"] == "endurance"
+    assert suggested["drive_writes_per_day"] <= 3 < smaller[-1]["drive_writes_per_day"]
+
+
+def test_warns_of_more_drives_than_a_cluster_takes(size: Size) -> None:
+    assert "at most 64 cards" in json.loads(size("--json", "--dwpd", 0.3))["warnings"][-1]
 
 
 def test_capacity_follows_the_rate_and_the_dtype(size: Size) -> None:
-    assert json.loads(size("--json", "--request-rate", 6.4))["suggested_bytes"] == 64 << 30
-    assert json.loads(size("--json", "--kv-cache-dtype", "fp8"))["suggested_bytes"] == 8 << 30
+    assert json.loads(size("--json", "--request-rate", 6.4))["needed_bytes"]["space"] == 96 << 30
+    assert json.loads(size("--json", "--kv-cache-dtype", "fp8"))["needed_bytes"]["space"] == 12 << 30
 
 
 def test_checkpoint_chooses_the_dtype_unless_it_is_given(size: Size, model: Path) -> None:
     write_model(model, LLAMA, MODELOPT_FILE)
-    assert json.loads(size("--json"))["suggested_bytes"] == 8 << 30
-    assert json.loads(size("--json", "--kv-cache-dtype", "bfloat16"))["suggested_bytes"] == 16 << 30
+    assert json.loads(size("--json"))["needed_bytes"]["space"] == 12 << 30
+    assert json.loads(size("--json", "--kv-cache-dtype", "bfloat16"))["needed_bytes"]["space"] == 24 << 30
 
 
 def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
@@ -76,7 +111,7 @@ def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
 def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) -> None:
     text = size("--svg", tmp_path / "size.svg")
     rows = {" ".join(line.split()[:2]): line for line in text.splitlines()}
-    assert rows["4 GiB"].count("━") == 0 < rows["16 GiB"].count("━")
+    assert rows["4 GiB"].count("━") == 0 < rows["24 GiB"].count("━")
     assert "few" in rows["16 GiB"]
     assert "few" not in rows["128 GiB"]
     assert "evicts on its own" in " ".join(text.split())
@@ -88,7 +123,12 @@ def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) ->
 def test_json_keys_are_documented(size: Size) -> None:
     report = json.loads(size("--json"))
     section = (REPO_ROOT / "docs/deploy/size.md").read_text().partition("## JSON")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`(\w+)`", section)) == {*report, *report["layout"], *report["curve"][0]}
+    assert set(re.findall(r"`(\w+)`", section)) == {
+        *report,
+        *report["needed_bytes"],
+        *report["layout"],
+        *report["curve"][0],
+    }
 
 
 def test_warns_of_too_few_conversations_and_too_long_prompts(size: Size, model: Path) -> None:

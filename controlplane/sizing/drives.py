@@ -1,0 +1,40 @@
+"""The capacity that drives need to survive and to carry a cache's traffic."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+# Cautious figures for a full file card, from docs/design/eviction.md.
+WRITE_AMPLIFICATION = 1.2
+LIVE_SHARE = 0.85
+
+_DAY_S = 86_400
+
+
+def daily_writes(stored_bytes_per_s: float) -> float:
+    """Return the bytes that full cards write to their drives in a day."""
+    return stored_bytes_per_s * WRITE_AMPLIFICATION * _DAY_S
+
+
+@dataclass(frozen=True)
+class Drive:
+    """A drive that holds one card.
+
+    Attributes:
+        dwpd: Its rated drive writes per day.
+        bytes_per_s: The sustained sum of its reads and writes, or the speed of its link if that is lower.
+    """
+
+    dwpd: float = 3
+    size_bytes: int = 3840 * 10**9
+    bytes_per_s: float = 3e9
+
+    def capacity_to_endure(self, stored_bytes_per_s: float) -> int:
+        """Return the total bytes of such drives that stay within their rating."""
+        return math.ceil(daily_writes(stored_bytes_per_s) / self.dwpd)
+
+    def count_to_carry(self, read_bytes_per_s: float, stored_bytes_per_s: float) -> int:
+        """Return the number of such drives that have the bandwidth for this traffic."""
+        copied = stored_bytes_per_s * (WRITE_AMPLIFICATION - 1)  # A copy is both read and written.
+        return math.ceil((read_bytes_per_s + stored_bytes_per_s + 2 * copied) / self.bytes_per_s)
