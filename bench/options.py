@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.replay.synthetic import load_prompts
+from controlplane.replay.synthetic import load_prompts, load_workload
+from controlplane.replay.workload import Workload
 
 _CONVERSATION_TRACE_REQUESTS = 12_031
 
@@ -25,5 +26,16 @@ class Options:
 
     def load_trace(self) -> tuple[str, list[list[bytes]]]:
         """Return the name of the selected trace and its prompts."""
-        prompts = load_prompts(self.trace, 200 if self.quick else _CONVERSATION_TRACE_REQUESTS)
-        return self.trace.name if self.trace else "synthetic", prompts
+        return self._trace_name, load_prompts(self.trace, self._requests)
+
+    def load_workload(self) -> tuple[str, Workload]:
+        """Return the name of the selected trace and its requests."""
+        return self._trace_name, load_workload(self.trace, self._requests)
+
+    @property
+    def _trace_name(self) -> str:
+        return self.trace.name if self.trace else "synthetic"
+
+    @property
+    def _requests(self) -> int:
+        return 200 if self.quick else _CONVERSATION_TRACE_REQUESTS

@@ -1,10 +1,12 @@
-"""Prefix hit ratio of full cards, between one global LRU and the offline optimum."""
+"""Prefix hits and write amplification of full file cards."""
 
 from __future__ import annotations
 
 import heapq
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
 from itertools import takewhile
 
 from bench.chats import generate_chats
@@ -13,32 +15,50 @@ from bench.options import Options
 from bench.results import Result, require
 from controlplane.local import LocalCluster
 from controlplane.replay.replayer import Prompt, Replayer
+from controlplane.replay.trace import BLOCK_TOKENS, block_key
 
 _CARDS = 4
 _PERCENTS = (5, 10, 25)
-_BLOCK_BYTES = 512
-_BYTES_ON_CARD = _BLOCK_BYTES + 64 + 128  # Plus the envelope and the software card's charge per key.
-_MIN_BLOCKS_PER_CARD = (64 << 10) // _BYTES_ON_CARD + 1
+_BLOCK_BYTES = 3840
+# With its envelope, record header and table entry, a block nearly fills one of a segment's 4 KiB pages.
+_BYTES_ON_CARD = _BLOCK_BYTES + 64 + 64 + 44
+_MIN_BLOCKS_PER_CARD = 64
+# A segment has room for two of the largest values, so the default would leave a small card only eight.
+_MAX_VALUE = "4K"
 # A busy machine must not cause misses.
 _SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
 
 
-def run(options: Options, result: Result) -> None:
-    """Prefix hit ratio at 5, 10 and 25 % of the working set, next to LRU and the offline optimum.
+@dataclass(frozen=True)
+class _Outcome:
+    """The prefix hits of a replay in blocks, its write amplification, and the cards' final live share."""
 
-    Hit ratios do not depend on speed, so each case runs once.
+    hits: int
+    amplification: float
+    live_share: float
+
+
+def run(options: Options, result: Result) -> None:
+    """Prefix hits and write amplification of file cards with 5, 10 and 25 % of the working set.
+
+    The results do not depend on speed, so each case runs once.
     """
-    result.conditions = {"cards": _CARDS, "block_bytes": _BLOCK_BYTES, **_SETTINGS}
+    result.conditions = {"cards": _CARDS, "block_bytes": _BLOCK_BYTES, "max_value": _MAX_VALUE, **_SETTINGS}
     for name, prompts in _workloads(options):
         distinct = len({key for keys in prompts for key in keys})
+        blocks = sum(map(len, prompts))
         for percent in _PERCENTS[-1:] if options.quick else _PERCENTS:
             case = f"{name}, {percent} %"
             print(f"Replaying {case}", file=sys.stderr)
             per_card = max(distinct * percent // 100 // _CARDS, _MIN_BLOCKS_PER_CARD)
-            lru, best = lru_hits(prompts, per_card * _CARDS), optimal_hits(prompts, per_card * _CARDS)
+            lru = lru_hits(prompts, per_card * _CARDS)
+            best = optimal_hits(prompts, per_card * _CARDS)
             ours = _replay(prompts, per_card)
-            for system, hits in (("LRU", lru), ("akv", ours), ("optimum", best)):
-                result.add(case, system, "% hits", 100 * hits / sum(map(len, prompts)))
+            for system, hits in (("LRU", lru), ("akv", ours.hits), ("optimum", best)):
+                result.add(case, system, "% hits", 100 * hits / blocks)
+            result.add(case, "bytes written / stored", "full cards", ours.amplification)
+            result.add(case, "live bytes / capacity", "full cards", ours.live_share)
+            result.add(case, "prefill / prefill of LRU", "full cards", (blocks - ours.hits) / (blocks - lru))
 
 
 def lru_hits(prompts: Sequence[Prompt], capacity: int) -> int:
@@ -74,18 +94,48 @@ def optimal_hits(prompts: Sequence[Prompt], capacity: int) -> int:
 
 def _workloads(options: Options) -> Iterator[tuple[str, Sequence[Prompt]]]:
     """Yield the selected trace, or else the generated workloads."""
-    yield options.load_trace()
+    name, workload = options.load_workload()
+    # An id stands for its whole prefix, so leaving ids out joins an agentic trace's short blocks.
+    step = BLOCK_TOKENS // workload.block_tokens
+    shared_key = cache(block_key)
+    yield name, [list(map(shared_key, request.block_ids[step - 1 :: step])) for request in workload.requests]
     if options.trace or options.quick:
         return
     yield "chats", generate_chats().turns
     yield "chats with a system prompt", generate_chats(system_tokens=2000).turns
 
 
-def _replay(prompts: Sequence[Prompt], blocks_per_card: int) -> int:
-    cluster = LocalCluster(cards=_CARDS, capacity=blocks_per_card * _BYTES_ON_CARD, settings=_SETTINGS)
-    with cluster, cluster.gateway.connect(strict=True, timeout=60.0) as client:
-        replayer = Replayer(client, _BLOCK_BYTES)
-        # A PUT starts at the first block that could not be read, so later hits do not count.
-        hits = sum(len(keys) - replayer.serve(keys).put_blocks for keys in prompts)
-    require(not replayer.totals.wrong_blocks, "the gateway returned wrong blocks")
-    return hits
+def _replay(prompts: Sequence[Prompt], blocks_per_card: int) -> _Outcome:
+    capacity = blocks_per_card * _BYTES_ON_CARD
+    options = ("--max-value", _MAX_VALUE, "--max-keys", str(2 * blocks_per_card))
+    with LocalCluster(cards=0, gateways=0, persistent=True, settings=_SETTINGS) as cluster:
+        for _ in range(_CARDS):
+            cluster.add_card(capacity, options=options)
+        cluster.add_gateway()
+        cluster.wait_active()
+
+        def total(counter: str) -> int:
+            return sum(card.stats()[counter] for card in cluster.cards)
+
+        with cluster.gateway.connect(strict=True, timeout=60.0) as client:
+            replayer = Replayer(client, _BLOCK_BYTES)
+            remaining = iter(prompts)
+            # Nothing is copied while the cards fill, which would flatter the amplification.
+            for keys in remaining:
+                replayer.serve(keys)
+                if replayer.totals.stored_blocks >= blocks_per_card * _CARDS:
+                    break
+            stored_before = total("bytes_stored")
+            written_before = total("file_bytes_written")
+            for keys in remaining:
+                replayer.serve(keys)
+
+        stored = total("bytes_stored") - stored_before
+        require(not replayer.totals.wrong_blocks, "the gateway returned wrong blocks")
+        require(stored > 0, "the trace does not fill the cards; use a longer one")
+        return _Outcome(
+            # A PUT starts at the first block that could not be read, so later hits do not count.
+            hits=replayer.totals.blocks - replayer.totals.put_blocks,
+            amplification=(total("file_bytes_written") - written_before) / stored,
+            live_share=total("keys") / (blocks_per_card * _CARDS),
+        )
