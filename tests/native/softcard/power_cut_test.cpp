@@ -109,7 +109,14 @@ class PowerCuts : public FileModes {
   ~PowerCuts() override { set_event_sink(sink_); }
 
   static nvme::KvKey key(unsigned number) { return key_of(std::to_string(number)); }
-  static Value value(unsigned seed) { return value_of(8 + seed % 7000, seed); }
+  static Value value(unsigned seed) {
+    static const Value noise = value_of(110'000, 0);
+    return {.bytes = {noise.bytes, noise.bytes.get() + seed % 100'003}, .size = 8 + seed % 7000};
+  }
+  static bool is_version(const Value& actual, Version version) {
+    return version && actual.size == value(*version).size &&
+           std::memcmp(actual.bytes.get(), value(*version).bytes.get(), actual.size) == 0;
+  }
 
   void start_with_blank_drive() {
     std::ofstream(directory_.file()).flush();
@@ -179,8 +186,7 @@ class PowerCuts : public FileModes {
       Version found;
       if (status == nvme::kSuccess) {
         for (const Change& change : history_[number]) {
-          if (change.version && std::ranges::equal(value(*change.version).view(), actual.view()))
-            found = change.version;
+          if (is_version(actual, change.version)) found = change.version;
         }
         ASSERT_TRUE(found) << "key " << number << " has wrong or outdated bytes";
         promised_.insert(number);
