@@ -171,6 +171,21 @@ TEST_F(Policy, IdleNamespaceLosesItsShare) {
   EXPECT_EQ(evict(1), Blocks{1});
 }
 
+TEST_F(Policy, ShareOfAnActiveNamespaceProtectsOnlyRecentlyUsedBlocks) {
+  add(1, 0, 7);  // a chain that is never used again, as after a clear
+  add(2, 1, 7);
+  add(3, 0, 7);
+  add(4, 3, 7);
+  now += kDefaultShareTimeout / 2;
+  read(4);
+  add(5, 99, 7);  // an orphan, which the share protects too
+  for (std::uint64_t block = 10; block < 30; ++block)
+    add(block);
+  EXPECT_EQ(evict(1), Blocks{10});
+  now += kDefaultShareTimeout / 2;
+  EXPECT_EQ(evict(4), (Blocks{2, 1, 11, 12}));
+}
+
 TEST_F(Policy, ArbitraryLineageNeitherPinsValuesNorLeaks) {
   std::mt19937 rng(1);
   // Few blocks make cycles likely, and many namespaces exceed kMaxNamespaces.

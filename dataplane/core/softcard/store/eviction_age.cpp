@@ -30,9 +30,13 @@ void EvictionAgeMeter::add_checkpoint(Position position, Time now) {
   checkpoints_.resize(kept + 1);
 }
 
+EvictionAgeMeter::Time EvictionAgeMeter::time_of(Position use) const noexcept {
+  const auto after = std::ranges::lower_bound(checkpoints_, use, {}, &Checkpoint::position);
+  return (after == checkpoints_.begin() ? after : std::prev(after))->time;
+}
+
 void EvictionAgeMeter::record_eviction(Position last_use, std::uint32_t bytes, Time now) noexcept {
-  const auto after = std::ranges::lower_bound(checkpoints_, last_use, {}, &Checkpoint::position);
-  const Time used = (after == checkpoints_.begin() ? after : std::prev(after))->time;
+  const Time used = time_of(last_use);
   const double decay = bytes_ > 0 ? std::exp(-Seconds(now - last_eviction_) / kDecayTime) : 0;
   bytes_ = bytes_ * decay + bytes;
   recovered_bytes_ = recovered_bytes_ * decay + (recovered_ && last_use <= *recovered_ ? bytes : 0);

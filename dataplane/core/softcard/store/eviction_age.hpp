@@ -33,6 +33,8 @@ class EvictionAgeMeter {
   }
   // Marks the uses up to `last` as the recovery of values from the drive.
   void set_recovered(Position last) noexcept { recovered_ = last; }
+  // Returns the time of a use, rounded down. Requires an earlier advance().
+  [[nodiscard]] Time time_of(Position use) const noexcept;
   // Requires an earlier advance().
   void record_eviction(Position last_use, std::uint32_t bytes, Time now) noexcept;
   // Returns nullopt until the first eviction.

@@ -124,8 +124,9 @@ std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
   return total;
 }
 
-// Of the active namespaces only the largest loses values, which converges to max-min fair shares. There is
-// always a victim: some namespace is idle or the largest has at least the mean, and every tree has a leaf.
+// Of the active namespaces only the largest loses recently used values, which converges to max-min fair
+// shares. There is always a victim: some namespace is idle or the largest has at least the mean, and every
+// tree has a leaf.
 EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
   const auto active = [&](const auto& item) { return now - item.second.last_use < share_timeout_; };
   std::uint64_t shares = 0;
@@ -137,8 +138,8 @@ EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
   }
   Candidate best;
   for (const auto& item : namespaces_) {
-    if (active(item) && (item.second.bytes < largest || largest * shares < bytes_)) continue;
-    const Candidate candidate = candidate_of(item.second);
+    const bool within_share = active(item) && (item.second.bytes < largest || largest * shares < bytes_);
+    const Candidate candidate = within_share ? expired_leaf_of(item.second, now) : candidate_of(item.second);
     if (best.handle == kNone || candidate.age > best.age) best = candidate;
   }
   return best.handle;
@@ -151,6 +152,12 @@ EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) c
       return {nodes_[handle].first_child, std::numeric_limits<std::uint64_t>::max()};
   }
   const auto& [last_use, tie_break, handle] = *space.leaves.begin();
+  return {handle, clock_ - last_use};
+}
+
+EvictionPolicy::Candidate EvictionPolicy::expired_leaf_of(const Namespace& space, Time now) const noexcept {
+  const auto& [last_use, tie_break, handle] = *space.leaves.begin();
+  if (now - age_meter_.time_of(position(last_use, tie_break)) < share_timeout_) return {};
   return {handle, clock_ - last_use};
 }
 

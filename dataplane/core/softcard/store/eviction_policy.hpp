@@ -32,8 +32,8 @@ class EvictionPolicy {
 
   enum class Use : std::uint8_t { lookup, read };
 
-  // `expected_keys` sizes a hash table, which never stalls the card by growing. A namespace loses its fair
-  // share while it has been unused for `share_timeout`.
+  // `expected_keys` sizes a hash table, which never stalls the card by growing. A fair share protects
+  // only the values that were used within `share_timeout`.
   EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout);
 
   // Adds an absent key that takes `bytes` (> 0) of the card. Its parent may arrive later.
@@ -92,6 +92,8 @@ class EvictionPolicy {
   }
   [[nodiscard]] Handle choose_victim(Time now) const noexcept;
   [[nodiscard]] Candidate candidate_of(const Namespace& space) const noexcept;
+  // Returns no handle if all of the namespace's leaves were used within the share timeout.
+  [[nodiscard]] Candidate expired_leaf_of(const Namespace& space, Time now) const noexcept;
   void stamp(Node& node) noexcept;
   void remove(Handle handle, std::uint64_t missing_since);
 
