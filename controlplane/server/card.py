@@ -9,14 +9,12 @@ import os
 import pwd
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.tasks import until_first
-from controlplane.local.process import find_program
 from controlplane.server.child import POLL_SECONDS, Child, Output
 from controlplane.server.contents import holds_card
 from controlplane.server.drives import Drive, locate
@@ -56,18 +54,28 @@ class Card(Child):
         self.path = drive.path
         self.endpoint = endpoint
         self._records = records
-        self._id = card_id
         self._options = [f"--id={card_id}", f"--listen={endpoint}", *options]
         self._user = user
 
     async def stats(self) -> dict[str, Any] | None:
         """Return the card's counters (docs/reference/softcard.md), or None if it does not answer."""
-        command = [find_program("akv-softcard"), "ctl", f"--state-dir={self._records}", f"--id={self._id}"]
         try:
-            result = await run_bounded([*command, "stats"], _STATS_SECONDS, _MAX_STATS_BYTES)
-            return dict(json.loads(result.output))
-        except (CommandError, ValueError):
+            async with asyncio.timeout(_STATS_SECONDS):
+                reader, writer = await self._connect_control()
+                with closing(writer):
+                    writer.write(b"stats\n")
+                    return dict(json.loads(await reader.readline()))
+        except (OSError, ValueError):
             return None
+
+    async def _connect_control(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        # The directory's own path may be too long for a socket address.
+        directory = os.open(self._records, os.O_PATH)
+        try:
+            path = f"/proc/self/fd/{directory}/{self.serial}.card.sock"
+            return await asyncio.open_unix_connection(path, limit=_MAX_STATS_BYTES)
+        finally:
+            os.close(directory)
 
     async def is_live(self) -> bool:
         return await self.stats() is not None
