@@ -120,4 +120,9 @@ def _describe_connection_failure(target: Target, details: str) -> str:
         )
     if target.credentials is not None and "socket closed" in lowered:
         return f"{target} rejected the certificate of {target.credentials.identity}; see its log"
+    if target.is_fallback:
+        return (
+            "found no running `akv serve` or awide-cluster on this machine; start one (if installed, with "
+            "systemctl), or pass --host, which is unix:DIR/server.sock for `akv serve --dir DIR`"
+        )
     return f"cannot connect to {target}; start awide-cluster or `akv serve` there, or pass another --host"

@@ -31,11 +31,15 @@ class TargetError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A gRPC address (`HOST:PORT` or `unix:PATH`) and optional mTLS credentials."""
+    """A gRPC address (`HOST:PORT` or `unix:PATH`) and optional mTLS credentials.
+
+    `is_fallback` is set if the user gave no option and no local socket was found.
+    """
 
     address: str
     credentials: Credentials | None = None
     files: CredentialFiles | None = None
+    is_fallback: bool = False
 
     @property
     def is_socket(self) -> bool:
@@ -71,7 +75,7 @@ def read_target(
     if host is None:
         if credentials is None and (local := _local_socket(admin_socket)):
             return Target(f"{_SOCKET_SCHEME}{local}")
-        host = LOOPBACK
+        return Target(f"{LOOPBACK}:{DEFAULT_PORT}", credentials, files, is_fallback=credentials is None)
     if host.startswith(_SOCKET_SCHEME):
         if credentials is not None:
             raise TargetError(f"--host {host} takes no certificate: omit --ca, --cert and --key")

@@ -31,6 +31,8 @@ def target_of(
 def test_default_target_prefers_admin_socket(tmp_path: Path, files: CredentialFiles) -> None:
     path = tmp_path / "s"
     assert target_of(None, None, path).address == "127.0.0.1:5000"
+    assert target_of(None, None, path).is_fallback
+    assert not target_of("127.0.0.1", None, path).is_fallback
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         assert target_of(None, None, path).address == f"unix:{path}"
