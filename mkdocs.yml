@@ -45,6 +45,7 @@ nav:
   - Operate:
       - operate/clustercli.md
       - operate/cache-stats.md
+      - operate/endurance.md
       - operate/cluster.md
       - operate/health.md
       - operate/gateway.md

@@ -37,6 +37,7 @@ venv=
 from=
 drives=()
 capacity=
+dwpd=
 group=
 card_secret=
 cluster=0
@@ -54,6 +55,7 @@ Drives alone make a single server with a gateway. With --host or --address, or o
 cluster. Without drives, those of the last installation are kept.
 
   --capacity SIZE        size of each new card (default: all of a device, half of a directory's free space)
+  --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use a single server's cache, created if needed (default: inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
   --from PATH            source tree, or akv wheel; an akv_client wheel beside it is installed too
@@ -106,7 +108,7 @@ parse() {
       --insecure-loopback) insecure=1 ;;
       --no-start) start=0 ;;
       --purge) purge=1 ;;
-      --from | --venv | --host | --address | --root | --capacity | --group)
+      --from | --venv | --host | --address | --root | --capacity | --dwpd | --group)
         require_value "$@"
         printf -v "${1#--}" %s "$2"
         shift
@@ -137,6 +139,12 @@ setting() {
   sed -n -E "s/^[[:space:]]*(export )?$1=[\"']?([^\"' ]*).*/\2/p" "$root$config/awide-cluster.env" | tail -n 1
 }
 
+check_dwpd() {
+  has_cards || fail 2 "--dwpd requires drives; hardware cards have the setting AWC_HARDWARE_DWPD"
+  [[ $dwpd =~ ^[0-9]{1,5}(\.[0-9]{1,2})?$ && $dwpd == *[1-9]* ]] ||
+    fail 2 "--dwpd $dwpd is not a rating; write 0.01 to 99999, with at most two decimals"
+}
+
 check_drive_options() {
   if ((!start && !cluster)) && ! has_cards; then gateway_only=1; fi
   if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
@@ -146,6 +154,7 @@ check_drive_options() {
   else
     [ -z "$capacity" ] || fail 2 "--capacity requires drives"
   fi
+  [ -z "$dwpd" ] || check_dwpd
   [[ $group == "" || $cluster == 0 ]] || fail 2 "--group is for a single server; a cluster's gateway has client_socket_group"
   [[ $group =~ ^[A-Za-z0-9_.@-]*$ ]] || fail 2 "--group $group is not a group name"
   [ -z "$card_secret" ] || grep -qs '^DHHC-1:' "$card_secret" ||
@@ -397,6 +406,11 @@ put_setting() {
 }
 set_serve_flags() { act "set $1 in $serve_settings" put_setting "$root$serve_settings" AKV_SERVE_FLAGS "$1"; }
 
+configure_rating() {
+  if [ -z "$dwpd" ] || grep -qsxF "AKV_SERVE_DWPD=$dwpd" "$root$serve_settings"; then return; fi
+  act "set AKV_SERVE_DWPD=$dwpd in $serve_settings" put_setting "$root$serve_settings" AKV_SERVE_DWPD "$dwpd"
+}
+
 configure_single_server() {
   if [ -z "$group" ] && [ -e "$root$serve_settings" ]; then return; fi
   group=${group:-inference}
@@ -543,6 +557,7 @@ install_all() {
   for name in "${commands[@]}"; do link "$name" "$venv"; done
   install_user
   if ((cluster)); then install_cluster_host; else configure_single_server; fi
+  configure_rating
   install_units
   install_completion
   start_services
@@ -578,7 +593,7 @@ uninstall_all() {
   remove "$home"
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
-    for name in "$serve_settings" "$serve_state"/{drives.json,serve.secret,serve.lock,serve.log,serve.log.1}; do
+    for name in "$serve_settings" "$serve_state"/{drives.json,wear.json,serve.secret,serve.lock,serve.log,serve.log.1}; do
       remove "$name"
     done
     for name in "$config" "$agent_config/agent.yaml" "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}"; do

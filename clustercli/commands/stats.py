@@ -16,7 +16,7 @@ def register(app: typer.Typer) -> None:
 
 
 def stats(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
-    """Show hit ratio, misses by reason, throughput, latency, eviction age, engines and gateways."""
+    """Show hit ratio, misses by reason, throughput, latency, eviction age, wear, engines and gateways."""
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:

@@ -20,7 +20,14 @@ from google.protobuf.message import Message
 from clustercli.call import CallError, UnsupportedCallError
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import escape_document, to_document
-from clustercli.render.traffic import detail_tables, eviction_text, period_text, rates_text, traffic_warnings
+from clustercli.render.traffic import (
+    detail_tables,
+    eviction_text,
+    period_text,
+    rates_text,
+    traffic_warnings,
+    wear_lines,
+)
 from clustercli.session import Session
 
 REFRESH_SECONDS = 1.5
@@ -110,6 +117,7 @@ class DashboardState:
         document = self._call(cluster_pb2.GetCardUsageRequest())
         for card in document["cards"]:
             card["eviction_text"] = eviction_text(card)
+            card["wear_lines"] = wear_lines(card)
         return document
 
     def _traffic(self) -> Document:

@@ -57,6 +57,27 @@ def eviction_text(usage: Document) -> str:
     return idle
 
 
+def wear_lines(usage: Document) -> list[str]:
+    """Describe the wear in a `CardUsage`: the drive writes per day, and then their details."""
+    wear = usage["wear"]
+    if usage["error"]:
+        return ["unknown"]
+    if wear is None:
+        return ["not reported"]
+    if wear["in_memory"]:
+        return ["none (RAM)"]
+    if wear["dwpd"] is None:
+        return ["measuring"]
+    decimals = 2 if wear["dwpd"] < 10 else 0
+    lines = [
+        f"{wear['dwpd']:,.{decimals}f} (rated {wear['rated_dwpd']:g})",
+        f"{format_bytes(wear['written_bytes'])} in {_duration(wear['window_seconds'])}",
+    ]
+    if wear["amplification"] is not None:
+        lines.append(f"amplification {wear['amplification']:,.2f}")
+    return lines
+
+
 def period_text(traffic: Document) -> str:
     if not traffic["window_seconds"]:
         return "The first numbers come 25 s after a start or a leader's election."
@@ -167,7 +188,18 @@ def stats_tables(document: Document) -> RenderableType:
         state = ("unknown", f"{age} (late)") if gateway["late"] else (str(gateway["clients"]), age)
         gateways.add_row(gateway["hostname"], gateway["gateway_id"][:8], gateway["certificate"], *state)
     period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
-    return Group(namespaces, *details, cards, gateways, period, *traffic_warnings(document))
+    wear = _wear_table(document["usage"])
+    return Group(namespaces, *details, cards, wear, gateways, period, *traffic_warnings(document))
+
+
+def _wear_table(cards: list[Document]) -> RenderableType:
+    table = new_table("wear", ("serial", "drive writes per day"))
+    for usage in cards:
+        lines = wear_lines(usage)
+        if usage["wear"] and usage["wear"]["above_rating"]:
+            lines.append("above its rating")
+        table.add_row(usage["xdp_serial"], ", ".join(lines))
+    return table
 
 
 def _series_cells(series: Document) -> list[str]:

@@ -15,7 +15,7 @@ from controlplane.base.nvme import CardPath
 from controlplane.base.resolver import ResolveError, resolve
 
 MAX_OUTPUT_BYTES = 64 << 10
-# Allowance for process startup, on top of akv-nvme's own timeout.
+# Allowance for process startup, on top of akv-nvme's own timeouts for Identify and for the SMART log.
 START_SECONDS = 5.0
 
 
@@ -33,6 +33,17 @@ class Eviction:
 
 
 @dataclass(frozen=True, slots=True)
+class DriveWrites:
+    """A software card's counters since it started. A hardware card has only its SMART `written_bytes`."""
+
+    written_bytes: int = 0
+    stored_bytes: int = 0
+    uptime_seconds: float = 0.0
+    rated_dwpd: float | None = None
+    in_memory: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class SubsystemIdentity:
     """Identify data of an NVMe subsystem. `namespaces` holds sorted UUIDs or NGUIDs."""
 
@@ -44,6 +55,7 @@ class SubsystemIdentity:
     capacity_bytes: int = field(default=0, compare=False)
     used_bytes: int = field(default=0, compare=False)
     eviction: Eviction | None = field(default=None, compare=False)
+    writes: DriveWrites | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +83,7 @@ class CardIdentifier:
             arguments += ["--dhchap-secret-file", str(self.dhchap_secret_file)]
         try:
             command = [find_program(self.command[0]), *self.command[1:], *arguments]
-            result = await run_bounded(command, self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
+            result = await run_bounded(command, 2 * self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
         except CommandError as error:
             raise IdentifyError(str(error)) from error
         if result.code != 0:
@@ -111,6 +123,7 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
             _total(document, "capacity_bytes"),
             _total(document, "used_bytes"),
             _eviction(document),
+            _writes(document),
         )
     except (ValueError, KeyError, TypeError, RecursionError):
         raise IdentifyError("akv-nvme printed invalid JSON") from None
@@ -121,9 +134,25 @@ def _total(document: dict[str, Any], key: str) -> int:
     return min(sum(int(entry.get(key, 0)) for entry in document["namespaces"]), 2**64 - 1)
 
 
+def _vendor_report(document: dict[str, Any], key: str) -> dict[str, Any] | None:
+    reports = (entry.get(key) for entry in document["namespaces"])
+    return next((report for report in reports if report is not None), None)
+
+
+def _writes(document: dict[str, Any]) -> DriveWrites | None:
+    report = _vendor_report(document, "wear")
+    if report is None:
+        written = document.get("smart_written_bytes")
+        return DriveWrites(written) if written else None
+    if not report:
+        return DriveWrites(in_memory=True)
+    return DriveWrites(
+        report["written_bytes"], report["stored_bytes"], report["uptime_ms"] / 1000, report["rated_dwpd"]
+    )
+
+
 def _eviction(document: dict[str, Any]) -> Eviction | None:
-    reports = (entry.get("eviction") for entry in document["namespaces"])
-    report = next((report for report in reports if report is not None), None)
+    report = _vendor_report(document, "eviction")
     if report is None:
         return None
     if not report:

@@ -33,6 +33,7 @@ from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.cards.usage import CardUsageReader
+from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.cluster.controller import Controller
 from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import run_preflight
@@ -171,13 +172,15 @@ class ClusterService:
         self._joiner = ClusterJoiner(settings, local, credentials, issuer, connection)
         self._reports = GatewayReports(self._election_state, credentials.channel)
         self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
-        queries = ClusterQueries(local, connection, monitor, credentials, self._reports)
+        self._wear = WearMonitor(settings.state_dir, settings.hardware_dwpd)
+        self._usage = CardUsageReader(local, connection, identifier, self._wear)
+        queries = ClusterQueries(local, connection, monitor, credentials, self._reports, self._wear)
         operator = OperatorServicer(
             settings.host,
             CardsAdmin(local, connection, events),
             queries,
             HostDoctor(settings, local, cli, credentials, queries.list_alarms),
-            CardUsageReader(local, connection, identifier),
+            self._usage,
         )
         recovery = RecoveryAdmin(settings, local, credentials, monitor, events)
         self._pod = self._storage_pod(local, issuer)
@@ -212,6 +215,7 @@ class ClusterService:
         async with probes, self._serving():
             work = [
                 self._controller.run(),
+                self._wear.run(self._usage.read),
                 run_periodically(self._events.cycle, EVENTS_SECONDS, self._events.wake),
                 run_periodically(partial(self._namespaces.verify_restored, self._election_state), cycle),
                 *(plugin.run(self._election_state, self._events.record) for plugin in self._plugins),

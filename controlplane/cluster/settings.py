@@ -26,6 +26,7 @@ from controlplane.base.config.fields import (
     socket_path,
 )
 from controlplane.base.config.settings import Settings
+from controlplane.base.nvme import DEFAULT_DWPD, MAX_DWPD, MIN_DWPD
 from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
 DAY_SECONDS = 86400
@@ -194,6 +195,12 @@ class ClusterSettings(Settings):
         "Register a new, running card unverified if it has not responded to Identify within this time.",
         ge=0,
         le=86400,
+    )
+    hardware_dwpd: float = _setting(
+        DEFAULT_DWPD,
+        "Drive writes per day that hardware cards are rated for. Use the same value on every host.",
+        ge=MIN_DWPD,
+        le=MAX_DWPD,
     )
     xdp_serials: Annotated[Mapping[str, str], BeforeValidator(_serials)] = _setting(
         "", "Serials that override the card CLI's, for example `xdp0:L0P0,xdp1:L0P1`."

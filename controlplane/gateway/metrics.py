@@ -31,8 +31,8 @@ _BY_REASON = {"misses": "miss_", "lost_puts": "lost_"}
 # Only namespaces count these. The gateway's total leaves out failed loads, whose GETs have their own reasons.
 _PROMPT_MISSES = {f"miss_{reason}": reason for reason in MISS_REASONS}
 _SUMMED_MISSES = _PROMPT_MISSES.keys() - {"miss_load_failed"}
-# Suffixes of names, with their replacements and the divisors that convert the values to seconds.
-_TIME_UNITS = (("_ns_total", "_seconds_total", 1e9), ("_ms", "_seconds", 1e3))
+# Suffixes of names, with their replacements and the divisors that convert the values to base units.
+_UNITS = (("_ns_total", "_seconds_total", 1e9), ("_ms", "_seconds", 1e3), ("_milli", "", 1e3))
 _DESCRIPTIONS = {
     "gets": "Blocks that clients requested.",
     "hits": "Blocks returned to clients.",
@@ -210,7 +210,7 @@ def _gauge(name: str, description: str, value: float) -> Metric:
 
 def _family(name: str, description: str, samples: Iterable[Sample]) -> Metric:
     """Build a metric family: a counter if the name ends in `_total`, otherwise a gauge."""
-    for suffix, replacement, divisor in _TIME_UNITS:
+    for suffix, replacement, divisor in _UNITS:
         if name.endswith(suffix):
             name = name.removesuffix(suffix) + replacement
             samples = [(labels, value / divisor) for labels, value in samples]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 import time
@@ -18,9 +17,7 @@ from akv.v1 import cluster_pb2 as pb
 from google.protobuf.message import Message
 
 from controlplane.base.addresses import unix_target
-from controlplane.base.identify import CardIdentifier
 from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.cluster.cards.usage import read_usage
 from controlplane.model.cards import Health
 from controlplane.server.checks import check_server, list_alarms
 from controlplane.server.gateway import Gateway
@@ -34,15 +31,12 @@ class _Handlers:
         self._server = server
         self._gateway = gateway
         self._host = socket.gethostname()
-        self._identifier = CardIdentifier(dhchap_secret_file=server.secret_file)
 
     async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
         return self._gateway.reports.traffic(time.monotonic())
 
     async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
-        cards = self._gateway.plan.cards
-        readings = (read_usage(self._identifier, card.serial, card.nqn, card.paths[0]) for card in cards)
-        return pb.GetCardUsageResponse(cards=await asyncio.gather(*readings))
+        return pb.GetCardUsageResponse(cards=await self._server.usage())
 
     async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
         alarms = list_alarms(self._server, self._gateway, await self._server.problems())

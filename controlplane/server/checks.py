@@ -33,6 +33,7 @@ def list_alarms(server: Server, gateway: Gateway, problems: Mapping[Child, str])
     summary = gateway.reports.summary(time.monotonic(), cards_only=True)
     faults = {serial: dict(entry.gateways) for serial, entry in summary.card_faults.items()}
     alarms += gateway_alarms((card.serial for card in server.cards if card not in problems), faults)
+    alarms += server.wear.alarms((card.serial for card in server.cards), time.time())
     return sorted(alarms)
 
 
@@ -49,6 +50,8 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
     findings += await asyncio.gather(
         *(_check_card(server, card, problems.get(card), errors.get(card.serial, 0)) for card in server.cards)
     )
+    for alarm in server.wear.alarms((card.serial for card in server.cards), time.time()):
+        findings.append(warning(alarm.name, f"{alarm.subject}: {alarm.text}", alarm.remedy))
     findings.append(_check_index(server))
     findings.append(check_socket(Path(gateway.config.client_socket)))
     return findings

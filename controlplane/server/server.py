@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import pwd
@@ -10,10 +11,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from akv.v1 import cluster_pb2 as pb
+
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.files import write_atomically
+from controlplane.base.identify import CardIdentifier
+from controlplane.base.nvme import DEFAULT_DWPD, CardPath
 from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.cluster.cards.usage import read_usage
+from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.local.process import DEFAULT_TIMEOUT, find_program, free_port
 from controlplane.model.alarms import DRIVE_FAILED
 from controlplane.server.budget import plan_budget, this_machine
@@ -36,6 +43,7 @@ class ServerOptions:
         card_user: The cards' account, if it differs from this process's.
         cluster_address: If set, the cards serve a cluster at this address, and no gateway runs.
         secret_file: The cards' DH-HMAC-CHAP secret. Without one, the server makes its own.
+        dwpd: Drive writes per day that the drives are rated for.
     """
 
     paths: ServerPaths
@@ -43,6 +51,7 @@ class ServerOptions:
     card_user: pwd.struct_passwd | None = None
     cluster_address: str | None = None
     secret_file: Path | None = None
+    dwpd: float = DEFAULT_DWPD
 
 
 class Server:
@@ -56,6 +65,8 @@ class Server:
         self.secret_file = options.secret_file or self._create_secret()
         self._prepare_card_records()
         self.cards = [self._card(number, drive, output) for number, drive in enumerate(drives)]
+        self.wear = WearMonitor(self.paths.state)
+        self._usage_lock = asyncio.Lock()
         self.gateway: Gateway | None = None
         if options.cluster_address is None:
             self.gateway = Gateway(
@@ -81,6 +92,16 @@ class Server:
                 fault = state.fault if state is not None and state.fault else "not connected"
                 problems.setdefault(card, f"the gateway cannot use it ({fault})")
         return problems
+
+    async def usage(self) -> list[pb.CardUsage]:
+        """Read each card's fill, eviction age and wear."""
+        async with self._usage_lock:
+            return await asyncio.gather(*map(self._card_usage, self.cards))
+
+    async def _card_usage(self, card: Card) -> pb.CardUsage:
+        identifier = CardIdentifier(dhchap_secret_file=self.secret_file)
+        path = CardPath("tcp", card.endpoint.host, str(card.endpoint.port))
+        return await read_usage(identifier, self.wear, card.serial, card.drive.nqn, [path])
 
     async def _card_problems(self) -> dict[Child, str]:
         command = [find_program("akv-softcard"), "list", "--json", f"--state-dir={self.paths.card_records}"]
@@ -115,6 +136,7 @@ class Server:
     def _card(self, number: int, drive: Drive, output: Output) -> Card:
         options = [
             f"--dhchap-secret-file={self.secret_file}",
+            f"--dwpd={self.options.dwpd}",
             f"--max-keys={self.budget.max_keys(drive.label.capacity)}",
             f"--receive-memory={self.budget.receive_memory}",
         ]

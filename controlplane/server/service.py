@@ -55,7 +55,7 @@ async def serve(drives: Sequence[Drive], options: ServerOptions, announce: Annou
         if gateway := server.gateway:
             stack.push_async_callback(gateway.close)
             tasks += _start(stack, (process.keep_running() for process in gateway.processes))
-            tasks += _start(stack, [gateway.collect_reports()])
+            tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
         await until_first(stop.wait(), _supervise(server, tasks, announce))
 

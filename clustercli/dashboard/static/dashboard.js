@@ -180,16 +180,18 @@ function cardStates(card, place, { status }) {
   return health === "sick" ? [health, place.state] : [place.state];
 }
 
-// Returns the cells for the fill and the eviction age.
+// Returns the cells for the fill, the eviction age and the wear.
 function cardUsage(serial, source) {
   const usage = source.data?.cards.find((card) => card.xdp_serial === serial);
   if (!usage?.capacity_bytes || source.stale) {
     const title = source.error ?? usage?.error ?? "";
-    return [0, 1].map(() => Object.assign(html("span", "empty", "unknown"), { title }));
+    return [0, 1, 2].map(() => Object.assign(html("span", "empty", "unknown"), { title }));
   }
   const share = percent(usage.used_bytes, usage.capacity_bytes);
   const bar = svg("svg", { class: "fill", width: 130 }, svg("rect", { width: share, height: 6 }));
-  return [[bar, small(`${share} of ${bytes(usage.capacity_bytes)}`)], usage.eviction_text];
+  const [rate, ...details] = usage.wear_lines;
+  const wear = [usage.wear?.above_rating ? badge(rate) : rate, details.map(small)];
+  return [[bar, small(`${share} of ${bytes(usage.capacity_bytes)}`)], usage.eviction_text, wear];
 }
 
 function cards({ cards }, state) {
@@ -212,7 +214,7 @@ function cards({ cards }, state) {
     }),
   );
   const measures = ["Part of hit ratio", ...MEASURES.slice(1).map(([title]) => title)];
-  const headings = ["Serial", "Slot", "Host", "Health", ...measures, "Fill", "Evicts after"];
+  const headings = ["Serial", "Slot", "Host", "Health", ...measures, "Fill", "Evicts after", "Writes per day"];
   return table(headings, rows, "No host reports a card.");
 }
 

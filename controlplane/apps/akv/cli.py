@@ -15,7 +15,7 @@ from akv_client import ClientError
 from controlplane.apps.akv import demo, replay, serve, size, verify
 from controlplane.base.addresses import canonical_address
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.nvme import DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
 from controlplane.base.version import program_version
 from controlplane.local import LocalClusterError
 from controlplane.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
@@ -135,6 +135,12 @@ def _add_serve_options(command: argparse.ArgumentParser) -> None:
         "and /var/lib/akv)",
     )
     command.add_argument("--group", help="group that may use the cache (default: yours, also under sudo)")
+    command.add_argument(
+        "--dwpd",
+        type=_dwpd,
+        default=DEFAULT_DWPD,
+        help="drive writes per day that the drives are rated for; more raise an alarm (default: %(default)g)",
+    )
 
     service = command.add_argument_group("options that the installer uses")
     service.add_argument("--prepare", action="store_true", help="format and remember the drives, then exit")
@@ -339,6 +345,13 @@ def _rate(text: str) -> float:
     if not 0.001 <= rate <= 10**9:
         raise argparse.ArgumentTypeError(f"expected a positive number such as 0.5 or 8000, got {text!r}")
     return rate
+
+
+def _dwpd(text: str) -> float:
+    rating = float(text) if re.fullmatch(r"\d*\.?\d+", text) else 0
+    if not MIN_DWPD <= rating <= MAX_DWPD:
+        raise argparse.ArgumentTypeError(f"expected a number from {MIN_DWPD} to {MAX_DWPD}, got {text!r}")
+    return rating
 
 
 def _drive(text: str) -> Path:

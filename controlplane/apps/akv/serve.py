@@ -68,6 +68,7 @@ def _server_options(arguments: argparse.Namespace) -> ServerOptions:
         card_user=_card_user(arguments.card_user) if arguments.card_user else None,
         cluster_address=arguments.cluster_address,
         secret_file=arguments.secret_file.absolute() if arguments.secret_file else None,
+        dwpd=arguments.dwpd,
     )
 
 

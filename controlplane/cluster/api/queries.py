@@ -14,6 +14,7 @@ from controlplane.base.backoff import Deadline
 from controlplane.base.request_errors import InvalidRequest, Unavailable
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
+from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import peer_client
@@ -64,7 +65,9 @@ class ClusterQueries:
         monitor: QuorumMonitor,
         host_credentials: HostCredentials,
         reports: GatewayReports,
+        wear: WearMonitor,
     ) -> None:
+        self._wear = wear
         self._reports = reports
         self._credentials = host_credentials
         self._monitor = monitor
@@ -117,7 +120,9 @@ class ClusterQueries:
         alarms: list[Alarm] = []
         if state.snapshot is not None:
             faults = {serial: summary.gateways for serial, summary in reports.card_faults.items()}
-            alarms += gateway_alarms((entry.serial for entry in state.snapshot.registry), faults)
+            serials = [entry.serial for entry in state.snapshot.registry]
+            alarms += gateway_alarms(serials, faults)
+            alarms += self._wear.alarms(serials, time.time())
             alarms += namespace_alarms(state.snapshot)
             client = self._connection.client
             try:

@@ -1,16 +1,19 @@
-"""Reads the cards' fill and eviction age on request. They change too often to be stored in etcd."""
+"""Reads the cards' fill, eviction age and wear. They change too often to be stored in etcd."""
 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Sequence
 from dataclasses import asdict
 
 from akv.v1 import cluster_pb2 as pb
 
 from controlplane.base.backoff import Deadline
-from controlplane.base.identify import CardIdentifier, IdentifyError
+from controlplane.base.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.base.nvme import CardPath
 from controlplane.base.request_errors import Unavailable
+from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.model.cards import CardRecord
@@ -23,10 +26,13 @@ READ_SECONDS = 3.0
 class CardUsageReader:
     """Identifies every card at most once per MAX_AGE_SECONDS, however many callers there are."""
 
-    def __init__(self, local: LocalMember, connection: EtcdConnection, identifier: CardIdentifier) -> None:
+    def __init__(
+        self, local: LocalMember, connection: EtcdConnection, identifier: CardIdentifier, wear: WearMonitor
+    ) -> None:
         self._local = local
         self._connection = connection
         self._identifier = identifier
+        self._wear = wear
         self._lock = asyncio.Lock()
         self._cached = pb.GetCardUsageResponse()
         self._fresh = Deadline(0)
@@ -45,25 +51,37 @@ class CardUsageReader:
             return self._cached
 
     async def _read_card(self, card: CardRecord) -> pb.CardUsage:
-        # All paths at once, so that dead ones cost one timeout in total.
-        readings = await asyncio.gather(
-            *(read_usage(self._identifier, card.xdp_serial, card.nqn, path) for path in card.paths)
-        )
-        no_path = pb.CardUsage(xdp_serial=card.xdp_serial, error="the card has no address")
-        return min(readings, key=lambda usage: bool(usage.error), default=no_path)
+        return await read_usage(self._identifier, self._wear, card.xdp_serial, card.nqn, card.paths)
 
 
-async def read_usage(identifier: CardIdentifier, serial: str, nqn: str, path: CardPath) -> pb.CardUsage:
-    """Read a card's fill through one path. A failure is reported in the `error` field."""
-    try:
-        found = await identifier.identify(path, nqn)
-    except IdentifyError as error:
-        return pb.CardUsage(xdp_serial=serial, error=str(error))
-    if found.serial != serial:
-        return pb.CardUsage(xdp_serial=serial, error=f"card {found.serial} answers at its address")
+async def read_usage(
+    identifier: CardIdentifier, wear: WearMonitor, serial: str, nqn: str, paths: Sequence[CardPath]
+) -> pb.CardUsage:
+    """Read a card, and record its writes in `wear`. A failure is reported in the `error` field.
+
+    Reads of one card must not overlap, because counters that arrive out of order look like a restart.
+    """
+    errors = {}
+
+    async def identify(path: CardPath) -> SubsystemIdentity | None:
+        try:
+            found = await identifier.identify(path, nqn)
+        except IdentifyError as error:
+            errors[path] = str(error)
+            return None
+        if found.serial != serial:
+            errors[path] = f"card {found.serial} answers at its address"
+            return None
+        return found
+
+    # All paths at once, so that dead ones cost one timeout in total.
+    found = next(filter(None, await asyncio.gather(*map(identify, paths))), None)
+    if found is None:
+        return pb.CardUsage(xdp_serial=serial, error=errors[paths[0]] if paths else "the card has no address")
     return pb.CardUsage(
         xdp_serial=serial,
         capacity_bytes=found.capacity_bytes,
         used_bytes=found.used_bytes,
         eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
+        wear=wear.record(found, time.time()),
     )

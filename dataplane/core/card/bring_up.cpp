@@ -239,6 +239,7 @@ NextStep BringUp::on_kv_namespace() {
   found.capacity_bytes = id.nsze;
   found.used_bytes = id.nuse;
   found.eviction = id.eviction;
+  found.wear = id.wear;
   found.max_value_bytes =
       static_cast<std::uint32_t>(std::min<std::uint64_t>(format.value_max_bytes, info_.max_transfer_bytes));
   const bool usable = format.key_max_bytes >= nvme::kKvKeyMaxBytes && found.max_value_bytes > 0;

@@ -55,6 +55,7 @@ struct NamespaceInfo {
   std::uint64_t used_bytes{0};       // NUSE
   std::uint32_t max_value_bytes{0};  // within the controller's transfer limit
   nvme::EvictionReport eviction{};   // valid only with its signature
+  nvme::WearReport wear{};           // likewise
 };
 
 // Identify data of a subsystem. Non-printable bytes in strings are replaced with '?'.

@@ -29,6 +29,10 @@ namespace akv::card {
   X(strikes, "strikes", "Consecutive command timeouts.")                                             \
   X(eviction_age_ms, "eviction_age_ms", "Mean time for which evicted blocks had been unused.")       \
   X(since_eviction_ms, "since_eviction_ms", "Time since the card last evicted a block.")             \
+  X(drive_written, "drive_written_bytes_total", "Bytes that the card wrote to its drive.")           \
+  X(drive_stored, "drive_stored_bytes_total", "Bytes that all gateways stored on that drive.")       \
+  X(amplification_milli, "write_amplification_milli", "Bytes written per byte stored, so far.")      \
+  X(rated_dwpd_milli, "rated_dwpd_milli", "Drive writes per day that the card is rated for.")        \
   X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \
   X(used_bytes, "used_bytes", "Space in use on the card, by all gateways.")
 // clang-format on
@@ -80,10 +84,14 @@ inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept
     sums.lookup_latency[i] += counters.lookup_latency[i].get();
 }
 
-// False for the size, fill and evictions of a card that has not reported them.
+// False for the size, fill, evictions and wear of a card that has not reported them.
 [[nodiscard]] inline bool is_known(const CardMetrics& values, const CardMetricInfo& metric) noexcept {
   if (metric.value == &CardMetrics::eviction_age_ms || metric.value == &CardMetrics::since_eviction_ms)
     return values.eviction_age_ms != 0;
+  if (metric.value == &CardMetrics::amplification_milli) return values.drive_stored != 0;
+  if (metric.value == &CardMetrics::drive_written || metric.value == &CardMetrics::drive_stored ||
+      metric.value == &CardMetrics::rated_dwpd_milli)
+    return values.rated_dwpd_milli != 0;
   const bool reported =
       metric.value == &CardMetrics::capacity_bytes || metric.value == &CardMetrics::used_bytes;
   return !reported || values.capacity_bytes != 0;

@@ -336,6 +336,11 @@ void Controller::on_usage(nvme::Status status) {
     card_.since_eviction_ms.store(eviction.ms_since_eviction);
     card_.eviction_age_ms.store(std::max<std::uint64_t>(eviction.idle_ms, 1));
   }
+  if (usage_.wear.signature == nvme::WearReport::kSignature) {
+    card_.drive_written.store(usage_.wear.written_bytes);
+    card_.drive_stored.store(usage_.wear.stored_bytes);
+    card_.rated_dwpd_milli.store(usage_.wear.rated_dwpd_milli);
+  }
   // Covers controllers that send no notice. A detached namespace reports size 0.
   if (usage_.nsze != bring_up_->info().capacity_bytes)
     reconnect(CardFault::namespaces_changed, "the namespace changed its size");

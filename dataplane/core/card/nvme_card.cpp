@@ -85,6 +85,11 @@ CardSnapshot NvmeCard::snapshot() const {
     snapshot.fault = recent_fault.at(monotonic_now());
     snapshot.eviction_age_ms = eviction_age_ms.load();
     snapshot.since_eviction_ms = since_eviction_ms.load();
+    snapshot.rated_dwpd_milli = rated_dwpd_milli.load();
+    snapshot.drive_stored = drive_stored.load();
+    snapshot.drive_written = drive_written.load();
+    // Multiplying the written bytes instead would overflow within a drive's life.
+    snapshot.amplification_milli = snapshot.drive_written / (snapshot.drive_stored / 1000 + 1);
   }
   health.add_to(snapshot);
   accumulate(snapshot, counters);

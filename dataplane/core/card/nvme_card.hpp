@@ -57,6 +57,9 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint64_t> used_bytes{0};
   std::atomic<std::uint64_t> eviction_age_ms{0};  // 0 until this connection has reported an eviction
   std::atomic<std::uint64_t> since_eviction_ms{0};
+  std::atomic<std::uint64_t> rated_dwpd_milli{0};  // 0 unless the card has reported a drive
+  std::atomic<std::uint64_t> drive_written{0};
+  std::atomic<std::uint64_t> drive_stored{0};
   std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
   std::atomic<TimePoint> link_clear_at{};  // of the last Keep Alive, or the epoch if it met a queue
   RecentFault recent_fault;

@@ -10,6 +10,7 @@
 #include "card/blocking_queue.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/dhchap_crypto.hpp"
+#include "nvme/smart_log.hpp"
 #include "nvme/uuid.hpp"
 
 namespace {
@@ -57,7 +58,28 @@ akv::card::Identity to_identity(const Arguments& arguments) {
   return {.host_nqn = host, .host_id = id, .subsystem_nqn = arguments.nqn};
 }
 
-akv::card::SubsystemInfo identify_subsystem(const Arguments& arguments) {
+struct Subsystem {
+  akv::card::SubsystemInfo info;
+  std::uint64_t smart_written_bytes{0};  // 0 if not reported
+};
+
+// Returns 0 on any failure, because a card without a working SMART log still has an identity.
+std::uint64_t read_smart_written_bytes(akv::card::BlockingQueue& admin) {
+  using akv::nvme::SmartLog;
+  SmartLog log;
+  const iovec vector{&log, sizeof log};
+  try {
+    admin.call({.sqe = akv::nvme::make_get_log_page(SmartLog::kPage, sizeof log),
+                .direction = akv::transport::Direction::controller_to_host,
+                .data = std::span(&vector, 1)},
+               "Get Log Page");
+  } catch (const std::runtime_error&) {
+    return 0;
+  }
+  return log.data_units_written * SmartLog::kDataUnitBytes;
+}
+
+Subsystem identify_subsystem(const Arguments& arguments) {
   akv::card::BringUp bring_up(to_identity(arguments),
                               {.target = akv::card::BringUpConfig::Target::any_subsystem});
   const akv::transport::Address address(arguments.traddr, arguments.trsvcid,
@@ -70,7 +92,7 @@ akv::card::SubsystemInfo identify_subsystem(const Arguments& arguments) {
                                            .depth = akv::card::kAdminDepth,
                                            .dhchap_secret = secret});
   admin.initialize(bring_up);
-  return bring_up.subsystem();
+  return {.info = bring_up.subsystem(), .smart_written_bytes = read_smart_written_bytes(admin)};
 }
 
 std::string hex(const std::array<std::uint8_t, 16>& bytes) {
@@ -93,7 +115,18 @@ Json to_json(const akv::nvme::EvictionReport& report) {
           {"lower_bound", (report.flags & Report::kLowerBound) != 0}};
 }
 
-Json to_json(const akv::card::SubsystemInfo& info) {
+// Null for a card that reports nothing, and empty for one in memory.
+Json to_json(const akv::nvme::WearReport& report) {
+  if (report.signature != akv::nvme::WearReport::kSignature) return {};
+  if (report.rated_dwpd_milli == 0) return Json::object();
+  return {{"rated_dwpd", static_cast<double>(report.rated_dwpd_milli) / 1000},
+          {"written_bytes", report.written_bytes},
+          {"stored_bytes", report.stored_bytes},
+          {"uptime_ms", report.uptime_ms}};
+}
+
+Json to_json(const Subsystem& subsystem) {
+  const auto& info = subsystem.info;
   Json namespaces = Json::array();
   for (const auto& entry : info.namespaces) {
     const auto& ids = entry.identifiers;
@@ -101,6 +134,7 @@ Json to_json(const akv::card::SubsystemInfo& info) {
                           {"capacity_bytes", entry.capacity_bytes},
                           {"used_bytes", entry.used_bytes},
                           {"eviction", to_json(entry.eviction)},
+                          {"wear", to_json(entry.wear)},
                           {"csi", ids.csi ? Json(*ids.csi) : Json()},
                           {"uuid", ids.uuid ? Json(akv::nvme::format_uuid(*ids.uuid)) : Json()},
                           {"nguid", ids.nguid ? Json(hex(*ids.nguid)) : Json()}});
@@ -110,11 +144,12 @@ Json to_json(const akv::card::SubsystemInfo& info) {
           {"model", info.model},
           {"firmware", info.firmware},
           {"multi_controller", info.multi_controller},
+          {"smart_written_bytes", subsystem.smart_written_bytes},
           {"namespaces", namespaces}};
 }
 
-void print(const akv::card::SubsystemInfo& info, bool json) {
-  const Json output = to_json(info);
+void print(const Subsystem& subsystem, bool json) {
+  const Json output = to_json(subsystem);
   if (json) {
     std::cout << output.dump() << "\n";
     return;

@@ -168,6 +168,17 @@ struct EvictionReport {
   std::uint64_t ms_since_eviction{0};
 };
 
+// Follows EvictionReport. The counters begin when the card starts. A card in memory sets only the signature.
+struct WearReport {
+  static constexpr std::uint64_t kSignature = 0x4554'4952'5756'4B41;  // "AKVWRITE"
+
+  std::uint64_t signature{0};
+  std::uint64_t rated_dwpd_milli{0};  // thousandths of the capacity per day
+  std::uint64_t written_bytes{0};     // to the drive
+  std::uint64_t stored_bytes{0};      // by hosts
+  std::uint64_t uptime_ms{0};
+};
+
 // CNS 05h with CSI 1 (KV 1.0, 4.1.5.1). Sizes in bytes.
 struct IdentifyKvNamespace {
   std::uint64_t nsze{0};
@@ -191,7 +202,8 @@ struct IdentifyKvNamespace {
   KvFormat formats[16]{};
   std::uint8_t reserved328[3512]{};
   EvictionReport eviction{};
-  std::uint8_t vendor_specific3872[224]{};
+  WearReport wear{};
+  std::uint8_t vendor_specific3912[184]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }
 };

@@ -27,6 +27,7 @@ storage:
   # Kubernetes does not allow changing these three after the installation.
   cardsPerHost: 1
   capacityGiB: 10  # of each card, which has a volume of its own
+  dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
   persistence:
     storageClassName: ""
     volumeMode: Filesystem  # or Block

@@ -122,6 +122,7 @@ def test_only_reads_with_the_token_and_a_local_host_are_served(dashboard: Progra
 def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: Page) -> None:
     filled, victim = (page.locator("#cards tr", has_text=card.serial) for card in cluster.cards)
     expect(filled).to_contain_text("25% of 64 MiB")
+    expect(filled).to_contain_text("none (RAM)")
     expect(victim).to_contain_text("healthy")
     expect(page.locator("#quorum")).to_contain_text("started")
     assert cli(cluster, "cards", "drain", "L0P1").returncode == 0

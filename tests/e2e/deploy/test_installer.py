@@ -145,6 +145,15 @@ def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, t
     assert (root / "var/lib/akv/drives.json").read_text() == drives
 
 
+def test_rating_is_checked_and_kept(root: Path, tmp_path: Path) -> None:
+    common = ("--root", root, "--venv", VENV)
+    assert run(*common, "--dwpd", "0.5", "--capacity", "16M", tmp_path / "card").returncode == 0
+    assert run(*common, "--dwpd", "0").returncode == 2
+    assert "nothing to do" in run(*common, "--dwpd", "0.5").stdout
+    assert run(*common, "--address", "192.0.2.10").returncode == 0
+    assert "AKV_SERVE_DWPD=0.5" in (root / "etc/akv/serve.env").read_text().splitlines()
+
+
 def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
     install(root)
     (root / "var/lib/etcd/member").mkdir()

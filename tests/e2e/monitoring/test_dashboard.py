@@ -48,7 +48,7 @@ def dashboard_queries() -> list[str]:
 
 def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
-    with LocalCluster(short_path, cards=2, capacity=64 << 20, hosts=1, http=True) as cluster:
+    with LocalCluster(short_path, cards=2, capacity=64 << 20, hosts=1, http=True, persistent=True) as cluster:
         target = cluster.gateway.settings["metrics"]
         job = {"job_name": "akv", "scrape_interval": "1s", "static_configs": [{"targets": [target]}]}
         (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))

@@ -1,7 +1,10 @@
 """Latency histograms and the counters per card and namespace."""
 
+import json
+import subprocess
 from pathlib import Path
 
+from controlplane.base.identify import DriveWrites, find_program, parse_identity
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
@@ -9,6 +12,12 @@ from tests.support.procs import wait_until
 from tests.support.softcard import Card
 
 EVICTION_METRICS = {"eviction_age_ms", "since_eviction_ms"}
+WEAR_METRICS = {
+    "drive_written_bytes_total",
+    "drive_stored_bytes_total",
+    "write_amplification_milli",
+    "rated_dwpd_milli",
+}
 
 
 def test_requests_are_counted_by_namespace_operation_and_card(
@@ -54,7 +63,7 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     [reported] = status.cards
     assert min(reported.metrics["read_bytes_total"], reported.metrics["written_bytes_total"]) >= 3000
     assert reported.metrics["capacity_bytes"] == 64 * MIB
-    assert set(reported.metrics) == set(status.card_metric_help) - EVICTION_METRICS
+    assert set(reported.metrics) == set(status.card_metric_help) - EVICTION_METRICS - WEAR_METRICS
     assert "sessions" in status.gauge_names
     assert "gets" not in status.gauge_names
 
@@ -92,6 +101,38 @@ def test_hit_ratio_counts_whole_prompts_and_credits_their_cards(
     assert sum(cards["SLOW"].lookup_latency[delayed:]) >= sum(before[delayed:]) + 2
 
 
+def test_writes_to_a_drive_reach_the_metrics_and_the_smart_log(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    options = ("--file", str(tmp_path / "drive"), "--dwpd", "0.3")
+    with (
+        Card(tmp_path / "card", loopback_net.host(2), extra=options) as card,
+        Dataplane(tmp_path) as dataplane,
+        dataplane.client() as client,
+    ):
+        dataplane.apply([TestCard.of(card)])
+        store_blocks(client, 4, MIB)
+        wait_until(
+            lambda: dataplane.card(card.serial).metrics.get("drive_stored_bytes_total", 0) >= 4 * MIB,
+            "the card reports its writes",
+            every=0.2,
+        )
+        metrics = dataplane.card(card.serial).metrics
+        host, port = card.address
+        target = (f"--traddr={host}", f"--trsvcid={port}", f"--nqn={card.nqn}", "--timeout-ms=60000")
+        command = [find_program("akv-nvme"), "identify", "--json", *target]
+        document = json.loads(subprocess.check_output(command, timeout=120))
+        card.fault("log-page", "error")
+        assert parse_identity(subprocess.check_output(command, timeout=120)).serial == card.serial
+    assert metrics["rated_dwpd_milli"] == 300
+    assert 990 < metrics["write_amplification_milli"] < 1300
+    assert 4 * MIB <= metrics["drive_written_bytes_total"] <= document["smart_written_bytes"] < 8 * MIB
+    document["namespaces"][0]["wear"] = None  # as for a hardware card
+    assert parse_identity(json.dumps(document).encode()).writes == DriveWrites(
+        document["smart_written_bytes"]
+    )
+
+
 def test_hung_command_shows_as_queue_depth_and_a_strike(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with (
         Card(tmp_path / "card", loopback_net.host(2)) as card,
@@ -113,6 +154,7 @@ def test_size_of_an_unreachable_card_is_unknown(tmp_path: Path) -> None:
         "capacity_bytes",
         "used_bytes",
         *EVICTION_METRICS,
+        *WEAR_METRICS,
     }
 
 

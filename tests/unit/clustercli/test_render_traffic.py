@@ -10,7 +10,7 @@ from akv.v1 import cluster_pb2
 from rich.console import Console
 
 from clustercli.output import to_document
-from clustercli.render.traffic import eviction_text, rates_text, stats_tables
+from clustercli.render.traffic import eviction_text, rates_text, stats_tables, wear_lines
 
 
 def rendered(traffic: pb.GetTrafficResponse) -> str:
@@ -43,6 +43,20 @@ def test_no_lookups_differ_from_no_hits() -> None:
 )
 def test_eviction_age(usage: dict[str, Any], text: str) -> None:
     assert eviction_text(to_document(cluster_pb2.CardUsage(**usage))) == text
+
+
+@pytest.mark.parametrize(
+    ("usage", "lines"),
+    [
+        ({"error": "connection refused"}, ["unknown"]),
+        ({}, ["not reported"]),
+        ({"wear": {"in_memory": True}}, ["none (RAM)"]),
+        ({"wear": {"rated_dwpd": 3}}, ["measuring"]),
+        ({"wear": {"rated_dwpd": 3, "dwpd": 0, "window_seconds": 600}}, ["0.00 (rated 3)", "0 B in 10 min"]),
+    ],
+)
+def test_wear(usage: dict[str, Any], lines: list[str]) -> None:
+    assert wear_lines(to_document(cluster_pb2.CardUsage(**usage))) == lines
 
 
 def test_a_new_leader_shows_no_numbers() -> None:

@@ -48,7 +48,13 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             over_quota=["c"],
             engine_groups=[cache_pb2.EngineGroup(models=["m"], hosts=["h"], differing_parts=["p"])],
         ),
-        pb.GetCardUsageResponse(cards=[pb.CardUsage(eviction=pb.CardEviction(idle_seconds=1))]),
+        pb.GetCardUsageResponse(
+            cards=[
+                pb.CardUsage(
+                    eviction=pb.CardEviction(idle_seconds=1), wear=pb.CardWear(dwpd=1, amplification=1)
+                )
+            ]
+        ),
     ),
     "doctor": render_cluster.doctor_document(pb.CheckHostResponse(checks=[pb.HostCheck()])),
     "pki show": pki_document(
@@ -83,14 +89,15 @@ TYPES = {
     **dict.fromkeys(("hosts", "cards", "places", "slots", "events", "checks"), "list of object"),
     **dict.fromkeys(("certificates", "tokens"), "list of object"),
     **dict.fromkeys(("namespaces", "history", "gateways", "usage"), "list of object"),
-    **dict.fromkeys(("cluster", "current", "eviction"), "object"),
+    **dict.fromkeys(("cluster", "current", "eviction", "wear"), "object"),
     **dict.fromkeys(("window_seconds", "step_seconds", "idle_seconds", "hit_ratio"), "float"),
     **dict.fromkeys(("blocks_per_second", "read_bytes_per_second", "written_bytes_per_second"), "float"),
     **dict.fromkeys(("lookup_p50_seconds", "lookup_p99_seconds"), "float"),
     **dict.fromkeys(("gateway_count", "late_gateway_count", "clients"), "int"),
-    **dict.fromkeys(("capacity_bytes", "used_bytes"), "int"),
+    **dict.fromkeys(("capacity_bytes", "used_bytes", "written_bytes"), "int"),
+    **dict.fromkeys(("dwpd", "rated_dwpd", "amplification"), "float"),
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
-    **dict.fromkeys(("late", "lower_bound"), "bool"),
+    **dict.fromkeys(("late", "lower_bound", "in_memory", "above_rating"), "bool"),
     **dict.fromkeys(("over_quota", "models", "differing_parts"), "list of str"),
     **dict.fromkeys(("missed_blocks", "parts"), "object"),
     **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),

@@ -42,6 +42,7 @@ struct ServeArguments {
   std::string capacity;
   std::string file;
   bool direct{false};
+  double dwpd{kDefaultDwpd};
   std::uint16_t file_readers{8};
   std::uint64_t max_keys{0};
   std::chrono::seconds::rep share_timeout_s{kDefaultShareTimeout.count()};
@@ -85,6 +86,10 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--file", arguments.file, "Backing file or block device (default: keep values in memory)");
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
+      .add_option("--dwpd", arguments.dwpd,
+                  "Drive writes per day that --file is rated for; more raise an alarm")
+      ->capture_default_str();
+  serve
       .add_option("--file-readers", arguments.file_readers, "Threads for reads that io_uring does not serve")
       ->check(CLI::Range(1, 256))
       ->capture_default_str();
@@ -95,7 +100,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->check(CLI::Range(std::uint64_t{1024}, std::uint64_t{1} << 31U));
   serve
       .add_option("--share-timeout-s", arguments.share_timeout_s,
-                  "Idle time after which a namespace loses its fair share; 0 turns fair shares off")
+                  "Idle time after which a fair share no longer protects a block; 0 turns shares off")
       ->check(CLI::Range(0, 365 * 86400))
       ->capture_default_str();
   serve.add_option("--max-value", arguments.max_value, "Maximum value size in bytes")->capture_default_str();
@@ -193,6 +198,9 @@ ServeOptions to_options(const ServeArguments& arguments) {
   if (!arguments.file.empty()) card.file = arguments.file;
   if (arguments.direct && !card.file) throw std::invalid_argument("direct requires --file");
   card.direct = arguments.direct;
+  const bool valid_dwpd = arguments.dwpd >= 0.01 && arguments.dwpd <= 100'000;  // CLI::Range accepts NaN
+  if (!valid_dwpd) throw std::invalid_argument("dwpd must be 0.01 to 100000");
+  card.dwpd = arguments.dwpd;
   card.file_readers = arguments.file_readers;
   card.max_keys = arguments.max_keys;
   card.share_timeout = std::chrono::seconds(arguments.share_timeout_s);

@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "nvme/identify.hpp"
+#include "nvme/smart_log.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/connection.hpp"
 #include "softcard/target/controller.hpp"
@@ -124,8 +125,15 @@ void describe_commands(std::byte* log) {
     log[io_commands + entry(opcode)] = supported | changes_content;
 }
 
-// Get Log Page (5.16): Error Information, SMART / Health and Firmware Slot, all with constant healthy
-// contents, and Commands Supported and Effects.
+nvme::SmartLog describe_health(const Target& target) {
+  constexpr auto unit = nvme::SmartLog::kDataUnitBytes;
+  return {.available_spare = 100,
+          .available_spare_threshold = 10,
+          .data_units_written = (target.store().stats().file_bytes_written + unit - 1) / unit};
+}
+
+// Get Log Page (5.16): Error Information, SMART / Health and Firmware Slot, which always show a healthy
+// card, and Commands Supported and Effects.
 void get_log_page(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
   const auto page = sqe.cdw10 & 0xFFU;
@@ -141,10 +149,8 @@ void get_log_page(Connection& connection, const Request& request) {
   }
   auto data = allocate_bytes(kMaxLogBytes);
   std::memset(data.get(), 0, kMaxLogBytes);
-  if (page == 2) {
-    data[3] = std::byte{100};  // available spare, percent
-    data[4] = std::byte{10};   // available spare threshold
-  }
+  if (page == nvme::SmartLog::kPage)
+    nvme::write_wire({data.get(), sizeof(nvme::SmartLog)}, describe_health(connection.target()));
   if (page == 3) data[0] = std::byte{1};  // slot 1 is active
   if (page == kCommandsLog) describe_commands(data.get());
   const std::span<const std::byte> view(data.get(), bytes);

@@ -23,6 +23,7 @@ inline constexpr std::uint32_t kNamespaceId = 1;
 inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
 // Connections accepted beyond the limit, so that their Connect can be answered.
 inline constexpr std::uint32_t kReservedConnections = 64;
+inline constexpr double kDefaultDwpd = 3;
 
 struct CardConfig {
   std::string id;      // host-local name, such as "xdp0"
@@ -34,6 +35,7 @@ struct CardConfig {
   bool direct{false};             // use O_DIRECT
   std::uint16_t file_readers{8};  // threads that read the file
   std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
+  double dwpd{kDefaultDwpd};      // rated drive writes per day; only reported
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
   std::uint16_t threads{1};                               // that serve connections, including the main thread

@@ -1,6 +1,7 @@
 // Identify handlers (NVMe Base 2.0, 5.17) for the controller and its single KV namespace.
 #include <algorithm>
 #include <chrono>
+#include <cmath>
 #include <cstring>
 #include <optional>
 #include <utility>
@@ -78,6 +79,17 @@ nvme::EvictionReport describe_eviction(const std::optional<EvictionAge>& age) {
           .ms_since_eviction = static_cast<std::uint64_t>(since / std::chrono::milliseconds(1))};
 }
 
+nvme::WearReport describe_wear(const Target& target, const StoreStats& stats) {
+  using Report = nvme::WearReport;
+  if (!target.config().file) return {.signature = Report::kSignature};
+  const auto uptime = std::chrono::ceil<std::chrono::milliseconds>(monotonic_now() - target.started());
+  return {.signature = Report::kSignature,
+          .rated_dwpd_milli = static_cast<std::uint64_t>(std::llround(target.config().dwpd * 1000)),
+          .written_bytes = stats.file_bytes_written,
+          .stored_bytes = stats.bytes_stored,
+          .uptime_ms = static_cast<std::uint64_t>(uptime.count())};
+}
+
 nvme::IdentifyKvNamespace describe_kv(const Target& target) {
   const auto stats = target.store().stats();
   nvme::IdentifyKvNamespace id;
@@ -87,6 +99,7 @@ nvme::IdentifyKvNamespace describe_kv(const Target& target) {
   id.formats[0] = {.key_max_bytes = nvme::kKvKeyMaxBytes,
                    .value_max_bytes = target.store().max_value_bytes()};
   id.eviction = describe_eviction(stats.eviction_age);
+  id.wear = describe_wear(target, stats);
   return id;
 }
 

@@ -52,6 +52,7 @@ class Target {
 
   [[nodiscard]] Reactor& reactor() const noexcept { return reactor_; }
   [[nodiscard]] const CardConfig& config() const noexcept { return config_; }
+  [[nodiscard]] TimePoint started() const noexcept { return started_; }
   [[nodiscard]] Worker& main_worker() const noexcept { return *workers_.front(); }
   [[nodiscard]] Store& store() const noexcept { return store_; }
   [[nodiscard]] FaultInjector& faults() const noexcept { return faults_; }
@@ -90,6 +91,7 @@ class Target {
   const CardConfig& config_;
   Store& store_;
   FaultInjector& faults_;
+  TimePoint started_{monotonic_now()};
   std::uint8_t mdts_{0};
   std::uint64_t accepted_{0};  // connections
   std::uint64_t refused_{0};   // connections rejected or displaced for lack of resources

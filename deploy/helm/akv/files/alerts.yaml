@@ -81,6 +81,27 @@ groups:
           summary: "Card {{ $labels.group }} is saturated: transfers of {{ $value }} gateways queue for it."
           runbook: docs/troubleshoot/alerts.md#akvcardsaturated
 
+      # Every gateway exports the card's own counter, and gateways come and go, so their rates are merged
+      # before they are summed over a day's 288 steps. The second condition leaves out bursts of under an hour.
+      - alert: AkvCardWear
+        expr: |
+          sum_over_time(max by (job, group) (
+            rate(xkv_gateway_storage_group_drive_written_bytes_total[5m]) * 300
+              / xkv_gateway_storage_group_capacity_bytes
+          )[1d:5m])
+            - clamp_min(delta(max by (job, group) (
+              xkv_gateway_storage_group_used_bytes / xkv_gateway_storage_group_capacity_bytes
+            )[1d:5m]), 0)
+            > max by (job, group) (xkv_gateway_storage_group_rated_dwpd)
+          and count_over_time(max by (job, group) (
+            rate(xkv_gateway_storage_group_drive_written_bytes_total[5m]) * 86400
+              / xkv_gateway_storage_group_capacity_bytes > xkv_gateway_storage_group_rated_dwpd
+          )[1d:5m]) >= 12
+        labels: {severity: warning}
+        annotations:
+          summary: "Card {{ $labels.group }} was rewritten {{ $value | humanize }} times in a day, above its rating."
+          runbook: docs/troubleshoot/alerts.md#akvcardwear
+
       - alert: AkvCorruptValues
         expr: |
           sum by (job, instance) (

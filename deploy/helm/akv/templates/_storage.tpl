@@ -114,6 +114,9 @@ subPath: dhchap
     - --listen=$(POD_IP):{{ add 4420 $index }}
     - --dhchap-secret-file=/etc/akv/dhchap/key
     - --capacity={{ int64 $storage.capacityGiB }}G
+    {{- with $storage.dwpd }}
+    - --dwpd={{ . }}
+    {{- end }}
     - --file={{ ternary "/dev/card" "/data/card" $block }}
     {{- with $storage.card.extraArgs }}
     {{- toYaml . | nindent 4 }}

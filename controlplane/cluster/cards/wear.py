@@ -1,0 +1,111 @@
+"""Keeps the cards' wear histories in a file. Every host has its own, so an election loses nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+
+from akv.v1 import cluster_pb2 as pb
+from pydantic import TypeAdapter
+
+from controlplane.base.files import read_bounded, write_atomically
+from controlplane.base.identify import SubsystemIdentity
+from controlplane.base.logging import get_logger
+from controlplane.base.nvme import DEFAULT_DWPD
+from controlplane.base.request_errors import RequestError
+from controlplane.model.alarms import Alarm
+from controlplane.model.wear import SAMPLE_SECONDS, Reading, Wear, WearHistory
+
+_HISTORIES = TypeAdapter(dict[str, WearHistory])
+_MAX_FILE_BYTES = 64 << 20
+_MAX_UINT64 = 2**64 - 1
+
+log = get_logger("wear")
+
+
+class WearMonitor:
+    """The wear of the cards, by serial.
+
+    Args:
+        state_dir: Directory of `wear.json`. If the file is lost or damaged, the measurement starts again.
+        default_dwpd: Rating of the cards that report none.
+    """
+
+    def __init__(self, state_dir: Path, default_dwpd: float = DEFAULT_DWPD) -> None:
+        self._path = state_dir / "wear.json"
+        self._default_dwpd = default_dwpd
+        self._histories = self._load()
+
+    def record(self, card: SubsystemIdentity, now: float) -> pb.CardWear | None:
+        """Add a reading at the Unix time `now`. Return the card's wear, or None if it reports no writes."""
+        writes = card.writes
+        if writes is None or not card.capacity_bytes:
+            return None
+        if writes.in_memory:
+            self._histories.pop(card.serial, None)
+            return pb.CardWear(in_memory=True)
+        reading = Reading(
+            capacity_bytes=card.capacity_bytes,
+            used_bytes=card.used_bytes,
+            rated_dwpd=writes.rated_dwpd or self._default_dwpd,
+            written_bytes=writes.written_bytes,
+            stored_bytes=writes.stored_bytes,
+            uptime_seconds=writes.uptime_seconds,
+        )
+        history = self._histories.setdefault(card.serial, WearHistory(reading))
+        history.record(reading, now)
+        wear = history.wear(now)
+        if wear.written_bytes > _MAX_UINT64:  # the card's counters are nonsense
+            return None
+        return pb.CardWear(**asdict(wear))
+
+    def alarms(self, serials: Iterable[str], now: float) -> Iterator[Alarm]:
+        """Yield an alarm for each of these cards whose writes stay above its rating."""
+        for serial in self._histories.keys() & serials:
+            wear = self._histories[serial].wear(now)
+            if wear.above_rating:
+                yield _alarm(serial, wear)
+
+    async def run(self, read_cards: Callable[[], Awaitable[object]]) -> None:
+        """Until cancelled, call `read_cards`, which must lead to `record`, and save the histories."""
+        try:
+            while True:
+                await asyncio.sleep(SAMPLE_SECONDS)
+                # Without a cluster or a quorum there is no list of cards. Their counters keep running.
+                with suppress(RequestError):
+                    await read_cards()
+                self.save(time.time())
+        finally:
+            self.save(time.time())
+
+    def save(self, now: float) -> None:
+        """Write the file, and forget the cards that were not seen for a day. A failure is only logged."""
+        self._histories = {serial: kept for serial, kept in self._histories.items() if kept.window(now)}
+        if not self._histories:
+            return
+        try:
+            write_atomically(self._path, _HISTORIES.dump_json(self._histories).decode(), 0o600)
+        except OSError as error:
+            log.warning("cannot save the wear history", path=str(self._path), reason=error.strerror)
+
+    def _load(self) -> dict[str, WearHistory]:
+        try:
+            return _HISTORIES.validate_json(read_bounded(self._path, _MAX_FILE_BYTES))
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError) as error:
+            log.warning("discarding the wear history", path=str(self._path), reason=str(error)[:200])
+            return {}
+
+
+def _alarm(serial: str, wear: Wear) -> Alarm:
+    text = (
+        f"{wear.dwpd:,.2f} drive writes per day over the last {wear.window_seconds / 3600:.0f} h "
+        f"exceed its rating of {wear.rated_dwpd:g}"
+    )
+    remedy = "add drives, set max_write_rate, or correct the rating (docs/operate/endurance.md)"
+    return Alarm("warning", "card-wear", serial, text, remedy)
