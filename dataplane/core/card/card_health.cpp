@@ -89,6 +89,15 @@ void CardHealth::on_queued(TimePoint since, TimePoint now) {
   saturation_.on_queued(since, now);
 }
 
+void CardHealth::on_read(bool damaged, TimePoint now) {
+  if (!damaged && !counts_reads_.load(std::memory_order_relaxed)) return;
+  const std::lock_guard lock(mutex_);
+  if (damaged) breaker_.on_damage(now);
+  if (damage_.on_read(damaged, now))
+    open_locked(CardFault::corrupt_values, "the card keeps reporting most values as lost", now);
+  publish();
+}
+
 void CardHealth::on_suspect(TimePoint now) {
   const std::lock_guard lock(mutex_);
   breaker_.on_suspect(now);
@@ -111,7 +120,7 @@ void CardHealth::skip_backoff(TimePoint now) {
   breaker_.skip_backoff(now);
 }
 
-bool CardHealth::begin_probe(TimePoint now) {
+std::optional<ProbeKind> CardHealth::begin_probe(TimePoint now) {
   const std::lock_guard lock(mutex_);
   return breaker_.begin_probe(now);
 }
@@ -120,7 +129,8 @@ void CardHealth::end_probe(const ProbeResult& result, TimePoint now) {
   const std::lock_guard lock(mutex_);
   if (breaker_.end_probe(result.passed, now))
     log_event(Level::info, "card_circuit_closed", {{"serial", serial_}});
-  if (result.fault != CardFault::none) open_locked(result.fault, "a probe value could not be read back", now);
+  if (result.fault != CardFault::none)
+    open_locked(result.fault, "a probe value could not be stored and read back", now);
   // A slow card gets little traffic, so only probes may show that it has recovered.
   if (detector_.is_slow()) breaker_.request_probe(now);
   publish();
@@ -135,6 +145,7 @@ void CardHealth::open_locked(CardFault fault, const std::string& reason, TimePoi
 
 void CardHealth::publish() {
   open_ = breaker_.is_open();
+  counts_reads_ = !damage_.is_clean();
   slow_lookups_ = detector_.is_slow(CommandKind::lookup);
   for (const CommandKind kind : {CommandKind::lookup, CommandKind::read, CommandKind::write})
     needs_success_[kind] = !breaker_.is_clean(kind) || !detector_.is_clean(kind);

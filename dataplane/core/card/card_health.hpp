@@ -36,11 +36,13 @@ class CardHealth {
   void on_lookup_progress(std::chrono::nanoseconds link_wait, TimePoint now) noexcept;
   // A transfer that was requested at `since` has finished, after a wait in a queue.
   void on_queued(TimePoint since, TimePoint now);
+  // The card has returned a value, or has reported it as lost.
+  void on_read(bool damaged, TimePoint now);
   void on_suspect(TimePoint now);
   void on_connected();
   void open(CardFault fault, const std::string& reason, TimePoint now);
   void skip_backoff(TimePoint now);
-  [[nodiscard]] bool begin_probe(TimePoint now);
+  [[nodiscard]] std::optional<ProbeKind> begin_probe(TimePoint now);
   void end_probe(const ProbeResult& result, TimePoint now);
 
  private:
@@ -52,6 +54,7 @@ class CardHealth {
   const std::chrono::nanoseconds slow_threshold_;
   mutable std::mutex mutex_;
   CircuitBreaker breaker_;
+  DamageDetector damage_;
   SlownessDetector detector_;
   SaturationDetector saturation_;
   std::string reason_;  // for which the breaker opened
@@ -60,6 +63,7 @@ class CardHealth {
   std::atomic<bool> open_{false};
   std::atomic<bool> slow_{false};
   std::atomic<bool> slow_lookups_{false};
+  std::atomic<bool> counts_reads_{false};
   PerKind<std::atomic<bool>> needs_success_;
   std::atomic<std::chrono::nanoseconds> lookup_latency_{};
   std::atomic<TimePoint> progress_at_{};

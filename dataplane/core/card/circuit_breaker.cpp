@@ -5,6 +5,18 @@
 
 namespace akv::card {
 
+bool DamageDetector::on_read(bool damaged, TimePoint now) noexcept {
+  if (!damaged && is_clean()) return false;
+  if (reads_ == 0) sample_began_ = now;
+  ++reads_;
+  if (damaged) ++damaged_;
+  if (reads_ < kSampleReads || now - sample_began_ < kSampleInterval) return false;
+  bad_samples_ = damaged_ > reads_ / 2 ? bad_samples_ + 1 : 0;
+  reads_ = 0;
+  damaged_ = 0;
+  return bad_samples_ >= kSamples;
+}
+
 std::uint32_t CircuitBreaker::strikes() const noexcept {
   return std::accumulate(strikes_.values.begin(), strikes_.values.end(), std::uint32_t{0});
 }
@@ -33,6 +45,11 @@ bool CircuitBreaker::on_timeout(CommandKind kind) noexcept {
 void CircuitBreaker::on_suspect(TimePoint now) noexcept {
   if (++suspects_ < kSuspectsPerProbe) return;
   suspects_ = 0;
+  on_damage(now);
+}
+
+void CircuitBreaker::on_damage(TimePoint now) noexcept {
+  damage_unchecked_ = true;
   request_probe(now);
 }
 
@@ -53,11 +70,15 @@ void CircuitBreaker::skip_backoff(TimePoint now) noexcept {
   if (is_open()) probe_due_ = now;
 }
 
-bool CircuitBreaker::begin_probe(TimePoint now) noexcept {
-  if (probe_due().value_or(TimePoint::max()) > now) return false;
+std::optional<ProbeKind> CircuitBreaker::begin_probe(TimePoint now) noexcept {
+  if (probe_due().value_or(TimePoint::max()) > now) return std::nullopt;
   probe_due_.reset();
   probe_ = is_open() ? Probe::readmission : Probe::check;
-  return true;
+  const bool full = is_open() || (damage_unchecked_ && now >= next_full_check_);
+  if (!full) return ProbeKind::light;
+  damage_unchecked_ = false;
+  if (!is_open()) next_full_check_ = now + kFullProbeInterval;
+  return ProbeKind::full;
 }
 
 bool CircuitBreaker::end_probe(bool passed, TimePoint now) {

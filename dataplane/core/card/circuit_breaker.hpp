@@ -30,6 +30,30 @@ struct PerKind {
   std::array<Value, 3> values{};
 };
 
+// A light probe is one small value. A full one resembles the traffic, and so costs the drive more.
+enum class ProbeKind : std::uint8_t { light, full };
+
+// Tells a drive that keeps losing values from one that lost some in a power cut. Each lost value is reported
+// once, because it is then deleted, so only the first kind of drive fails most reads for long.
+class DamageDetector {
+ public:
+  // A sample spans at least this long and this many reads.
+  static constexpr std::chrono::seconds kSampleInterval{1};
+  static constexpr std::uint32_t kSampleReads = 16;
+  static constexpr std::uint32_t kSamples = 20;
+
+  // True if an intact read would change nothing.
+  [[nodiscard]] bool is_clean() const noexcept { return damaged_ == 0 && bad_samples_ == 0; }
+  // Returns true if this read ends a sample, and most reads were damaged in each of the last kSamples.
+  [[nodiscard]] bool on_read(bool damaged, TimePoint now) noexcept;
+
+ private:
+  TimePoint sample_began_{};
+  std::uint32_t reads_{0};
+  std::uint32_t damaged_{0};
+  std::uint32_t bad_samples_{0};
+};
+
 // Closed, the card is in service. Open, only probes reach it, and the first one that passes closes it.
 class CircuitBreaker {
  public:
@@ -41,6 +65,7 @@ class CircuitBreaker {
   static constexpr std::chrono::seconds kStableTime{60};
   // Between probes of a card in service.
   static constexpr std::chrono::seconds kProbeInterval{1};
+  static constexpr std::chrono::seconds kFullProbeInterval{30};
 
   CircuitBreaker(std::uint32_t strike_limit, Backoff backoff)
       : strike_limit_(strike_limit), backoff_(std::move(backoff)) {}
@@ -62,6 +87,8 @@ class CircuitBreaker {
   [[nodiscard]] bool on_timeout(CommandKind kind) noexcept;
   // Counts damaged data. A client can cause that too, so it only leads to a probe.
   void on_suspect(TimePoint now) noexcept;
+  // The card has reported a value as lost. That leads to a probe at once.
+  void on_damage(TimePoint now) noexcept;
   void on_connected() noexcept { strikes_ = {}; }
   // Returns false if the breaker was open already.
   bool open(CardFault fault, TimePoint now);
@@ -70,8 +97,8 @@ class CircuitBreaker {
   void request_probe(TimePoint now) noexcept;
   // Ends the current wait of an open breaker. Later waits keep growing.
   void skip_backoff(TimePoint now) noexcept;
-  // Returns true if a probe is due. The caller then runs it and calls end_probe().
-  [[nodiscard]] bool begin_probe(TimePoint now) noexcept;
+  // Returns the probe that is due, if any. The caller then runs it and calls end_probe().
+  [[nodiscard]] std::optional<ProbeKind> begin_probe(TimePoint now) noexcept;
   // Returns true if that closed the breaker.
   bool end_probe(bool passed, TimePoint now);
 
@@ -84,6 +111,8 @@ class CircuitBreaker {
   PerKind<std::uint32_t> strikes_;
   PerKind<std::uint32_t> error_debt_;  // in successes
   std::uint32_t suspects_{0};
+  bool damage_unchecked_{false};
+  TimePoint next_full_check_{};
   Probe probe_{Probe::none};
   std::optional<TimePoint> probe_due_;
   TimePoint probe_ended_{};

@@ -1,58 +1,85 @@
-// Tests a card with real I/O: stores a random value, finds it, reads it back and deletes it.
+// Tests a card with real I/O: stores random values, finds them, reads them back and deletes them.
 #pragma once
 
-#include <sys/uio.h>
-
-#include <array>
-#include <cstddef>
+#include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <functional>
+#include <memory>
 #include <random>
+#include <vector>
 
+#include "base/clock.hpp"
 #include "card/card_set.hpp"
+#include "card/circuit_breaker.hpp"
 #include "card/io.hpp"
 
 namespace akv::card {
 
+// The size of the largest value in about the last minute of a card's traffic. Thread-safe, and rarely
+// written. An update that is lost to a race is repeated by the next value.
+class RecentValueSize {
+ public:
+  static constexpr std::chrono::seconds kRetention{60};
+
+  void record(std::uint64_t bytes, TimePoint now) noexcept;
+  [[nodiscard]] std::uint64_t get() const noexcept { return bytes_.load(std::memory_order_relaxed); }
+
+ private:
+  std::atomic<std::uint64_t> bytes_{0};
+  std::atomic<TimePoint> seen_at_{};
+};
+
+struct ProbeTarget {
+  std::uint64_t traffic_value_bytes{0};
+  std::uint32_t max_value_bytes{0};
+  std::uint32_t free_commands{0};  // in the queue
+};
+
 // A probe that neither passes nor finds a fault is inconclusive: it timed out, lost its connection, found the
-// queue full, or had its value evicted.
+// queue full, or had a value evicted.
 struct ProbeResult {
   bool passed{false};
   CardFault fault{CardFault::none};
 };
 
-// The key is random, so it collides with no block and no other gateway. No client can reach the buffers.
-class IoProbe final : public IoRequest {
+// A full probe tests kValues values, kLanes at a time, and stops at the first failure. Only the last value is
+// as large as the traffic's, which limits the wear and the load on a slow link.
+//
+// The keys are random, so they collide with no block and no other gateway. No client can reach the buffers.
+class IoProbe {
  public:
+  static constexpr std::uint32_t kValues = 16;
+  static constexpr std::uint32_t kLanes = 4;
+  static constexpr std::uint32_t kLightBytes = 4096;
+  static constexpr std::uint32_t kSmallBytes = 16U << 10U;      // more than a jumbo frame
+  static constexpr std::uint32_t kMinLargeBytes = 256U << 10U;  // more than in-capsule data
+  static constexpr std::uint32_t kMaxLargeBytes = 16U << 20U;
+
   using Submit = std::function<bool(IoRequest&)>;
   using Done = std::function<void(const ProbeResult&)>;
 
   IoProbe(Submit submit, Done done);
+  ~IoProbe();
   IoProbe(const IoProbe&) = delete;
   IoProbe& operator=(const IoProbe&) = delete;
 
   // Calls `done` once, when the queue has released the last command. That may be before it returns.
-  void start(std::uint32_t max_value_bytes);
+  void start(ProbeKind kind, const ProbeTarget& target);
+  [[nodiscard]] bool owns(const IoRequest* request) const noexcept;
 
  private:
-  static constexpr std::size_t kValueBytes = 4096;
+  class Lane;
 
-  void completed(const IoResult& result) noexcept override { last_ = result; }
-  void released() noexcept override;
-
-  void send(IoOp next);
-  void read_any_value();
-  void finish(bool passed);
+  void advance(Lane& lane, const ProbeResult& previous);
 
   Submit submit_;
   Done done_;
-  std::mt19937 random_{std::random_device{}()};
-  CardKey own_key_{};
-  std::array<std::byte, kValueBytes> value_{};
-  std::array<std::byte, kValueBytes> received_{};
-  iovec vector_{};
-  bool stored_{false};
-  IoResult last_;
+  std::mt19937_64 random_{std::random_device{}()};
+  std::vector<std::unique_ptr<Lane>> lanes_;
+  std::uint32_t running_lanes_{0};
+  std::uint32_t values_left_{0};
+  std::uint32_t last_value_bytes_{0};
   ProbeResult result_;
 };
 

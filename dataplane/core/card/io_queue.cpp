@@ -123,7 +123,9 @@ bool NvmeIoQueue::has_room(IoOp transfer) const noexcept {
 }
 
 bool NvmeIoQueue::submit(IoRequest& request) noexcept {
-  return ready() && enqueue(request);
+  if (!ready() || !enqueue(request)) return false;
+  if (request.op == IoOp::store) card_.recent_value_size.record(request.bytes(), reactor_.now());
+  return true;
 }
 
 bool NvmeIoQueue::enqueue(IoRequest& request) noexcept {
@@ -147,8 +149,11 @@ void NvmeIoQueue::schedule_probe() noexcept {
   if (!due || state_ != State::open) return;
   probe_timer_ = reactor_.call_at(*due, [this] {
     probe_timer_ = 0;
-    if (!card_.health.begin_probe(reactor_.now())) return schedule_probe();
-    probe_.start(info_.max_value_bytes);
+    const auto kind = card_.health.begin_probe(reactor_.now());
+    if (!kind) return schedule_probe();
+    probe_.start(*kind, {.traffic_value_bytes = card_.recent_value_size.get(),
+                         .max_value_bytes = info_.max_value_bytes,
+                         .free_commands = info_.queue_depth - inflight()});
   });
 }
 
@@ -322,7 +327,8 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
     link_.set_link(round_trip(), card_.link_clear_at.load(std::memory_order_relaxed));
     link_.on_answered(tracker, result.value_size, reactor_.now());
     if (tracker.request != &link_) record_health(tracker, response, result);
-    if (tracker.request != &link_ && tracker.request != &probe_) {
+    if (tracker.request != &link_ && !probe_.owns(tracker.request)) {
+      if (tracker.request->op == IoOp::retrieve) record_read(result);
       count_completion(counters_, tracker, result, reactor_.now());
       record_queueing(tracker);
     }
@@ -358,6 +364,7 @@ void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Respons
     return card_.health.on_success(used_drive ? kind_of(op) : CommandKind::lookup, now - tracker.sent_at,
                                    now <= tracker.overdue_at);
   }
+  if (op == IoOp::retrieve && nvme::is_damaged_value(result.nvme_status)) return;  // see record_read()
   if (response.wrong_digest || nvme::status_code(result.nvme_status) == nvme::kTransientTransportError) {
     // A client can cause a digest error at either end, by writing to its buffer during the transfer.
     card_.recent_fault.record(CardFault::wrong_digest, now);
@@ -373,6 +380,20 @@ void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Respons
   schedule_probe();
 }
 
+void NvmeIoQueue::record_read(const IoResult& result) noexcept {
+  const TimePoint now = reactor_.now();
+  const bool damaged = nvme::is_damaged_value(result.nvme_status);
+  if (damaged) {
+    card_.recent_fault.record(CardFault::corrupt_values, now);
+  } else if (result.status == IoStatus::ok) {
+    card_.recent_value_size.record(result.value_size, now);
+  } else {
+    return;
+  }
+  card_.health.on_read(damaged, now);
+  if (damaged || card_.health.is_open()) schedule_probe();
+}
+
 void NvmeIoQueue::record_queueing(const Tracker& tracker) noexcept {
   if (tracker.bytes == 0) return;
   const auto wait = tracker.request->queued_for + link_.delay();
@@ -381,11 +402,12 @@ void NvmeIoQueue::record_queueing(const Tracker& tracker) noexcept {
     card_.health.on_queued(tracker.sent_at - tracker.request->queued_for, reactor_.now());
 }
 
-// A full queue refuses the ping, and takes it after the next completion.
+// A full queue refuses the ping, and takes it after the next completion. Pings pass an open breaker, so that
+// a probe's wait for a slow link is excused like any other.
 void NvmeIoQueue::ping_if_wanted() noexcept {
   const std::uint32_t oldest = trackers_.pending.head;
   if (oldest != kNoIndex && link_.wants_ping(trackers_[oldest], reactor_.now()))
-    static_cast<void>(submit(link_));
+    static_cast<void>(enqueue(link_));
 }
 
 void NvmeIoQueue::arm_sample_timer() noexcept {
@@ -496,7 +518,7 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
   const std::uint32_t limit = card_.config->io_timeout_strikes;
   const bool struck_out = !ping && card_.health.on_timeout(kind_of(tracker.request->op));
   // The next probe has to wait for this one's buffers, and closing the connection frees them.
-  const bool failed_readmission = tracker.request == &probe_ && card_.health.is_open();
+  const bool failed_readmission = probe_.owns(tracker.request) && card_.health.is_open();
   bytes_on_wire_ -= tracker.bytes;
   trackers_.quarantine(index, now + card_.config->io_timeout * limit);
   tracker.request->completed({IoStatus::timeout, 0, 0});

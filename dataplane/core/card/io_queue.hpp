@@ -85,6 +85,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void arm_sample_timer() noexcept;
   void sample(TimePoint armed, TimePoint due) noexcept;
   void ping_if_wanted() noexcept;
+  void record_read(const IoResult& result) noexcept;
   void record_queueing(const Tracker& tracker) noexcept;
   void record_health(const Tracker& tracker, const transport::Response& response,
                      const IoResult& result) noexcept;

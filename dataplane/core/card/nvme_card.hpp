@@ -63,6 +63,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
   std::atomic<TimePoint> link_clear_at{};  // of the last Keep Alive, or the epoch if it met a queue
   RecentFault recent_fault;
+  RecentValueSize recent_value_size;
   CardStatus status;
   CardHealth health;
   CardCounters counters;  // written only by the controller

@@ -35,6 +35,7 @@ constexpr std::array kNames{
     Name{kKvKeyDoesNotExist, "key does not exist"},
     Name{kKvUnrecoveredError, "unrecovered error"},
     Name{kKvKeyExists, "key exists"},
+    Name{kUnrecoveredReadError, "unrecovered read error"},
     Name{kAsyncEventLimitExceeded, "asynchronous event request limit exceeded"},
     Name{kInvalidLogPage, "invalid log page"},
     Name{kFeatureNotSaveable, "feature identifier not saveable"},

@@ -63,6 +63,14 @@ inline constexpr Status kConnectRestartDiscovery = 0x183;
 inline constexpr Status kConnectInvalidHost = 0x184;
 inline constexpr Status kAuthenticationRequired = 0x191;
 
+// Media and data integrity errors (SCT 2).
+inline constexpr Status kUnrecoveredReadError = 0x281;
+
+// True if a Retrieve with this status reports the loss of its own value, and nothing about other values.
+[[nodiscard]] constexpr bool is_damaged_value(Status status) noexcept {
+  return status_code(status) == kKvUnrecoveredError || status_code(status) == kUnrecoveredReadError;
+}
+
 // For logs: "key does not exist (sct 0, sc 0x87)".
 [[nodiscard]] std::string describe_status(Status status);
 

@@ -1,7 +1,8 @@
 """One of four file cards still answers, but fails, hangs, is slow or is out of connections."""
 
+import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +20,8 @@ from tests.support.softcard import Card
 SERIALS = ("L0P0", "L0P1", "L1P0", "L1P1")
 FAULTY, HEALTHY = SERIALS[0], set(SERIALS[1:])
 BLOCKS_PER_CARD = 8
+PROBE_VALUES = 16
+PROBE_LANES = 4
 RECOVERY_SECONDS = 60  # twice the longest backoff
 
 
@@ -54,7 +57,7 @@ class FourCards:
     def assert_stays_out_until_cleared(self) -> None:
         before = self.commands("store")
         readmissions = len(self.dataplane.running.events("card_circuit_closed"))
-        wait_until(lambda: self.commands("store") >= before + 2, "a probe to fail", RECOVERY_SECONDS)
+        wait_until(lambda: self.commands("store") > before + PROBE_LANES, "a probe to fail", RECOVERY_SECONDS)
         assert len(self.dataplane.running.events("card_circuit_closed")) == readmissions
         self.dataplane.wait_active(HEALTHY)
         assert all(count_hits(self.client, self.blocks[serial]) == BLOCKS_PER_CARD for serial in HEALTHY)
@@ -103,7 +106,11 @@ def test_new_chats_avoid_a_card_that_cannot_write(four: FourCards) -> None:
 
 @pytest.mark.parametrize(
     ("fault", "name"),
-    [("file-read error error=EIO", "command-errors"), ("retrieve corrupt", "corrupt-values")],
+    [
+        ("file-read error error=EIO", "command-errors"),
+        ("retrieve corrupt", "corrupt-values"),
+        ("retrieve error status=0x88", "corrupt-values"),
+    ],
 )
 def test_card_that_cannot_read_leaves_service(four: FourCards, fault: str, name: str) -> None:
     four.faulty.fault(*fault.split())
@@ -143,9 +150,51 @@ def test_damaged_values_do_not_take_a_working_card_out_of_service(four: FourCard
         for key in queue.list_keys():
             assert queue.store(key, os.urandom(200)).code == 0
     assert count_hits(four.client, four.blocks[FAULTY]) == 0
-    wait_until(lambda: four.commands("delete") > BLOCKS_PER_CARD, "a probe to delete its value")
+    wait_until(lambda: four.commands("delete") >= BLOCKS_PER_CARD + PROBE_VALUES, "a probe to finish")
     assert four.status().active
     assert not four.dataplane.running.events("card_circuit_opened")
+
+
+def test_lost_value_that_the_card_keeps_is_deleted_and_starts_a_probe(four: FourCards) -> None:
+    four.faulty.fault("retrieve", "error", "status=0x88", "count=1")
+    lost = dict([next(iter(four.blocks[FAULTY].items()))])
+    assert count_hits(four.client, lost) == 0
+    wait_until(lambda: four.commands("delete") > PROBE_VALUES, "a probe to finish")
+    assert four.client.match_prefix(list(lost)) == 0
+    assert not four.dataplane.running.events("card_circuit_opened")
+
+
+def tear_values(file: Path, payloads: Iterable[bytes]) -> None:
+    """Zero a page in the middle of each value, like a write that a power cut has lost."""
+    with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as data:
+        for payload in payloads:
+            start = data.find(payload[4096:8192])
+            assert start > 0
+            data[start : start + 4096] = bytes(4096)
+
+
+def test_torn_values_cost_only_their_own_chats(
+    tmp_path: Path, loopback_net: LoopbackNet, backend: str
+) -> None:
+    file = tmp_path / "card.data"
+    with (
+        Card(tmp_path / "card", loopback_net.host(11), extra=("--file", str(file))) as card,
+        Dataplane(tmp_path, loopback_net, storage_backend=backend) as dataplane,
+        dataplane.client(strict=False) as client,
+    ):
+        dataplane.apply([TestCard.of(card)])
+        intact = store_blocks(client, 8, 16_384)
+        torn = [store_blocks(client, 10, 16_384) for _ in range(6)]
+        tear_values(file, (payload for chat in torn for payload in chat.values()))
+        for chat in torn:
+            assert (count_hits(client, chat), count_hits(client, intact)) == (0, len(intact))
+        wait_until(lambda: card.stats()["commands"]["delete"] >= PROBE_VALUES, "a probe to finish")
+        for chat in torn:
+            assert client.match_prefix(list(chat)) == 0
+            assert set(client.put(list(chat), list(chat.values()))) == {Status.OK}
+            assert count_hits(client, chat) == len(chat)
+        assert not dataplane.running.events("card_circuit_opened")
+        assert not card.events("drive_failed")
 
 
 @pytest.mark.parametrize("settings", [{"lookup_timeout_ms": 200}])

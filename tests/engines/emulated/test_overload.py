@@ -42,7 +42,7 @@ def _defaults(testbed: EmulatedTestbed) -> None:
 def stored_on(testbed: EmulatedTestbed, engine: Engine, card: LocalCard, blocks: int) -> list[int]:
     """Store a prompt on the card. Its first block decides that."""
     before = card.stats()["keys"]
-    while card.stats()["keys"] < before + 2:  # A block and its marker. A probe stores one key.
+    while card.stats()["keys"] < before + 2:  # A block and its marker. A slow card's probe stores one key.
         prompt = testbed.tokens(DENSE.block_size + 1)
         engine.complete(prompt)
     prompt += testbed.tokens((blocks - 1) * DENSE.block_size)

@@ -5,11 +5,14 @@
 
 #include <algorithm>
 #include <cstring>
+#include <deque>
+#include <functional>
 #include <map>
 #include <optional>
 #include <vector>
 
 #include "card/io_probe.hpp"
+#include "nvme/status.hpp"
 
 namespace akv::card::test {
 namespace {
@@ -100,6 +103,51 @@ TEST_F(CardBreaker, ProbeFromBeforeTheFaultDoesNotReadmit) {
   EXPECT_EQ(probe(true), 1s);
 }
 
+TEST_F(CardBreaker, FullProbesAreRareInServiceAndRequiredForReadmission) {
+  int full = 0;
+  for (const TimePoint end = now + 5min; now < end; now += 1s) {
+    breaker.on_damage(now);
+    if (breaker.begin_probe(now) == ProbeKind::full) ++full;
+    breaker.end_probe(true, now);
+  }
+  EXPECT_EQ(full, 10);
+  breaker.open(CardFault::hung, now);
+  for (int attempt = 0; attempt < 3; ++attempt) {
+    EXPECT_EQ(breaker.begin_probe(now += 8s), ProbeKind::full);
+    breaker.end_probe(false, now);
+  }
+}
+
+TEST(CardDamage, OnlyALastingMajorityOfLostValuesIsAFailure) {
+  DamageDetector detector;
+  TimePoint now{};
+  const auto fails = [&](int damaged_in_ten, std::chrono::seconds duration) {
+    bool failed = false;
+    int read = 0;
+    for (const TimePoint end = now + duration; now < end; now += 1ms)
+      failed |= detector.on_read(read++ % 10 < damaged_in_ten, now);
+    return failed;
+  };
+  EXPECT_FALSE(fails(10, 15s));
+  EXPECT_FALSE(fails(4, 60s));
+  EXPECT_TRUE(fails(6, 25s));
+  EXPECT_TRUE(fails(6, 2s)) << "after a readmission";
+  fails(0, 3s);
+  EXPECT_TRUE(detector.is_clean());
+}
+
+TEST(CardValueSize, FollowsTheLargestRecentValue) {
+  RecentValueSize size;
+  TimePoint now{};
+  for (int second = 0; second < 200; ++second) {
+    size.record(1'000'000, now);
+    size.record(100, now += 1s);
+    ASSERT_EQ(size.get(), 1'000'000U);
+  }
+  size.record(100, now + RecentValueSize::kRetention);
+  EXPECT_EQ(size.get(), 100U);
+}
+
 TEST(CardSlowness, NeedsASecondWithoutATimelyAnswer) {
   SlownessDetector detector;
   TimePoint now = TimePoint{} + 1h;
@@ -124,14 +172,25 @@ TEST(CardSlowness, NeedsASecondWithoutATimelyAnswer) {
 struct CardProbe : ::testing::Test {
   ProbeResult run(std::map<IoOp, IoStatus> failures = {}) {
     std::optional<ProbeResult> result;
-    IoRequest* next = nullptr;
-    IoProbe probe([&](IoRequest& request) { return (next = &request) != nullptr; },
-                  [&](const ProbeResult& done) { result = done; });
-    probe.start(1U << 20U);
-    while (IoRequest* const request = std::exchange(next, nullptr)) {
-      const bool fails = failures.contains(request->op);
-      request->completed(fails ? IoResult{.status = failures[request->op], .nvme_status = 6}
-                               : perform(*request));
+    std::deque<IoRequest*> queue;
+    const auto submit = [&](IoRequest& request) {
+      if (queue.size() == target.free_commands) return false;
+      queue.push_back(&request);
+      return true;
+    };
+    IoProbe probe(submit, [&](const ProbeResult& done) { result = done; });
+    probe.start(kind, target);
+    while (!queue.empty()) {
+      EXPECT_FALSE(result.has_value());
+      IoRequest* const request = queue.front();
+      queue.pop_front();
+      if (failures.contains(request->op)) {
+        request->completed({.status = failures[request->op], .nvme_status = error_status});
+      } else if (request->op == IoOp::store && store_fails(request->bytes(), queue.size())) {
+        request->completed({.status = IoStatus::error, .nvme_status = error_status});
+      } else {
+        request->completed(perform(*request));
+      }
       request->released();
     }
     EXPECT_TRUE(result.has_value());
@@ -151,6 +210,11 @@ struct CardProbe : ::testing::Test {
 
   std::map<CardKey, std::vector<std::byte>> values{{CardKey{std::byte{7}}, std::vector<std::byte>(10)}};
   bool corrupts{false};
+  nvme::Status error_status{nvme::kInternalError};
+  // Gets the value's size and the number of other commands in flight.
+  std::function<bool(std::uint64_t, std::size_t)> store_fails = [](auto, auto) { return false; };
+  ProbeKind kind{ProbeKind::full};
+  ProbeTarget target{.traffic_value_bytes = 1U << 20U, .max_value_bytes = 8U << 20U, .free_commands = 512};
 };
 
 TEST_F(CardProbe, FindsEachFaultAndLeavesNoValue) {
@@ -164,6 +228,43 @@ TEST_F(CardProbe, FindsEachFaultAndLeavesNoValue) {
   corrupts = true;
   EXPECT_EQ(run().fault, CardFault::corrupt_values);
   EXPECT_EQ(values.size(), 1U);
+}
+
+TEST_F(CardProbe, FindsFaultsThatSpareOneSmallValue) {
+  store_fails = [this](auto bytes, auto) { return bytes >= target.traffic_value_bytes; };
+  EXPECT_EQ(run().fault, CardFault::command_errors);
+  store_fails = [](auto, auto others) { return others != 0; };
+  EXPECT_EQ(run().fault, CardFault::command_errors);
+  store_fails = [stores = 0](auto, auto) mutable { return ++stores % 10 == 0; };
+  EXPECT_EQ(run().fault, CardFault::command_errors);
+  EXPECT_EQ(values.size(), 1U);
+}
+
+TEST_F(CardProbe, WritesLittleMoreThanOneBlock) {
+  std::uint64_t written = 0;
+  store_fails = [&](auto bytes, auto) {
+    written += bytes;
+    return false;
+  };
+  EXPECT_TRUE(run().passed);
+  EXPECT_LE(std::exchange(written, 0), target.traffic_value_bytes + (256U << 10U));
+  kind = ProbeKind::light;
+  EXPECT_TRUE(run().passed);
+  EXPECT_EQ(written, 4096U);
+}
+
+TEST_F(CardProbe, FitsTheLimitsOfTheCard) {
+  target.max_value_bytes = 4099;
+  store_fails = [this](auto bytes, auto) { return bytes > target.max_value_bytes; };
+  for (target.free_commands = 0; target.free_commands < 10; ++target.free_commands)
+    EXPECT_EQ(run().passed, target.free_commands != 0);
+}
+
+TEST_F(CardProbe, OnlyTheLossOfItsOwnValueIsAFault) {
+  error_status = nvme::kKvUnrecoveredError;
+  EXPECT_EQ(run({{IoOp::retrieve, IoStatus::error}}).fault, CardFault::corrupt_values);
+  EXPECT_EQ(run({{IoOp::store, IoStatus::no_space}, {IoOp::retrieve, IoStatus::error}}).fault,
+            CardFault::none);
 }
 
 TEST_F(CardProbe, FullCardPassesByReadingAnotherValue) {

@@ -3,6 +3,7 @@
 
 #include <atomic>
 #include <condition_variable>
+#include <deque>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -32,11 +33,11 @@ struct TargetBehavior {
   std::uint16_t refused_from_queue{999};  // Connect of this queue id and above is refused
   bool hold_io{false};                    // withhold I/O completions
   bool drop_keep_alives{false};
-  bool success_flag{false};         // ends retrieves with C2HData's SUCCESS flag
-  bool report_wrong_size{false};    // Retrieve overstates the value size
-  bool wrong_digest{false};         // corrupt the data digest of Retrieves that are larger than a probe
-  std::size_t disconnect_after{0};  // close after this many C2HData bytes; 0: never
-  bool stall_mid_transfer{false};   // withhold the second half of Retrieve data
+  bool success_flag{false};                         // ends retrieves with C2HData's SUCCESS flag
+  bool report_wrong_size{false};                    // Retrieve overstates the value size
+  std::optional<std::size_t> wrong_digest_bytes{};  // corrupt the data digest of Retrieves of this size
+  std::size_t disconnect_after{0};                  // close after this many C2HData bytes; 0: never
+  bool stall_mid_transfer{false};                   // withhold the second half of Retrieve data
   std::uint32_t value_max{1U << 20U};
   std::uint32_t ready_polls{2};            // Property Gets until CSTS.RDY
   std::uint32_t csts{nvme::Csts::kReady};  // CSTS after ready_polls
@@ -106,6 +107,7 @@ class FakeCard {
 
  private:
   using Peer = transport::test::Peer;
+  using Received = transport::test::Received;
 
   [[nodiscard]] TargetBehavior behavior() {
     const std::lock_guard lock(mutex_);
@@ -119,8 +121,11 @@ class FakeCard {
     }
     peer.handshake();
     std::uint32_t polls = 0;
+    std::deque<Received> backlog;  // commands that arrived during a Store's transfer
     while (peer.ok()) {
-      const auto pdu = peer.receive();
+      if (backlog.empty()) backlog.push_back(peer.receive());
+      const auto pdu = std::move(backlog.front());
+      backlog.pop_front();
       if (!peer.ok() || pdu.header.type != nvme::PduType::capsule_cmd) break;
       const auto sqe = pdu.as<nvme::CapsuleCmd>().sqe;
       if (sqe.opcode == nvme::kFabricsOpcode) {
@@ -128,7 +133,7 @@ class FakeCard {
       } else if (peer.queue() == 0) {
         on_admin(peer, sqe);
       } else {
-        on_io(peer, sqe, pdu.data);
+        on_io(peer, sqe, pdu.data, backlog);
       }
     }
     const std::lock_guard lock(mutex_);
@@ -237,7 +242,8 @@ class FakeCard {
     }
   }
 
-  void on_io(Peer& peer, const nvme::Sqe& sqe, const std::vector<std::byte>& in_capsule) {
+  void on_io(Peer& peer, const nvme::Sqe& sqe, const std::vector<std::byte>& in_capsule,
+             std::deque<Received>& backlog) {
     const auto command = *nvme::parse_kv(sqe);
     std::vector<std::byte> value = in_capsule;
     if (command.opcode == nvme::KvOpcode::store && sqe.sgl.identifier == nvme::kSglTransport &&
@@ -249,8 +255,12 @@ class FakeCard {
         changed_.notify_all();
       }
       while (value.size() < command.size && peer.ok()) {
-        const auto data = peer.receive().data;
-        value.insert(value.end(), data.begin(), data.end());
+        auto pdu = peer.receive();
+        if (pdu.header.type == nvme::PduType::capsule_cmd) {
+          backlog.push_back(std::move(pdu));
+        } else {
+          value.insert(value.end(), pdu.data.begin(), pdu.data.end());
+        }
       }
       if (value.size() < command.size) return;  // disconnected
     }
@@ -303,7 +313,7 @@ class FakeCard {
 
   void send_value(Peer& peer, std::uint16_t cid, std::span<const std::byte> data, std::uint8_t flags) {
     auto bytes = peer.encode(data_pdu(cid, data, flags), data);
-    if (behavior().wrong_digest && data.size() > 4096) bytes.back() ^= std::byte{1};
+    if (behavior().wrong_digest_bytes == data.size()) bytes.back() ^= std::byte{1};
     peer.send_bytes(std::span(bytes).first(bytes.size() / 2));
     {
       std::unique_lock lock(mutex_);

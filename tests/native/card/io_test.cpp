@@ -170,14 +170,14 @@ TEST(CardDigest, DataDigestErrorFailsOnlyThatCommand) {
     ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
     Request store(IoOp::store, key(1), pattern(100000, 1));
     ASSERT_EQ(cards.run(store).status, IoStatus::ok);
-    target.change([](TargetBehavior& current) { current.wrong_digest = true; });
+    target.change([](TargetBehavior& current) { current.wrong_digest_bytes = 100000; });
     for (int i = 0; i < 5; ++i) {
       Request damaged(IoOp::retrieve, key(1), std::vector<std::byte>(100000));
       const IoResult result = cards.run(damaged);
       EXPECT_EQ(result.status, IoStatus::error);
       EXPECT_EQ(result.nvme_status, nvme::kTransientTransportError);
     }
-    target.change([](TargetBehavior& current) { current.wrong_digest = false; });
+    target.change([](TargetBehavior& current) { current.wrong_digest_bytes.reset(); });
     Request whole(IoOp::retrieve, key(1), std::vector<std::byte>(100000));
     EXPECT_EQ(cards.run(whole).status, IoStatus::ok);
     EXPECT_EQ(whole.bytes, store.bytes);

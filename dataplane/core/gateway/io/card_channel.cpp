@@ -89,7 +89,7 @@ Outcome complete(Command& command, const card::IoResult& result) {
     case Op::put:
       return complete_put(command, outcome, result);
     case Op::get:
-      return complete_get(command, outcome, result.value_size);
+      return complete_get(command, outcome, result);
     case Op::remove:
       return complete_delete(command, outcome, result.value_size);
     case Op::exists:

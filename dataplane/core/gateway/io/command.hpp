@@ -106,7 +106,7 @@ void seal_put(Command& command);
 [[nodiscard]] Outcome prepare_get(Command& command, std::uint32_t max_value_bytes);
 // Checksums the first `received` bytes while they are still in the CPU cache.
 void checksum_received(Command& command, std::uint32_t received);
-[[nodiscard]] Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size);
+[[nodiscard]] Outcome complete_get(Command& command, Outcome result, const card::IoResult& details);
 // Decodes the envelope that a Retrieve returned and checks it against the command. `value_size` is the size
 // that the card reported, including the envelope.
 [[nodiscard]] kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size,

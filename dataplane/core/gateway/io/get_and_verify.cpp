@@ -3,6 +3,7 @@
 #include <memory>
 
 #include "gateway/io/command.hpp"
+#include "nvme/status.hpp"
 
 namespace akv::gateway {
 namespace {
@@ -85,9 +86,11 @@ void checksum_received(Command& command, std::uint32_t received) {
   command.checksum->advance(received - kv::kEnvelopeBytes);
 }
 
-Outcome complete_get(Command& command, Outcome result, std::uint32_t value_size) {
+Outcome complete_get(Command& command, Outcome result, const card::IoResult& details) {
+  if (nvme::is_damaged_value(details.nvme_status)) return reject(command, kv::Mismatch::payload_crc);
   if (result == Outcome::not_found && command.segment != 0) return Outcome::incomplete;
   if (result != Outcome::ok) return result;
+  const std::uint32_t value_size = details.value_size;
   kv::Envelope envelope;
   const kv::Mismatch mismatch = verify_envelope(command, value_size, envelope);
   if (mismatch == kv::Mismatch::wrong_key && command.keyspace().cipher && command.segment == 0)
