@@ -72,7 +72,7 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
     }
     dataplane = Dataplane(config.model_dump() | derived)
     policies = {
-        name: NamespacePolicy(settings.encrypt, settings.max_write_rate or 0)
+        name: NamespacePolicy(settings.encrypt, settings.max_write_rate or 0, settings.max_write_burst)
         for name, settings in config.namespaces.items()
     }
     dataplane.namespaces.configure(policies)
@@ -93,7 +93,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
     """Run until SIGTERM or SIGINT, then drain.
 
     Raises:
-        HostSetupError: The control socket cannot be bound, or the saved generations cannot be read.
+        HostSetupError: The control socket cannot be bound.
         ProbeAddressError: The `dataplane_probes` address cannot be bound.
     """
     config, loop = source.config, asyncio.get_running_loop()

@@ -128,7 +128,15 @@ class NamespaceSettings(Section):
         default=None,
         ge=1024,
         le=2**48,
-        description="Bytes per second that this gateway stores for the namespace. Excess blocks are dropped.",
+        description="Mean bytes per second that this gateway stores for the namespace. Excess blocks are "
+        "dropped.",
+    )
+    max_write_burst: int = Field(
+        default=64 * 2**30,
+        ge=1024,
+        le=2**48,
+        description="Bytes of unused `max_write_rate` that the namespace can save up and then store at once. "
+        "Must cover its longest prompt.",
     )
 
 

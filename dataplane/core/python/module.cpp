@@ -221,7 +221,8 @@ void bind_namespaces(nb::module_& module) {
   using gateway::NamespaceStatus;
   using gateway::NamespaceTable;
   nb::class_<gateway::NamespacePolicy>(module, "NamespacePolicy")
-      .def(nb::init<bool, std::uint64_t>(), "encrypt"_a, "max_write_rate"_a);
+      .def(nb::init<bool, std::uint64_t, std::uint64_t>(), "encrypt"_a, "max_write_rate"_a,
+           "max_write_burst"_a);
   nb::class_<NamespaceStatus>(module, "NamespaceStatus")
       .def_ro("name", &NamespaceStatus::name)
       .def_ro("generation", &NamespaceStatus::generation)
@@ -230,6 +231,7 @@ void bind_namespaces(nb::module_& module) {
   nb::class_<NamespaceTable>(module, "NamespaceTable")
       .def(nb::init<>())
       .def("configure", &NamespaceTable::configure, "policies"_a)
+      .def("generation", &NamespaceTable::generation, "name"_a)
       .def("pending_clears", &NamespaceTable::pending_clears)
       .def("add_pending_clears", &NamespaceTable::add_pending_clears, "nonces"_a)
       .def("set_saved", &NamespaceTable::set_saved, "number"_a)

@@ -27,7 +27,7 @@ SECRET = bytes(range(32))
 NAMESPACES: dict[str, dict[str, object]] = {
     "plain": {},
     "encrypted": {"encrypt": True},
-    "limited": {"max_write_rate": 8 << 20},
+    "limited": {"max_write_rate": 8 << 20, "max_write_burst": 8 << 20},
 }
 
 

@@ -16,6 +16,38 @@ Limits tenant_limits() {
   return limits;
 }
 
+struct GatewayWriteRate : testing::Test {
+  static constexpr std::uint32_t kBlockBytes = 10'000'000;
+
+  // Returns how many blocks of one prompt are stored.
+  int offer(int blocks) {
+    int stored = 0;
+    while (stored < blocks && limited.admit_write(kBlockBytes, now))
+      ++stored;
+    return stored;
+  }
+
+  TimePoint now{};
+  Namespace limited{{.max_write_rate = 16ULL * kBlockBytes, .max_write_burst = 6400ULL * kBlockBytes}, now};
+};
+
+TEST_F(GatewayWriteRate, PromptsWithinTheMeanRateAreStoredWhole) {
+  for (int prompt = 0; prompt < 100; ++prompt, now += 8s)
+    ASSERT_EQ(offer(64), 64);
+  for (int prompt = 0; prompt < 100; ++prompt, now += 207s)
+    ASSERT_EQ(offer(3300), 3300) << "33 GB";
+}
+
+TEST_F(GatewayWriteRate, FloodGetsOnlyTheRateAndWhatWasSavedUp) {
+  EXPECT_EQ(offer(100'000), 16 * 60);
+  for (int second = 0; second < 1000; ++second) {
+    now += 1s;
+    ASSERT_EQ(offer(100'000), 16);
+  }
+  now += 24h;
+  EXPECT_EQ(offer(100'000), 6400);
+}
+
 class GatewayTenants : public testing::Test {
  protected:
   void TearDown() override {

@@ -13,17 +13,32 @@
 namespace akv::gateway {
 namespace {
 
-constexpr auto kWriteBurst = std::chrono::seconds(1);
+// Not a whole burst, or every restart of the gateway would add one to the mean rate.
+constexpr std::chrono::nanoseconds kInitialCredit = std::chrono::minutes(1);
+
+// Returns how long `bytes` take at the policy's rate, limited so that sums cannot overflow.
+std::chrono::nanoseconds time_to_write(std::uint64_t bytes, const NamespacePolicy& policy) noexcept {
+  if (policy.max_write_rate == 0) return {};
+  using Seconds = std::chrono::duration<double>;
+  const Seconds time(static_cast<double>(bytes) / static_cast<double>(policy.max_write_rate));
+  return std::chrono::ceil<std::chrono::nanoseconds>(std::min<Seconds>(time, std::chrono::years(10)));
+}
 
 }  // namespace
+
+Namespace::Namespace(NamespacePolicy policy, TimePoint now) noexcept
+    : policy_(policy),
+      max_credit_(time_to_write(policy.max_write_burst, policy)),
+      paid_until_(now - kInitialCredit) {}
 
 // The generic cell rate algorithm. A write may overdraw the budget, so that no value is too large to pass.
 bool Namespace::admit_write(std::uint32_t bytes, TimePoint now) noexcept {
   if (policy_.max_write_rate == 0) return true;
-  const std::chrono::nanoseconds cost(std::uint64_t{1'000'000'000} * bytes / policy_.max_write_rate);
+  const auto cost = time_to_write(bytes, policy_);
   TimePoint paid_until = paid_until_.load();
-  while (paid_until < now + kWriteBurst) {
-    if (paid_until_.compare_exchange_weak(paid_until, std::max(paid_until, now) + cost)) return true;
+  while (paid_until < now) {
+    if (paid_until_.compare_exchange_weak(paid_until, std::max(paid_until, now - max_credit_) + cost))
+      return true;
   }
   return false;
 }
@@ -63,7 +78,8 @@ std::shared_ptr<Namespace> NamespaceTable::open(const std::string& name) {
   });
   auto& entry = namespaces_[name];
   if (entry == nullptr)
-    entry = std::make_shared<Namespace>(policies_.contains(name) ? policies_.at(name) : NamespacePolicy{});
+    entry = std::make_shared<Namespace>(policies_.contains(name) ? policies_.at(name) : NamespacePolicy{},
+                                        created_);
   return entry;
 }
 

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <map>
@@ -19,7 +20,8 @@ namespace akv::gateway {
 
 struct NamespacePolicy {
   bool encrypt{false};
-  std::uint64_t max_write_rate{0};  // bytes/s; 0 is unlimited
+  std::uint64_t max_write_rate{0};   // bytes/s; 0 is unlimited
+  std::uint64_t max_write_burst{0};  // bytes of unused rate that can be saved up
 };
 
 using NamespacePolicies = std::map<std::string, NamespacePolicy>;
@@ -28,12 +30,13 @@ using ByNamespace = std::map<std::string, std::string>;
 // Thread-safe.
 class Namespace {
  public:
-  explicit Namespace(NamespacePolicy policy) noexcept : policy_(policy) {}
+  // Unused write rate is saved up from `now` on.
+  Namespace(NamespacePolicy policy, TimePoint now) noexcept;
 
   [[nodiscard]] const NamespacePolicy& policy() const noexcept { return policy_; }
   // Grows whenever NamespaceTable::generation() may have changed. Cheap enough to check for each request.
   [[nodiscard]] std::uint64_t generation_changes() const noexcept { return generation_changes_.load(); }
-  // Charges a write to the rate limit, which allows bursts of one second. Returns false if it is exhausted.
+  // Charges a write to the rate limit. Returns false if it is exhausted.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
 
   // Keeps the body of a session's latest ANNOUNCE until it is withdrawn. dataplane/fingerprints.py parses it.
@@ -46,8 +49,9 @@ class Namespace {
   friend class NamespaceTable;
 
   const NamespacePolicy policy_;
+  const std::chrono::nanoseconds max_credit_;
   std::atomic<std::uint64_t> generation_changes_{0};
-  std::atomic<TimePoint> paid_until_{};  // when the admitted writes would end if sent at exactly the limit
+  std::atomic<TimePoint> paid_until_;  // when the admitted writes would end if sent at exactly the limit
   mutable std::mutex announcements_mutex_;
   std::map<std::uint64_t, std::string> announcements_;
 };
@@ -98,6 +102,7 @@ class NamespaceTable {
   [[nodiscard]] std::string current_generation(const std::string& name) const;
   void notify_sessions();
 
+  const TimePoint created_{monotonic_now()};
   mutable std::mutex mutex_;
   std::map<std::string, std::shared_ptr<Namespace>> namespaces_;
   NamespacePolicies policies_;
