@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,12 +19,25 @@ from controlplane.base.files import write_atomically
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.tasks import take_event
 from dataplane._native import NamespaceTable
-from dataplane.host import HostSetupError
 
 GENERATIONS_FILE = "namespace_generations"
+# Exists while that file holds clears that no cluster knows. It is empty, so it has no content to lose.
+LOCAL_CLEARS_FILE = "has_local_clears"
 RETRY_SECONDS = 1.0
 
 log = get_logger("dataplane")
+
+
+class _LostClears(BaseModel, frozen=True):
+    """Stands in for pending clears that were lost with the file, and could have been of any namespace.
+
+    Attributes:
+        nonce: Turns each affected generation into a private one.
+        affected: The generations in the first table after the loss. Until there is one, all are affected.
+    """
+
+    nonce: str
+    affected: frozenset[str] | None = None
 
 
 class _State(BaseModel, frozen=True):
@@ -33,7 +47,18 @@ class _State(BaseModel, frozen=True):
     revision: int = 0
     default_generation: str = ""
     namespaces: dict[str, str] = {}
-    clears: dict[str, str] = {}
+    clears: dict[str, str]
+    lost: _LostClears | None = None
+
+    @property
+    def has_local_clears(self) -> bool:
+        return bool(self.clears) or self.lost is not None
+
+    def safe_generation(self, shared: str) -> str:
+        """Return `shared`, or a private substitute if a lost clear may have ended it."""
+        if self.lost is not None and (self.lost.affected is None or shared in self.lost.affected):
+            return blake2b((self.lost.nonce + shared).encode(), digest_size=16).hexdigest()
+        return shared
 
     def shared_generation(self, name: str) -> str:
         return self.namespaces.get(name, self.default_generation)
@@ -48,21 +73,18 @@ class _RecordedClear(NamedTuple):
 
 
 class GenerationStore:
-    """Loads the state from `state_dir` into the native table, and keeps the two in step.
-
-    Raises:
-        HostSetupError: The file exists but cannot be read.
-    """
+    """Loads the state from `state_dir` into the native table, and keeps the two in step."""
 
     def __init__(self, table: NamespaceTable, state_dir: Path) -> None:
         self._table = table
         self._path = state_dir / GENERATIONS_FILE
-        self._state = _load(self._path)
-        table.set_shared(self._state.default_generation, self._state.namespaces, {})
+        self._marker = state_dir / LOCAL_CLEARS_FILE
+        self._unsaved = asyncio.Event()
+        self._state = self._load()
+        self._set_shared({})
         table.add_pending_clears(self._state.clears)
         self._recorded: dict[str, _RecordedClear] = {}
         self._lock = asyncio.Lock()
-        self._unsaved = asyncio.Event()
         self._failing = False
         self._unreported = asyncio.Event()
         self._log_limiter = LogRateLimiter(burst=10)
@@ -89,19 +111,28 @@ class GenerationStore:
                 if shared.revision < old.revision:
                     log.warning("Older generations ignored", revision=shared.revision, in_use=old.revision)
                 return
+            lost = old.lost
+            if lost is not None and lost.affected is None:
+                affected = frozenset({shared.default_generation, *shared.namespaces.values()})
+                lost = _LostClears(nonce=lost.nonce, affected=affected)
             new = _State(
                 cluster_uuid=cluster_uuid,
                 revision=shared.revision,
                 default_generation=shared.default_generation,
                 namespaces=dict(shared.namespaces),
+                clears=old.clears,
+                lost=lost,
             )
             if cluster_uuid != old.cluster_uuid:
                 self._recorded.clear()
             if forgotten := _forgotten_clears(old, new):
                 self._table.add_pending_clears({name: secrets.token_hex(16) for name in forgotten})
                 self._unreported.set()
-            # Saved first, so that a crash cannot return to a generation that a client has seen end.
-            await self._save(new)
+            if new == old.model_copy(update={"revision": new.revision}):
+                self._state = new  # A plan that changes only cards must not wait for the disk.
+            else:
+                # Saved first, so that a crash cannot return to a generation that a client has seen end.
+                await self._save(new)
             await self._update_table()
 
     async def acknowledge(self, nonces: dict[str, str], revision: int) -> None:
@@ -131,10 +162,37 @@ class GenerationStore:
                 self._unreported.set()
             else:
                 included[name] = clear.nonce
-        self._table.set_shared(state.default_generation, state.namespaces, included)
+        self._set_shared(included)
         pending = self._table.pending_clears()[1]
         if pending != state.clears:
             await self._save(state)
+
+    def _set_shared(self, included: dict[str, str]) -> None:
+        state = self._state
+        namespaces = {name: state.safe_generation(shared) for name, shared in state.namespaces.items()}
+        self._table.set_shared(state.safe_generation(state.default_generation), namespaces, included)
+
+    def _load(self) -> _State:
+        marked = self._marker.exists()
+        if not marked and not self._path.exists():
+            return _State(clears={})
+        try:
+            state = _State.model_validate_json(self._path.read_bytes())
+        except (OSError, ValueError):
+            effect = "every namespace starts empty on this gateway" if marked else "no clear was lost"
+            log.warning("namespace_generations_damaged", file=str(self._path), effect=effect)
+            self._unsaved.set()
+            return _State(clears={}, lost=_LostClears(nonce=secrets.token_hex(16)) if marked else None)
+        if marked != state.has_local_clears:
+            self._unsaved.set()
+        return state
+
+    def _write(self, state: _State) -> None:
+        write_atomically(self._path, state.model_dump_json(), 0o600)
+        if state.has_local_clears:
+            write_atomically(self._marker, "", 0o600)
+        else:
+            self._marker.unlink(missing_ok=True)
 
     async def _save(self, state: _State) -> None:
         number, clears = self._table.pending_clears()
@@ -142,9 +200,8 @@ class GenerationStore:
             if (suppressed := self._log_limiter.admit(name)) is not None:
                 log.info("namespace_cleared", namespace=name, **repeat_field(suppressed))
         self._state = state.model_copy(update={"clears": clears})
-        text = self._state.model_dump_json()
         try:
-            await asyncio.to_thread(write_atomically, self._path, text, 0o600, durable=bool(clears))
+            await asyncio.to_thread(self._write, self._state)
         except OSError as error:
             if self._log_limiter.admit(self._path) is not None:
                 fields = {"file": str(self._path), "reason": error.strerror, "fix": "make state_dir writable"}
@@ -164,14 +221,3 @@ def _forgotten_clears(old: _State, new: _State) -> set[str]:
     if new.cluster_uuid == old.cluster_uuid and new.default_generation != old.default_generation:
         return set()
     return old.namespaces.keys() - new.namespaces.keys()
-
-
-def _load(path: Path) -> _State:
-    try:
-        return _State.model_validate_json(path.read_bytes())
-    except FileNotFoundError:
-        return _State()
-    except (OSError, ValueError) as error:
-        raise HostSetupError(
-            f"state_dir: cannot read {path}; remove it, then clear the namespaces that it listed again"
-        ) from error

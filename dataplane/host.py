@@ -11,6 +11,11 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+
+log = get_logger("dataplane")
+
 HOST_UUID_FILE = "host_uuid"
 _PROBE_SECONDS = 1.0
 
@@ -85,39 +90,27 @@ def private_files() -> Iterator[None]:
 
 
 def host_uuid(state_dir: Path) -> str:
-    """Return the NVMe host identifier, creating it in `state_dir` on first use.
+    """Return the NVMe host identifier, creating it in `state_dir` if it is missing or damaged.
 
     Raises:
-        HostSetupError: The directory is not writable or the file is corrupt.
+        HostSetupError: The file cannot be read or written.
     """
     _make_directory("state_dir", state_dir)
     file = state_dir / HOST_UUID_FILE
-    if not file.exists():
-        _write_host_uuid(file)
-    return _read_host_uuid(file)
-
-
-def _write_host_uuid(file: Path) -> None:
-    """Create the file atomically. If two processes race, the first one wins."""
-    temporary = file.with_name(f"{HOST_UUID_FILE}.{os.getpid()}")
-    try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "w") as writer:
-            writer.write(f"{uuid.uuid4()}\n")
-        with contextlib.suppress(FileExistsError):
-            file.hardlink_to(temporary)
-        temporary.unlink()
-    except OSError as error:
-        raise HostSetupError(f"state_dir: {str(file.parent)!r} is not writable: {error.strerror}") from error
-
-
-def _read_host_uuid(file: Path) -> str:
+    created = str(uuid.uuid4())
     try:
         return str(uuid.UUID(file.read_text(encoding="ascii").strip()))
-    except (OSError, ValueError) as error:
-        raise HostSetupError(
-            f"state_dir: {str(file)!r} does not contain a UUID: {error}; remove the file"
-        ) from error
+    except FileNotFoundError:
+        pass
+    except ValueError:
+        log.warning("Damaged host identifier replaced", file=str(file), host_uuid=created)
+    except OSError as error:
+        raise HostSetupError(f"state_dir: {str(file)!r} is not readable: {error.strerror}") from error
+    try:
+        write_atomically(file, f"{created}\n", 0o600, writer=str(os.getpid()))
+    except OSError as error:
+        raise HostSetupError(f"state_dir: {str(state_dir)!r} is not writable: {error.strerror}") from error
+    return created
 
 
 def _make_directory(key: str, directory: Path) -> None:

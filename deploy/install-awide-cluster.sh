@@ -207,6 +207,7 @@ sync_file() {
 put_file() {
   mkdir -p "$(dirname "$2")"
   install -m "$3" "$1" "$2.new"
+  sync "$2.new"
   mv -f "$2.new" "$2"
 }
 

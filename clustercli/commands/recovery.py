@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from pathlib import Path
 from typing import Annotated, Any
@@ -16,6 +15,7 @@ from clustercli.output import to_document
 from clustercli.render.common import time_text
 from clustercli.session import Session, Yes, confirm, session_of
 from controlplane.base.backup_archive import ArchiveError, read_chunks, verify_archive
+from controlplane.base.files import replace_durably
 
 RECOVERY_SECONDS = 300.0
 _IDLE_NAMESPACES = "Only namespaces with a client on a running gateway keep their blocks."
@@ -38,7 +38,7 @@ def backup(
             partial = Path(directory) / file.name
             _download(session, partial)
             manifest = verify_archive(partial)
-            partial.replace(file)
+            replace_durably(partial, file)
     except (OSError, ArchiveError) as error:
         raise CallError(f"backup: {file}: {error}", EXIT_FAILED) from None
     document = {"file": str(file), **manifest.model_dump(include={"cluster_uuid", "cluster_name", "created"})}
@@ -53,8 +53,6 @@ def _download(session: Session, path: Path) -> None:
             pb.BackupClusterRequest(), timeout=seconds
         ):
             out.write(response.chunk)
-        out.flush()
-        os.fsync(out.fileno())
 
 
 def restore(

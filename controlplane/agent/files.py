@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from controlplane.base.files import NotReadableError, read_bounded, write_atomically
+from controlplane.base.files import NotReadableError, read_bounded, replace_durably, write_atomically
 
 MAX_DOCUMENT_BYTES = 1 << 20
 
@@ -25,7 +25,7 @@ def write_document(path: Path, document: Any) -> None:
     """Durably replace `path` with a dataclass as JSON, with mode 0600, or raise OSError."""
     text = json.dumps(asdict(document), indent=1, sort_keys=True)
     # The agent and its shims write concurrently, so each uses its own temporary file.
-    write_atomically(path, text, 0o600, durable=True, writer=str(os.getpid()))
+    write_atomically(path, text, 0o600, writer=str(os.getpid()))
 
 
 def reserve_space(path: Path, size: int) -> None:
@@ -44,9 +44,7 @@ def write_reserved(path: Path, reserve: Path, document: Any) -> None:
     descriptor = os.open(reserve, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     with open(descriptor, "wb") as file:
         file.write(text.ljust(os.fstat(descriptor).st_size))
-        file.flush()
-        os.fsync(descriptor)
-    os.replace(reserve, path)
+    replace_durably(reserve, path)
 
 
 def read_document(path: Path, schema: type[T]) -> T | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import stat
@@ -50,36 +51,56 @@ def file_version(path: Path) -> tuple[int, int, int] | None:
     return status.st_ino, status.st_ctime_ns, status.st_size
 
 
-def write_atomically(path: Path, text: str, mode: int, *, durable: bool = False, writer: str = "") -> None:
+def write_atomically(
+    path: Path, content: str | bytes, mode: int, *, durable: bool = True, writer: str = ""
+) -> None:
     """Replace a file so that readers see either the old or the new content in full.
 
     Args:
         path: Destination.
-        text: New content.
+        content: New content. Text is encoded as UTF-8.
         mode: Permissions, regardless of the umask.
-        durable: Sync the content before the rename.
+        durable: Wait until the new content would survive a power cut. Otherwise a power cut can leave any
+            content, which suits only files that their owner can start without.
         writer: Suffix for the temporary file, needed if several processes write `path`.
 
     Raises:
         OSError: The write failed. The temporary file is removed.
     """
     temporary = path.with_name(f".{path.name}.{writer}.new" if writer else f".{path.name}.new")
+    # A leftover may be a link, or open in a process that must not see the new content.
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
-        _write(temporary, text, mode, durable=durable)
-        os.replace(temporary, path)
+        with open(descriptor, "wb") as file:
+            os.fchmod(descriptor, mode)
+            file.write(content.encode() if isinstance(content, str) else content)
+        if durable:
+            replace_durably(temporary, path)
+        else:
+            os.replace(temporary, path)
     except OSError:
         temporary.unlink(missing_ok=True)
         raise
 
 
-def _write(path: Path, text: str, mode: int, *, durable: bool) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
-    with open(descriptor, "w", encoding="utf-8") as file:
-        os.fchmod(descriptor, mode)
-        file.write(text)
-        if durable:
-            file.flush()
-            os.fsync(descriptor)
+def replace_durably(source: Path, destination: Path) -> None:
+    """Rename a finished file so that its content and its new name survive a power cut, or raise OSError."""
+    sync_path(source)
+    os.replace(source, destination)
+    sync_path(destination.parent)
+
+
+def sync_path(path: Path) -> None:
+    """Flush a file's content or a directory's entries to the drive, or raise OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # Some network file systems cannot sync directories.
+            raise
+    finally:
+        os.close(descriptor)
 
 
 def try_lock(path: Path) -> int | None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.base.backoff import Backoff
+from controlplane.base.files import replace_durably
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security.credentials import CredentialsError
@@ -264,4 +265,4 @@ def _make_room(data_dir: Path, membership: Membership) -> None:
         archive_data(data_dir)
     elif (data_dir / RESTORED_DIR).exists():
         archive_data(data_dir)
-        (data_dir / RESTORED_DIR).rename(data_dir / "member")
+        replace_durably(data_dir / RESTORED_DIR, data_dir / "member")

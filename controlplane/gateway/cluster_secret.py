@@ -98,7 +98,7 @@ class ClusterSecret:
         outdated = {
             path: secret.data[name]
             for name, path in self._paths.items()
-            if not path.exists() or path.read_text() != secret.data[name]
+            if not path.exists() or path.read_bytes() != secret.data[name].encode()
         }
         # Nothing is awaited between the writes, so no connection is opened with a mismatched set.
         for path, text in outdated.items():

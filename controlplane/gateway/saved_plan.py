@@ -51,7 +51,7 @@ class SavedPlan:
             await self._dirty.wait()
             self._dirty.clear()
             try:
-                await asyncio.to_thread(write_atomically, self._path, self._text, 0o600, durable=True)
+                await asyncio.to_thread(write_atomically, self._path, self._text, 0o600)
                 backoff.reset()
             except OSError as error:
                 log.warning("Plan can't be saved", path=str(self._path), error=error.strerror)

@@ -8,13 +8,18 @@ from pathlib import Path
 from typing import Self
 
 from controlplane.base.files import try_lock, write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.gateway.saved_plan import SavedPlan
+from controlplane.model.plan import FIXED_LIST
 
 PIN_FILE = "cluster_uuid"
 LOCK_FILE = "control.lock"
 
+log = get_logger("gateway")
+
 
 class StateError(Exception):
-    """`state_dir` is inaccessible, corrupt or locked by another process."""
+    """`state_dir` is inaccessible or locked by another process."""
 
 
 class StateDir:
@@ -31,7 +36,7 @@ class StateDir:
         os.close(self._lock)
 
     def pinned_uuid(self) -> str | None:
-        """Return the pinned cluster UUID, or None if there is none."""
+        """Return the pinned cluster UUID, or None if there is none. Repairs a damaged pin."""
         path = self._path / PIN_FILE
         try:
             text = path.read_text(encoding="ascii").strip()
@@ -40,18 +45,24 @@ class StateDir:
             return None
         except OSError as error:
             raise StateError(f"{path} can't be read: {error.strerror}; check its permissions") from error
-        except ValueError as error:
-            raise StateError(
-                f"{path} does not hold a cluster's uuid; remove it to pin the cluster that answers next"
-            ) from error
+        except ValueError:
+            return self._repair_pin()
 
     def pin(self, cluster_uuid: str) -> None:
         """Store the cluster UUID atomically with mode 0600."""
         path = self._path / PIN_FILE
         try:
-            write_atomically(path, f"{cluster_uuid}\n", 0o600, durable=True)
+            write_atomically(path, f"{cluster_uuid}\n", 0o600)
         except OSError as error:
             raise StateError(f"{path} can't be written: {error.strerror}") from error
+
+    def _repair_pin(self) -> str | None:
+        plan = SavedPlan(self._path).load()
+        cluster_uuid = plan.cluster_uuid if plan is not None and plan.cluster_uuid != FIXED_LIST else None
+        log.warning("Cluster pin is damaged", path=str(self._path / PIN_FILE), from_saved_plan=cluster_uuid)
+        if cluster_uuid is not None:
+            self.pin(cluster_uuid)
+        return cluster_uuid
 
     def _take_lock(self) -> int:
         path = self._path / LOCK_FILE

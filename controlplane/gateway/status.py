@@ -89,7 +89,7 @@ class StatusWriter:
     async def _write(self, response: dataplane_pb2.GetStatusResponse | None) -> None:
         self.text = render(self._build_status(response))
         try:
-            await asyncio.to_thread(write_atomically, self._path, self.text, 0o644)
+            await asyncio.to_thread(write_atomically, self._path, self.text, 0o644, durable=False)
         except OSError as error:
             self._report(f"{self._path}: {error.strerror}")
         else:

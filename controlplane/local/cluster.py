@@ -15,6 +15,7 @@ from typing import Any, Self
 from akv.v1 import plan_pb2
 from pydantic import BaseModel, ValidationError
 
+from controlplane.base.files import write_atomically
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.local.card import LocalCard
 from controlplane.local.gateway import LocalGateway
@@ -48,7 +49,7 @@ class _Network(BaseModel):
         network = cls(
             prefix=prefix, ports={key: free_port(f"{prefix}.1", port) for key, port in DEFAULT_PORTS.items()}
         )
-        path.write_text(network.model_dump_json(), encoding="utf-8")
+        write_atomically(path, network.model_dump_json(), 0o644)
         return network
 
 

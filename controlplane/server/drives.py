@@ -85,9 +85,7 @@ def choose_drives(named: Sequence[Path], capacity: int | None, state: Path) -> l
         raise ServerError(
             f"{error.filename}: permission denied; run this as root, or name a directory that you own"
         ) from error
-    write_atomically(
-        state / DRIVES_FILE, _DRIVE_LIST.dump_json(drives, indent=2).decode(), 0o644, durable=True
-    )
+    write_atomically(state / DRIVES_FILE, _DRIVE_LIST.dump_json(drives, indent=2), 0o644)
     return drives
 
 

@@ -64,7 +64,7 @@ class Gateway:
 
     def __init__(self, config_file: Path, settings: Mapping[str, object], output: Output) -> None:
         header = "# Rewritten by every `akv serve`. Override a key with the variable AKV_CONFIG_<KEY>.\n"
-        write_atomically(config_file, header + yaml.safe_dump(settings), 0o644)
+        write_atomically(config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
         self.config = config = load_gateway_config(config_file)
         self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
         self.dataplane = GatewayProcess(

@@ -118,7 +118,8 @@ class Server:
         """Without a secret, every local user could read and replace blocks through the cards' ports."""
         path = self.paths.state / "serve.secret"
         command = [find_program("akv-nvme"), "gen-dhchap-key"]
-        write_atomically(path, subprocess.check_output(command, text=True, timeout=DEFAULT_TIMEOUT), 0o600)
+        secret = subprocess.check_output(command, timeout=DEFAULT_TIMEOUT)
+        write_atomically(path, secret, 0o600, durable=False)
         self._give_to_cards(path)
         return path
 

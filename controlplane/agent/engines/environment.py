@@ -18,6 +18,7 @@ from pathlib import Path
 from controlplane.agent.engines.recipes import EngineRecipe
 from controlplane.agent.files import DocumentError, read_document, write_document
 from controlplane.agent.shards.spec_builder import InstalledEngine
+from controlplane.base.files import sync_path
 from controlplane.model.catalogue import engine_problem
 
 MANIFEST = "engine.json"
@@ -84,6 +85,10 @@ class Environment:
 
     def finish(self, packages: Mapping[str, str]) -> None:
         """Mark the installation complete by writing its manifest, or raise OSError."""
+        # pip syncs nothing, so a power cut could otherwise leave a manifest beside empty files.
+        for path in self.path.rglob("*"):
+            if not path.is_symlink():
+                sync_path(path)
         desired = self.desired
         manifest = _Manifest(desired.engine, desired.version, desired.variant, dict(packages))
         write_document(self.path / MANIFEST, manifest)

@@ -187,7 +187,7 @@ class Provisioner:
         self._set_state(desired, "verifying")
         packages = await asyncio.to_thread(verify, environment, recipe.package)
         await run(recipe.expand(recipe.probe, desired.version, environment.path), seconds=PROBE_SECONDS)
-        environment.finish(packages)
+        await asyncio.to_thread(environment.finish, packages)
         await asyncio.to_thread(shutil.rmtree, environment.wheels, ignore_errors=True)
 
     def _requirement(self, recipe: EngineRecipe, environment: Environment) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ import aiohttp
 from controlplane.agent.weights.roots import PRIVATE_PREFIX
 from controlplane.base.addresses import is_loopback
 from controlplane.base.backoff import Backoff
+from controlplane.base.files import replace_durably
 
 TRIES = 8
 FIRST_RETRY, LONGEST_RETRY = 0.5, 30.0
@@ -137,6 +138,4 @@ def _finish(source: Source) -> None:
         if sha.hexdigest() != source.sha256:
             source.partial.unlink()
             raise FetchError(f"{source.url}: the download has SHA-256 {sha.hexdigest()}, not {source.sha256}")
-    with source.partial.open("rb") as file:
-        os.fsync(file.fileno())
-    os.replace(source.partial, source.path)
+    replace_durably(source.partial, source.path)

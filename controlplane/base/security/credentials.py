@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -133,16 +132,7 @@ def read_private(path: Path) -> bytes:
 def write_file(path: Path, data: bytes, *, private: bool) -> None:
     """Replace a file atomically, with mode 0600 if `private` and 0644 otherwise."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    temporary = path.with_name(f".{path.name}.tmp")
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        if not private:
-            os.fchmod(file.fileno(), 0o644)
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
+    write_atomically(path, data, 0o600 if private else 0o644)
 
 
 def write_credentials(files: CredentialFiles, ca_pem: bytes, certificate_pem: bytes, key: bytes) -> None:
@@ -166,7 +156,7 @@ def replace_certificate(files: CredentialFiles, current: Credentials, certificat
     _check_issuer(path, renewed, files.ca, load_certificate(current.ca_pem))
     if identity != current.identity or renewed.public_key() != current.certificate.public_key():
         raise CredentialsError(f"{path}: the renewed certificate is for another identity or key")
-    write_atomically(path, to_pem(renewed).decode(), 0o644, durable=True, writer=secrets.token_hex(8))
+    write_atomically(path, to_pem(renewed), 0o644, writer=secrets.token_hex(8))
 
 
 def _read(path: Path) -> bytes:

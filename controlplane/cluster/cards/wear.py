@@ -88,7 +88,7 @@ class WearMonitor:
         if not self._histories:
             return
         try:
-            write_atomically(self._path, _HISTORIES.dump_json(self._histories).decode(), 0o600)
+            write_atomically(self._path, _HISTORIES.dump_json(self._histories), 0o600, durable=False)
         except OSError as error:
             log.warning("cannot save the wear history", path=str(self._path), reason=error.strerror)
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
+
+from controlplane.base.files import sync_path, write_atomically
 
 FILE_NAME = "member.json"
 VERSION = 2
@@ -134,25 +135,10 @@ class MembershipFile:
     def save(self, membership: Membership) -> None:
         """Replace the file atomically and durably. Raises OSError."""
         self._path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        temporary = self._path.with_suffix(".tmp")
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            file.write(_encode(membership))
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(self._path)
-        self._sync_directory()
+        write_atomically(self._path, _encode(membership), 0o600)
 
     def remove(self) -> None:
         """Delete the file, leaving the host outside any cluster."""
         self._path.unlink(missing_ok=True)
-        self._sync_directory()
-
-    def _sync_directory(self) -> None:
-        if not self._path.parent.exists():
-            return
-        descriptor = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        if self._path.parent.exists():
+            sync_path(self._path.parent)

@@ -18,6 +18,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal, Protocol
 
+from controlplane.base.files import sync_path
 from controlplane.base.logging import get_logger
 from controlplane.cluster.etcd.wal import has_data
 
@@ -166,6 +167,7 @@ def archive_data(data_dir: Path) -> None:
         return
     shutil.rmtree(previous, ignore_errors=True)
     current.rename(previous)
+    sync_path(data_dir)
     if free_bytes(data_dir) < ARCHIVE_MIN_FREE_BYTES:
         shutil.rmtree(previous)
         log.warning("etcd data removed", path=str(current), reason="not enough disk space to archive it")

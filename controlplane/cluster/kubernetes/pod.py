@@ -151,7 +151,7 @@ class StoragePod:
     def _card_key(self) -> str:
         """Return the key in AWC_DHCHAP_SECRET_FILE, or a new one if there is no such file."""
         try:
-            return self._key_file.read_text()
+            return self._key_file.read_text(errors="replace")
         except FileNotFoundError:
             return new_card_key()
 
@@ -161,7 +161,7 @@ class StoragePod:
         directory.mkdir(parents=True, exist_ok=True)
         if os.access(directory, os.W_OK):
             if self._card_key() != key:
-                write_atomically(self._key_file, key, 0o640, durable=True)
+                write_atomically(self._key_file, key, 0o640)
         elif not self._key_file.exists():
             raise RequestError(
                 f"the cards' key {self._key_file} is missing, and its directory is read-only: store it under "

@@ -213,7 +213,7 @@ def write_changed(directory: Path, files: Mapping[str, str]) -> list[str]:
         if _content(path) == content.encode():
             continue
         path.parent.mkdir(exist_ok=True, mode=0o755)
-        write_atomically(path, content, 0o644)
+        write_atomically(path, content, 0o644, durable=False)
         changed.append(name)
     return changed
 

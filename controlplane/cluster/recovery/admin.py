@@ -19,6 +19,7 @@ from akv.v1 import recovery_pb2 as pb
 
 from controlplane.base import backup_archive
 from controlplane.base.backup_archive import MAX_ARCHIVE_BYTES, SNAPSHOT_FILE, ArchiveError, Manifest
+from controlplane.base.files import replace_durably
 from controlplane.base.request_errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -214,7 +215,7 @@ class RecoveryAdmin:
         epoch = await restore_snapshot(self._settings, snapshot, work / "data", minimum, has_hash=has_hash)
         staged = self._settings.data_dir / RESTORED_DIR
         shutil.rmtree(staged, ignore_errors=True)
-        (work / "data" / "member").rename(staged)
+        replace_durably(work / "data" / "member", staged)
         return epoch
 
     def _commit(self, cluster_uuid: str, cluster_name: str, apis: dict[str, str], epoch: int) -> None:

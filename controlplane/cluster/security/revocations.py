@@ -55,7 +55,7 @@ class Revocations:
             log.info("revoked names", names=sorted(self.names))
         try:
             if self.names != self._saved:
-                write_atomically(self._file, "\n".join(sorted(self.names)), 0o600, durable=True)
+                write_atomically(self._file, "\n".join(sorted(self.names)), 0o600)
                 self._saved = self.names
             # etcd refuses every client while the list is missing or damaged.
             crl = self._credentials.ca.with_name(CRL_FILE)

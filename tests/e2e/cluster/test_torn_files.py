@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from google.protobuf.json_format import MessageToJson
 
 from controlplane.agent.engines.environment import MANIFEST, DesiredEngine, Environment
 from controlplane.agent.files import DocumentError, read_document
@@ -30,9 +31,12 @@ from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.runner import read_exit_reason
 from controlplane.cluster.monitoring.scrape_config import write_changed
 from controlplane.cluster.settings import load_settings
-from controlplane.gateway.state import PIN_FILE, StateDir, StateError
-from dataplane.host import HOST_UUID_FILE, HostSetupError, host_uuid
+from controlplane.gateway.dataplane import plan_to_message
+from controlplane.gateway.saved_plan import PLAN_FILE
+from controlplane.gateway.state import PIN_FILE, StateDir
+from dataplane.host import HOST_UUID_FILE, host_uuid
 from tests.support.addresses import LoopbackNet
+from tests.support.dataplane import make_plan
 from tests.support.pki import TestAuthority
 from tests.support.softcard import Card, card_cli
 
@@ -50,18 +54,15 @@ def prefixes(path: Path) -> Iterator[bytes]:
     path.write_bytes(whole)
 
 
-def test_truncated_cluster_pin_is_rejected(tmp_path: Path) -> None:
+def test_truncated_cluster_pin_is_taken_from_the_saved_plan(tmp_path: Path) -> None:
     with StateDir(tmp_path) as state:
         state.pin(UUID)
-        path = tmp_path / PIN_FILE
-        whole = path.read_bytes()
-        for kept in range(len(whole)):
-            path.write_bytes(whole[:kept])
-            if whole[:kept].decode().strip() == UUID:
-                assert state.pinned_uuid() == UUID
-                continue
-            with pytest.raises(StateError, match=PIN_FILE):
-                state.pinned_uuid()
+        for _ in prefixes(tmp_path / PIN_FILE):
+            assert state.pinned_uuid() is None
+        (tmp_path / PLAN_FILE).write_text(MessageToJson(plan_to_message(make_plan([], cluster=UUID), 0)))
+        for _ in prefixes(tmp_path / PIN_FILE):
+            assert state.pinned_uuid() == UUID
+            assert (tmp_path / PIN_FILE).read_text().strip() == UUID
 
 
 def test_truncated_ping_targets_are_rejected() -> None:
@@ -175,11 +176,11 @@ def test_truncated_engine_manifest_marks_the_install_incomplete(tmp_path: Path) 
         assert not engine.is_complete()
 
 
-def test_truncated_host_uuid_is_rejected(tmp_path: Path) -> None:
+def test_truncated_host_uuid_is_replaced_once(tmp_path: Path) -> None:
     whole = host_uuid(tmp_path)
     for _ in prefixes(tmp_path / HOST_UUID_FILE):
-        with pytest.raises(HostSetupError, match=HOST_UUID_FILE):
-            host_uuid(tmp_path)
+        replaced = host_uuid(tmp_path)
+        assert host_uuid(tmp_path) == replaced != whole
     assert host_uuid(tmp_path) == whole
 
 

@@ -12,9 +12,11 @@ import pytest
 from akv_client import Status
 
 from controlplane.local.cluster import LocalCluster
+from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, random_keys, store_blocks
-from tests.support.dataplane import Dataplane
-from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.softcard import Card
 
 WRITE_RATE = 100_000
 
@@ -24,7 +26,10 @@ def cluster() -> Iterator[LocalCluster]:
     settings = {
         "lookup_timeout_ms": 5000,
         "thread_pool_size": 2,
-        "namespaces": {"limited": {"max_write_rate": WRITE_RATE}},
+        "namespaces": {
+            "limited": {"max_write_rate": WRITE_RATE, "max_write_burst": WRITE_RATE},
+            "bursty": {"max_write_rate": WRITE_RATE},
+        },
     }
     with LocalCluster(cards=2, gateways=2, settings=settings) as started:
         yield started
@@ -108,11 +113,27 @@ def test_a_clear_that_cannot_be_saved_takes_effect_but_is_not_confirmed(cluster:
         wait_until(lambda: file.is_file() and "unsaved" in file.read_text(), "the clear to be saved")
 
 
-def test_unreadable_generations_stop_the_start(tmp_path: Path) -> None:
-    (tmp_path / "namespace_generations").write_text('"cut off')
-    with Program(Dataplane(tmp_path).command(), name="akv-dataplane") as program:
-        assert program.wait_exit() == 2
-        assert "namespace_generations" in program.tail()
+def test_emptied_state_files_neither_stop_the_dataplane_nor_revive_cleared_blocks(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    with Card(tmp_path / "card", loopback_net.host(11)) as card, Dataplane(tmp_path) as dataplane:
+        dataplane.apply([TestCard.of(card)])
+        with dataplane.client() as client:
+            cleared = store_blocks(client, 4)
+            assert client.clear_namespace()
+        dataplane.kill()
+        for name in ("namespace_generations", "host_uuid"):
+            (dataplane.directory / name).write_bytes(b"")
+        dataplane.start().wait_event("namespace_generations_damaged")
+        dataplane.apply([TestCard.of(card)])
+        with dataplane.client() as client:
+            assert count_hits(client, cleared) == 0
+            assert_round_trip(client)
+
+
+def test_a_prompt_of_several_seconds_of_the_write_rate_is_stored_whole(cluster: LocalCluster) -> None:
+    with cluster.gateway.connect("bursty") as client:
+        assert count_hits(client, store_blocks(client, 64, 4 * WRITE_RATE // 64)) == 64
 
 
 def test_sessions_share_a_write_rate_and_keep_a_usable_prefix(cluster: LocalCluster) -> None:

@@ -18,6 +18,17 @@ def test_stale_temporary_file_is_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "status.prom").read_text() == "whole\n"
 
 
+@pytest.mark.parametrize("durable", [True, False])
+def test_content_is_synced_before_the_rename_and_the_directory_after_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durable: bool
+) -> None:
+    path = tmp_path / "state"
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, path.exists())))
+    write_atomically(path, b"content", 0o600, durable=durable)
+    assert synced == ([(path.stat().st_ino, False), (tmp_path.stat().st_ino, True)] if durable else [])
+
+
 def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
     path = tmp_path / "status.prom"
     write_atomically(path, "old\n", 0o644)

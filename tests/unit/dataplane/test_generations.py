@@ -9,7 +9,7 @@ from akv.v1.plan_pb2 import GenerationTable
 
 from controlplane.model.generations import next_generation
 from dataplane._native import NamespaceTable
-from dataplane.generations import GenerationStore
+from dataplane.generations import GENERATIONS_FILE, GenerationStore
 
 FIRST, SECOND, NONCE = "1" * 32, "2" * 32, "n" * 32
 
@@ -80,3 +80,36 @@ async def test_a_recorded_clear_that_a_restore_has_lost_is_sent_again(gateway: G
     await gateway.store.acknowledge({"a": NONCE}, 11)
     await gateway.read(1_000_000, a=FIRST)
     assert await gateway.store.unrecorded_clears(0) == {"a": NONCE}
+
+
+@pytest.mark.usefixtures("gateway")
+@pytest.mark.parametrize("content", [b"", b'{"clears": {', bytes(8), b"\xff\xfe", b"{}", None])
+async def test_lost_clears_keep_each_namespace_private_until_the_cluster_clears_it(
+    tmp_path: Path, content: bytes | None
+) -> None:
+    used = {"", FIRST, next_generation(FIRST, NONCE)}
+    for _ in range(2):
+        (tmp_path / GENERATIONS_FILE).unlink()
+        if content is not None:
+            (tmp_path / GENERATIONS_FILE).write_bytes(content)
+        restarted = Gateway(tmp_path)
+        assert restarted.table.generation("a") not in used
+        await restarted.read(10, a=FIRST)
+        private = {name: restarted.table.generation(name) for name in "ab"}
+        assert used.isdisjoint(private.values())
+        used.update(private.values())
+
+    restarted = Gateway(tmp_path)
+    await restarted.read(11, a=SECOND)
+    assert {name: restarted.table.generation(name) for name in "ab"} == private | {"a": SECOND}
+
+
+async def test_damage_costs_nothing_once_the_cluster_has_every_clear(
+    gateway: Gateway, tmp_path: Path
+) -> None:
+    recorded = next_generation(FIRST, NONCE)
+    await gateway.read(11, a=recorded)
+    (tmp_path / GENERATIONS_FILE).write_bytes(b"")
+    restarted = Gateway(tmp_path)
+    await restarted.read(11, a=recorded)
+    assert [restarted.table.generation(name) for name in "ab"] == [recorded, ""]

@@ -16,9 +16,6 @@ def test_host_uuid_persists(tmp_path: Path) -> None:
     assert host_uuid(tmp_path / "state") == created
     file = tmp_path / "state" / "host_uuid"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    file.write_text("not a UUID\n")
-    with pytest.raises(HostSetupError, match="does not contain a UUID"):
-        host_uuid(tmp_path / "state")
 
 
 def test_claim_socket_removes_only_stale_sockets(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def test_torn_write_loads_as_old_or_new_or_is_rejected(tmp_path: Path) -> None:
 def test_crash_before_rename_keeps_the_old_file(tmp_path: Path) -> None:
     file = MembershipFile(tmp_path)
     file.save(MEMBERSHIP)
-    (tmp_path / FILE_NAME).with_suffix(".tmp").write_text('{"version": 2, "pha')
+    (tmp_path / f".{FILE_NAME}.new").write_text('{"version": 2, "pha')
     assert file.load() == MEMBERSHIP
     file.save(replace(MEMBERSHIP, member_id=7))
     assert file.load() == replace(MEMBERSHIP, member_id=7)
@@ -78,8 +78,8 @@ def test_crash_before_rename_keeps_the_old_file(tmp_path: Path) -> None:
 def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
     file = MembershipFile(tmp_path)
     file.save(MEMBERSHIP)
-    (tmp_path / "member.tmp").mkdir()
-    with pytest.raises(OSError, match=r"member\.tmp"):
+    (tmp_path / f".{FILE_NAME}.new").mkdir()
+    with pytest.raises(OSError, match=r"member\.json\.new"):
         file.save(replace(MEMBERSHIP, member_id=7))
     assert file.load() == MEMBERSHIP
 
