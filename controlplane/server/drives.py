@@ -208,7 +208,7 @@ def _require_idle(path: Path) -> None:
 
 
 def _new_capacity(path: Path, wanted: int | None, sharers: int, *, is_default: bool) -> int:
-    """Return the bytes of a new or growing card. `sharers` such files, with this one, share its file system."""
+    """Return the bytes of a new or growing card. It is one of `sharers` such files on its file system."""
     size = contents.size_of(path) if path.exists() else 0
     if path.is_block_device():
         room = size
