@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-# Cautious figures for a full file card, from docs/design/eviction.md.
+# Cautious figures for a full file card under chat or agent traffic, from docs/design/eviction.md.
 WRITE_AMPLIFICATION = 1.2
 LIVE_SHARE = 0.85
 

@@ -80,6 +80,18 @@ TEST(SegmentManager, LargeCardEvictsInSmallSteps) {
   EXPECT_EQ(half_empty, 32U);
 }
 
+TEST_F(Segments, CompactsAsManyOfTheEmptiestAsFitIntoOne) {
+  manager.on_retired(6, 900);
+  EXPECT_TRUE(manager.plan_compaction().empty()) << "evictions are about to empty it";
+  manager.on_retired(1, 600);
+  manager.on_retired(3, 700);
+  manager.on_retired(8, 550);
+  EXPECT_EQ(manager.plan_compaction(), (std::vector<std::uint32_t>{6, 3, 1}));
+  manager.resize_active(300);
+  manager.on_copied(3, 300);
+  EXPECT_TRUE(manager.plan_compaction().empty()) << "the budget no longer covers a segment";
+}
+
 TEST_F(Segments, ExpeditedSegmentsGoFirstAndInOrder) {
   manager.on_retired(0, 1000);
   manager.expedite(7);
@@ -128,9 +140,15 @@ class Amplification : public testing::TestWithParam<std::pair<std::uint32_t, std
   }
 
   void reclaim() {
+    for (const std::uint32_t victim : segments.plan_compaction())
+      free_segment(victim);
+    if (segments.next_free()) return;
     while (!segments.choose_victim())
       index.evict();
-    const std::uint32_t victim = *segments.choose_victim();
+    free_segment(*segments.choose_victim());
+  }
+
+  void free_segment(std::uint32_t victim) {
     const auto table = std::exchange(tables[victim], {});
     for (const TableEntry& record : table) {
       const auto location = index.locate(record.kv_key());

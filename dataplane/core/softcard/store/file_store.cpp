@@ -250,7 +250,7 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
 }
 
 bool FileStore::next_segment() {
-  return ensure_spare() && writer_.rotate() && ensure_spare();
+  return ensure_spare() && writer_.rotate() && compact() && ensure_spare();
 }
 
 // One segment is kept free, for reclaim() to copy into.
@@ -258,8 +258,14 @@ bool FileStore::ensure_spare() {
   return segments_.next_free() || reclaim();
 }
 
-// Evicts values until some segment is cheap enough to free, and frees it. Live records that cannot be copied
-// are evicted too. Returns false on an I/O error.
+// If the new active segment was the last free one, fills it with the records of the emptiest segments.
+bool FileStore::compact() {
+  if (segments_.next_free()) return true;
+  return std::ranges::all_of(segments_.plan_compaction(),
+                             [this](std::uint32_t segment) { return free_segment(segment); });
+}
+
+// Evicts values until some segment is cheap enough to free, and frees it. Returns false on an I/O error.
 bool FileStore::reclaim() {
   auto victim = segments_.choose_victim();
   while (!victim) {
@@ -267,16 +273,21 @@ bool FileStore::reclaim() {
     victim = segments_.choose_victim();
   }
   if (*victim == segments_.active().index && !writer_.rotate()) return false;
+  return free_segment(*victim);
+}
+
+// Live records that cannot be copied are evicted. Returns false on an I/O error.
+bool FileStore::free_segment(std::uint32_t segment) {
   // The originals are not marked stale, so the segment must go even if an exception ends this attempt.
-  segments_.expedite(*victim);
-  const auto records = reader_.list_records(segments_.info(*victim));
+  segments_.expedite(segment);
+  const auto records = reader_.list_records(segments_.info(segment));
   for (const TableEntry& record : records) {
     const auto location = index_.locate(record.kv_key());
-    if (location && location->entry.live() && location->entry.same_location(IndexEntry::of(record, *victim)))
+    if (location && location->entry.live() && location->entry.same_location(IndexEntry::of(record, segment)))
       relocate(*location);
   }
-  index_.drop_segment(*victim, records);
-  return writer_.erase(*victim);
+  index_.drop_segment(segment, records);
+  return writer_.erase(segment);
 }
 
 // Copies a record to the end of the log. Does nothing on an I/O error or for lack of space.

@@ -89,7 +89,9 @@ class FileStore final : public Store {
   [[nodiscard]] bool ensure_space(std::uint32_t value_bytes);
   [[nodiscard]] bool next_segment();
   [[nodiscard]] bool ensure_spare();
+  [[nodiscard]] bool compact();
   [[nodiscard]] bool reclaim();
+  [[nodiscard]] bool free_segment(std::uint32_t segment);
   void relocate(const Location& location);
 
   CardFile file_;

@@ -9,6 +9,12 @@ namespace {
 
 // A segment is cheap to copy if its live fraction is at most this times the others' garbage fraction.
 constexpr double kMaxCopyRatio = 0.5;
+// The same for a compaction, whose copies are rarely repeated.
+constexpr double kMaxCompactionRatio = 4;
+// Compacting a fuller segment would copy more than it frees.
+constexpr double kMaxCompactedLiveFraction = 0.5;
+// Limits the time for which a store waits.
+constexpr std::size_t kMaxCompactedSegments = 16;
 // Bytes to copy per byte stored, and the fraction of the card up to which this budget is saved up.
 constexpr double kCopyBudget = 0.2;
 constexpr double kCopyBurst = 0.125;
@@ -131,19 +137,39 @@ std::optional<std::uint32_t> SegmentManager::choose_victim() const noexcept {
   return std::nullopt;
 }
 
+std::vector<std::uint32_t> SegmentManager::plan_compaction() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<std::uint32_t> plan;
+  if (copy_credit_ < static_cast<double>(segment_bytes_)) return plan;
+  std::uint64_t room = segment_bytes_;
+  for (const Rank& next : closed_) {
+    const Segment& segment = segments_[next.index];
+    const double limit = std::min(kMaxCompactionRatio * garbage_beside(segment), kMaxCompactedLiveFraction);
+    if (next.live_fraction > limit || segment.live_bytes > room) break;
+    room -= segment.live_bytes;
+    plan.push_back(next.index);
+    if (plan.size() == kMaxCompactedSegments) break;
+  }
+  return plan;
+}
+
 // Weighs copying the emptiest segment against evicting more. While evictions fall into that segment, as they
 // do for data that is never reused, going on empties it for free. The more they scatter, the more is copied.
 bool SegmentManager::worth_copying(const Segment& emptiest) const noexcept {
-  const auto size = emptiest.info.record_bytes;
   const auto garbage = record_bytes_ - live_bytes_;
   const double max_garbage =
       std::lerp(kMaxGarbageWithoutBudget, kMaxGarbageWithBudget, copy_credit_ / max_copy_credit_);
   const bool evicted_enough = fraction_of(garbage, record_bytes_) > max_garbage ||
                               retired_bytes_ >= kMaxEvictedSegments * segment_bytes_;
   if (evicted_enough) return true;
-  const auto other_garbage = garbage - (size - emptiest.live_bytes);
-  return fraction_of(emptiest.live_bytes, size) <=
-         kMaxCopyRatio * fraction_of(other_garbage, record_bytes_ - size);
+  return fraction_of(emptiest.live_bytes, emptiest.info.record_bytes) <=
+         kMaxCopyRatio * garbage_beside(emptiest);
+}
+
+// Returns the fraction of garbage in all other segments.
+double SegmentManager::garbage_beside(const Segment& segment) const noexcept {
+  const auto size = record_bytes_ - segment.info.record_bytes;
+  return fraction_of(size - (live_bytes_ - segment.live_bytes), size);
 }
 
 }  // namespace akv::softcard

@@ -49,6 +49,10 @@ class SegmentManager {
   // Returns the segment to reclaim, or nullopt if values should be evicted first. The active segment
   // qualifies only if another can replace it. Takes constant time.
   [[nodiscard]] std::optional<std::uint32_t> choose_victim() const noexcept;
+  // Returns closed segments to reclaim in this order, without evicting, whose live records together fit into
+  // an empty active segment. Records that have outlived their neighbours tend to live on, so mixing them with
+  // new ones would have them copied again and again. The result is empty until the budget covers a segment.
+  [[nodiscard]] std::vector<std::uint32_t> plan_compaction() const;
 
  private:
   struct Segment {
@@ -70,6 +74,7 @@ class SegmentManager {
   template <typename Change>
   void update(std::uint32_t segment, const Change& change) noexcept;
   [[nodiscard]] bool worth_copying(const Segment& emptiest) const noexcept;
+  [[nodiscard]] double garbage_beside(const Segment& segment) const noexcept;
 
   const std::uint64_t segment_bytes_;
   const double max_copy_credit_;
