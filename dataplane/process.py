@@ -61,6 +61,9 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
     derived = {
         "shared_memory_size": memory.shared,
         "inline_memory_size": memory.inline,
+        "page_table_memory_size": memory.page_tables,
+        "socket_memory_size": memory.sockets,
+        "heap_memory_size": memory.heap,
         "client_socket_mode": int(config.client_socket_mode, 8),
         "client_socket_gid": config.client_socket_gid(),
         "worker_cores": config.cores()[:-1],

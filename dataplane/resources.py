@@ -36,6 +36,10 @@ _LOCKED_BYTES_PER_QUEUE = 2 * _MIB
 _PROCESS_BYTES, _MIN_INLINE_BYTES = 128 * _MIB, 128 * _MIB
 _INLINE_BYTES = 1024 * _MIB
 _SMALLEST_BUDGET = 16 * _MIB
+# Parts of _PROCESS_BYTES. Sockets and page tables also share what the other budgets leave of a limit.
+_IDLE_HEAP_BYTES = 64 * _MIB
+_MIN_SOCKET_BYTES = 32 * _MIB
+_UNLIMITED_PAGE_TABLE_BYTES = 64 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +49,22 @@ class MemoryBudgets:
     Attributes:
         shared: For the arenas of sessions.
         inline: For values sent over a socket, and for prefix copies.
+        page_tables: For mapping registered regions. Further page tables count against `shared`.
+        sockets: For the kernel's buffers of the connections to cards, or 0 for no limit.
+        heap: Anonymous memory above which malloc must return its free pages, or 0 for no limit.
     """
 
     shared: int
     inline: int
+    page_tables: int = _UNLIMITED_PAGE_TABLE_BYTES
+    sockets: int = 0
+    heap: int = 0
 
 
 def check_resources(config: GatewayConfig) -> list[str]:
     """Return the problems that prevent a start. RDMA is required only by a listed `rdma` device."""
     problems = [*backend_problems(config, BACKENDS), *hugepage_problems(config.hugepages_size)]
+    problems += memory_problems(config)
     if cards := _listed_rdma_cards(config):
         problems += [f"storage_devices: {problem}" for problem in rdma_problems(config, cards)]
     return problems
@@ -74,14 +85,31 @@ def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[s
     return []
 
 
+def memory_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:
+    limit = _memory_limit(config, root)
+    needed = _PROCESS_BYTES + _spdk_heap_bytes(config) + 2 * _SMALLEST_BUDGET
+    if limit is None or limit >= needed:
+        return []
+    return [
+        f"memory_limit: the dataplane needs {needed // _MIB} MiB, but this setting or its cgroup allows "
+        f"{limit // _MIB} MiB; raise the limit"
+    ]
+
+
+def _memory_limit(config: GatewayConfig, root: Path) -> int | None:
+    return min(
+        (limit for limit in (config.memory_limit, memory_limit(root)) if limit is not None), default=None
+    )
+
+
 def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
-    """Fit the budgets into the cgroup's memory limit, and warn if that lowers `shared_memory_size`."""
+    """Fit the budgets into the memory limit, and warn if that lowers `shared_memory_size`."""
     shared, inline = config.shared_memory_size, max(_INLINE_BYTES, 4 * config.max_value_size)
-    limit = memory_limit(root)
+    limit = _memory_limit(config, root)
     if limit is None:
         return MemoryBudgets(shared, inline)
     # SPDK's heap is in ordinary pages.
-    reserved = _PROCESS_BYTES + (_spdk_heap_bytes(config) if config.storage_backend == "kv-spdk" else 0)
+    reserved = _PROCESS_BYTES + _spdk_heap_bytes(config)
     available = limit - reserved
     # Hugepages do not count against the memory limit.
     ordinary = max(shared - config.hugepages_size, 0)
@@ -99,10 +127,19 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     inline = min(inline, max(available - granted, _SMALLEST_BUDGET))
     if inline < config.max_value_size:
         log.info("The memory limit bounds the values sent over a socket", largest=inline, memory_limit=limit)
-    return MemoryBudgets(shared, inline)
+    spare = max(available - granted - inline, 0)
+    return MemoryBudgets(
+        shared,
+        inline,
+        page_tables=spare // 2,
+        sockets=_MIN_SOCKET_BYTES + spare // 2,
+        heap=_IDLE_HEAP_BYTES + inline,
+    )
 
 
 def _spdk_heap_bytes(config: GatewayConfig) -> int:
+    if config.storage_backend != "kv-spdk":
+        return 0
     # A cluster's card limit can be raised while this process runs, and RDMA pins all of SPDK's heap.
     if config.cluster_hostname or _listed_rdma_cards(config):
         return _initiator_bytes(config, MAX_CARD_LIMIT)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 _ROOT = Path("/")
+# Version 1 shows the lack of a limit as a number near 2**63.
+_NO_MEMORY_LIMIT = 1 << 62
 
 
 def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int | None:
@@ -15,8 +17,11 @@ def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int
 
 
 def memory_limit(root: Path = _ROOT) -> int | None:
-    """Return the memory limit in bytes, or None if there is none."""
-    return cgroup_limit(root, "memory", "memory.max", "memory.limit_in_bytes")
+    """Return the bytes at which the kernel kills or throttles, or None if there is no limit."""
+    limits = [
+        cgroup_limit(root, "memory", name, "memory.limit_in_bytes") for name in ("memory.max", "memory.high")
+    ]
+    return min((limit for limit in limits if limit is not None and limit < _NO_MEMORY_LIMIT), default=None)
 
 
 def cpu_limit(root: Path = _ROOT) -> float | None:

@@ -61,7 +61,8 @@ class Server:
         self.options = options
         self.paths = options.paths
         self.machine = this_machine()
-        self.budget = plan_budget(self.machine, [drive.label.capacity for drive in drives])
+        capacities = [drive.label.capacity for drive in drives]
+        self.budget = plan_budget(self.machine, capacities, gateway=options.cluster_address is None)
         self.secret_file = options.secret_file or self._create_secret()
         self._prepare_card_records()
         self.cards = [self._card(number, drive, output) for number, drive in enumerate(drives)]
@@ -139,8 +140,9 @@ class Server:
             f"--dhchap-secret-file={self.secret_file}",
             f"--dwpd={self.options.dwpd}",
             f"--max-keys={self.budget.max_keys(drive.label.capacity)}",
-            f"--receive-memory={self.budget.receive_memory}",
         ]
+        if memory := self.budget.card_memory(drive.label.capacity):
+            options.append(f"--memory-limit={memory}")
         port = _FIRST_CARD_PORT + number
         if self.options.cluster_address is None:
             endpoint = self._loopback_endpoint(port)
@@ -173,6 +175,7 @@ class Server:
             "dhchap_secret_file": str(self.secret_file),
             "thread_pool_size": self.budget.workers,
             "shared_memory_size": self.budget.shared_memory,
+            "memory_limit": self.budget.dataplane_memory,
             "client_socket": str(self.paths.runtime / "gateway.sock"),
             "client_socket_group": self.options.group,
             "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),

@@ -26,7 +26,7 @@ softcard::CardConfig config(std::uint8_t flags) {
   config.max_queues = 2;
   config.max_connections = 4;
   config.in_capsule_bytes = (flags & 8U) != 0 ? 4096U : 128U << 10U;
-  config.receive_bytes = (flags & 1U) != 0 ? 64U << 10U : 1U << 20U;
+  config.buffer_bytes = (flags & 1U) != 0 ? 64U << 10U : 1U << 20U;
   return config;
 }
 
@@ -188,8 +188,9 @@ class Run {
   void pump() {
     for (int i = 0; i < 2; ++i)
       reactor_.run_once(std::chrono::milliseconds(0));
-    const std::uint64_t limit = config_.max_value_bytes + config_.in_capsule_bytes;
-    check(target_.budget().used() <= config_.receive_bytes + limit * config_.max_connections,
+    const auto& budgets = target_.budgets();
+    const auto limit = config_.buffer_bytes + 2 * std::uint64_t{config_.max_value_bytes};
+    check(budgets.transfers.used() + budgets.capsules.used() <= limit,
           "memory of values being received is bounded");
     for (auto& host : hosts_) {
       if (host) host->drain();

@@ -58,6 +58,7 @@ class Card(Program):
         nqn: str | None = None,
         capacity: str = "64M",
         extra: Sequence[str] = (),
+        launcher: Sequence[str] = (),
     ) -> None:
         self.state_dir = state_dir
         self.card_id = card_id
@@ -65,6 +66,7 @@ class Card(Program):
         self.nqn = nqn or f"nqn.2024-01.io.akv.test:{serial.lower()}"
         super().__init__(
             [
+                *launcher,
                 *(softcard_program(), "serve", "--id", card_id, "--serial", serial, "--nqn", self.nqn),
                 *("--listen", f"{address}:0", "--state-dir", str(state_dir), "--capacity", capacity, *extra),
             ],

@@ -250,6 +250,13 @@ class GatewayConfig(ClusterClientSettings):
         description="Ceiling in bytes for the arenas of client sessions. The default fits 32 sessions of "
         "256 MiB. The dataplane lowers it to what its cgroup's memory limit allows.",
     )
+    memory_limit: int | None = Field(
+        default=None,
+        ge=2**20,
+        le=2**48,
+        description="Bytes that the dataplane must fit into, if fewer than its cgroup allows. Set it when "
+        "other processes share that cgroup.",
+    )
     hugepages_size: int = Field(
         default=0,
         ge=0,

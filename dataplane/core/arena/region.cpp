@@ -75,6 +75,10 @@ UniqueFd make_memfd(std::uint64_t bytes, unsigned flags) {
 
 }  // namespace
 
+std::uint64_t page_table_bytes(std::uint64_t bytes) noexcept {
+  return (bytes / page_size() + 1) * sizeof(std::uint64_t);
+}
+
 UniqueFd make_sealed_memfd(std::uint64_t bytes) {
   return make_memfd(bytes, 0);
 }
@@ -90,11 +94,11 @@ UniqueFd make_hugepage_memfd(std::uint64_t bytes) {
 }
 
 Region::Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::uint64_t offset,
-               Reservation reservation, Reservation slot, Reservation hugepages)
+               Reservation reservation, Reservation slot, Reservation pages)
     : lease_(std::move(lease)),
       number_(number),
       reservation_(std::move(reservation)),
-      hugepages_(std::move(hugepages)),
+      pages_(std::move(pages)),
       mapping_(map(fd, offset, reservation_.bytes(), std::move(slot))),
       dma_(mapping_->bytes(), mapping_) {}
 

@@ -33,10 +33,10 @@ inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
 // time, after which the region is broken(). It is registered with the RDMA devices in use. Thread-safe.
 class Region {
  public:
-  // Maps reservation.bytes() bytes from `offset`. Keeps `hugepages` but not `fd`, and `slot` until the file
+  // Maps reservation.bytes() bytes from `offset`. Keeps `pages` but not `fd`, and `slot` until the file
   // is unmapped. Throws RegionError, also if `slot` is empty.
   Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::uint64_t offset,
-         Reservation reservation, Reservation slot, Reservation hugepages = {});
+         Reservation reservation, Reservation slot, Reservation pages = {});
 
   // The region's number in the wire protocol.
   [[nodiscard]] std::uint16_t number() const noexcept { return number_; }
@@ -50,9 +50,12 @@ class Region {
   std::shared_ptr<Lease> lease_;
   std::uint16_t number_;
   Reservation reservation_;
-  Reservation hugepages_;
+  Reservation pages_;  // an arena's hugepages, or a registered region's page tables
   std::shared_ptr<GuardedMapping> mapping_;
   DmaMemory dma_;
 };
+
+// Returns what the kernel charges to this process for mapping `bytes` of another's ordinary pages.
+[[nodiscard]] std::uint64_t page_table_bytes(std::uint64_t bytes) noexcept;
 
 }  // namespace akv::arena

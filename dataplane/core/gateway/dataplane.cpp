@@ -39,10 +39,12 @@ DataplaneConfig validated(DataplaneConfig config) {
 
 // Makes malloc reuse the memory of ciphertext and inline values. By default it returns that to the kernel
 // after each window of PUTs, and the page faults cost more than the encryption.
-void tune_malloc() {
-  constexpr int kRetainedBytes = 32 << 20;  // per thread
-  ::mallopt(M_MMAP_THRESHOLD, kRetainedBytes);
-  ::mallopt(M_TRIM_THRESHOLD, kRetainedBytes);
+void tune_malloc(const DataplaneConfig& config) {
+  std::uint64_t retained = 32U << 20U;  // per thread, and out of reach of malloc_trim()
+  if (config.process_memory.heap_bytes != 0)
+    retained = std::min(retained, config.limits.inline_bytes / 8 / config.workers);
+  ::mallopt(M_MMAP_THRESHOLD, static_cast<int>(retained));
+  ::mallopt(M_TRIM_THRESHOLD, static_cast<int>(retained));
 }
 
 void pin(std::thread& thread, int core) {
@@ -124,7 +126,8 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
 }
 
 void Dataplane::start() {
-  tune_malloc();
+  tune_malloc(config_);
+  set_process_memory_limits(config_.process_memory);
   const auto listen = [this](UniqueFd socket, bool local) {
     listeners_.push_back(std::make_unique<Listener>(
         workers_.front()->reactor(), ClientSocket(std::move(socket), local), *shared_.sockets,

@@ -15,6 +15,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/process_memory.hpp"
 #include "base/unique_fd.hpp"
 #include "card/card_set.hpp"
 #include "gateway/plan.hpp"
@@ -49,6 +50,7 @@ struct DataplaneConfig {
   // As in card::NvmeCardConfig.
   card::SharedSecret dhchap_secret{};
   std::string dhchap_ctrl_secret{};
+  ProcessMemoryLimits process_memory{};
 };
 
 // Status of one card of the plan.

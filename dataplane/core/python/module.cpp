@@ -102,6 +102,9 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("client_socket_gid", config.client_socket_group);
   settings.read("shared_memory_size", config.shared_memory_size);
   settings.read("inline_memory_size", config.limits.inline_bytes);
+  settings.read("page_table_memory_size", config.limits.page_table_bytes);
+  settings.read("heap_memory_size", config.process_memory.heap_bytes);
+  settings.read("socket_memory_size", config.process_memory.socket_bytes);
   config.limits.gateway_seed = std::random_device{}();
   settings.read("worker_cores", config.cores);
   config.dhchap_secret.set(settings.get<std::string>("dhchap_secret"));

@@ -1,8 +1,9 @@
 pkg_check_modules(URING REQUIRED IMPORTED_TARGET liburing>=2.3)
 
 add_library(akv_softcard STATIC
-            cli/control.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp cli/stop_signals.cpp
-            common/faults.cpp
+            cli/cgroup.cpp cli/control.cpp cli/memory_plan.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp
+            cli/stop_signals.cpp
+            common/buffer_budget.cpp common/faults.cpp
             store/async_store.cpp store/card_file.cpp store/card_layout.cpp store/drive_health.cpp
             store/drive_monitor.cpp store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
             store/io_ring.cpp store/key_index.cpp store/log_reader.cpp store/log_writer.cpp

@@ -75,6 +75,7 @@ void TcpQueuePair::start() {
 }
 
 void TcpQueuePair::on_events(std::uint32_t events) noexcept {
+  socket_share_.apply(socket_.get());
   if (state_ == State::connecting) return finish_connect();
   if ((events & (EPOLLIN | EPOLLERR | EPOLLHUP)) != 0) {
     if (const auto failure = receiver_.receive(socket_.get())) return fail(*failure);

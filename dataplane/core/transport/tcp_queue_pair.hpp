@@ -8,6 +8,7 @@
 #include <optional>
 #include <string>
 
+#include "base/process_memory.hpp"
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
 #include "transport/address.hpp"
@@ -83,6 +84,7 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   QueuePairListener& listener_;
   State state_{State::idle};
   UniqueFd socket_;
+  SocketShare socket_share_;
   TimerId connect_timer_{0};
   bool watching_writable_{false};
   std::uint32_t low_watermark_{1};  // current SO_RCVLOWAT

@@ -1,4 +1,4 @@
-"""A dataplane with default memory settings in a cgroup of 1 GiB."""
+"""A dataplane and a card with default memory settings in real cgroups."""
 
 import os
 from collections.abc import Iterator
@@ -9,8 +9,13 @@ from pathlib import Path
 import pytest
 from akv_client import Client, Status
 
+from tests.support import nvme_tcp as nvme
+from tests.support.addresses import LoopbackNet
 from tests.support.blocks import MIB, assert_round_trip, random_keys
 from tests.support.dataplane import Dataplane, TestCard
+from tests.support.memory_cgroup import memory_cgroup
+from tests.support.nvme_wire import Options
+from tests.support.procs import wait_until
 from tests.support.softcard import Card
 
 pytestmark = pytest.mark.root
@@ -21,34 +26,23 @@ ARENA = 256 * MIB
 
 
 @pytest.fixture
-def cgroup() -> Iterator[Path]:
-    """A child of this process's cgroup, with a memory limit."""
-    entries = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
-    groups = {hierarchy: path.lstrip("/") for _, hierarchy, path in entries}
-    hierarchy, limit_file = ("memory", "memory.limit_in_bytes") if "memory" in groups else ("", "memory.max")
-    directory = Path("/sys/fs/cgroup", hierarchy, groups[hierarchy], f"akv-test-{os.getpid()}")
-    with ExitStack() as cleanup:
-        try:
-            directory.mkdir()
-            cleanup.callback(directory.rmdir)
-            (directory / limit_file).write_text(str(LIMIT))
-        except OSError as error:
-            pytest.skip(f"cannot create a cgroup with a memory limit: {error}")
-        yield directory
+def launcher() -> Iterator[list[str]]:
+    with memory_cgroup(LIMIT) as prefix:
+        yield prefix
 
 
 class LimitedDataplane(Dataplane):
-    def __init__(self, directory: Path, cgroup: Path) -> None:
+    def __init__(self, directory: Path, launcher: list[str]) -> None:
         super().__init__(directory, io_timeout_ms=60_000)
         del self.settings["shared_memory_size"]
-        self._procs = cgroup / "cgroup.procs"
+        self._launcher = launcher
 
     def command(self) -> list[str]:
-        return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self._procs), *super().command()]
+        return [*self._launcher, *super().command()]
 
 
-def test_default_settings_survive_more_load_than_fits(tmp_path: Path, cgroup: Path) -> None:
-    dataplane, value = LimitedDataplane(tmp_path, cgroup), os.urandom(BLOCK)
+def test_default_settings_survive_more_load_than_fits(tmp_path: Path, launcher: list[str]) -> None:
+    dataplane, value = LimitedDataplane(tmp_path, launcher), os.urandom(BLOCK)
     keys = random_keys(ARENA // BLOCK)
 
     def read_and_write(client: Client) -> int:
@@ -73,3 +67,39 @@ def test_default_settings_survive_more_load_than_fits(tmp_path: Path, cgroup: Pa
         assert hits[:3] == [4 * len(keys)] * 3
         assert dataplane.counter("arena_bytes") == 3 * ARENA
         assert_round_trip(writer)
+
+
+def test_page_tables_of_a_region_count_against_the_limit(tmp_path: Path, launcher: list[str]) -> None:
+    with LimitedDataplane(tmp_path, launcher) as dataplane, dataplane.client(arena_bytes=MIB) as client:
+        region = client.allocate(64 * MIB)
+        dataplane.wait_counter("region_bytes", len(region))
+        assert dataplane.counter("arena_bytes") >= MIB + 8 * len(region) // os.sysconf("SC_PAGE_SIZE")
+
+
+def test_card_within_the_charts_request_serves_eight_gateways(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    """Each has four queues, and all ask for their 16 MiB before any reads."""
+    value = os.urandom(8 * MIB)
+    keys = [b"first half", b"second half"]
+
+    def read_and_write(queue: nvme.Queue) -> bool:
+        intact = all(queue.complete()[1].data == value for _ in keys)
+        return intact and queue.store(os.urandom(16), value).status == 0
+
+    with memory_cgroup(278 * MIB) as limited, ExitStack() as stack:
+        # These hosts stall on purpose.
+        extra = ("--file", str(tmp_path / "card.data"), "--stall-timeout-ms", "600000")
+        card = Card(tmp_path, loopback_net.host(1), capacity="1G", extra=extra, launcher=limited)
+        stack.callback((tmp_path / "card.data").unlink)
+        stack.enter_context(card)
+        options = [Options(source=loopback_net.host(2 + number), timeout=120.0) for number in range(8)]
+        hosts = [stack.enter_context(card.host(each)) for each in options]
+        queues = [host.queue() for host in hosts for _ in range(4)]
+        assert [queues[0].store(key, value).status for key in keys] == [0, 0]
+        for key in keys:
+            for queue in queues:
+                queue.submit(nvme.kv(nvme.RETRIEVE, key, len(value)))
+        wait_until(lambda: card.stats()["commands"]["retrieve"] == 64, "all reads have arrived")
+        with ThreadPoolExecutor(len(queues)) as threads:
+            assert all(threads.map(read_and_write, queues))

@@ -53,7 +53,7 @@ def test_files_are_private(card: Card) -> None:
         (("--max-value", "2G"), "max-value '2G' must be 4K to 1G"),
         (("--in-capsule", "2M"), "in-capsule '2M' must be 4K to 1M, a multiple of 16 bytes"),
         (("--in-capsule", "5000"), "in-capsule '5000' must be 4K to 1M, a multiple of 16 bytes"),
-        (("--receive-memory", "x"), "receive-memory 'x' must be a number of bytes"),
+        (("--buffer-memory", "x"), "buffer-memory 'x' must be a number of bytes"),
         (("--serial", "a/b"), "serial 'a/b' must be"),
         (("--serial", "x" * 21), "must be 1 to 20"),
         (("--id", "../x"), "id '../x' must be"),

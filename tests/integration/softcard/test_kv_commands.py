@@ -255,8 +255,8 @@ class TestKeyValue:
 
 
 def test_memory_for_stores_is_bounded(tmp_path: Path, loopback_net: LoopbackNet) -> None:
-    """R2Ts are limited by --receive-memory, and every store eventually completes."""
-    extra = ("--receive-memory", "8M", "--max-value", "1M")
+    """R2Ts are limited by --buffer-memory, and every store eventually completes."""
+    extra = ("--buffer-memory", "24M", "--max-value", "1M")
     with Card(tmp_path, loopback_net.host(1), extra=extra) as card, card.host() as host:
         queues = [host.queue(), host.queue()]
         for number in range(12):
@@ -272,8 +272,8 @@ def test_memory_for_stores_is_bounded(tmp_path: Path, loopback_net: LoopbackNet)
 
 
 def test_memory_for_capsules_is_bounded(tmp_path: Path, loopback_net: LoopbackNet) -> None:
-    """Each connection holds at most one partial capsule, charged to --receive-memory."""
-    extra = ("--receive-memory", "1M", "--max-value", "512K", "--in-capsule", "1M")
+    """Each connection holds at most one partial capsule, charged to --buffer-memory."""
+    extra = ("--buffer-memory", "64M", "--max-value", "512K", "--in-capsule", "1M")
     size = 512 * KIB
     with Card(tmp_path, loopback_net.host(1), extra=extra) as card, card.host() as host:
         assert in_capsule_bytes(host) == MIB
@@ -324,14 +324,14 @@ def test_memory_for_unread_responses_is_bounded(
 
 
 def test_stalled_host_does_not_starve_others(tmp_path: Path, loopback_net: LoopbackNet) -> None:
-    extra = ("--receive-memory", "4M", "--max-value", "1M", "--stall-timeout-ms", "600000")
+    extra = ("--buffer-memory", "16M", "--max-value", "1M", "--stall-timeout-ms", "600000")
     with Card(tmp_path, loopback_net.host(1), extra=extra) as card, card.host() as host:
         silent = [host.queue() for _ in range(6)]
         for queue in silent:
             for number in range(4):
                 queue.submit(nvme.kv(nvme.STORE, b"k%d" % number, MIB), bytes(MIB), in_capsule=False)
-        wait_until(lambda: card.stats()["receive_bytes"] >= 4 * MIB, "the receive budget is exhausted")
-        with card.host() as other:
+        wait_until(lambda: card.stats()["receive_bytes"] >= 4 * MIB, "the host has used up its share")
+        with card.host(Options(source=loopback_net.host(2))) as other:
             queue = other.queue()
             for number in range(5):
                 assert queue.store(b"n%d" % number, payload(MIB, number)).status == 0
@@ -339,6 +339,30 @@ def test_stalled_host_does_not_starve_others(tmp_path: Path, loopback_net: Loopb
         wait_until(lambda: card.stats()["commands"]["store"] == 6 * 4 + 5 + 1, "the card has the last store")
         assert host.admin.command(sqe(0x08, cdw=(1 | waiting << 16,))).result == 0, "no R2T was sent yet"
         assert silent[0].complete(waiting)[1].code == nvme.ABORTED
+
+
+@pytest.mark.parametrize("use", ["read", "transfer", "capsule"])
+def test_stalled_connection_gives_way_to_one_that_waits(
+    tmp_path: Path, loopback_net: LoopbackNet, use: str
+) -> None:
+    """Each budget holds one value. The stall timeout itself, of 30 s, does not count in `stalls`."""
+    value = payload(256 * KIB if use == "capsule" else 8 * MIB)
+    extra = ("--buffer-memory", "1M", "--memory-limit", "160M")
+    with Card(tmp_path, loopback_net.host(1), extra=extra) as card, card.host() as host:
+        stalled, healthy = host.queue(), host.queue()
+        assert healthy.store(b"key", value).status == 0
+        if use == "read":
+            stalled.submit(nvme.kv(nvme.RETRIEVE, b"key", len(value)))
+        elif use == "transfer":
+            stalled.submit(nvme.kv(nvme.STORE, b"other", len(value)), in_capsule=False)
+        else:
+            entry = nvme.kv(nvme.STORE, b"other", len(value), in_capsule=True)
+            stalled.wire.socket.sendall(stalled.wire.frame(CMD, entry, value)[:-1])
+        held = "send_bytes" if use == "read" else "receive_bytes"
+        wait_until(lambda: card.stats()[held] == len(value), "the stalled connection holds the budget")
+        assert healthy.store(b"key", value, in_capsule=use == "capsule").status == 0
+        assert healthy.retrieve(b"key", len(value)).data == value
+        assert card.stats()["stalls"] == 1
 
 
 def test_queues_of_each_controller_are_spread_over_the_threads(

@@ -184,7 +184,7 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
   ThreadedTarget() {
     config_.nqn = kCardNqn;
     config_.threads = kThreads;
-    config_.receive_bytes = 8 * std::uint64_t{kValueBytes};  // so that stores wait for other threads
+    config_.buffer_bytes = 32 * std::uint64_t{kValueBytes};  // so that commands wait for other threads
     if (GetParam()) {
       auto store = std::make_unique<FileStore>(spec(directory_.file()));
       file_workers_.emplace(*store, 2);
@@ -256,7 +256,8 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
       --running_;
     });
     run_until([this](const auto& stats) {
-      return running_ == 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0;
+      return running_ == 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0 &&
+             stats["send_bytes"] == 0;
     });
   }
 
@@ -282,7 +283,8 @@ TEST_P(ThreadedTarget, ServesIntactValuesAndLeaksNothing) {
   faults_.add(parse_fault("any delay ms=1 after=500 count=300"));
   start_hosts(12);
   run_until([this](const auto& stats) {
-    return running_ == 0 && stats["accepted"] > 0 && stats["connections"] == 0 && stats["receive_bytes"] == 0;
+    return running_ == 0 && stats["accepted"] > 0 && stats["connections"] == 0 &&
+           stats["receive_bytes"] == 0 && stats["send_bytes"] == 0;
   });
   const auto stats = target_->stats();
   EXPECT_EQ(stats["controllers"], 0);

@@ -24,33 +24,56 @@ struct CountingWaiter final : Waiter {
   int calls{0};
 };
 
-TEST(ReceiveBudget, AlwaysAdmitsOneTransferPerConnection) {
-  ReceiveBudget budget(1000);
-  EXPECT_TRUE(budget.take(1000, 0));
-  EXPECT_TRUE(budget.take(500, 0)) << "first transfer of another connection";
-  EXPECT_FALSE(budget.take(1, 500));
-  budget.release(1500);
-  EXPECT_TRUE(budget.take(100, 0));
-  EXPECT_TRUE(budget.take(150, 100)) << "a quarter of the limit";
-  EXPECT_FALSE(budget.take(1, 250));
-  EXPECT_EQ(budget.used(), 250U);
+constexpr std::uint32_t kUnit = 1U << 20U;
+
+struct BudgetUser {
+  explicit BudgetUser(BufferBudget& budget,
+                      std::shared_ptr<std::uint64_t> host = std::make_shared<std::uint64_t>())
+      : account(budget, std::move(host), waiter) {}
+
+  SharedReservation reserve(std::uint64_t units) { return account.reserve(units * kUnit); }
+
+  CountingWaiter waiter;
+  BufferAccount account;
+};
+
+TEST(BufferBudget, GrantsInOrderOfArrival) {
+  BufferBudget budget(std::uint64_t{16} * kUnit);
+  BudgetUser holder(budget);
+  BudgetUser large(budget);
+  BudgetUser small(budget);
+  auto held = holder.reserve(10);
+  EXPECT_FALSE(holder.account.delays_others());
+  EXPECT_FALSE(large.reserve(20));
+  EXPECT_FALSE(small.reserve(1)) << "it fits, but would starve the large value";
+  EXPECT_TRUE(holder.account.delays_others());
+  held.reset();
+  EXPECT_EQ(large.waiter.calls, 1);
+  held = large.reserve(20);
+  ASSERT_TRUE(held) << "a value above the limit is admitted alone";
+  EXPECT_EQ(small.waiter.calls, 0);
+  held->shrink(kUnit);
+  EXPECT_EQ(small.waiter.calls, 1);
+  small.account.cancel();
+  EXPECT_EQ(budget.used(), kUnit);
 }
 
-TEST(ReceiveBudget, WakesEachWaiterOnce) {
-  ReceiveBudget budget(1000);
-  CountingWaiter first;
-  CountingWaiter second;
-  CountingWaiter cancelled;
-  for (auto* const waiter : {&first, &second, &second, &cancelled})
-    budget.wait(*waiter);
-  budget.cancel(cancelled);
-  ASSERT_TRUE(budget.take(20, 0));
-  budget.release(10);
-  budget.wait(first);
-  budget.release(10);
-  EXPECT_EQ(first.calls, 2);
-  EXPECT_EQ(second.calls, 1);
-  EXPECT_EQ(cancelled.calls, 0);
+TEST(BufferBudget, AConnectionOrHostAtItsShareDelaysNoOther) {
+  BufferBudget budget(std::uint64_t{16} * kUnit);
+  const auto host = std::make_shared<std::uint64_t>();
+  BudgetUser first(budget, host);
+  BudgetUser second(budget, host);
+  BudgetUser third(budget, host);
+  BudgetUser stranger(budget);
+  std::vector held{first.reserve(4)};
+  EXPECT_FALSE(first.reserve(1));
+  held.push_back(second.reserve(8));
+  EXPECT_FALSE(second.account.delays_others());
+  EXPECT_FALSE(third.reserve(1));
+  EXPECT_TRUE(second.account.delays_others());
+  held.push_back(stranger.reserve(3));
+  EXPECT_FALSE(stranger.account.delays_others());
+  EXPECT_EQ(budget.used(), 15 * kUnit);
 }
 
 TEST(Quota, WakesWaitersWhenHalfIsFree) {
@@ -69,47 +92,32 @@ TEST(Quota, WakesWaitersWhenHalfIsFree) {
   EXPECT_EQ(quota.used(), 0U);
 }
 
-nvme::KvCommand store_of(std::uint32_t size) {
-  nvme::KvCommand command;
-  command.opcode = nvme::KvOpcode::store;
-  command.size = size;
-  return command;
-}
-
-TEST(Transfers, StartInOrderAndReleaseBudget) {
-  ReceiveBudget budget(400);
-  std::atomic<std::uint64_t> host_bytes{0};
-  {
-    TransferTable transfers(budget, host_bytes);
-    const auto first = transfers.start(1, store_of(100));
-    ASSERT_TRUE(first);
-    EXPECT_FALSE(transfers.start(2, store_of(50)));
-    EXPECT_FALSE(transfers.start(3, store_of(60)));
-    EXPECT_TRUE(transfers.contains_cid(3));
-    EXPECT_EQ(transfers.size(), 3U);
-    EXPECT_FALSE(transfers.start_waiting());
-    EXPECT_EQ(transfers.finish(*first).cid, 1);
-    EXPECT_FALSE(transfers.start_waiting()) << "memory stays charged until release()";
-    transfers.release(100);
-    const auto second = transfers.start_waiting();
-    ASSERT_TRUE(second);
-    EXPECT_EQ(transfers.find(*second)->cid, 2);
-    EXPECT_TRUE(transfers.cancel_waiting(3));
-    EXPECT_FALSE(transfers.cancel_waiting(2)) << "already started";
-    EXPECT_EQ(transfers.find(99), nullptr);
-    EXPECT_EQ(budget.used(), 50U);
-  }
+TEST(BufferQueue, StartsInOrderAndReturnsWhatACancelledCommandWasGranted) {
+  BufferBudget budget(std::uint64_t{16} * kUnit);
+  BudgetUser user(budget);
+  BufferQueue queue(user.account);
+  queue.push({.cid = 1, .buffer_bytes = 4 * kUnit});
+  queue.push({.cid = 2, .buffer_bytes = 2 * kUnit});
+  queue.push({.cid = 3, .buffer_bytes = kUnit});
+  auto started = queue.pop();
+  EXPECT_EQ(started->cid, 1);
+  EXPECT_FALSE(queue.pop());
+  EXPECT_TRUE(queue.contains_cid(3));
+  EXPECT_FALSE(queue.cancel(1)) << "already started";
+  started.reset();
+  EXPECT_TRUE(queue.cancel(2));
+  started = queue.pop();
+  EXPECT_EQ(started->cid, 3);
+  EXPECT_EQ(budget.used(), kUnit);
+  started.reset();
   EXPECT_EQ(budget.used(), 0U);
 }
 
 TEST(Transfers, ExpireAfterDeadline) {
-  ReceiveBudget budget(400);
-  std::atomic<std::uint64_t> host_bytes{0};
-  TransferTable transfers(budget, host_bytes);
-  const auto tag = transfers.start(1, store_of(10));
+  TransferTable transfers;
   const TimePoint now{std::chrono::hours(1)};
-  EXPECT_FALSE(transfers.has_expired(now));
-  transfers.find(*tag)->deadline = now;
+  EXPECT_NE(transfers.find(transfers.start({{}, nullptr, now})), nullptr);
+  EXPECT_EQ(transfers.find(99), nullptr);
   EXPECT_FALSE(transfers.has_expired(now));
   EXPECT_TRUE(transfers.has_expired(now + std::chrono::milliseconds(1)));
 }

@@ -15,6 +15,7 @@ from dataplane.resources import (
     hugepage_problems,
     memlock_problems,
     memory_budgets,
+    memory_problems,
     verbs_problems,
 )
 from tests.support.blocks import MIB
@@ -72,6 +73,7 @@ def test_hugepage_limit_in_the_hosts_cgroup_namespace(tmp_path: Path, membership
     ("membership", "file"),
     [
         ("0::/", "memory.max"),
+        ("0::/", "memory.high"),
         ("0::/pod1/gateway", "pod1/memory.max"),
         ("4:memory:/pod1/gateway\n0::/", "memory/pod1/gateway/memory.limit_in_bytes"),
         ("4:memory:/pod1/gateway\n0::/", "memory/memory.limit_in_bytes"),
@@ -86,7 +88,9 @@ def test_shared_memory_is_capped_at_the_lowest_memory_limit(
     with capture_logs() as events:
         assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(8192 * MIB, 1024 * MIB)
         write(tmp_path / "sys/fs/cgroup" / file, 1024 * MIB)
-        assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(768 * MIB, 128 * MIB)
+        assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(
+            768 * MIB, 128 * MIB, page_tables=0, sockets=32 * MIB, heap=192 * MIB
+        )
     event, inline = events
     assert inline["largest"] == 128 * MIB
     assert (event["log_level"], event["configured"], event["capped"]) == ("warning", 8192 * MIB, 768 * MIB)
@@ -99,7 +103,7 @@ def test_shared_memory_is_capped_at_the_lowest_memory_limit(
         (1024, 256, 0, (256, 640)),
         (1024, 10240, 3072, (3840, 128)),
         (1024, 2048, 3072, (2048, 896)),
-        (128, 8192, 0, (16, 16)),
+        (160, 8192, 0, (16, 16)),
     ],
 )
 def test_budgets_share_the_memory_limit(
@@ -114,10 +118,19 @@ def test_budgets_share_the_memory_limit(
     assert any("largest" in event for event in events) == (budgets.inline < config.max_value_size)
 
 
+def test_too_low_a_memory_limit_names_the_need(tmp_path: Path) -> None:
+    write(tmp_path / "sys/fs/cgroup/memory.max", 160 * MIB)
+    assert memory_problems(GatewayConfig(), tmp_path) == []
+    (problem,) = memory_problems(GatewayConfig(memory_limit=159 * MIB), tmp_path)
+    assert "needs 160 MiB" in problem
+
+
 def test_spdk_heap_counts_against_the_memory_limit(tmp_path: Path) -> None:
     write(tmp_path / "sys/fs/cgroup/memory.max", 1024 * MIB)
     config = GatewayConfig(storage_backend="kv-spdk", thread_pool_size=4)
-    assert memory_budgets(config, tmp_path) == MemoryBudgets(640 * MIB, 128 * MIB)
+    assert memory_budgets(config, tmp_path) == MemoryBudgets(
+        640 * MIB, 128 * MIB, page_tables=0, sockets=32 * MIB, heap=192 * MIB
+    )
 
 
 @pytest.mark.parametrize(("transport", "shared"), [("tcp", 640), ("rdma", 192)])

@@ -8,6 +8,7 @@ import pytest
 
 from controlplane.base.cgroups import cpu_limit
 from controlplane.server.budget import INDEX_BYTES_PER_KEY, Machine, plan_budget
+from controlplane.server.errors import ServerError
 
 
 @pytest.mark.parametrize("memory", [2 << 30, 64 << 30, 2 << 40])
@@ -16,7 +17,25 @@ def test_full_drives_leave_memory_for_the_engine(memory: int) -> None:
     budget = plan_budget(Machine(128, memory), capacities)
     index = sum(map(budget.max_keys, capacities)) * INDEX_BYTES_PER_KEY
     assert 0.24 * memory < index < 0.26 * memory
-    assert index + budget.shared_memory + budget.receive_memory * len(capacities) < 0.7 * memory
+    assert index + budget.shared_memory < 0.6 * memory
+    assert (budget.dataplane_memory, budget.card_memory(capacities[0])) == (None, None)
+
+
+@pytest.mark.parametrize("gateway", [True, False])
+@pytest.mark.parametrize(
+    ("memory", "capacities"),
+    [(640 << 20, [10 << 30]), (3 << 30, [1 << 30, *[30 << 40] * 7]), (64 << 30, [4 << 40] * 2)],
+)
+def test_processes_divide_a_memory_limit(memory: int, capacities: list[int], gateway: bool) -> None:
+    budget = plan_budget(Machine(8, memory, memory_is_limited=True), capacities, gateway=gateway)
+    parts = [budget.dataplane_memory, *map(budget.card_memory, capacities)]
+    assert None not in parts
+    assert sum(filter(None, parts)) <= memory - (224 << 20)
+
+
+def test_too_low_a_memory_limit_names_the_need() -> None:
+    with pytest.raises(ServerError, match="needs 625 MiB"):
+        plan_budget(Machine(8, 512 << 20, memory_is_limited=True), [10 << 30])
 
 
 @pytest.mark.parametrize(("cores", "workers"), [(1, 1), (16, 4), (224, 8)])

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "arena/budget.hpp"
+#include "base/process_memory.hpp"
 
 namespace akv::gateway {
 
@@ -18,6 +19,7 @@ class HeapBuffer {
   [[nodiscard]] static std::shared_ptr<HeapBuffer> make(arena::Budget& budget, std::size_t size) {
     auto reservation = budget.reserve(size);
     if (!reservation) return nullptr;
+    trim_heap_before(size);
     std::unique_ptr<std::byte[]> memory(new (std::nothrow) std::byte[size]);
     if (memory == nullptr) return nullptr;
     return std::shared_ptr<HeapBuffer>(new HeapBuffer(std::move(reservation), std::move(memory), size));

@@ -13,8 +13,9 @@ struct Limits {
   std::uint32_t max_keys{1U << 22U};  // in all outstanding requests, including their prefixes
   std::uint64_t inline_bytes{
       1U << 30U};  // heap for large frames, inline values, ciphertext and prefix copies
-  std::uint64_t region_bytes{std::uint64_t{32} << 40U};  // address space for all registered regions
-  std::uint64_t hugepage_bytes{0};                       // total size of the arenas in hugepages
+  std::uint64_t region_bytes{std::uint64_t{32} << 40U};      // address space for all registered regions
+  std::uint64_t page_table_bytes{std::uint64_t{64} << 30U};  // for regions; then the arenas' budget pays
+  std::uint64_t hugepage_bytes{0};                           // total size of the arenas in hugepages
   std::uint64_t gateway_seed{0};  // random; makes gateways choose differently among the copies of a prefix
 
   // Per session.

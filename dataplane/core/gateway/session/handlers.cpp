@@ -385,9 +385,17 @@ bool Session::add_region(const Frame& frame) {
   if (!number) return out_of_resources("too many regions in this session; register fewer, larger ones");
   auto reservation = budgets_.regions->reserve(body.length);
   if (!reservation) return out_of_resources("too much registered memory over all clients");
+  const auto table_bytes = arena::page_table_bytes(body.length);
+  auto page_tables = budgets_.page_tables->reserve(table_bytes);
+  if (!page_tables) page_tables = budgets_.arena->reserve(table_bytes);
+  if (!page_tables) {
+    return out_of_resources("the region's page tables need " + std::to_string(table_bytes) +
+                            " bytes; raise the dataplane's memory limit");
+  }
   try {
     regions_.add(std::make_shared<arena::Region>(lease_, *number, socket_.descriptor(), body.offset,
-                                                 std::move(reservation), budgets_.mappings->reserve(1)));
+                                                 std::move(reservation), budgets_.mappings->reserve(1),
+                                                 std::move(page_tables)));
   } catch (const arena::RegionError& error) {
     if (error.out_of_resources) return out_of_resources(error.text);
     context_.counters.add(Counter::regions_refused);

@@ -24,6 +24,7 @@ SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::
               .hugepages = arena::Budget::make(initial_limits.hugepage_bytes),
               .inline_memory = arena::Budget::make(initial_limits.inline_bytes),
               .regions = arena::Budget::make(initial_limits.region_bytes),
+              .page_tables = arena::Budget::make(initial_limits.page_table_bytes),
               .mappings = arena::Budget::make(GuardedMapping::kMaxMappings),
               .session_slots = arena::Budget::make(initial_limits.max_sessions),
               .request_keys = arena::Budget::make(initial_limits.max_keys)},
@@ -44,6 +45,7 @@ Budgets SharedState::budgets_of(const std::string& name) {
               .hugepages = hugepages->make_share(),
               .inline_memory = inline_memory->make_share(),
               .regions = regions->make_share(),
+              .page_tables = page_tables->make_share(),
               .mappings = mappings->make_share(),
               .session_slots = session_slots->make_share(),
               .request_keys = request_keys->make_share()};

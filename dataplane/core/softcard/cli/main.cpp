@@ -1,5 +1,6 @@
 // akv-softcard: a software NVMe-oF KV target (`serve`) and its management commands (`list`, `ctl`).
 #include <CLI/CLI.hpp>
+#include <algorithm>
 #include <chrono>
 #include <cstdio>
 #include <exception>
@@ -11,6 +12,7 @@
 
 #include "base/clock.hpp"
 #include "nvme/rdma.hpp"
+#include "softcard/cli/cgroup.hpp"
 #include "softcard/cli/control.hpp"
 #include "softcard/cli/options.hpp"
 #include "softcard/cli/serve.hpp"
@@ -48,7 +50,8 @@ struct ServeArguments {
   std::chrono::seconds::rep share_timeout_s{kDefaultShareTimeout.count()};
   std::string max_value{"8M"};
   std::string in_capsule{"260K"};
-  std::string receive_memory{"128M"};
+  std::string buffer_memory{"1G"};
+  std::string memory_limit;
   unsigned rdma_descriptors{akv::nvme::KeyedSgl::kMaxBlocks};
   std::uint16_t threads{0};
   std::uint16_t max_queues{64};
@@ -95,7 +98,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->capture_default_str();
   serve
       .add_option("--max-keys", arguments.max_keys,
-                  "Key limit with --file; each key uses about 140 bytes of RAM (default: capacity / 16K, at "
+                  "Key limit with --file; each key uses about 200 bytes of RAM (default: capacity / 16K, at "
                   "least 65536)")
       ->check(CLI::Range(std::uint64_t{1024}, std::uint64_t{1} << 31U));
   serve
@@ -124,9 +127,10 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
                   "Maximum connections from all hosts; a gateway needs one per worker and one more")
       ->check(CLI::Range(2, 1 << 20))
       ->capture_default_str();
-  serve
-      .add_option("--receive-memory", arguments.receive_memory, "Memory for values being received, in bytes")
+  serve.add_option("--buffer-memory", arguments.buffer_memory, "Most memory for values in transit, in bytes")
       ->capture_default_str();
+  serve.add_option("--memory-limit", arguments.memory_limit,
+                   "Bytes that the whole card must fit into, if fewer than its cgroup allows");
   serve.add_option("--digests", arguments.digests, "Allow or require header and data digests")
       ->check(CLI::IsMember({"allow", "require"}))
       ->capture_default_str();
@@ -211,7 +215,12 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.threads = arguments.threads != 0 ? arguments.threads : default_threads();
   card.max_queues = arguments.max_queues;
   card.max_connections = arguments.max_connections;
-  card.receive_bytes = parse_bytes("receive-memory", arguments.receive_memory);
+  card.buffer_bytes = parse_bytes("buffer-memory", arguments.buffer_memory);
+  options.memory_limit = cgroup_memory_limit();
+  if (!arguments.memory_limit.empty()) {
+    const auto limit = parse_bytes("memory-limit", arguments.memory_limit);
+    options.memory_limit = std::min(limit, options.memory_limit.value_or(limit));
+  }
   for (const auto& path : arguments.dhchap_secret_files)
     card.secrets.hosts.push_back(akv::nvme::dhchap::Secret::load(path));
   if (!arguments.dhchap_ctrl_secret_file.empty())

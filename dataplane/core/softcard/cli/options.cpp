@@ -6,9 +6,9 @@
 #include <algorithm>
 #include <cctype>
 #include <charconv>
-#include <fstream>
 #include <limits>
 #include <stdexcept>
+#include "softcard/cli/cgroup.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -100,17 +100,7 @@ std::uint16_t default_threads(const std::filesystem::path& root) {
   auto threads = kMaxDefaultThreads;
   if (cpu_set_t cpus; ::sched_getaffinity(0, sizeof cpus, &cpus) == 0)
     threads = std::min(threads, static_cast<std::uint64_t>(CPU_COUNT(&cpus)));
-  std::ifstream groups(root / "proc/self/cgroup");
-  for (std::string line; std::getline(groups, line);) {
-    if (!line.starts_with("0::/")) continue;
-    auto directory = root / "sys/fs/cgroup";
-    for (const auto& name : "." / std::filesystem::path(line.substr(4))) {
-      directory /= name;
-      std::ifstream limit(directory / "cpu.max");  // "max 100000" without a quota
-      if (std::uint64_t quota = 0, period = 0; limit >> quota >> period && quota > 0 && period > 0)
-        threads = std::min(threads, (quota + period - 1) / period);
-    }
-  }
+  threads = std::min(threads, cgroup_cpu_limit(root).value_or(threads));
   return static_cast<std::uint16_t>(threads);
 }
 

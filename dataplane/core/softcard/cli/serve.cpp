@@ -1,7 +1,9 @@
 #include "softcard/cli/serve.hpp"
 
+#include <linux/magic.h>
 #include <malloc.h>
 #include <sys/resource.h>
+#include <sys/vfs.h>
 
 #include <algorithm>
 #include <chrono>
@@ -15,6 +17,7 @@
 #include "base/events.hpp"
 #include "base/reactor.hpp"
 #include "softcard/cli/control.hpp"
+#include "softcard/cli/memory_plan.hpp"
 #include "softcard/cli/options.hpp"
 #include "softcard/cli/state_dir.hpp"
 #include "softcard/cli/stop_signals.hpp"
@@ -34,6 +37,8 @@ constexpr rlim_t kSpareDescriptors = 64;
 constexpr rlim_t kDescriptorsPerThread = 6;
 // Less than `ctl stop` waits. Exiting early loses no more than SIGKILL does.
 constexpr std::chrono::seconds kShutdownTimeout{12};
+// The card warns if its index cannot fill the drive with values of this size.
+constexpr std::uint64_t kSmallBlockBytes = std::uint64_t{128} << 10U;
 
 // Makes malloc reuse large buffers. Otherwise every value is mmap()ed, and the page faults cost as much as
 // the copy. All threads share one arena, because each further arena would keep its own peak for good.
@@ -45,12 +50,45 @@ void tune_malloc() {
   ::mallopt(M_ARENA_MAX, 1);
 }
 
+bool uses_rdma(const ServeOptions& options) {
+  return std::ranges::find(options.listen, Transport::rdma, &Endpoint::transport) != options.listen.end();
+}
+
+bool is_on_tmpfs(const std::filesystem::path& file) {
+  std::error_code ignored;  // opening the file reports it
+  const auto status = std::filesystem::status(file, ignored);
+  if (std::filesystem::is_block_file(status)) return false;
+  const auto path = std::filesystem::exists(status) ? file : std::filesystem::absolute(file).parent_path();
+  struct statfs filesystem{};
+  return ::statfs(path.c_str(), &filesystem) == 0 && filesystem.f_type == TMPFS_MAGIC;
+}
+
+// Lowers the card's limits to what fits into `limit` bytes.
+void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
+  const bool file_in_memory = card.file && is_on_tmpfs(*card.file);
+  const auto plan = plan_memory(card, {.limit = limit, .rdma = rdma, .file_in_memory = file_in_memory});
+  log_event(Level::info, "memory_planned",
+            {{"limit", limit},
+             {"max_keys", plan.max_keys},
+             {"buffer_memory", plan.buffer_bytes},
+             {"max_connections", plan.max_connections}});
+  const auto useful_keys = card.capacity / kSmallBlockBytes;
+  if (card.file && card.max_keys == 0 && plan.max_keys < useful_keys) {
+    log_event(Level::warning, "index_memory_low",
+              {{"min_mean_value_bytes", card.capacity / plan.max_keys},
+               {"missing_bytes", index_memory(useful_keys - plan.max_keys)},
+               {"fix", "raise the memory limit, or smaller values are evicted before the drive is full"}});
+  }
+  card.max_keys = plan.max_keys;
+  card.buffer_bytes = plan.buffer_bytes;
+  card.max_connections = plan.max_connections;
+  set_process_memory_limits(plan.process);
+}
+
 // Raises the descriptor limit and returns the connection limit that fits it. A card without descriptors
 // could answer neither a Connect nor its control socket.
 std::uint32_t fit_connection_limit(const ServeOptions& options) {
-  const bool rdma =
-      std::ranges::find(options.listen, Transport::rdma, &Endpoint::transport) != options.listen.end();
-  const rlim_t each = rdma ? 2 : 1;
+  const rlim_t each = uses_rdma(options) ? 2 : 1;
   const rlim_t reserved =
       each * kReservedConnections + kSpareDescriptors + kDescriptorsPerThread * (options.card.threads - 1U);
   const rlim_t wanted = each * options.card.max_connections + reserved;
@@ -133,6 +171,7 @@ void serve_card(const ServeOptions& options) {
   auto card = options.card;
   tune_malloc();
   card.max_connections = fit_connection_limit(options);
+  if (options.memory_limit) fit_memory_limit(card, *options.memory_limit, uses_rdma(options));
   const CardRegistration registration(options.state_dir, record_of(card, {}));
   Reactor reactor;
   StopSignals signals(reactor, kShutdownTimeout);

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <filesystem>
+#include <optional>
 #include <vector>
 
 #include "softcard/target/config.hpp"
@@ -13,6 +14,7 @@ struct ServeOptions {
   CardConfig card;
   std::vector<Endpoint> listen;  // at least one
   std::filesystem::path state_dir;
+  std::optional<std::uint64_t> memory_limit{};  // bytes
 };
 
 // Serves until SIGTERM, SIGINT or the "stop" control command, then syncs the store. Logs "ready" once hosts

@@ -10,6 +10,8 @@
 
 namespace akv::softcard {
 
+class Reservation;
+
 using SharedBytes = std::shared_ptr<std::byte[]>;
 
 // Allocates an uninitialized buffer. Throws std::bad_alloc.
@@ -32,6 +34,7 @@ struct Payload {
   std::shared_ptr<const std::byte[]> owner;
   std::span<const std::byte> bytes;
   std::size_t memory{0};
+  std::shared_ptr<Reservation> reservation{};  // null if no budget covers the allocation
 
   [[nodiscard]] std::size_t held() const noexcept { return std::max(bytes.size(), memory); }
 };

@@ -19,6 +19,8 @@ namespace {
 // ends.
 constexpr std::size_t kRoundRecords = std::size_t{1} << 19U;
 constexpr std::size_t kRoundSegments = 4096;
+// Keeps rounds within the memory that a limited card has for traffic, of which there is none yet.
+constexpr std::size_t kMinRoundsPerIndex = 8;
 constexpr std::chrono::seconds kProgressInterval{1};
 // At a limit on threads, the caller does the work itself.
 constexpr auto kThreadIfPossible = std::launch::async | std::launch::deferred;
@@ -119,11 +121,11 @@ void drop_stale(std::vector<TableEntry>& table, const SegmentInfo& segment, cons
 }
 
 // Reads the tables of the first segments in `remaining`. A segment without one is a round of its own.
-Round load_round(const CardFile& file, std::span<FoundSegment> remaining) {
+Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::size_t max_records) {
   const auto limit = std::min(remaining.size(), kRoundSegments);
   std::size_t count = 0;
   std::size_t records = 0;
-  while (count < limit && records < kRoundRecords && remaining[count].info.table_entries)
+  while (count < limit && records <= max_records && remaining[count].info.table_entries)
     records += *remaining[count++].info.table_entries;
   if (count == 0) return {remaining.first(std::min<std::size_t>(limit, 1))};
   Round round{remaining.first(count)};
@@ -179,8 +181,10 @@ class Recovery {
 
 // Other threads read and sort the next round while this one fills the index and the policy.
 void Recovery::run() {
-  const auto load_from = [this](std::size_t first) {
-    return std::async(kThreadIfPossible, load_round, std::cref(file_), std::span(found_).subspan(first));
+  const auto max_records = std::min<std::size_t>(kRoundRecords, index_.stats().max_keys / kMinRoundsPerIndex);
+  const auto load_from = [&](std::size_t first) {
+    return std::async(kThreadIfPossible, load_round, std::cref(file_), std::span(found_).subspan(first),
+                      max_records);
   };
   auto loading = load_from(0);
   while (replayed_ < found_.size()) {

@@ -3,13 +3,13 @@
 
 #include <cstdint>
 
-#include "nvme/kv.hpp"
 #include "softcard/common/value.hpp"
 
 namespace akv::softcard {
 
 class Connection;
 class Target;
+struct BufferedCommand;
 struct Request;
 
 // Rejects everything except Connect.
@@ -22,9 +22,10 @@ void execute_io(Connection& connection, const Request& request);
 // Returns true if `sqe` is a well-formed Store whose value is exactly `bytes` of in-capsule data.
 [[nodiscard]] bool is_valid_in_capsule_store(const Target& target, const nvme::Sqe& sqe, std::uint32_t bytes);
 
-// Writes a fully received value, then releases `budgeted` bytes of the receive budget.
-void finish_store(Connection& connection, std::uint16_t cid, const nvme::KvCommand& command, Value value,
-                  std::uint32_t budgeted);
+// Writes a fully received value.
+void finish_store(Connection& connection, const BufferedCommand& store, SharedBytes bytes, bool in_capsule);
+// Runs a Retrieve or List whose buffer has been reserved.
+void execute_read(Connection& connection, const BufferedCommand& read);
 
 // Fabrics commands on a connected queue (NVMe Base 2.0, 6).
 void execute_fabrics(Connection& connection, const Request& request);

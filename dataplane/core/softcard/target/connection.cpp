@@ -19,6 +19,10 @@ constexpr std::uint64_t kMaxIoBytes = std::uint64_t{16} << 20U;
 constexpr std::uint64_t kMaxAdminBytes = std::uint64_t{16} << 10U;  // also during the handshake
 // Charged for each pending command, so that the host's quota also bounds its part of the store's queues.
 constexpr std::uint64_t kCommandBytes = 4096;
+// While others wait for its buffers, a host must move this much within a fraction of the stall timeout. By
+// default that is a second, well before the waiting commands time out at their gateways.
+constexpr std::uint64_t kMinProgressBytes = std::uint64_t{64} << 10U;
+constexpr int kContendedTimeoutDivisor = 30;
 
 Payload corrupted_copy(const Payload& data) {
   if (data.bytes.empty()) return data;
@@ -26,7 +30,7 @@ Payload corrupted_copy(const Payload& data) {
   std::memcpy(copy.get(), data.bytes.data(), data.bytes.size());
   const std::span<std::byte> bytes(copy.get(), data.bytes.size());
   bytes[bytes.size() / 2] ^= std::byte{1};
-  return {.owner = std::move(copy), .bytes = bytes};
+  return {.owner = std::move(copy), .bytes = bytes, .reservation = data.reservation};
 }
 
 }  // namespace
@@ -36,8 +40,9 @@ Connection::Connection(Target& target, std::uint64_t id, std::shared_ptr<Peer> p
       worker_(&target.main_worker()),
       id_(id),
       peer_(std::move(peer)),
-      transfers_(target.budget(), peer_->transfer_bytes,
-                 [&target](std::size_t bytes) { return target.store().allocate(bytes); }),
+      accounts_{.reads = {target.budgets().reads, {peer_, &peer_->buffer_bytes.reads}, *this},
+                .transfers = {target.budgets().transfers, {peer_, &peer_->buffer_bytes.transfers}, *this},
+                .capsules = {target.budgets().capsules, {peer_, &peer_->buffer_bytes.capsules}, *this}},
       resume_task_(std::make_unique<DeferredTask>(reactor(), [this] { resume(); })),
       phase_deadline_(Clock::now() + target.config().handshake_timeout) {}
 
@@ -117,7 +122,30 @@ void Connection::check_deadlines(TimePoint now) {
     return close(phase_ == Phase::terminating ? "terminated" : "handshake timed out");
   }
   if (transfers_.has_expired(now)) return close("timed out receiving a value");
+  if (check_stall()) {
+    target_.count_stall(*this);
+    return drop();
+  }
   check_transport_deadlines(now);
+}
+
+// Returns true if the host has kept buffers from others for too long. It counts checks instead of time, so
+// that a pause of the card itself is not held against the host.
+bool Connection::check_stall() {
+  const bool delays_others =
+      waits_for_host() && (accounts_.reads.delays_others() || accounts_.transfers.delays_others() ||
+                           accounts_.capsules.delays_others());
+  if (!delays_others) {
+    stalled_checks_ = 0;
+    return false;
+  }
+  if (const auto moved = moved_bytes(); moved >= moved_before_stall_ + kMinProgressBytes) {
+    moved_before_stall_ = moved;
+    stalled_checks_ = 0;
+  }
+  const auto stalled_for = stalled_checks_ * kDeadlineCheckInterval;
+  ++stalled_checks_;
+  return stalled_for > target_.config().stall_timeout / kContendedTimeoutDivisor;
 }
 
 void Connection::close(std::string_view reason) noexcept {
@@ -129,7 +157,7 @@ void Connection::close(std::string_view reason) noexcept {
     reactor().cancel(timer);
   delayed_.clear();
   stop_waiting();
-  transfers_.clear();
+  transfers_ = {};
   peer_->memory.release(std::exchange(transport_bytes_, 0));
   // Deferred because the connection is on the call stack.
   reactor().defer([this] {
@@ -209,8 +237,10 @@ void Connection::begin_termination(std::chrono::milliseconds timeout) {
 }
 
 void Connection::dispatch(const Request& request) {
-  const bool in_use = transfers_.contains_cid(request.sqe.cid) || pending_.contains(request.sqe.cid);
-  if (in_use) return respond(request.sqe.cid, nvme::dnr(nvme::kCommandIdConflict));
+  const auto cid = request.sqe.cid;
+  const bool waiting = waiting_reads_.contains_cid(cid) || waiting_stores_.contains_cid(cid);
+  if (waiting || transfers_.contains_cid(cid) || pending_.contains(cid))
+    return respond(cid, nvme::dnr(nvme::kCommandIdConflict));
   if (!authenticated()) {
     execute_authentication(*this, request);
   } else if (controller_ != nullptr && qid_ == 0) {
@@ -249,33 +279,43 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
   send({.cid = cid, .cqe = cqe, .data = std::move(data), .bad_digest = fault == FaultKind::bad_digest});
 }
 
+// The host may not have more commands outstanding than its queue has entries.
+std::size_t Connection::outstanding() const noexcept {
+  return waiting_reads_.size() + waiting_stores_.size() + transfers_.size() + pending_.size();
+}
+
+void Connection::begin_read(const BufferedCommand& read) {
+  if (outstanding() >= entries_) return on_queue_overrun();
+  waiting_reads_.push(read);
+  start_waiting_commands();
+}
+
 void Connection::begin_store(std::uint16_t cid, const nvme::KvCommand& command) {
-  // The host may not have more commands outstanding than its queue has entries.
-  if (transfers_.size() + pending_.size() >= entries_) return on_queue_overrun();
-  if (const auto tag = transfers_.start(cid, command)) return start_transfer(*tag);
-  start_waiting_transfers();
+  if (outstanding() >= entries_) return on_queue_overrun();
+  waiting_stores_.push({cid, command, command.size});
+  start_waiting_commands();
 }
 
 bool Connection::abort_waiting_store(std::uint16_t cid) {
-  if (!transfers_.cancel_waiting(cid)) return false;
+  if (!waiting_stores_.cancel(cid)) return false;
   respond(cid, nvme::kAbortRequested);
   resume_task_->request();
   return true;
 }
 
 std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes,
-                                                        std::uint64_t budgeted) {
+                                                        std::uint64_t fetched) {
   // A value that arrives after a controller reset could undo the host's later commands.
   if (closing_) {
     close("closed by the card");
     return std::nullopt;
   }
-  if (transfers_.size() + pending_.size() >= entries_) {
+  if (outstanding() >= entries_) {
     on_queue_overrun();
     return std::nullopt;
   }
-  pending_.emplace(cid, bytes - budgeted);
-  pending_bytes_ += bytes - budgeted;
+  pending_.emplace(cid, bytes - fetched);
+  pending_bytes_ += bytes - fetched;
   peer_->memory.charge(bytes + kCommandBytes);
   return PendingCommand{
       .worker = worker_, .peer = peer_, .connection = id_, .charged = bytes + kCommandBytes, .cid = cid};
@@ -297,41 +337,43 @@ void Connection::wake() {
 }
 
 void Connection::stop_waiting() noexcept {
-  target_.budget().cancel(*this);
+  for (auto* const account : {&accounts_.reads, &accounts_.transfers, &accounts_.capsules})
+    account->cancel();
   for (auto* const quota : {&peer_->memory, &peer_->handshake_time, &peer_->list_time})
     quota->cancel(*this);
 }
 
 void Connection::resume() noexcept {
   try {
-    start_waiting_transfers();
+    start_waiting_commands();
     flush();
   } catch (const std::bad_alloc&) {
     close("out of memory");
   }
 }
 
-void Connection::start_waiting_transfers() {
-  if (!transfers_.any_waiting()) return;
-  target_.budget().wait(*this);
-  while (const auto tag = transfers_.start_waiting())
-    start_transfer(*tag);
+void Connection::start_waiting_commands() {
+  while (is_open() && !peer_->list_time.wait(*this)) {
+    if (const auto store = waiting_stores_.pop()) {
+      start_transfer(*store);
+    } else if (const auto read = waiting_reads_.pop()) {
+      execute_read(*this, *read);
+    } else {
+      return;
+    }
+  }
 }
 
-void Connection::start_transfer(std::uint16_t tag) {
-  auto& transfer = *transfers_.find(tag);
-  transfer.deadline = reactor().now() + transfer_timeout(transfer.command.size);
-  fetch_value(tag, transfer);
+void Connection::start_transfer(const BufferedCommand& store) {
+  const auto deadline = reactor().now() + transfer_timeout(store.buffer_bytes);
+  const auto tag = transfers_.start({store, target_.store().allocate(store.buffer_bytes), deadline});
+  fetch_value(tag, *transfers_.find(tag));
 }
 
 void Connection::finish_transfer(std::uint16_t tag) {
-  auto done = transfers_.finish(tag);
-  if (done.digest_failed) {
-    transfers_.release(done.command.size);
-    return respond(done.cid, nvme::kTransientTransportError);
-  }
-  finish_store(*this, done.cid, done.command, {.bytes = std::move(done.bytes), .size = done.command.size},
-               done.command.size);
+  const auto done = transfers_.finish(tag);
+  if (done.digest_failed) return respond(done.cid, nvme::kTransientTransportError);
+  finish_store(*this, done, done.bytes, /*in_capsule=*/false);
 }
 
 }  // namespace akv::softcard

@@ -29,8 +29,9 @@ class Worker;
 // A received command capsule.
 struct Request {
   nvme::Sqe sqe{};
-  SharedBytes data;             // in-capsule data; null if discarded
-  std::uint32_t data_bytes{0};  // in-capsule length, even if discarded
+  SharedBytes data;                 // in-capsule data; null if discarded
+  std::uint32_t data_bytes{0};      // in-capsule length, even if discarded
+  SharedReservation reservation{};  // of a Store's `data`
 
   [[nodiscard]] std::span<const std::byte> view() const noexcept {
     return {data.get(), data == nullptr ? 0 : data_bytes};
@@ -108,12 +109,10 @@ class Connection : private Waiter {
   // Sends what is queued. Required after responding from outside this connection's own event handler.
   virtual void flush() = 0;
 
-  // Tracks a command submitted to the store that holds `bytes`, of which `budgeted` are in the receive
-  // budget. Ends the connection and returns nullopt after request_close() or if the host overran its queue.
+  // Tracks a command submitted to the store that holds `bytes`, of which `fetched` came by a transfer.
+  // Ends the connection and returns nullopt after request_close() or if the host overran its queue.
   [[nodiscard]] std::optional<PendingCommand> begin_pending(std::uint16_t cid, std::uint64_t bytes,
-                                                            std::uint64_t budgeted = 0);
-  // Returns bytes to the receive budget.
-  void release(std::uint32_t bytes) { transfers_.release(bytes); }
+                                                            std::uint64_t fetched = 0);
 
   // Returns false if the card is at its connection limit. A refusal is final, because the check is slow.
   [[nodiscard]] bool may_connect();
@@ -133,9 +132,11 @@ class Connection : private Waiter {
     return handshake_ ? &*handshake_ : nullptr;
   }
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
-  // Starts a Store whose value is fetched from the host as soon as the receive budget allows.
+  // Runs a Retrieve or List as soon as it has a buffer.
+  void begin_read(const BufferedCommand& read);
+  // Starts a Store whose value is fetched from the host as soon as it has a buffer.
   void begin_store(std::uint16_t cid, const nvme::KvCommand& command);
-  // Fails the Store and returns true if it still waits for the receive budget.
+  // Fails the Store and returns true if it still waits for a buffer.
   [[nodiscard]] bool abort_waiting_store(std::uint16_t cid);
 
   // Disconnects. The target destroys this object after the current callback.
@@ -165,6 +166,14 @@ class Connection : private Waiter {
   [[nodiscard]] bool must_wait(bool resuming = false);
   [[nodiscard]] std::chrono::milliseconds transfer_timeout(std::uint64_t bytes) const;
 
+  // Returns null if an in-capsule value must wait. flush() is called when a repeated call will succeed.
+  [[nodiscard]] SharedReservation reserve_capsule(std::uint32_t bytes) {
+    return accounts_.capsules.reserve(bytes);
+  }
+  // Gives up that wait, so that no memory is set aside for a connection that cannot take it.
+  void cancel_capsule() noexcept { accounts_.capsules.cancel(); }
+  [[nodiscard]] bool has_transfers() const noexcept { return transfers_.size() > 0; }
+
   // Call once for each capsule received.
   void advance_sq_head() noexcept { sqhd_ = static_cast<std::uint16_t>((sqhd_ + 1U) % entries_); }
   void execute(const Request& request);
@@ -174,8 +183,8 @@ class Connection : private Waiter {
   void finish_transfer(std::uint16_t tag);
   // Stops responding, and closes the connection after `timeout` unless the host does so first.
   void begin_termination(std::chrono::milliseconds timeout);
-  // Injected fault: closes as abruptly as the transport allows.
-  virtual void drop() { close("fault"); }
+  // Closes as abruptly as the transport allows, which also frees the data that the kernel has yet to send.
+  virtual void drop() { close("dropped"); }
 
  private:
   friend struct PendingCommand;
@@ -187,6 +196,10 @@ class Connection : private Waiter {
   // Ends the connection of a host that has more commands outstanding than its queue has entries.
   virtual void on_queue_overrun() = 0;
   virtual void check_transport_deadlines(TimePoint now) = 0;
+  // Returns true if the transport waits for the host to send or to take data.
+  [[nodiscard]] virtual bool waits_for_host() const noexcept = 0;
+  // Returns the total bytes that the host has sent or taken.
+  [[nodiscard]] virtual std::uint64_t moved_bytes() const noexcept = 0;
   // Remove the transport's descriptors from reactor(), or add them. The latter throws std::system_error.
   virtual void leave_reactor() noexcept = 0;
   virtual void join_reactor() = 0;
@@ -202,10 +215,12 @@ class Connection : private Waiter {
   void wake() override;
   void stop_waiting() noexcept;
   void resume() noexcept;
-  void start_waiting_transfers();
+  void start_waiting_commands();
+  [[nodiscard]] std::size_t outstanding() const noexcept;
+  [[nodiscard]] bool check_stall();
   [[nodiscard]] std::optional<FaultKind> take_response_fault(std::uint16_t cid);
   void complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data);
-  void start_transfer(std::uint16_t tag);
+  void start_transfer(const BufferedCommand& store);
 
   Target& target_;
   Worker* worker_;
@@ -218,7 +233,12 @@ class Connection : private Waiter {
   bool refused_{false};
   std::uint64_t handshake_nanoseconds_{0};
   std::uint64_t transport_bytes_{0};
+  PerBufferUse<BufferAccount> accounts_;
+  BufferQueue waiting_reads_{accounts_.reads};
+  BufferQueue waiting_stores_{accounts_.transfers};
   TransferTable transfers_;
+  std::uint32_t stalled_checks_{0};  // consecutive ones; see check_stall()
+  std::uint64_t moved_before_stall_{0};
 
   std::map<std::uint16_t, std::uint64_t> pending_;  // CID -> bytes held, for commands in the store
   std::uint64_t pending_bytes_{0};

@@ -41,8 +41,8 @@ void store(Connection& connection, const Request& request, const KvCommand& comm
     if (sgl.identifier == nvme::kSglInCapsule && sgl.address != 0)
       return fail(nvme::dnr(nvme::kSglOffsetInvalid));
     if (request.view().size() != command.size) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
-    return finish_store(connection, request.sqe.cid, command, {.bytes = request.data, .size = command.size},
-                        0);
+    return finish_store(connection, {request.sqe.cid, command, command.size, request.reservation},
+                        request.data, /*in_capsule=*/true);
   }
   if (sgl.identifier != nvme::kSglTransport) return fail(nvme::dnr(nvme::kSglTypeInvalid));
   if (request.data_bytes != 0) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
@@ -69,13 +69,15 @@ Payload make_payload(const Value& value, std::uint32_t size) {
   return {.owner = std::move(copy), .bytes = copied};
 }
 
-// `size` is the Host Buffer Size.
-void finish_retrieve(const PendingCommand& pending, std::uint32_t size, Status status, const Value& value) {
+void finish_retrieve(const PendingCommand& pending, const BufferedCommand& read, Status status,
+                     const Value& value) {
   auto& counters = pending.worker->counters();
   if (status != nvme::kSuccess) ++counters.retrieve_misses;
   pending.finish([&](Connection& origin) {
     if (status != nvme::kSuccess) return origin.respond(pending.cid, status);
-    auto data = make_payload(value, size);
+    auto data = make_payload(value, read.command.size);
+    data.reservation = read.reservation;
+    data.reservation->shrink(data.held());
     counters.bytes_out += data.bytes.size();
     origin.respond_data(pending.cid, std::move(data), value.size);
   });
@@ -87,12 +89,10 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
   if (const auto status = check_buffer(target, request, command.size); status != nvme::kSuccess) {
     return connection.respond(cid, status);
   }
-  auto pending = connection.begin_pending(cid, target.store().find(command.key).value_or(0));
-  if (!pending) return;
-  connection.worker().access().get(
-      command.key, [pending = std::move(*pending), size = command.size](Status status, const Value& value) {
-        finish_retrieve(pending, size, status, value);
-      });
+  if (const auto bytes = target.store().find(command.key))
+    return connection.begin_read({cid, command, *bytes});
+  ++connection.worker().counters().retrieve_misses;
+  connection.respond(cid, nvme::kKvKeyDoesNotExist);
 }
 
 void remove(Connection& connection, std::uint16_t cid, const KvCommand& command) {
@@ -104,13 +104,18 @@ void remove(Connection& connection, std::uint16_t cid, const KvCommand& command)
   });
 }
 
-// List (3.2.2) in bytewise order. The result grows as needed, because the Host Buffer Size is untrusted.
 void list(Connection& connection, const Request& request, const KvCommand& command) {
   const auto status = check_buffer(connection.target(), request, command.size);
   if (status != nvme::kSuccess) return connection.respond(request.sqe.cid, status);
   if (command.size < nvme::kListHeaderBytes) {
     return connection.respond(request.sqe.cid, nvme::dnr(nvme::kInvalidField));
   }
+  connection.begin_read({request.sqe.cid, command, command.size});
+}
+
+// List (3.2.2) in bytewise order. The result grows as needed, because the Host Buffer Size is untrusted.
+void finish_list(Connection& connection, const BufferedCommand& read) {
+  const auto& command = read.command;
   std::vector<std::byte> found(nvme::kListHeaderBytes);
   std::uint32_t count = 0;
   const auto started = Clock::now();
@@ -130,7 +135,9 @@ void list(Connection& connection, const Request& request, const KvCommand& comma
   const std::span<const std::byte> data(bytes.get(), found.size());
   connection.peer().list_time.charge(
       static_cast<std::uint64_t>(std::chrono::nanoseconds(Clock::now() - started).count()));
-  connection.respond_data(request.sqe.cid, {.owner = std::move(bytes), .bytes = data});
+  read.reservation->shrink(data.size());
+  connection.respond_data(read.cid,
+                          {.owner = std::move(bytes), .bytes = data, .reservation = read.reservation});
 }
 
 void dispatch(Connection& connection, const Request& request, const KvCommand& command) {
@@ -181,22 +188,28 @@ bool is_valid_in_capsule_store(const Target& target, const nvme::Sqe& sqe, std::
          bytes <= target.store().max_value_bytes();
 }
 
-void finish_store(Connection& connection, std::uint16_t cid, const KvCommand& command, Value value,
-                  std::uint32_t budgeted) {
-  auto& target = connection.target();
-  const auto bytes = value.size;
-  const auto lock = connection.block_close();
-  auto pending = connection.begin_pending(cid, bytes, budgeted);
-  if (!pending) return target.budget().release(budgeted);
-  auto done = [&target, pending = std::move(*pending), bytes, budgeted](Status status) {
-    if (status == nvme::kSuccess) pending.worker->counters().bytes_in += bytes;
-    const bool connected = pending.finish([&](Connection& origin) {
-      origin.release(budgeted);
-      origin.respond(pending.cid, status);
-    });
-    if (!connected) target.budget().release(budgeted);
+void execute_read(Connection& connection, const BufferedCommand& read) {
+  if (read.command.opcode == KvOpcode::list) return finish_list(connection, read);
+  auto pending = connection.begin_pending(read.cid, read.buffer_bytes);
+  if (!pending) return;
+  auto done = [pending = std::move(*pending), read](Status status, const Value& value) {
+    finish_retrieve(pending, read, status, value);
   };
-  connection.worker().access().put(command.key, std::move(value), command.options, std::move(done));
+  connection.worker().access().get(read.command.key, std::move(done));
+}
+
+void finish_store(Connection& connection, const BufferedCommand& store, SharedBytes bytes, bool in_capsule) {
+  const auto& command = store.command;
+  const auto lock = connection.block_close();
+  auto pending = connection.begin_pending(store.cid, command.size, in_capsule ? 0 : command.size);
+  if (!pending) return;
+  // The copy of `store` keeps its reservation until the value is written.
+  auto done = [pending = std::move(*pending), store](Status status) {
+    if (status == nvme::kSuccess) pending.worker->counters().bytes_in += store.command.size;
+    pending.finish([&](Connection& origin) { origin.respond(pending.cid, status); });
+  };
+  connection.worker().access().put(command.key, {.bytes = std::move(bytes), .size = command.size},
+                                   command.options, std::move(done));
 }
 
 }  // namespace akv::softcard

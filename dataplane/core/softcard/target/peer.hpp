@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <mutex>
 
+#include "softcard/common/buffer_budget.hpp"
 #include "softcard/common/wait_list.hpp"
 
 namespace akv::softcard {
@@ -62,7 +63,7 @@ struct Peer {
   // Time on the card's threads, which the target releases at a fixed rate.
   Quota handshake_time{kMaxBusyNanoseconds};  // of key exchanges that have not succeeded
   Quota list_time{kMaxBusyNanoseconds};
-  std::atomic<std::uint64_t> transfer_bytes{0};  // values being fetched
+  PerBufferUse<std::uint64_t> buffer_bytes{};  // each guarded by its BufferBudget
 };
 
 }  // namespace akv::softcard

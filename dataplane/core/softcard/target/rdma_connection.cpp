@@ -194,6 +194,7 @@ void RdmaConnection::post_response(const nvme::Cqe& cqe, const nvme::KeyedSgl& h
 void RdmaConnection::finish_operation() {
   Operation& operation = operations_.front();
   if (operation.response) set_transport_bytes(transport_bytes() - operation.data.held());
+  moved_bytes_ += operation.data.bytes.size();
   const auto on_read = std::move(operation.on_read);
   operations_.pop_front();
   --posted_;

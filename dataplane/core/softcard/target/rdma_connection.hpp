@@ -56,6 +56,8 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   void fetch_value(std::uint16_t tag, const Transfer& transfer) override;
   void on_queue_overrun() override { fail("the host overran its queue"); }
   void check_transport_deadlines(TimePoint now) override;
+  [[nodiscard]] bool waits_for_host() const noexcept override { return !operations_.empty(); }
+  [[nodiscard]] std::uint64_t moved_bytes() const noexcept override { return moved_bytes_; }
   void leave_reactor() noexcept override { connection_.leave_reactor(); }
   void join_reactor() override { connection_.join_reactor(reactor()); }
   [[nodiscard]] bool host_has_disconnected() const noexcept override;
@@ -83,6 +85,7 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   std::deque<Operation> operations_;                      // they complete in order
   std::size_t posted_{0};                                 // leading operations that are on the send queue
   std::optional<TimePoint> operation_deadline_;           // of the first operation
+  std::uint64_t moved_bytes_{0};                          // by completed operations
   std::atomic<bool> cm_established_{false};
 
   verbs::Connection connection_;

@@ -33,7 +33,9 @@ Target::Target(Reactor& reactor, const CardConfig& config, Store& store, const A
       store_(store),
       faults_(faults),
       mdts_(mdts_for(store.max_value_bytes())),
-      budget_(config.receive_bytes) {
+      budgets_{.reads = BufferBudget(config.buffer_bytes / 2),
+               .transfers = BufferBudget(config.buffer_bytes / 8 * 3),
+               .capsules = BufferBudget(config.buffer_bytes / 8)} {
   workers_.push_back(std::make_unique<Worker>(reactor, open));
   while (workers_.size() < config.threads)
     workers_.push_back(std::make_unique<Worker>(open));
@@ -106,11 +108,12 @@ bool Target::has_slot_for(const Connection& connection) {
   if (!displaceable) ++refused_;
   if (reactor_.now() >= next_limit_log_) {
     next_limit_log_ = reactor_.now() + kLimitLogInterval;
-    log_event(
-        Level::warning, "connection_limit_reached",
-        {{"max_connections", config_.max_connections},
-         {"refused", refused_},
-         {"remedy", "raise --max-connections and, if descriptor_limit_low was logged, the open file limit"}});
+    log_event(Level::warning, "connection_limit_reached",
+              {{"max_connections", config_.max_connections},
+               {"refused", refused_},
+               {"remedy",
+                "raise --max-connections, the memory limit if memory_planned was logged, and the open file "
+                "limit if descriptor_limit_low was"}});
   }
   return displaceable;
 }
@@ -241,6 +244,15 @@ void Target::count_fatal_error(const Connection& connection, std::string_view er
              {"fatal_errors", times}});
 }
 
+void Target::count_stall(const Connection& connection) {
+  const auto times = ++stalls_;
+  if (!std::has_single_bit(times)) return;
+  log_event(Level::warning, "stalled_connection_closed",
+            {{"hostnqn", connection.controller()->hostnqn()},
+             {"reason", "its host moved no data while others waited for its buffers"},
+             {"times", times}});
+}
+
 void Target::count_authentication_failure(const Connection& connection, std::string_view reason) {
   const auto times = ++authentication_failures_;
   if (!std::has_single_bit(times)) return;
@@ -296,7 +308,12 @@ nlohmann::ordered_json Target::stats() const {
           {"fatal_errors", fatal_errors_.load()},
           {"authentication_failures", authentication_failures_.load()},
           {"faults", total(&WorkerCounters::faults)},
-          {"receive_bytes", budget_.used()},
+          {"buffer_memory", config_.buffer_bytes},
+          {"receive_bytes", budgets_.transfers.used() + budgets_.capsules.used()},
+          {"send_bytes", budgets_.reads.used()},
+          {"buffer_waiting",
+           budgets_.reads.waiting() + budgets_.transfers.waiting() + budgets_.capsules.waiting()},
+          {"stalls", stalls_.load()},
           {"threads", threads}};
 }
 

@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "base/reactor.hpp"
+#include "softcard/common/buffer_budget.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/store/store.hpp"
 #include "softcard/target/config.hpp"
@@ -24,7 +25,6 @@
 #include "softcard/target/listener.hpp"
 #include "softcard/target/worker.hpp"
 #include "softcard/transport/address.hpp"
-#include "softcard/transport/transfers.hpp"
 
 namespace akv::softcard {
 
@@ -56,7 +56,7 @@ class Target {
   [[nodiscard]] Worker& main_worker() const noexcept { return *workers_.front(); }
   [[nodiscard]] Store& store() const noexcept { return store_; }
   [[nodiscard]] FaultInjector& faults() const noexcept { return faults_; }
-  [[nodiscard]] ReceiveBudget& budget() noexcept { return budget_; }
+  [[nodiscard]] PerBufferUse<BufferBudget>& budgets() noexcept { return budgets_; }
   // Returns the smallest MDTS (log2 of 4 KiB pages) that covers the maximum value size.
   [[nodiscard]] std::uint8_t mdts() const noexcept { return mdts_; }
   [[nodiscard]] std::uint32_t max_transfer_bytes() const noexcept { return 4096U << mdts_; }
@@ -74,6 +74,7 @@ class Target {
   // Destroys a closed connection that its worker no longer refers to.
   void destroy(std::uint64_t id);
   void count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info = 0);
+  void count_stall(const Connection& connection);
   void count_authentication_failure(const Connection& connection, std::string_view reason);
 
   [[nodiscard]] std::size_t connections() const noexcept { return connections_.size(); }
@@ -97,7 +98,8 @@ class Target {
   std::uint64_t refused_{0};   // connections rejected or displaced for lack of resources
   Counter authentication_failures_{0};
   Counter fatal_errors_{0};
-  ReceiveBudget budget_;
+  Counter stalls_{0};
+  PerBufferUse<BufferBudget> budgets_;
   std::vector<std::unique_ptr<Worker>> workers_;
   std::vector<std::unique_ptr<Listener>> listeners_;
   std::map<std::uint16_t, std::shared_ptr<Controller>> controllers_;

@@ -10,6 +10,7 @@
 #include <new>
 #include <utility>
 
+#include "base/socket_options.hpp"
 #include "nvme/identify.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/target.hpp"
@@ -18,6 +19,8 @@ namespace akv::softcard {
 namespace {
 
 constexpr int kReadsPerEvent = 8;
+// Data and a completion for each entry of a full queue.
+constexpr std::size_t kMaxUnsentPdus = 2 * std::size_t{kMaxQueueEntries};
 constexpr auto kTerminationTimeout = std::chrono::seconds(1);
 
 // Field offsets for C2HTermReq.
@@ -66,6 +69,7 @@ void TcpConnection::on_events(std::uint32_t events) noexcept {
 
 void TcpConnection::handle_events(std::uint32_t events) {
   if ((events & EPOLLERR) != 0) return close("connection reset");
+  socket_share_.apply(socket_.get());
   if ((events & (EPOLLIN | EPOLLHUP)) != 0) {
     if (phase() == Phase::terminating) {
       drain();
@@ -93,9 +97,10 @@ void TcpConnection::flush() {
   while (phase() != Phase::closed) {
     if (tx_.flush(socket_.get()) == TxQueue::Result::failed) return close("connection reset");
     account();
-    if (!paused_ || must_wait(/*resuming=*/true)) break;
+    if (!paused_ || must_pause(/*resuming=*/true)) break;
     paused_ = false;
     process();  // already buffered commands will not trigger EPOLLIN
+    if (capsule_waits_) break;
   }
   if (phase() == Phase::terminating && tx_.empty()) ::shutdown(socket_.get(), SHUT_WR);
   if (phase() != Phase::closed) update_interest();
@@ -157,10 +162,25 @@ void TcpConnection::check_transport_deadlines(TimePoint now) {
   }
 }
 
+// A paused connection does not read, so its host is not to blame for missing data.
+bool TcpConnection::waits_for_host() const noexcept {
+  return !tx_.empty() || (!paused_ && (rx_.expecting_data() || has_transfers()));
+}
+
+std::uint64_t TcpConnection::moved_bytes() const noexcept {
+  return tcp_link_stats(socket_.get()).bytes;
+}
+
+bool TcpConnection::must_pause(bool resuming) {
+  const bool pause = tx_.size() > kMaxUnsentPdus || must_wait(resuming);
+  if (pause && capsule_waits_) cancel_capsule();
+  return pause;
+}
+
 void TcpConnection::process() {
   while (is_open() && !paused_) {
     account();
-    paused_ = !rx_.expecting_data() && must_wait();
+    paused_ = !rx_.expecting_data() && must_pause(/*resuming=*/false);
     if (paused_ || !process_one()) return;
     pdu_deadline_.reset();
   }
@@ -232,28 +252,25 @@ void TcpConnection::initialize(const nvme::PduHeader& header) {
   initialized_ = true;
 }
 
+// Only Store and Fabrics commands use in-capsule data. Anything else is discarded without allocating memory.
 void TcpConnection::begin_capsule(const nvme::PduHeader& header) {
-  request_ = {
-      .sqe = nvme::read_wire<nvme::CapsuleCmd>(rx_.buffered()).sqe, .data = {}, .data_bytes = header.data};
+  const auto sqe = nvme::read_wire<nvme::CapsuleCmd>(rx_.buffered()).sqe;
+  const bool is_io = qid() != 0 && established();
+  const bool has_value = is_io && header.data > 0 && is_valid_in_capsule_store(target(), sqe, header.data);
+  const bool is_fabrics = sqe.opcode == nvme::kFabricsOpcode && header.data <= kAdminInCapsuleBytes;
+  request_ = {.sqe = sqe, .data = {}, .data_bytes = header.data};
+  if (has_value) {
+    request_.reservation = reserve_capsule(header.data);
+    capsule_waits_ = request_.reservation == nullptr;
+    paused_ = capsule_waits_;
+    if (paused_) return;
+  }
   rx_.consume(header.prefix);
   advance_sq_head();
   if (header.data == 0) return execute(std::exchange(request_, {}));
-  if (!needs_capsule_data(header.data)) return rx_.skip_data(header.data, header.has_ddgst);
+  if (!has_value && !is_fabrics) return rx_.skip_data(header.data, header.has_ddgst);
   request_.data = target().store().allocate(header.data);
-  capsule_bytes_ = header.data;
-  target().budget().charge(capsule_bytes_);
   rx_.expect_data({request_.data.get(), header.data}, header.has_ddgst);
-}
-
-// Only Store and Fabrics commands use in-capsule data. Anything else is discarded without allocating memory.
-bool TcpConnection::needs_capsule_data(std::uint32_t capsule_data) const {
-  if (request_.sqe.opcode == nvme::kFabricsOpcode) return capsule_data <= kAdminInCapsuleBytes;
-  return qid() != 0 && established() && is_valid_in_capsule_store(target(), request_.sqe, capsule_data);
-}
-
-// Releases the budget charged for in-capsule data.
-void TcpConnection::end_capsule() noexcept {
-  if (const auto bytes = std::exchange(capsule_bytes_, 0); bytes > 0) target().budget().release(bytes);
 }
 
 void TcpConnection::begin_h2c_data(const nvme::PduHeader& header) {
@@ -279,7 +296,6 @@ void TcpConnection::begin_h2c_data(const nvme::PduHeader& header) {
 
 void TcpConnection::end_data() {
   if (h2c_tag_) return end_h2c_data(*std::exchange(h2c_tag_, std::nullopt));
-  end_capsule();
   const auto request = std::exchange(request_, {});
   // A data digest error is non-fatal and fails only its command.
   if (!check_data_digest()) return respond(request.sqe.cid, nvme::kTransientTransportError);
@@ -340,7 +356,7 @@ bool TcpConnection::host_has_disconnected() const noexcept {
 
 void TcpConnection::close_transport() noexcept {
   leave_reactor();
-  end_capsule();
+  request_ = {};
   socket_.reset();
 }
 

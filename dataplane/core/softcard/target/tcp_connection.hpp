@@ -5,6 +5,7 @@
 #include <optional>
 #include <span>
 
+#include "base/process_memory.hpp"
 #include "base/unique_fd.hpp"
 #include "nvme/pdu.hpp"
 #include "softcard/target/connection.hpp"
@@ -27,6 +28,8 @@ class TcpConnection final : public Connection, private FdHandler {
   void fetch_value(std::uint16_t tag, const Transfer& transfer) override;
   void on_queue_overrun() override;
   void check_transport_deadlines(TimePoint now) override;
+  [[nodiscard]] bool waits_for_host() const noexcept override;
+  [[nodiscard]] std::uint64_t moved_bytes() const noexcept override;
   void drop() override;
   void leave_reactor() noexcept override { reactor().remove(socket_.get()); }
   void join_reactor() override;
@@ -35,13 +38,12 @@ class TcpConnection final : public Connection, private FdHandler {
 
   void handle_events(std::uint32_t events);
   void receive();
+  [[nodiscard]] bool must_pause(bool resuming);
   void process();
   [[nodiscard]] bool process_one();
   void handle_pdu(const nvme::PduHeader& header);
   void initialize(const nvme::PduHeader& header);
   void begin_capsule(const nvme::PduHeader& header);
-  [[nodiscard]] bool needs_capsule_data(std::uint32_t capsule_data) const;
-  void end_capsule() noexcept;
   void begin_h2c_data(const nvme::PduHeader& header);
   void end_data();
   void end_h2c_data(std::uint16_t tag);
@@ -50,19 +52,20 @@ class TcpConnection final : public Connection, private FdHandler {
   void terminate(const nvme::FatalError& error, std::span<const std::byte> header);
   void drain();
   void update_pdu_deadline(TimePoint now);
-  void account() { set_transport_bytes(tx_.held() + capsule_bytes_); }
+  void account() { set_transport_bytes(tx_.held() + request_.view().size()); }
 
   UniqueFd socket_;
+  SocketShare socket_share_;
   std::uint32_t interest_{0};
   bool initialized_{false};  // ICReq has been received
-  bool paused_{false};       // see must_wait()
+  bool paused_{false};       // see must_pause() and capsule_waits_
 
   nvme::ReceiveRules rules_;
   nvme::Framing send_framing_{};
   Receiver rx_;
   TxQueue tx_;
   Request request_{};                     // capsule being received
-  std::uint32_t capsule_bytes_{0};        // budget charged for request_
+  bool capsule_waits_{false};             // for a buffer, with its header still in rx_
   std::optional<std::uint16_t> h2c_tag_;  // TTAG of the H2CData being received
   std::uint32_t h2c_bytes_{0};
 

@@ -35,6 +35,7 @@ class TxQueue {
   void pad_digests() noexcept { pad_digests_ = true; }
 
   [[nodiscard]] bool empty() const noexcept { return items_.empty(); }
+  [[nodiscard]] std::size_t size() const noexcept { return items_.size(); }
   // Returns the memory pinned by queued PDUs.
   [[nodiscard]] std::uint64_t held() const noexcept { return held_; }
   // Returns the number of PDUs fully sent, for stall detection.

@@ -1,0 +1,71 @@
+#include "base/process_memory.hpp"
+
+#include <malloc.h>
+#include <sys/socket.h>
+
+#include <algorithm>
+#include <atomic>
+#include <bit>
+#include <fstream>
+#include <new>
+
+#include "base/page_size.hpp"
+
+namespace akv {
+namespace {
+
+constexpr std::uint64_t kBytesPerHeapCheck = std::uint64_t{8} << 20U;
+// What a gateway keeps in flight on one connection of a local network.
+constexpr std::uint64_t kAmpleBufferBytes = std::uint64_t{8} << 20U;
+
+std::atomic<std::uint64_t> heap_limit{0};
+std::atomic<std::uint64_t> unchecked_bytes{0};
+std::atomic<std::uint64_t> socket_limit{0};
+std::atomic<std::uint64_t> socket_count{0};
+
+std::uint64_t anonymous_bytes() {
+  std::uint64_t mapped = 0;
+  std::uint64_t resident = 0;
+  std::uint64_t file_backed = 0;
+  std::ifstream("/proc/self/statm") >> mapped >> resident >> file_backed;
+  return (resident - file_backed) * page_size();
+}
+
+}  // namespace
+
+void set_process_memory_limits(const ProcessMemoryLimits& limits) noexcept {
+  heap_limit = limits.heap_bytes;
+  socket_limit = limits.socket_bytes;
+}
+
+void trim_heap_before(std::uint64_t bytes) noexcept {
+  if (heap_limit == 0 || (unchecked_bytes += bytes) < kBytesPerHeapCheck) return;
+  unchecked_bytes = 0;
+  try {
+    if (anonymous_bytes() + bytes > heap_limit) ::malloc_trim(0);
+  } catch (const std::bad_alloc&) {
+    ::malloc_trim(0);
+  }
+}
+
+SocketShare::SocketShare() noexcept : buffer_bytes_(kAmpleBufferBytes) {
+  ++socket_count;
+}
+
+SocketShare::~SocketShare() {
+  --socket_count;
+}
+
+void SocketShare::apply(int socket) noexcept {
+  if (socket_limit == 0) return;
+  // A power of two, so that few of the sockets that come and go resize the others.
+  const auto part = std::bit_floor(socket_limit / socket_count / 2);
+  const auto bytes = std::clamp(part, kMinBufferBytes, kAmpleBufferBytes);
+  if (bytes == buffer_bytes_) return;
+  buffer_bytes_ = bytes;
+  const auto requested = static_cast<int>(bytes / 2);  // the kernel doubles it
+  ::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &requested, sizeof requested);
+  ::setsockopt(socket, SOL_SOCKET, SO_RCVBUF, &requested, sizeof requested);
+}
+
+}  // namespace akv

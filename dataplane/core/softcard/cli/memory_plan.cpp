@@ -1,0 +1,82 @@
+#include "softcard/cli/memory_plan.hpp"
+
+#include <algorithm>
+#include <stdexcept>
+#include <string>
+
+#include "softcard/store/card_layout.hpp"
+
+namespace akv::softcard {
+namespace {
+
+constexpr std::uint64_t kMebibyte = std::uint64_t{1} << 20U;
+// Code, small allocations, and the `ctl` process of a liveness probe.
+constexpr std::uint64_t kProgramBytes = 16 * kMebibyte;
+constexpr std::uint64_t kThreadBytes = kMebibyte / 4;  // stacks and a ring
+// The kernel reclaims the page cache at the limit, but needs some for the I/O in progress.
+constexpr std::uint64_t kPageCacheBytes = 32 * kMebibyte;
+// Capacity per byte of segment state, which peaks during recovery.
+constexpr std::uint64_t kCapacityPerSegmentByte = 200'000;
+// A card in memory takes this fraction of its capacity for keys and for holes between values.
+constexpr std::uint64_t kValueOverheadDivisor = 32;
+constexpr std::uint64_t kPageTableDivisor = 512;
+
+// Traffic is buffers and connections, half each.
+constexpr std::uint64_t kMinTrafficBytes = 32 * kMebibyte;
+constexpr std::uint64_t kMinTrafficValues = 6;
+// Traffic gets this before the index grows, or else an eighth of the memory if that is more.
+constexpr std::uint64_t kPreferredTrafficBytes = 160 * kMebibyte;
+constexpr std::uint64_t kConnectionStateBytes = std::uint64_t{40} << 10U;
+constexpr std::uint64_t kRdmaQueueBytes = kMebibyte / 2;
+
+[[noreturn]] void refuse_limit(const CardConfig& card, const MemoryConditions& conditions,
+                               std::uint64_t needed) {
+  const auto with_page_tables = needed + needed / (kPageTableDivisor - 1);
+  std::string setting = card.max_keys != 0 ? "--max-keys" : "--max-value";
+  if (!card.file || conditions.file_in_memory) setting = "--capacity, because the values are in memory";
+  throw std::runtime_error("the card needs " + std::to_string(with_page_tables / kMebibyte + 1) +
+                           " MiB of memory, but its limit is " +
+                           std::to_string(conditions.limit / kMebibyte) + " MiB; raise the limit, or lower " +
+                           setting);
+}
+
+}  // namespace
+
+MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& conditions) {
+  std::uint64_t fixed = kProgramBytes + card.threads * kThreadBytes;
+  std::uint64_t page_cache = 0;
+  std::uint64_t min_keys = 0;
+  std::uint64_t max_keys = 0;
+  if (card.file) {
+    // Reclaiming a segment copies one value at a time.
+    fixed += card.capacity / kCapacityPerSegmentByte + card.max_value_bytes;
+    if (!card.direct) page_cache = kPageCacheBytes;
+    if (conditions.file_in_memory) page_cache = card.capacity;
+    min_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(0);
+    max_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(card.capacity);
+  } else {
+    fixed += card.capacity + card.capacity / kValueOverheadDivisor;
+  }
+  const auto usable = conditions.limit - conditions.limit / kPageTableDivisor;
+  const auto min_traffic = std::max(kMinTrafficBytes, kMinTrafficValues * card.max_value_bytes);
+  const auto needed = fixed + page_cache + index_memory(min_keys) + min_traffic;
+  if (usable < needed) refuse_limit(card, conditions, needed);
+
+  const auto available = usable - fixed - page_cache;
+  const auto preferred = std::max({min_traffic, kPreferredTrafficBytes, available / 8});
+  const auto for_index = available - std::min(available, preferred);
+  MemoryPlan plan;
+  plan.max_keys = std::clamp(for_index / index_memory(1), min_keys, max_keys);
+  const auto traffic = available - index_memory(plan.max_keys);
+  plan.buffer_bytes = std::min(card.buffer_bytes, traffic / 2);
+
+  const auto for_connections = traffic - plan.buffer_bytes;
+  const auto queue_bytes = conditions.rdma ? kRdmaQueueBytes : 2 * SocketShare::kMinBufferBytes;
+  const auto fitting = for_connections / (kConnectionStateBytes + queue_bytes);
+  plan.max_connections = static_cast<std::uint32_t>(std::min<std::uint64_t>(card.max_connections, fitting));
+  plan.process.socket_bytes = for_connections - plan.max_connections * kConnectionStateBytes;
+  plan.process.heap_bytes = usable - page_cache - plan.process.socket_bytes - kProgramBytes;
+  return plan;
+}
+
+}  // namespace akv::softcard
