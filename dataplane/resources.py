@@ -19,7 +19,7 @@ from akv.v1 import plan_pb2
 from controlplane.base.cgroups import cgroup_limit, memory_limit
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
 from dataplane._native import BACKENDS, load_rdma_libraries
 
@@ -87,12 +87,12 @@ def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[s
 
 def memory_problems(config: GatewayConfig, root: Path = _ROOT) -> list[str]:
     limit = _memory_limit(config, root)
-    needed = _PROCESS_BYTES + _spdk_heap_bytes(config) + 2 * _SMALLEST_BUDGET
+    needed = _PROCESS_BYTES + _backend_bytes(config) + 2 * _SMALLEST_BUDGET
     if limit is None or limit >= needed:
         return []
     return [
-        f"memory_limit: the dataplane needs {needed // _MIB} MiB, but this setting or its cgroup allows "
-        f"{limit // _MIB} MiB; raise the limit"
+        f"memory_limit: the dataplane needs {math.ceil(needed / _MIB)} MiB, but this setting or its "
+        f"cgroup allows {limit // _MIB} MiB; raise the limit"
     ]
 
 
@@ -108,8 +108,7 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     limit = _memory_limit(config, root)
     if limit is None:
         return MemoryBudgets(shared, inline)
-    # SPDK's heap is in ordinary pages.
-    reserved = _PROCESS_BYTES + _spdk_heap_bytes(config)
+    reserved = _PROCESS_BYTES + _backend_bytes(config)
     available = limit - reserved
     # Hugepages do not count against the memory limit.
     ordinary = max(shared - config.hugepages_size, 0)
@@ -133,18 +132,18 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
         inline,
         page_tables=spare // 2,
         sockets=_MIN_SOCKET_BYTES + spare // 2,
-        heap=_IDLE_HEAP_BYTES + inline,
+        heap=_IDLE_HEAP_BYTES + _backend_bytes(config) + inline,
     )
 
 
-def _spdk_heap_bytes(config: GatewayConfig) -> int:
-    if config.storage_backend != "kv-spdk":
-        return 0
+def _backend_bytes(config: GatewayConfig) -> int:
+    """Return the memory for the queues to the cards. SPDK's heap is in ordinary pages."""
+    spdk = config.storage_backend == "kv-spdk"
+    cards = max(len({device.serial for device in config.storage_devices or []}), DEFAULT_CARD_LIMIT)
     # A cluster's card limit can be raised while this process runs, and RDMA pins all of SPDK's heap.
-    if config.cluster_hostname or _listed_rdma_cards(config):
-        return _initiator_bytes(config, MAX_CARD_LIMIT)
-    listed = len({device.serial for device in config.storage_devices or []})
-    return _initiator_bytes(config, max(listed, DEFAULT_CARD_LIMIT))
+    if config.cluster_hostname or (spdk and _listed_rdma_cards(config)):
+        cards = MAX_CARD_LIMIT
+    return _initiator_bytes(config, cards) if spdk else QUEUE_MEMORY_BYTES * cards * config.thread_pool_size
 
 
 def _initiator_bytes(config: GatewayConfig, cards: int) -> int:

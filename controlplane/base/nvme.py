@@ -23,6 +23,8 @@ DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT = 8, 64
 DEFAULT_DWPD = 3.0
 MIN_DWPD = 0.01
 MAX_DWPD = 100_000
+# The memory of one dataplane worker's queue to one card, with kv-nvme.
+QUEUE_MEMORY_BYTES = 384 << 10
 
 
 def is_serial(text: str) -> bool:

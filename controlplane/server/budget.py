@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 import psutil
 
 from controlplane.base.cgroups import cpu_limit, memory_limit
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, QUEUE_MEMORY_BYTES
 from controlplane.server.errors import ServerError
 
 _MIB = 1 << 20
@@ -23,7 +24,7 @@ _MIN_KEYS = 65536
 _MAX_KEYS = 1 << 31
 # `akv serve` itself, akv-gateway, and the commands that they run.
 _CONTROL_BYTES = 224 * _MIB
-# The dataplane without its arenas (dataplane/resources.py).
+# The dataplane without its arenas and queues (dataplane/resources.py).
 _DATAPLANE_BYTES = 256 * _MIB
 _MIN_SHARED_BYTES = 16 * _MIB
 # A card without its index, and its capacity per byte of segment state (softcard/cli/memory_plan.cpp).
@@ -93,7 +94,8 @@ def plan_budget(machine: Machine, capacities: Sequence[int], *, gateway: bool = 
     if not machine.memory_is_limited:
         return budget
 
-    dataplane_need = _DATAPLANE_BYTES + _MIN_SHARED_BYTES if gateway else 0
+    queues = budget.workers * max(len(capacities), DEFAULT_CARD_LIMIT)
+    dataplane_need = _DATAPLANE_BYTES + queues * QUEUE_MEMORY_BYTES + _MIN_SHARED_BYTES if gateway else 0
     needed = _CONTROL_BYTES + dataplane_need + sum(_card_need(size, _MIN_KEYS) for size in capacities)
     spare = machine.memory - needed
     if spare < 0:

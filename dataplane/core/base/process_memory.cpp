@@ -1,6 +1,8 @@
 #include "base/process_memory.hpp"
 
+#include <linux/tcp.h>
 #include <malloc.h>
+#include <netinet/in.h>
 #include <sys/socket.h>
 
 #include <algorithm>
@@ -17,6 +19,8 @@ namespace {
 constexpr std::uint64_t kBytesPerHeapCheck = std::uint64_t{8} << 20U;
 // What a gateway keeps in flight on one connection of a local network.
 constexpr std::uint64_t kAmpleBufferBytes = std::uint64_t{8} << 20U;
+// With fewer, the sender waits for delayed acknowledgements. It matters for the 64 KiB segments of loopback.
+constexpr std::uint64_t kMinSegmentsPerBuffer = 4;
 
 std::atomic<std::uint64_t> heap_limit{0};
 std::atomic<std::uint64_t> unchecked_bytes{0};
@@ -29,6 +33,12 @@ std::uint64_t anonymous_bytes() {
   std::uint64_t file_backed = 0;
   std::ifstream("/proc/self/statm") >> mapped >> resident >> file_backed;
   return (resident - file_backed) * page_size();
+}
+
+std::uint64_t max_segment_bytes(int socket) noexcept {
+  tcp_info info{};
+  socklen_t size = sizeof info;
+  return ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 ? info.tcpi_advmss : 0;
 }
 
 }  // namespace
@@ -63,7 +73,9 @@ void SocketShare::apply(int socket) noexcept {
   const auto bytes = std::clamp(part, kMinBufferBytes, kAmpleBufferBytes);
   if (bytes == buffer_bytes_) return;
   buffer_bytes_ = bytes;
-  const auto requested = static_cast<int>(bytes / 2);  // the kernel doubles it
+  // The kernel doubles the requested size.
+  const auto requested =
+      static_cast<int>(std::max(bytes, kMinSegmentsPerBuffer * max_segment_bytes(socket)) / 2);
   ::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &requested, sizeof requested);
   ::setsockopt(socket, SOL_SOCKET, SO_RCVBUF, &requested, sizeof requested);
 }

@@ -47,7 +47,7 @@ storage:
       requests: {cpu: 500m}
   exporter:
     resources:
-      requests: {cpu: 10m, memory: 64Mi}
+      requests: {cpu: 10m, memory: 96Mi}
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
@@ -112,7 +112,7 @@ gateway:
   dataplane:
     port: 9558  # probes
     env: []
-    # The memory request defaults to shared_memory_size plus 256 MiB.
+    # The memory request defaults to shared_memory_size plus 256 MiB and 24 MiB per worker.
     resources:
       requests: {cpu: "1"}
   # Also applies to the init containers.

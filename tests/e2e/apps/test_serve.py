@@ -1,4 +1,4 @@
-"""`akv serve` when it, its processes or its drives go away."""
+"""`akv serve` when it, its processes or its drives go away, and under a memory limit."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from pathlib import Path
 
 import akv_client
 import psutil
+import pytest
 from akv.v1 import cluster_pb2
 
 from clustercli.session import Output, Session
 from clustercli.target import Target
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
-from tests.support.procs import wait_until
+from tests.support.blocks import MIB, random_keys
+from tests.support.memory_cgroup import memory_cgroup
+from tests.support.procs import Program, python_module, wait_until
 
 
 def wait_hit(directory: Path) -> None:
@@ -52,3 +55,23 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
         hidden.rename(second)
         wait_until(lambda: not alarm_texts(short_path), "the card returns", START_TIMEOUT, every=0.5)
         wait_hit(short_path)
+
+
+@pytest.mark.root
+def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
+    drives = [str(short_path / name) for name in ("first", "second")]
+    serve = python_module(
+        "controlplane.apps.akv", "serve", "--dir", str(short_path), "--capacity=256M", *drives
+    )
+    keys = random_keys(4)
+    value = os.urandom(16 * MIB)
+    buffers = [bytearray(len(value)) for _ in keys]
+    with memory_cgroup(780 * MIB) as limited:
+        with Program([*limited, *serve], name="akv") as server:
+            server.wait_line("Ready", START_TIMEOUT)
+            socket = str(short_path / "gateway.sock")
+            with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
+                assert set(client.put(keys, [value] * len(keys))) == {akv_client.Status.OK}
+                client.get(keys, buffers)
+        wait_until(lambda: not processes_using(short_path), "the cgroup is empty")
+    assert all(buffer == value for buffer in buffers)

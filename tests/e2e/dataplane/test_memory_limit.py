@@ -20,7 +20,7 @@ from tests.support.softcard import Card
 
 pytestmark = pytest.mark.root
 
-LIMIT = 1024 * MIB
+LIMIT = 1048 * MIB  # exactly three arenas fit
 BLOCK = 2 * MIB
 ARENA = 256 * MIB
 
@@ -72,8 +72,8 @@ def test_default_settings_survive_more_load_than_fits(tmp_path: Path, launcher: 
 def test_page_tables_of_a_region_count_against_the_limit(tmp_path: Path, launcher: list[str]) -> None:
     with LimitedDataplane(tmp_path, launcher) as dataplane, dataplane.client(arena_bytes=MIB) as client:
         region = client.allocate(64 * MIB)
-        dataplane.wait_counter("region_bytes", len(region))
-        assert dataplane.counter("arena_bytes") >= MIB + 8 * len(region) // os.sysconf("SC_PAGE_SIZE")
+        dataplane.wait_counter("region_bytes", len(region.view))
+        assert dataplane.counter("arena_bytes") >= MIB + 8 * len(region.view) // os.sysconf("SC_PAGE_SIZE")
 
 
 def test_card_within_the_charts_request_serves_eight_gateways(

@@ -131,13 +131,20 @@ void run_controller(const Endpoint& card, std::mt19937& random) {
   for (const auto opcode : {store, retrieve, exist, store, remove, retrieve}) {
     submit_all(opcode);
     EXPECT_EQ(admin->call(nvme::make_abort(1, static_cast<std::uint8_t>(random()))), nvme::kSuccess);
-    for (auto& queue : queues) {
+    const auto complete_all = [opcode](HostQueue& queue) {
       for (unsigned i = 0; i < kDepth; ++i) {
         const auto status = queue.complete().status();
         const bool expected = status == (opcode == store ? nvme::kAbortRequested : nvme::kKvKeyDoesNotExist);
         EXPECT_TRUE(status == nvme::kSuccess || expected) << nvme::describe_status(status);
       }
-    }
+    };
+    // All at once, because a queue that is not served keeps its buffers from the others.
+    std::vector<std::future<void>> completions;
+    completions.reserve(queues.size());
+    for (auto& queue : queues)
+      completions.push_back(std::async(std::launch::async, complete_all, std::ref(queue)));
+    for (auto& completion : completions)
+      completion.get();
   }
   submit_all(random() % 2 == 0 ? store : retrieve);
   switch (random() % 3) {
@@ -185,6 +192,7 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
     config_.nqn = kCardNqn;
     config_.threads = kThreads;
     config_.buffer_bytes = 32 * std::uint64_t{kValueBytes};  // so that commands wait for other threads
+    config_.stall_timeout = std::chrono::minutes(30);
     if (GetParam()) {
       auto store = std::make_unique<FileStore>(spec(directory_.file()));
       file_workers_.emplace(*store, 2);

@@ -89,11 +89,11 @@ def test_shared_memory_is_capped_at_the_lowest_memory_limit(
         assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(8192 * MIB, 1024 * MIB)
         write(tmp_path / "sys/fs/cgroup" / file, 1024 * MIB)
         assert memory_budgets(GatewayConfig(), tmp_path) == MemoryBudgets(
-            768 * MIB, 128 * MIB, page_tables=0, sockets=32 * MIB, heap=192 * MIB
+            765 * MIB, 128 * MIB, page_tables=0, sockets=32 * MIB, heap=195 * MIB
         )
     event, inline = events
     assert inline["largest"] == 128 * MIB
-    assert (event["log_level"], event["configured"], event["capped"]) == ("warning", 8192 * MIB, 768 * MIB)
+    assert (event["log_level"], event["configured"], event["capped"]) == ("warning", 8192 * MIB, 765 * MIB)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_shared_memory_is_capped_at_the_lowest_memory_limit(
 def test_budgets_share_the_memory_limit(
     tmp_path: Path, limit: int, shared: int, hugepages: int, expected: tuple[int, int]
 ) -> None:
-    write(tmp_path / "sys/fs/cgroup/memory.max", limit * MIB)
+    write(tmp_path / "sys/fs/cgroup/memory.max", (limit + 3) * MIB)  # 3 MiB for queues
     config = GatewayConfig(shared_memory_size=shared * MIB, hugepages_size=hugepages * MIB)
     with capture_logs() as events:
         budgets = memory_budgets(config, tmp_path)
@@ -119,17 +119,17 @@ def test_budgets_share_the_memory_limit(
 
 
 def test_too_low_a_memory_limit_names_the_need(tmp_path: Path) -> None:
-    write(tmp_path / "sys/fs/cgroup/memory.max", 160 * MIB)
+    write(tmp_path / "sys/fs/cgroup/memory.max", 163 * MIB)
     assert memory_problems(GatewayConfig(), tmp_path) == []
-    (problem,) = memory_problems(GatewayConfig(memory_limit=159 * MIB), tmp_path)
-    assert "needs 160 MiB" in problem
+    (problem,) = memory_problems(GatewayConfig(memory_limit=162 * MIB), tmp_path)
+    assert "needs 163 MiB" in problem
 
 
 def test_spdk_heap_counts_against_the_memory_limit(tmp_path: Path) -> None:
     write(tmp_path / "sys/fs/cgroup/memory.max", 1024 * MIB)
     config = GatewayConfig(storage_backend="kv-spdk", thread_pool_size=4)
     assert memory_budgets(config, tmp_path) == MemoryBudgets(
-        640 * MIB, 128 * MIB, page_tables=0, sockets=32 * MIB, heap=192 * MIB
+        640 * MIB, 128 * MIB, page_tables=0, sockets=32 * MIB, heap=320 * MIB
     )
 
 

@@ -34,7 +34,7 @@ def test_processes_divide_a_memory_limit(memory: int, capacities: list[int], gat
 
 
 def test_too_low_a_memory_limit_names_the_need() -> None:
-    with pytest.raises(ServerError, match="needs 625 MiB"):
+    with pytest.raises(ServerError, match="needs 631 MiB"):
         plan_budget(Machine(8, 512 << 20, memory_is_limited=True), [10 << 30])
 
 

@@ -73,7 +73,7 @@ restartPolicy: Always
 {{- /* Engines outlive this pod, and so must the record of the namespaces that they have cleared. */}}
 {{- $env = prepend $env (dict "name" "AKV_CONFIG_STATE_DIR" "value" "/var/lib/akv-node") }}
 {{- end }}
-{{- $memoryMiB := add 256 (div (int64 .Values.gateway.config.shared_memory_size) 1048576) -}}
+{{- $memoryMiB := add 256 (mul 24 (.Values.gateway.config.thread_pool_size | default 1)) (div (int64 .Values.gateway.config.shared_memory_size) 1048576) -}}
 - name: akv-dataplane
   {{- include "akv.gateway.process" (list . "akv-dataplane" $values.port) | nindent 2 }}
   {{- with $env }}
