@@ -24,10 +24,10 @@ spdk:
 storage:
   enabled: false
   replicas: 3  # before lowering it, see "Scale the storage" in docs/deploy/kubernetes.md
+  dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
   # Kubernetes does not allow changing these three after the installation.
   cardsPerHost: 1
   capacityGiB: 10  # of each card, which has a volume of its own
-  dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
   persistence:
     storageClassName: ""
     volumeMode: Filesystem  # or Block
