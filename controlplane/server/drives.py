@@ -147,8 +147,8 @@ def _claim(paths: Sequence[Path], capacity: int | None, default: Path) -> list[D
     growing = [path for path, label in found.items() if capacity is not None and capacity > label.capacity]
     for path, label in found.items():
         if capacity is not None and capacity < label.capacity:
-            size = format_bytes(label.capacity)
-            log.warning("A card keeps its size, because shrinking would empty it", drive=str(path), size=size)
+            kept = format_bytes(label.capacity)
+            log.warning("A card keeps its size, because shrinking would empty it", drive=str(path), size=kept)
     sharers = Counter(path.parent.stat().st_dev for path in blank + growing if not path.is_block_device())
     labels = dict(found)
     for path in blank + growing:
