@@ -23,6 +23,7 @@ _BLOCK_BYTES = 3840
 # With its envelope, record header and table entry, a block nearly fills one of a segment's 4 KiB pages.
 _BYTES_ON_CARD = _BLOCK_BYTES + 64 + 64 + 44
 _MIN_BLOCKS_PER_CARD = 64
+_MIN_KEYS = 1024
 # A segment has room for two of the largest values, so the default would leave a small card only eight.
 _MAX_VALUE = "4K"
 # A busy machine must not cause misses.
@@ -107,7 +108,7 @@ def _workloads(options: Options) -> Iterator[tuple[str, Sequence[Prompt]]]:
 
 def _replay(prompts: Sequence[Prompt], blocks_per_card: int) -> _Outcome:
     capacity = blocks_per_card * _BYTES_ON_CARD
-    options = ("--max-value", _MAX_VALUE, "--max-keys", str(2 * blocks_per_card))
+    options = ("--max-value", _MAX_VALUE, "--max-keys", str(max(2 * blocks_per_card, _MIN_KEYS)))
     with LocalCluster(cards=0, gateways=0, persistent=True, settings=_SETTINGS) as cluster:
         for _ in range(_CARDS):
             cluster.add_card(capacity, options=options)
