@@ -168,7 +168,8 @@ def test_clients_store_and_load_through_the_installed_gateway(
 def test_command_has_help_and_version(installed: Path, name: str) -> None:
     usage = run([installed / name, "--help"], installed.parent)
     assert usage.returncode == 0, usage.stderr
-    assert "usage" in usage.stdout.lower()
+    # Newer releases of CLI11 print the synopsis without a heading.
+    assert "usage" in usage.stdout.lower() or f"{name} [OPTIONS]" in usage.stdout
     assert len(usage.stdout.splitlines()) > 3
     version = run([installed / name, "--version"], installed.parent)
     assert version.returncode == 0, version.stderr

@@ -41,8 +41,8 @@ struct Budgets {
   std::shared_ptr<arena::Budget> hugepages;
   std::shared_ptr<arena::Budget> inline_memory;
   std::shared_ptr<arena::Budget> regions;
-  // Counts.
   std::shared_ptr<arena::Budget> page_tables;
+  // Counts.
   std::shared_ptr<arena::Budget> mappings;       // arenas and regions, until they are unmapped
   std::shared_ptr<arena::Budget> session_slots;  // sessions and rejected descriptors, until they are closed
   std::shared_ptr<arena::Budget> request_keys;

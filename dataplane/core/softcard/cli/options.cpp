@@ -8,6 +8,7 @@
 #include <charconv>
 #include <limits>
 #include <stdexcept>
+
 #include "softcard/cli/cgroup.hpp"
 
 namespace akv::softcard {
