@@ -172,7 +172,8 @@ class Run {
       reactor_.run_once(std::chrono::milliseconds(1));
     check(target_.connections() == 0, "no leaked connection");
     check(target_.controllers() == 0, "no leaked controller");
-    check(target_.budget().used() == 0, "no leaked receive budget");
+    const auto& [reads, transfers, capsules] = target_.budgets();
+    check(reads.used() + transfers.used() + capsules.used() == 0, "no leaked buffer memory");
     check(store_.stats().bytes <= config_.capacity, "the store is within its capacity");
   }
 
