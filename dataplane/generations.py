@@ -177,7 +177,7 @@ class GenerationStore:
         if not marked and not self._path.exists():
             return _State(clears={})
         try:
-            state = _State.model_validate_json(self._path.read_bytes())
+            state = _decode(self._path.read_bytes())
         except (OSError, ValueError):
             effect = "every namespace starts empty on this gateway" if marked else "no clear was lost"
             log.warning("namespace_generations_damaged", file=str(self._path), effect=effect)
@@ -188,7 +188,7 @@ class GenerationStore:
         return state
 
     def _write(self, state: _State) -> None:
-        write_atomically(self._path, state.model_dump_json(), 0o600)
+        write_atomically(self._path, _encode(state), 0o600)
         if state.has_local_clears:
             write_atomically(self._marker, "", 0o600)
         else:
@@ -211,6 +211,23 @@ class GenerationStore:
         else:
             self._failing = False
             self._table.set_saved(number)
+
+
+def _checksum(document: bytes) -> bytes:
+    return blake2b(document, digest_size=16).hexdigest().encode()
+
+
+def _encode(state: _State) -> bytes:
+    """Return a line of JSON and one with its checksum. A flipped bit in a name would undo a clear."""
+    document = state.model_dump_json().encode()
+    return b"%s\n%s\n" % (document, _checksum(document))
+
+
+def _decode(content: bytes) -> _State:
+    document, checksum = content.splitlines()
+    if checksum != _checksum(document):
+        raise ValueError("wrong checksum")
+    return _State.model_validate_json(document)
 
 
 def _forgotten_clears(old: _State, new: _State) -> set[str]:

@@ -104,6 +104,15 @@ async def test_lost_clears_keep_each_namespace_private_until_the_cluster_clears_
     assert {name: restarted.table.generation(name) for name in "ab"} == private | {"a": SECOND}
 
 
+@pytest.mark.usefixtures("gateway")
+async def test_a_flipped_bit_revives_nothing(tmp_path: Path) -> None:
+    file = tmp_path / GENERATIONS_FILE
+    file.write_bytes(file.read_bytes().replace(b'"a":', b'"c":'))
+    restarted = Gateway(tmp_path)
+    await restarted.read(11, a=FIRST)
+    assert restarted.table.generation("a") not in {"", FIRST}
+
+
 async def test_damage_costs_nothing_once_the_cluster_has_every_clear(
     gateway: Gateway, tmp_path: Path
 ) -> None:
