@@ -79,6 +79,14 @@ class TestKill:
             assert "id xdp0 belongs to the running card xdp0" in again.stderr
             assert [entry["serial"] for entry in list_cards(tmp_path)] == ["L0P0"]
 
+    def test_state_dir_option_overrides_the_environment(
+        self, tmp_path: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("AKV_SOFTCARD_STATE_DIR", str(tmp_path / "elsewhere"))
+        with Card(tmp_path, loopback_net.host(1)) as card:
+            assert [entry["state"] for entry in list_cards(tmp_path)] == ["running"]
+            assert card.stats()["state"] == "running"
+
     def test_suspended_card_is_listed_as_running(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
         with Card(tmp_path, loopback_net.host(1)) as card:
             card.suspend()

@@ -346,7 +346,9 @@ int main(int argc, char** argv) {
   std::string command;
   std::vector<std::string> words;
   auto& ctl = *app.add_subcommand("ctl", "Show statistics, stop a card or inject faults");
-  add_state_dir(ctl, state_dir);
+  // CLI11 applies the environment to every subcommand, which would overwrite a shared variable.
+  std::string ctl_state_dir{kDefaultStateDir};
+  add_state_dir(ctl, ctl_state_dir);
   ctl.add_option("--id", id, "Card ID")->required();
   ctl.add_option("command", command, "stats, stop or fault")
       ->required()
@@ -359,6 +361,6 @@ int main(int argc, char** argv) {
     return app.exit(error) == 0 ? 0 : kUsageError;
   }
   if (list.parsed()) return run([&] { print_cards(state_dir, json); });
-  if (ctl.parsed()) return run([&] { control_card(state_dir, id, control_line(command, words)); });
+  if (ctl.parsed()) return run([&] { control_card(ctl_state_dir, id, control_line(command, words)); });
   return run([&] { serve_or_explain(to_options(serve)); });
 }
