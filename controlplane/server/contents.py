@@ -111,12 +111,15 @@ def require_no_signature(path: Path) -> None:
         raise _foreign_data(path, f"signature: {', '.join(signatures)}")
 
 
-def require_blank(path: Path) -> None:
-    """Raise ServerError unless a file, or the ends and samples of a device, hold only zeros."""
+def require_blank(path: Path, start: int = 0) -> None:
+    """Raise ServerError unless a file, or the ends and samples of a device, are zero from `start` on."""
     size = size_of(path)
     with path.open("rb") as drive:
         descriptor = drive.fileno()
-        offsets = sample_offsets(size) if path.is_block_device() else _allocated_offsets(descriptor)
+        if path.is_block_device():
+            offsets: Iterator[int] = (start + offset for offset in sample_offsets(size - start))
+        else:
+            offsets = _allocated_offsets(descriptor, start)
         next_progress = Deadline(_PROGRESS_SECONDS)
         for offset in offsets:
             if next_progress.expired:
@@ -137,10 +140,10 @@ def sample_offsets(size: int) -> list[int]:
     return sorted({*chunks[:end], *chunks[::stride], *chunks[-end:]})
 
 
-def _allocated_offsets(descriptor: int) -> Iterator[int]:
+def _allocated_offsets(descriptor: int, start: int) -> Iterator[int]:
     # Read-ahead would turn the preallocated rest of the file into data.
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
-    offset = 0
+    offset = start
     while True:
         try:
             offset = os.lseek(descriptor, offset, os.SEEK_DATA)

@@ -154,6 +154,7 @@ def _claim(paths: Sequence[Path], capacity: int | None, default: Path) -> list[D
     for path in blank + growing:
         size = _new_capacity(path, capacity, sharers[path.parent.stat().st_dev], is_default=path == default)
         if path in growing:
+            contents.require_blank(path, start=found[path].capacity)
             labels[path] = replace(found[path], capacity=size)
         else:
             # The serial must stay unique in any cluster that the server joins later.

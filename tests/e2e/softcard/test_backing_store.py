@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.server.drives import choose_drives
+from controlplane.server.errors import ServerError
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host
@@ -199,6 +201,26 @@ class TestDevice:
             with again as card, card.host() as host:
                 assert host.queue().retrieve(b"key", len(VALUE)).data == VALUE
                 assert card.events("store_recovered")
+
+    def test_grows_only_into_blank_space(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
+        image = tmp_path / "image"
+        with image.open("wb") as stream:
+            stream.truncate(64 * MIB)
+            stream.seek(50 * MIB)
+            stream.write(b"another volume")
+        with LoopDevice(image) as device:
+            for wanted, expected in [(32, 32), (16, 16), (48, 48), (64, 48)]:
+                extra = ("--file", device, "--direct")
+                card = Card(tmp_path / "cards", loopback_net.host(1), capacity=f"{wanted}M", extra=extra)
+                with card, card.host() as host:
+                    assert card.stats()["capacity"] == expected * MIB
+                    queue = host.queue()
+                    for number in range(2 * wanted):
+                        assert queue.store(b"k%d" % number, VALUE * 8).status == 0
+            assert card.events("capacity_unavailable")
+            with pytest.raises(ServerError, match="other data"):
+                choose_drives([Path(device)], 64 * MIB, tmp_path)
+        assert image.read_bytes()[50 * MIB :].rstrip(b"\0") == b"another volume"
 
     def test_rejects_non_blank_device(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
         image = tmp_path / "image"

@@ -69,7 +69,7 @@ class ChangedCard : public FileModes {
     const auto actual = reason_to_format(found, fs::file_size(card.path), card).value_or("none");
     EXPECT_NE(actual.find(reason), std::string::npos) << actual;
     EXPECT_EQ(FileStore(card).stats().keys, 0U);
-    EXPECT_EQ(fs::file_size(card.path), plan_layout(card).file_bytes());
+    EXPECT_LE(fs::file_size(card.path), card.capacity);
     fill();
     expect_kept();
   }
@@ -112,6 +112,20 @@ TEST_P(ChangedCard, KeepsItsSizeIfTheDriveIsTooSmall) {
   expect_kept();
   EXPECT_EQ(FileStore(card).stats().capacity, size);
   EXPECT_EQ(fs::file_size(card.path), size);
+}
+
+TEST_P(ChangedCard, LeavesDataBehindItAlone) {
+  write_at(card.path, 700 * kKiB, "other data");
+  card.capacity = 1024 * kKiB;
+  expect_kept();
+  fill();
+  EXPECT_EQ(before.capacity, 512 * kKiB);
+  for (const std::uint64_t capacity : {300 * kKiB, 700 * kKiB}) {
+    card.capacity = capacity;
+    fill();
+    EXPECT_EQ(before.capacity, capacity);
+  }
+  EXPECT_EQ(read_at(card.path, 700 * kKiB, 10), "other data");
 }
 
 TEST_P(ChangedCard, ShrinkingEmptiesItForGood) {

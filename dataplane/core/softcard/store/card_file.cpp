@@ -12,6 +12,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cerrno>
 #include <chrono>
 #include <cstring>
@@ -29,7 +30,9 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::chrono::milliseconds kMaxLockPause{1024};
-constexpr std::size_t kBlankBytes = std::size_t{1} << 20U;  // must be zero before a block device is formatted
+// Must be zero before a block device is formatted. Partition tables and superblocks are there.
+constexpr std::uint64_t kBlankBytes = std::uint64_t{1} << 20U;
+constexpr std::uint64_t kMaxBlankSamples = 16384;
 
 [[noreturn]] void fail_errno(const std::filesystem::path& path, const char* what) {
   throw std::system_error(errno, std::generic_category(), std::string(what) + " " + path.string());
@@ -113,7 +116,7 @@ void CardFile::load(const CardFileSpec& spec, std::uint64_t size) {
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
   if (::pread(fd_.get(), block.data(), block.size(), 0) < 0) fail_errno(spec.path, "cannot read file");
   // An all-zero file is new or was interrupted during creation, which writes the superblock last.
-  if (all_zero(block) && is_blank(size)) return format(spec, size);
+  if (all_zero(block) && is_blank(0, device_ ? std::min(kBlankBytes, size) : size)) return format(spec, size);
   const auto found = nvme::read_wire<Superblock>(block);
   // fdisk and mkswap keep the first bytes of a drive, and write behind them.
   if (found.magic != kFileMagic || !all_zero(std::span(block).subspan(kLabelBytes)))
@@ -127,20 +130,13 @@ void CardFile::load(const CardFileSpec& spec, std::uint64_t size) {
 
 // Makes the card's own file serve `spec`. A cache that is too small or empty is better than none.
 void CardFile::adopt(const Superblock& found, CardFileSpec spec, std::uint64_t size) {
-  const auto wanted = reason_to_format(found, size, spec) ? plan_layout(spec) : extend_layout(found, spec);
-  if (const int error = wanted.file_bytes() > size ? preallocate(wanted.file_bytes(), size) : 0; error != 0) {
-    log_event(Level::error, "capacity_unavailable",
-              {{"wanted", spec.capacity},
-               {"capacity", size},
-               {"reason", std::generic_category().message(error)},
-               {"fix", "enlarge the drive or volume and restart the card, or lower --capacity"}});
-    spec.capacity = size;
-  }
+  // A damaged superblock does not tell where the card ends.
+  const auto owned = std::min(size, found.crc == superblock_crc(found) ? found.capacity : spec.capacity);
+  spec.capacity = available_capacity(found, spec, owned, size);
   if (const auto reason = reason_to_format(found, size, spec)) {
     log_event(Level::warning, "store_reformatted", {{"path", spec.path.string()}, {"reason", *reason}});
     format(spec, size_of(spec));
-    if (!device_ && ::ftruncate(fd_.get(), static_cast<off_t>(superblock_.file_bytes())) != 0)
-      fail_errno(spec.path, "cannot shrink file");
+    if (spec.capacity < owned) release_tail(owned, size);
     return;
   }
   superblock_ = extend_layout(found, spec);
@@ -153,6 +149,41 @@ void CardFile::adopt(const Superblock& found, CardFileSpec spec, std::uint64_t s
   if (superblock_.capacity == found.capacity && superblock_.max_value_bytes == found.max_value_bytes) return;
   write_superblock(spec);
   log_event(Level::info, "store_resized", {{"from", found.capacity}, {"to", superblock_.capacity}});
+}
+
+// Claims the space that `spec` needs beyond the card's first `owned` bytes. Returns `owned` if that fails.
+std::uint64_t CardFile::available_capacity(const Superblock& found, const CardFileSpec& spec,
+                                           std::uint64_t owned, std::uint64_t size) {
+  const auto keep_size = [&](const std::string& reason, const std::string& fix) {
+    log_event(Level::error, "capacity_unavailable",
+              {{"wanted", spec.capacity},
+               {"capacity", owned},
+               {"reason", reason},
+               {"fix", fix + " and restart the card, or lower --capacity"}});
+    return owned;
+  };
+  const auto first_unowned = round_up(owned, kDirectAlign);
+  if (!is_blank(first_unowned, std::min(size, spec.capacity))) {
+    return keep_size("other data lies behind the card",
+                     "if nobody needs it, zero the drive from byte " + std::to_string(first_unowned) + " on");
+  }
+  const auto wanted = reason_to_format(found, size, spec) ? plan_layout(spec) : extend_layout(found, spec);
+  const int error = wanted.file_bytes() > owned ? preallocate(wanted.file_bytes(), size) : 0;
+  if (error != 0) return keep_size(std::generic_category().message(error), "enlarge the drive or volume");
+  return spec.capacity;
+}
+
+// Frees and zeroes what a shrunken card no longer uses of its `owned` bytes, so that it can grow again.
+void CardFile::release_tail(std::uint64_t owned, std::uint64_t size) {
+  const auto begin = static_cast<off_t>(superblock_.file_bytes());
+  const auto length = static_cast<off_t>(owned / kDirectAlign * kDirectAlign) - begin;
+  int result = 0;
+  if (!device_ && owned == size) {
+    result = ::ftruncate(fd_.get(), begin);
+  } else if (length > 0) {
+    result = ::fallocate(fd_.get(), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, begin, length);
+  }
+  if (result != 0) log_event(Level::warning, "space_not_released", {{"errno", errno}});
 }
 
 // The new salt invalidates whatever an earlier format left behind.
@@ -187,22 +218,24 @@ void CardFile::write_superblock(const CardFileSpec& spec) {
     fail_errno(spec.path, "cannot write file");
 }
 
-// Guards against overwriting other data that starts with zeros, such as a disk image. Files are checked in
-// full. Block devices are checked only at the start, where partition tables and superblocks are.
-bool CardFile::is_blank(std::uint64_t size) const {
-  constexpr std::size_t chunk_bytes = std::size_t{64} << 10U;
+// Returns true if the range from an aligned `begin` holds only zeros. Files are read in full. More than 1 GiB
+// of a block device is sampled at round offsets, where partitions and volumes tend to start.
+bool CardFile::is_blank(std::uint64_t begin, std::uint64_t end) const {
+  if (begin >= end) return true;
+  constexpr std::uint64_t chunk_bytes = std::uint64_t{64} << 10U;
   const auto chunk = allocate_aligned(chunk_bytes);
-  std::uint64_t offset = 0;
-  while (offset < (device_ ? std::min<std::uint64_t>(kBlankBytes, size) : size)) {
+  const auto stride = std::max(chunk_bytes, device_ ? std::bit_ceil((end - begin) / kMaxBlankSamples) : 0);
+  for (std::uint64_t offset = begin; offset < end; offset = round_up(offset + 1, stride)) {
     if (!device_) {
       const auto data = ::lseek(fd_.get(), static_cast<off_t>(offset), SEEK_DATA);
       if (data < 0) return errno == ENXIO;  // only holes remain
       offset = static_cast<std::uint64_t>(data) / kDirectAlign * kDirectAlign;
+      if (offset >= end) break;
     }
     const auto bytes_read = ::pread(fd_.get(), chunk.get(), chunk_bytes, static_cast<off_t>(offset));
     if (bytes_read <= 0) return false;
-    if (!all_zero({chunk.get(), static_cast<std::size_t>(bytes_read)})) return false;
-    offset += static_cast<std::uint64_t>(bytes_read);
+    if (!all_zero({chunk.get(), std::min(static_cast<std::uint64_t>(bytes_read), end - offset)}))
+      return false;
   }
   return true;
 }

@@ -103,10 +103,13 @@ class CardFile {
   [[nodiscard]] std::uint64_t size_of(const CardFileSpec& spec);
   void load(const CardFileSpec& spec, std::uint64_t size);
   void adopt(const Superblock& found, CardFileSpec spec, std::uint64_t size);
+  [[nodiscard]] std::uint64_t available_capacity(const Superblock& found, const CardFileSpec& spec,
+                                                 std::uint64_t owned, std::uint64_t size);
+  void release_tail(std::uint64_t owned, std::uint64_t size);
   void format(const CardFileSpec& spec, std::uint64_t size);
   [[nodiscard]] int preallocate(std::uint64_t bytes, std::uint64_t size) noexcept;
   void write_superblock(const CardFileSpec& spec);
-  [[nodiscard]] bool is_blank(std::uint64_t size) const;
+  [[nodiscard]] bool is_blank(std::uint64_t begin, std::uint64_t end) const;
   [[nodiscard]] std::optional<Fault> take_fault(FaultOp op) const noexcept;
   [[nodiscard]] bool transfer_test_block(FaultOp op, std::uint64_t round, void* block) const noexcept;
   template <typename Io>
