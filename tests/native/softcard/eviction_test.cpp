@@ -302,11 +302,8 @@ INSTANTIATE_TEST_SUITE_P(Stores, FullStore,
                                          std::tuple(Backing::file_with_few_keys, 65'536U)));
 
 TEST_P(FullStore, KeepsItsPropertiesUnderChurn) {
-  // With eight segments, reclaim has little choice and gets near its worst case: half of the log is garbage.
-  const bool few_segments = std::get<1>(GetParam()) > 4096;
-  const std::uint64_t min_bytes = few_segments ? kCapacity / 3 : kCapacity / 2;
-  const std::uint64_t min_keys = few_segments ? 140 : 200;
-  const std::uint64_t max_amplification_percent = few_segments ? 200 : 130;
+  const bool short_log = std::get<1>(GetParam()) > 4096;
+  const std::uint64_t max_amplification_percent = short_log ? 500 : 130;
   Chain quiet;
   Chain hot;
   serve(quiet, 40, 3);
@@ -321,7 +318,7 @@ TEST_P(FullStore, KeepsItsPropertiesUnderChurn) {
     ASSERT_EQ(usable(), stats.keys);
     ASSERT_TRUE(whole(quiet)) << "a namespace under its fair share";
     ASSERT_LE(stats.bytes, kCapacity);
-    ASSERT_TRUE(backing() == Backing::file_with_few_keys ? stats.keys > min_keys : stats.bytes > min_bytes);
+    ASSERT_TRUE(backing() == Backing::file_with_few_keys ? stats.keys > 200 : stats.bytes > kCapacity / 2);
     ASSERT_LE(stats.index_bytes, 32 * kKiB + 220 * stats.keys);
     ASSERT_LE(100 * stats.file_bytes_written, max_amplification_percent * stored_bytes);
   }

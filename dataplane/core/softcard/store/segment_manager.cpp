@@ -22,6 +22,9 @@ constexpr double kCopyBurst = 0.125;
 // used up. A hard budget would empty the whole card whenever every segment holds some hot values.
 constexpr double kMaxGarbageWithBudget = 0.25;
 constexpr double kMaxGarbageWithoutBudget = 0.5;
+// In a log this short, a segment empties only after most of the card, fair shares included, is evicted.
+constexpr std::size_t kShortLogSegments = 8;
+constexpr double kMaxGarbageInShortLog = 0.2;
 // Stores wait while reclaim evicts, so a large card must approach that limit in steps.
 constexpr std::uint64_t kMaxEvictedSegments = 16;
 
@@ -157,13 +160,16 @@ std::vector<std::uint32_t> SegmentManager::plan_compaction() const {
 // do for data that is never reused, going on empties it for free. The more they scatter, the more is copied.
 bool SegmentManager::worth_copying(const Segment& emptiest) const noexcept {
   const auto garbage = record_bytes_ - live_bytes_;
-  const double max_garbage =
-      std::lerp(kMaxGarbageWithoutBudget, kMaxGarbageWithBudget, copy_credit_ / max_copy_credit_);
-  const bool evicted_enough = fraction_of(garbage, record_bytes_) > max_garbage ||
+  const bool evicted_enough = fraction_of(garbage, record_bytes_) > max_garbage() ||
                               retired_bytes_ >= kMaxEvictedSegments * segment_bytes_;
   if (evicted_enough) return true;
   return fraction_of(emptiest.live_bytes, emptiest.info.record_bytes) <=
          kMaxCopyRatio * garbage_beside(emptiest);
+}
+
+double SegmentManager::max_garbage() const noexcept {
+  if (closed_.size() < kShortLogSegments) return kMaxGarbageInShortLog;
+  return std::lerp(kMaxGarbageWithoutBudget, kMaxGarbageWithBudget, copy_credit_ / max_copy_credit_);
 }
 
 // Returns the fraction of garbage in all other segments.

@@ -74,6 +74,7 @@ class SegmentManager {
   template <typename Change>
   void update(std::uint32_t segment, const Change& change) noexcept;
   [[nodiscard]] bool worth_copying(const Segment& emptiest) const noexcept;
+  [[nodiscard]] double max_garbage() const noexcept;
   [[nodiscard]] double garbage_beside(const Segment& segment) const noexcept;
 
   const std::uint64_t segment_bytes_;
