@@ -149,11 +149,12 @@ def test_second_instance_is_refused(pod: Pod, records: ClusterRecords, dataplane
         pod.program = first
 
 
-def test_corrupt_pin_is_refused(pod: Pod) -> None:
-    (pod.directory / "cluster_uuid").write_text("rubbish")
+def test_corrupt_pin_is_replaced(pod: Pod, records: ClusterRecords) -> None:
+    pin = pod.directory / "cluster_uuid"
+    pin.write_text("rubbish")
     program = pod.start()
-    assert program.wait_exit() == 3
-    assert "remove it to pin the cluster that answers next" in program.tail()
+    program.wait_event("Cluster pin is damaged")
+    assert program.wait_event("Cluster pinned")["cluster_uuid"] == pin.read_text().strip()
 
 
 def test_unreadable_record_removes_no_card(

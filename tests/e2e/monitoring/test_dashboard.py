@@ -69,13 +69,16 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
                 visible = "rate(xkv_gateway_namespace_hits_total[5m]) > 0"
                 return is_ready(address) and bool(query(address, visible))
 
+            def has_data_with_traffic(expression: str) -> bool:
+                send_traffic()  # each chat goes to one card, and a ratio needs traffic on both
+                return has_data(address, expression)
+
             store_blocks(client, 160, 1 << 20)  # more than the cards hold, so that they evict
             wait_until(traffic_is_visible, "Prometheus sees the traffic", START_TIMEOUT, every=0.5)
-            send_traffic()  # the first scrape may have come after the last put and lookup
             scrape_checked(target)
             # A card reports its fill later than the traffic, and each rate needs two samples of its own.
             for expression in dashboard_queries():
-                wait_until(partial(has_data, address, expression), expression, every=0.5)
+                wait_until(partial(has_data_with_traffic, expression), expression, every=0.5)
 
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
             # It exists only during a fault. tests/unit/gateway/test_status.py covers it.
