@@ -3,6 +3,7 @@
 
 #include <cstdint>
 
+#include "nvme/command.hpp"
 #include "softcard/common/value.hpp"
 
 namespace akv::softcard {
