@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from controlplane.base.nvme import DEFAULT_DWPD
+
 # Cautious figures for a full file card under chat or agent traffic, from docs/design/eviction.md.
 WRITE_AMPLIFICATION = 1.2
 LIVE_SHARE = 0.85
@@ -26,7 +28,7 @@ class Drive:
         bytes_per_s: The sustained sum of its reads and writes, or the speed of its link if that is lower.
     """
 
-    dwpd: float = 3
+    dwpd: float = DEFAULT_DWPD
     size_bytes: int = 3840 * 10**9
     bytes_per_s: float = 3e9
 

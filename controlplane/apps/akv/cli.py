@@ -199,7 +199,7 @@ def _add_size_options(command: argparse.ArgumentParser) -> None:
         type=_rate,
         default=Drive.dwpd,
         metavar="N",
-        help="rated drive writes per day (default: %(default)s)",
+        help="rated drive writes per day (default: %(default)g)",
     )
     drive.add_argument(
         "--drive-size",

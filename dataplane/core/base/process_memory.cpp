@@ -17,7 +17,7 @@ namespace akv {
 namespace {
 
 constexpr std::uint64_t kBytesPerHeapCheck = std::uint64_t{8} << 20U;
-// What a gateway keeps in flight on one connection of a local network.
+// The bytes that a gateway keeps in flight on one connection of a local network.
 constexpr std::uint64_t kAmpleBufferBytes = std::uint64_t{8} << 20U;
 // With fewer, the sender waits for delayed acknowledgements. It matters for the 64 KiB segments of loopback.
 constexpr std::uint64_t kMinSegmentsPerBuffer = 4;

@@ -1,4 +1,4 @@
-// What a file card knows about its records without I/O: where they are, and which to evict.
+// The locations and the eviction order of a file card's records. Free of I/O.
 #pragma once
 
 #include <chrono>
