@@ -6,6 +6,8 @@ from typing import Literal
 LATENCY_BOUNDS: list[float]
 # The monotonic entries of `Dataplane.counters`. The others are gauges.
 COUNTER_NAMES: list[str]
+# The version of the protocol between clients and the gateway.
+WIRE_VERSION: int
 # Descriptions of the per-card metrics by name (dataplane/core/card/card_metrics.hpp).
 CARD_METRIC_HELP: dict[str, str]
 # The storage backends in this build.
@@ -94,6 +96,12 @@ class NamespaceTable:
     @property
     def clear_fd(self) -> int: ...
 
+class IncompatibleClient:
+    @property
+    def namespace(self) -> str: ...
+    @property
+    def version(self) -> int: ...
+
 class Dataplane:
     """Listeners, workers and cards. Call `start` and `stop` once each."""
 
@@ -132,6 +140,9 @@ class Dataplane:
     def latency(self) -> list[LatencySnapshot]: ...
     def namespace_metrics(self) -> dict[bytes, tuple[dict[str, int], list[int]]]:
         """Counters and lookup latency of the first 64 namespaces. Later ones are summed under `__other__`."""
+
+    def incompatible_clients(self) -> list[IncompatibleClient]:
+        """Clients refused for their protocol version in the last minute: one each of up to 8 namespaces."""
 
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""

@@ -83,6 +83,9 @@ class Dataplane {
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> namespace_metrics() const {
     return shared_.namespace_metrics.snapshot();
   }
+  [[nodiscard]] std::vector<IncompatibleClient> incompatible_clients() const {
+    return shared_.incompatible_clients.recent(monotonic_now());
+  }
   // Deletes some of a card's keys and returns their number. If there are none, puts the card into service.
   // Throws std::runtime_error if the card or a worker fails.
   std::size_t erase_some(const std::string& serial);

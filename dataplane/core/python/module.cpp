@@ -272,6 +272,10 @@ void bind_metrics(nb::module_& module) {
 }
 
 void bind_dataplane(nb::module_& module) {
+  module.attr("WIRE_VERSION") = gateway::wire::kVersion;
+  nb::class_<gateway::IncompatibleClient>(module, "IncompatibleClient")
+      .def_ro("namespace", &gateway::IncompatibleClient::namespace_name)
+      .def_ro("version", &gateway::IncompatibleClient::version);
   nb::class_<Dataplane>(module, "Dataplane")
       .def("__init__", &make_dataplane, "settings"_a)
       .def("start", &Dataplane::start, nb::call_guard<nb::gil_scoped_release>())
@@ -282,6 +286,7 @@ void bind_dataplane(nb::module_& module) {
       .def("counters", &counters)
       .def("latency", &Dataplane::latency)
       .def("namespace_metrics", &namespace_metrics)
+      .def("incompatible_clients", &Dataplane::incompatible_clients)
       .def("set_secrets", &set_secrets, "secrets"_a)
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())

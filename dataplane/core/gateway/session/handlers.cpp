@@ -148,6 +148,9 @@ void Session::handle_hello(const Frame& frame) {
       refuse(frame.header, outcome.status, outcome.text);
       return begin_closing();
     default:
+      context_.shared.incompatible_clients.record({.namespace_name = hello.namespace_name,
+                                                   .version = hello.version_max,
+                                                   .refused_at = context_.reactor.now()});
       return fail_stream(outcome.text, request_id, outcome.status);
   }
 }

@@ -18,6 +18,20 @@ std::shared_ptr<const Secrets> SecretStore::current() const {
   return current_;
 }
 
+void IncompatibleClients::record(IncompatibleClient client) {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(clients_, [&](const auto& other) { return other.namespace_name == client.namespace_name; });
+  if (clients_.size() == kMaxEntries) clients_.erase(clients_.begin());
+  clients_.push_back(std::move(client));
+}
+
+std::vector<IncompatibleClient> IncompatibleClients::recent(TimePoint now) const {
+  const std::lock_guard lock(mutex_);
+  auto clients = clients_;
+  std::erase_if(clients, [now](const auto& client) { return now - client.refused_at > kLifetime; });
+  return clients;
+}
+
 SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
                          std::size_t workers)
     : Budgets{.arena = arena::Budget::make(memory_bytes),

@@ -2,6 +2,8 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
+#include <cstddef>
 #include <cstdint>
 #include <map>
 #include <memory>
@@ -11,6 +13,7 @@
 #include <vector>
 
 #include "arena/budget.hpp"
+#include "base/clock.hpp"
 #include "base/unique_fd.hpp"
 #include "gateway/io/generations.hpp"
 #include "gateway/placement/policy.hpp"
@@ -32,6 +35,27 @@ class SecretStore {
  private:
   mutable std::mutex mutex_;
   std::shared_ptr<const Secrets> current_;
+};
+
+// A client that offered no protocol version of this gateway. Its namespace is not authenticated.
+struct IncompatibleClient {
+  std::string namespace_name;
+  std::uint16_t version{0};  // the newest that it offered
+  TimePoint refused_at;
+};
+
+// The latest refusal in each of a few namespaces, for the status.
+class IncompatibleClients {
+ public:
+  static constexpr std::size_t kMaxEntries = 8;
+  static constexpr std::chrono::seconds kLifetime{60};  // longer than a client waits to reconnect
+
+  void record(IncompatibleClient client);
+  [[nodiscard]] std::vector<IncompatibleClient> recent(TimePoint now) const;
+
+ private:
+  mutable std::mutex mutex_;
+  std::vector<IncompatibleClient> clients_;  // oldest first
 };
 
 // Everything that sessions can exhaust.
@@ -65,6 +89,7 @@ struct SharedState : Budgets {
   Generations generations;
   LocationHints hints;
   NamespaceTable namespaces;
+  IncompatibleClients incompatible_clients;
   std::vector<Counters> counters;  // per worker
   RequestLatency latency;
   NamespaceMetrics namespace_metrics;
