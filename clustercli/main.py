@@ -19,6 +19,7 @@ from clustercli.commands import (
     cluster,
     dashboard,
     diagnostics,
+    drain,
     engines,
     fabric,
     models,
@@ -37,6 +38,7 @@ GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # In the order in which --help lists them.
 COMMAND_MODULES = (
     cluster,
+    drain,
     cards,
     namespaces,
     stats,

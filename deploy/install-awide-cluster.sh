@@ -40,6 +40,7 @@ capacity=
 dwpd=
 group=
 card_secret=
+drain_seconds=120
 cluster=0
 new_secret=
 gateway_ends=0
@@ -65,6 +66,7 @@ cluster. Without drives, those of the last installation are kept.
   --address ADDRESS      IP address to listen on and advertise (default: 127.0.0.1)
   --witness              a host without cards: run the witness exporter instead of the card exporter
   --insecure-loopback    serve without certificates, on loopback addresses only
+  --drain-seconds N      time for the dialogs in use to leave a cluster host's cards before they restart (default: 120)
   --no-start             don't enable and start the services; alone, it is for a gateway and installs no etcd
   --root DIR             only write files under DIR; start no service and create no user; needs --venv
   --dry-run              show what would be done, and do nothing
@@ -111,6 +113,12 @@ parse() {
       --from | --venv | --host | --address | --root | --capacity | --dwpd | --group)
         require_value "$@"
         printf -v "${1#--}" %s "$2"
+        shift
+        ;;
+      --drain-seconds)
+        require_value "$@"
+        if ! [[ $2 =~ ^(0|[1-9][0-9]{0,3})$ ]] || (($2 > 3600)); then fail 2 "$1 needs a number from 0 to 3600"; fi
+        drain_seconds=$2
         shift
         ;;
       --card-secret)
@@ -477,6 +485,16 @@ services() {
 # The card and witness exporters use the same port, so the unused one must be stopped.
 other_exporter() { if ((witness)); then echo akv-card-exporter.service; else echo akv-witness-exporter.service; fi; }
 
+# A failed drain costs only hits, and this installation may be the repair, so it goes on.
+drain_cards() {
+  env -u CLUSTERCLI_HOST "$venv/bin/clustercli" drain_node --seconds "$drain_seconds" ||
+    say "restarting the cards without a drain"
+}
+
+serves_cluster_cards() {
+  ((cluster)) && systemctl is-active --quiet awide-cluster.service && systemctl is-active --quiet akv-serve.service
+}
+
 start_services() {
   with_systemd || return 0
   ((!units_changed)) || act "reload systemd" systemctl daemon-reload
@@ -490,6 +508,7 @@ start_services() {
   if systemctl is-enabled --quiet "$name" 2>/dev/null; then
     act "stop and disable $name" systemctl disable --quiet --now "$name"
   fi
+  if ((changed && drain_seconds)) && serves_cluster_cards; then act "drain the cards of this host" drain_cards; fi
   for name in $(services); do
     if ! systemctl is-enabled --quiet "$name" 2>/dev/null; then act "enable $name" systemctl enable --quiet "$name"; fi
     if ((changed)) || ! systemctl is-active --quiet "$name"; then act "restart $name" systemctl restart "$name"; fi

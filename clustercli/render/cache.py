@@ -54,6 +54,40 @@ def drain_text(document: dict[str, Any]) -> str:
         advice = "The dialogs used so far are on other cards. Stop the card once the count no longer grows."
     return (
         f"Card {serial} is draining on {confirmed} of {confirmed + behind} gateways: "
+        f"{_progress_text(progress)}.\n{advice}"
+    )
+
+
+def host_draining_text(document: dict[str, Any], seconds_left: float) -> str:
+    cards = ", ".join(document["serials"])
+    return f"Draining {cards}: {_progress_text(document['progress'])}; {seconds_left:.0f} s left"
+
+
+def host_drained_text(document: dict[str, Any]) -> str:
+    outcome = {
+        "draining": _progress_text(document["progress"]),
+        "idle": "the cluster is idle",
+        "no_cards": "it has no card in service",
+        "no_receiver": "no other host can take its dialogs, so they miss while it is down",
+    }[document["state"]]
+    verb = "Drained" if document["serials"] else "Did not drain"
+    text = f"{verb} {document['host']}: {outcome}."
+    if document["serials"]:
+        text += "\nRestart it now. Its planned drain ends by itself."
+    return text
+
+
+def host_undrained_text(document: dict[str, Any]) -> str:
+    text = f"Host {document['host']} has no planned drain."
+    if document["serials"]:
+        text += f" Still draining until `cards drain SERIAL --undo`: {', '.join(document['serials'])}."
+    return text
+
+
+def _progress_text(progress: dict[str, int] | None) -> str:
+    if progress is None:
+        return "progress unknown"
+    return (
         f"{progress['blocks_moved']} blocks moved, {progress['copies_pending']} copies pending, "
-        f"{progress['copies_failed']} failed.\n{advice}"
+        f"{progress['copies_failed']} failed"
     )

@@ -21,6 +21,7 @@ from controlplane.cluster.executor import ACTION_ERRORS, Executor
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.model.alarms import Alarm
+from controlplane.model.cards import ClusterSnapshot
 from controlplane.store.election import ElectionState
 
 log = get_logger("controller")
@@ -65,6 +66,12 @@ class Controller:
         if view is None or view.leader is None:
             return ElectionState()
         return ElectionState(None, None, view.leader.name, view.api_of(view.leader.name))
+
+    @property
+    def snapshot(self) -> ClusterSnapshot | None:
+        """The cluster's records from the last few seconds, or None unless this host is `enabled`."""
+        view = self._state.view
+        return view.snapshot if self.enabled and view is not None else None
 
     def alarms(self) -> list[Alarm]:
         """Return the leader's alarms about the membership."""

@@ -25,6 +25,7 @@ from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import ClusterServicer, OperatorServicer, PkiServicer
+from controlplane.cluster.api.host_drains import HostDrains
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.api.queries import ClusterQueries
 from controlplane.cluster.api.recovery_service import RecoveryServicer
@@ -68,6 +69,7 @@ LOCK_FILE = "lock"
 
 METRICS_SECONDS = 2.0
 EVENTS_SECONDS = 5.0
+DRAINS_SECONDS = 1.0
 # Interval at which the certificates of open calls are checked again.
 RECHECK_SECONDS = 1.0
 # A sample older than this many scrape intervals is stale.
@@ -172,6 +174,9 @@ class ClusterService:
         self._joiner = ClusterJoiner(settings, local, credentials, issuer, connection)
         self._reports = GatewayReports(self._election_state, credentials.channel)
         self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
+        self._drains = HostDrains(
+            settings.host, local, connection, events, self._reports, discovery.running_serials
+        )
         self._wear = WearMonitor(settings.state_dir, settings.hardware_dwpd)
         self._usage = CardUsageReader(local, connection, identifier, self._wear)
         queries = ClusterQueries(local, connection, monitor, credentials, self._reports, self._wear)
@@ -191,7 +196,9 @@ class ClusterService:
             RecoveryServicer(settings.host, recovery).register,
             *(register for plugin in plugins for register in plugin.registrations),
             operator.register,
-            CacheServicer(settings.host, local, connection, events, self._reports, self._namespaces).register,
+            CacheServicer(
+                settings.host, local, connection, events, self._reports, self._namespaces, self._drains
+            ).register,
             PkiServicer(settings.host, issuer).register,
         )
         self._revocations = Revocations(self._connection, settings.state_dir / "revoked", credentials.files)
@@ -211,13 +218,14 @@ class ClusterService:
         """
         cycle = self._settings.cycle_seconds
         address = str(self._settings.probes) if self._settings.probes else None
-        probes = serve_probes(address, lambda: None, stop, not_ready=lambda: self._controller.not_ready)
+        probes = serve_probes(address, lambda: None, stop, not_ready=self._not_ready)
         async with probes, self._serving():
             work = [
                 self._controller.run(),
                 self._wear.run(self._usage.read),
                 run_periodically(self._events.cycle, EVENTS_SECONDS, self._events.wake),
                 run_periodically(partial(self._namespaces.verify_restored, self._election_state), cycle),
+                run_periodically(lambda: self._drains.cycle(self._controller.snapshot), DRAINS_SECONDS),
                 *(plugin.run(self._election_state, self._events.record) for plugin in self._plugins),
             ]
             if self._credentials.secure:
@@ -227,6 +235,9 @@ class ClusterService:
             if self._pod is not None:
                 work.append(self._pod.run())
             await until_first(*work, stop.wait())
+
+    def _not_ready(self) -> str | None:
+        return self._controller.not_ready or self._drains.not_ready
 
     def _storage_pod(self, local: LocalMember, issuer: Issuer) -> StoragePod | None:
         if self._settings.statefulset is None:

@@ -13,7 +13,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.gateway.members import MembersError, MemberSource
-from controlplane.gateway.traffic import Reading, TrafficSampler
+from controlplane.gateway.traffic import IdleDetector, Reading, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
@@ -66,6 +66,7 @@ class GatewayReporter:
         self._report = cache_pb2.ReportGatewayRequest()
         self._reading: Reading | None = None
         self._sampler = TrafficSampler()
+        self._idle = IdleDetector()
         self._changed = asyncio.Event()
 
     def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan) -> None:
@@ -73,6 +74,7 @@ class GatewayReporter:
             return
         previous, self._report = self._report, self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())
+        self._report.idle = self._idle.is_idle(self._reading)
         if self._report != previous:
             self._changed.set()
 

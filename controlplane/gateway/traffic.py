@@ -12,6 +12,8 @@ from controlplane.model.namespaces import REPORT_TTL_SECONDS
 
 # The leader recognises a repeated sample only while it has the gateway's report.
 MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
+# Agents pause for many seconds between two turns, so a shorter lull does not make a gateway idle.
+IDLE_SECONDS = 60
 
 # The counters behind the fields of TrafficCounts, in their order. A card counts no lookups and no misses.
 _MISS_COUNTERS = tuple(f"miss_{reason}" for reason in MISS_REASONS)
@@ -40,6 +42,21 @@ class Reading:
             card.serial: [*(card.metrics.get(key, 0) for key in _CARD_COUNTERS), *card.lookup_latency]
             for card in status.cards
         }
+
+
+class IdleDetector:
+    """A gateway is idle until its first request, and from `IDLE_SECONDS` after its latest one."""
+
+    def __init__(self) -> None:
+        self._total = 0
+        self._idle_from = float("-inf")
+
+    def is_idle(self, latest: Reading) -> bool:
+        total = sum(map(sum, latest.namespaces.values()))
+        if total != self._total:
+            self._total = total
+            self._idle_from = latest.time + IDLE_SECONDS
+        return latest.time >= self._idle_from
 
 
 class TrafficSampler:

@@ -11,6 +11,8 @@ from pydantic import Field, FiniteFloat, PlainSerializer, PlainValidator
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, CardPath, NamespaceUuid, Nqn, Serial
 from controlplane.model.generations import DefaultGenerations, GenerationTable, NamespaceRecord
 
+MAX_DRAIN_SECONDS = 3600
+
 
 def _parse_flag(value: object) -> bool:
     if type(value) is not int or value not in (0, 1):
@@ -43,6 +45,15 @@ StrictHealth = Annotated[Health, PlainValidator(_parse_health)]
 
 
 @dataclass(frozen=True, slots=True)
+class PlannedStop:
+    """The cause of a drain that ends by itself. `revision` is etcd's just before the drain began."""
+
+    host: NonEmptyStr
+    revision: int
+    drain_seconds: Annotated[int, Field(ge=0, le=MAX_DRAIN_SECONDS)]
+
+
+@dataclass(frozen=True, slots=True)
 class RegistryEntry:
     """A card's identity, join order and drain mark, stored at `/cluster/cards/<serial>`."""
 
@@ -51,6 +62,12 @@ class RegistryEntry:
     uuid: NamespaceUuid
     join_seq: Annotated[int, Field(ge=1, lt=2**63)]
     draining: bool = False
+    planned_stop: PlannedStop | None = None
+
+    @property
+    def drained_by_operator(self) -> bool:
+        """True for a drain that only an operator may undo."""
+        return self.draining and self.planned_stop is None
 
 
 @dataclass(frozen=True, slots=True)

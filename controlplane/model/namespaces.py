@@ -46,6 +46,7 @@ class GatewayReport:
     blocks_moved: _Count
     copies_pending: _Count
     copies_failed: _Count
+    idle: bool
     card_faults: Annotated[dict[_Serial, _Fault], Field(max_length=MAX_CARD_LIMIT)]
     hostname: Annotated[str, Field(max_length=64)]
     clients: int

@@ -15,7 +15,6 @@ from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.model.generations import MAX_NAMES_PER_WRITE, DefaultGenerations, NamespaceRecord
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
-from controlplane.store.errors import StoreUnavailable
 
 
 def random_generation() -> str:
@@ -66,13 +65,11 @@ def _put(record: NamespaceRecord) -> pb.RequestOp:
     return kv.put(schema.namespace_key(record.name), codec.NAMESPACE.encode(record))
 
 
-async def set_draining(client: EtcdClient, entry: RegistryEntry, draining: bool, revision: int) -> None:
-    """Mark a card, provided that the registry is unchanged since `revision`.
+async def write_drains(client: EtcdClient, entries: Sequence[RegistryEntry], revision: int) -> bool:
+    """Store entries with new drain marks. Return False if the registry has changed since `revision`.
 
-    The condition keeps concurrent calls from draining every card.
+    The condition keeps concurrent calls from draining every card, or from undoing an operator's drain.
     """
-    key = schema.registry_key(entry.serial)
-    compare = [kv.present(key), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
-    value = codec.REGISTRY.encode(replace(entry, draining=draining))
-    if not (await client.txn(compare, [kv.put(key, value)])).succeeded:
-        raise StoreUnavailable("the card registry changed at the same time")
+    values = {schema.registry_key(entry.serial): codec.REGISTRY.encode(entry) for entry in entries}
+    compare = [*map(kv.present, values), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
+    return (await client.txn(compare, [kv.put(key, value) for key, value in values.items()])).succeeded

@@ -220,7 +220,7 @@ def test_cards_have_a_volume_each_and_do_not_see_the_hosts_keys() -> None:
     for card in spec["template"]["spec"]["containers"][1:3]:
         assert [device["name"] for device in card["volumeDevices"]] == [card["name"]]
         mounts = {mount["name"]: mount.get("subPath") for mount in card["volumeMounts"]}
-        assert mounts == {"cards": None, "state": "dhchap"}
+        assert mounts == {"cards": None, "state": "dhchap", "draining": None, "waiting": None}
 
 
 def test_storage_pods_are_spread_unless_the_user_decides() -> None:

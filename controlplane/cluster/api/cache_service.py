@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,6 +15,7 @@ from controlplane.base.request_errors import NotFound, RequestError, Unavailable
 from controlplane.base.security.tls import caller_name
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
+from controlplane.cluster.api.host_drains import HostDrains
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.cards.admin import writable_serials
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
@@ -21,7 +23,7 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.store import cache_records
-from controlplane.store.errors import StoreError
+from controlplane.store.errors import StoreError, StoreUnavailable
 
 T = TypeVar("T")
 
@@ -37,6 +39,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         events: EventSink,
         reports: GatewayReports,
         namespaces: NamespaceAdmin,
+        host_drains: HostDrains,
     ) -> None:
         self._runner = RpcRunner(host)
         self._local = local
@@ -44,6 +47,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         self._events = events
         self._reports = reports
         self._namespaces = namespaces
+        self._host_drains = host_drains
 
     def register(self, server: grpc.aio.Server) -> str:
         """Add the service to `server` and return its full name."""
@@ -68,6 +72,12 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
 
     async def GetDrain(self, request: Any, context: Any) -> pb.GetDrainResponse:
         return await self._run(context, partial(self._get_drain, request.xdp_serial))
+
+    async def DrainHost(self, request: Any, context: Any) -> pb.DrainHostResponse:
+        return await self._run(context, partial(self._host_drains.drain, request))
+
+    async def GetHostDrain(self, request: Any, context: Any) -> pb.GetHostDrainResponse:
+        return await self._run(context, partial(self._host_drains.status, request.host))
 
     async def GetTraffic(self, request: Any, context: Any) -> pb.GetTrafficResponse:
         async def operation(_: float) -> pb.GetTrafficResponse:
@@ -112,13 +122,16 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
     async def _drain_card(self, serial: str, draining: bool) -> pb.DrainCardResponse:
         snapshot = await self._snapshot()
         entry = _registered(serial, snapshot)
-        if entry.draining == draining:
+        # The operator takes over a planned drain, which then no longer ends by itself.
+        wanted = replace(entry, draining=draining, planned_stop=None)
+        if entry == wanted:
             return pb.DrainCardResponse(changed=False)
         if draining and not writable_serials(snapshot) - {serial}:
             raise RequestError(
                 f"no other card can take the data of {serial}: add a card, or undo another card's drain"
             )
-        await cache_records.set_draining(self._connection.request_client, entry, draining, snapshot.revision)
+        if not await cache_records.write_drains(self._connection.request_client, [wanted], snapshot.revision):
+            raise StoreUnavailable("the card registry changed at the same time")
         self._events.record("card", serial, "is draining" if draining else "takes new data again")
         return pb.DrainCardResponse(changed=True)
 

@@ -156,6 +156,8 @@ class ReportTable:
         summary = pb.ReportSummary(
             complete=now >= self._complete_at,
             over_quota=self._over_quota(now),
+            gateways=len(reports),
+            busy_gateways=sum(not report.idle for report in reports),
             gateways_with_clients=sum(bool(report.namespaces) for report in reports),
         )
         faults = Counter(entry for report in reports for entry in report.card_faults.items())
@@ -199,6 +201,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "blocks_moved": request.progress.blocks_moved,
         "copies_pending": request.progress.copies_pending,
         "copies_failed": request.progress.copies_failed,
+        "idle": request.idle,
         "card_faults": dict(request.card_faults),
         "hostname": request.hostname,
         "clients": request.clients,

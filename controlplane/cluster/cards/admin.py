@@ -280,10 +280,15 @@ def plan_response(membership: Membership, snapshot: ClusterSnapshot, num_dbs: in
 
 def writable_serials(snapshot: ClusterSnapshot) -> set[str]:
     """Return the cards on which gateways may place new data."""
+    return {slot.xdp_serial for slot in routable_slots(snapshot) if not slot.draining}
+
+
+def routable_slots(snapshot: ClusterSnapshot) -> list[pb.PlanSlot]:
+    """Return the slots whose cards gateways may read from."""
     entries = {entry.serial: entry for entry in snapshot.registry}
     plan = plan_slots(snapshot.registry, snapshot.card_limit)
     slots = (_slot(slot, entries[serial], snapshot) for slot, serial in plan.slots.items())
-    return {slot.xdp_serial for slot in slots if slot.routable and not slot.draining}
+    return [slot for slot in slots if slot.routable]
 
 
 def _slot(slot: int, entry: RegistryEntry, snapshot: ClusterSnapshot) -> pb.PlanSlot:

@@ -234,6 +234,14 @@ class CardDiscovery:
             log.info("card CLI recovered")
         return cards
 
+    async def running_serials(self) -> set[str] | None:
+        """Return the serials of the cards that run now, or None if the card CLI fails."""
+        cards = () if self._settings.witness else await self.list_cards()
+        if cards is None:
+            return None
+        records = (to_record(self._settings.host, card, self._settings.xdp_serials) for card in cards)
+        return {record.xdp_serial for record in records if record.state == "running"}
+
     async def publish(self, snapshot: ClusterSnapshot, cards: tuple[ListedCard, ...] | None) -> None:
         """Update the host's record and, unless `cards` is None, its cards. Raises StoreError."""
         own = next((record for record in snapshot.hosts if record.host == self._settings.host), None)

@@ -95,6 +95,7 @@ _NOT_AUDITED = frozenset(
         JOIN,
         f"{_CACHE}ListNamespaces",
         f"{_CACHE}GetDrain",
+        f"{_CACHE}GetHostDrain",
         f"{_CACHE}GetTraffic",
         f"{_CACHE}ReportGateway",
         f"{_CACHE}ForwardReport",

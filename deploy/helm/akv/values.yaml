@@ -24,6 +24,7 @@ spdk:
 storage:
   enabled: false
   replicas: 3  # before lowering it, see "Scale the storage" in docs/deploy/kubernetes.md
+  drainSeconds: 120  # time for the dialogs in use to leave a pod before it stops; 0 stops it at once
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
   # Kubernetes does not allow changing these three after the installation.
   cardsPerHost: 1

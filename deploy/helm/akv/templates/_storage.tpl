@@ -39,6 +39,61 @@ subPath: dhchap
 {{- end }}
 {{- end }}
 
+{{/*
+A planned stop drains the cards first. The kubelet runs all preStop hooks at once, and stops each container when its
+own hook ends. It also runs a hook when one container fails its liveness probe. So the hooks find each other through
+locks on two empty directories, which a crash releases, and a hook that is still alone after 5 s ends.
+*/}}
+{{- define "akv.storage.hookMounts" -}}
+- {name: draining, mountPath: /run/prestop/draining, readOnly: true}
+- {name: waiting, mountPath: /run/prestop/waiting, readOnly: true}
+{{- end }}
+
+{{/* The longest that a hook takes: the drain, and time to start clustercli and for its last call. */}}
+{{- define "akv.storage.hookSeconds" -}}
+{{ if .Values.storage.drainSeconds }}{{ add .Values.storage.drainSeconds 30 }}{{ else }}0{{ end }}
+{{- end }}
+
+{{- define "akv.storage.drainHook" -}}
+{{- if .Values.storage.drainSeconds -}}
+lifecycle:
+  preStop:
+    exec:
+      command:
+        - sh
+        - -c
+        - |
+          exec 9</run/prestop/draining
+          flock --exclusive --wait 5 9
+          for _ in $(seq 25); do
+            if ! flock --exclusive --nonblock /run/prestop/waiting true; then
+              exec timeout {{ include "akv.storage.hookSeconds" . }} clustercli drain_node --seconds {{ int .Values.storage.drainSeconds }}
+            fi
+            sleep 0.2
+          done
+{{- end }}
+{{- end }}
+
+{{- define "akv.storage.waitHook" -}}
+{{- if .Values.storage.drainSeconds -}}
+lifecycle:
+  preStop:
+    exec:
+      command:
+        - sh
+        - -c
+        - |
+          exec 9</run/prestop/waiting
+          flock --shared --wait 5 9
+          for _ in $(seq 25); do
+            if ! flock --shared --nonblock /run/prestop/draining true; then
+              exec flock --shared --wait {{ include "akv.storage.hookSeconds" . }} /run/prestop/draining true
+            fi
+            sleep 0.2
+          done
+{{- end }}
+{{- end }}
+
 {{- define "akv.storage.clusterService" -}}
 {{- $name := printf "%s-storage" (include "akv.name" .) -}}
 - name: cluster
@@ -78,13 +133,16 @@ subPath: dhchap
     httpGet: {path: /livez, port: probes}
     timeoutSeconds: 5
     failureThreshold: 6
-  {{- /* Rolling updates and evictions wait for this, which keeps etcd's quorum. */}}
+    terminationGracePeriodSeconds: 30  # a hung process must not get the time of a drain
+  {{- /* Rolling updates and evictions wait for this, which keeps etcd's quorum and gives the next drain its cards. */}}
   readinessProbe:
     httpGet: {path: /readyz, port: probes}
     periodSeconds: 2
     timeoutSeconds: 5
   resources: {{- toYaml .Values.storage.cluster.resources | nindent 4 }}
+  {{- include "akv.storage.drainHook" . | nindent 2 }}
   volumeMounts:
+    {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: state, mountPath: /var/lib/akv}
     - {name: cards, mountPath: /run/akv}
     - {name: admin, mountPath: /run/awide-cluster}
@@ -133,10 +191,13 @@ subPath: dhchap
   livenessProbe:
     exec: {command: [akv-softcard, ctl, --id=xdp{{ $index }}, stats]}
     timeoutSeconds: 5
+    terminationGracePeriodSeconds: 30
   {{- /* The index takes about 1/450 of the capacity. */}}
   {{- $memoryMiB := add 256 (div (mul $storage.capacityGiB 1024) 450) }}
   resources: {{- include "akv.resources" (list $storage.card.resources $memoryMiB) | nindent 4 }}
+  {{- include "akv.storage.waitHook" $root | nindent 2 }}
   volumeMounts:
+    {{- include "akv.storage.hookMounts" $root | nindent 4 }}
     - {name: cards, mountPath: /run/akv}
     - {{- include "akv.storage.keyMount" $root | nindent 6 }}
       readOnly: true
@@ -156,7 +217,9 @@ subPath: dhchap
   ports:
     - {name: exporter, containerPort: 7891}
   resources: {{- toYaml .Values.storage.exporter.resources | nindent 4 }}
+  {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
+    {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: state, mountPath: /var/lib/akv, readOnly: true}
     - {name: cards, mountPath: /run/akv}
 {{- if .Values.monitoring.podMonitor.enabled }}
@@ -168,7 +231,9 @@ subPath: dhchap
   ports:
     - {name: metrics, containerPort: 7892}
   resources: {{- toYaml .Values.storage.exporter.resources | nindent 4 }}
+  {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
+    {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: cards, mountPath: /run/akv}
 {{- end }}
 {{- end }}

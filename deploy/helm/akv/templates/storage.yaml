@@ -46,7 +46,8 @@ spec:
       serviceAccountName: {{ include "akv.name" . }}-storage
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 120  # a card syncs its file when it stops
+      {{- /* After the drain, a card syncs its file. */}}
+      terminationGracePeriodSeconds: {{ add (include "akv.storage.hookSeconds" .) 120 }}
       securityContext: {{- toYaml $storage.podSecurityContext | nindent 8 }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
@@ -79,6 +80,10 @@ spec:
           emptyDir: {medium: Memory}
         - name: admin
           emptyDir: {medium: Memory}
+        - name: draining
+          emptyDir: {}
+        - name: waiting
+          emptyDir: {}
         - name: tmp
           emptyDir: {}
         {{- with .Values.dhchap.existingSecret }}

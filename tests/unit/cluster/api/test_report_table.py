@@ -32,6 +32,8 @@ def test_sums_the_latest_report_of_each_gateway() -> None:
     table.add("pod", report(3, draining_serials=["A"], progress=progress, card_faults={"B": "hung"}), 1.0)
     total = pb.DrainProgress(blocks_moved=10, copies_pending=4, copies_failed=2)
     assert table.summary(REPORT_WARMUP_SECONDS) == pb.ReportSummary(
+        gateways=3,
+        busy_gateways=3,
         complete=True,
         gateways_with_clients=2,
         namespaces={"a": pb.NamespaceSummary(gateways={"7" * 32: 1, "3" * 32: 1})},

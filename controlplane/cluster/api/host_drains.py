@@ -1,0 +1,130 @@
+"""Starts and ends the drains of planned stops. The rules are in `cards.planned_stop`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+from akv.v1 import cache_pb2 as pb
+
+from controlplane.base.backoff import Attempts
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError
+from controlplane.cluster.api.gateway_reports import GatewayReports
+from controlplane.cluster.cards import planned_stop
+from controlplane.cluster.cards.admin import READ_SECONDS
+from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
+from controlplane.cluster.events import EventSink
+from controlplane.cluster.membership.local import LocalMember
+from controlplane.cluster.periodic import ChangeDetector
+from controlplane.model.cards import MAX_DRAIN_SECONDS, ClusterSnapshot, RegistryEntry
+from controlplane.store.cache_records import write_drains
+from controlplane.store.errors import StoreError, StoreUnavailable
+
+# All hosts may start their drains at the same moment.
+WRITE_TRIES = 10
+
+log = get_logger("drains")
+
+
+class HostDrains:
+    """Serves `clustercli drain_node`, and returns the cards to service afterwards.
+
+    Args:
+        host: This host's name.
+        local: This host's membership.
+        connection: The connection to etcd.
+        events: Receives each change.
+        reports: The gateways' reports.
+        running_serials: Lists this host's running cards, or returns None if the card CLI fails.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        local: LocalMember,
+        connection: EtcdConnection,
+        events: EventSink,
+        reports: GatewayReports,
+        running_serials: Callable[[], Awaitable[set[str] | None]],
+    ) -> None:
+        self._host = host
+        self._local = local
+        self._connection = connection
+        self._events = events
+        self._reports = reports
+        self._running_serials = running_serials
+        self._tracker: planned_stop.StopTracker | None = None
+        self._readiness = planned_stop.CardReadiness(host)
+        self._problem = ChangeDetector()
+
+    @property
+    def not_ready(self) -> str | None:
+        """The reason that this host's cards hold up a rollout, or None."""
+        return self._readiness.not_ready
+
+    async def drain(self, request: pb.DrainHostRequest) -> pb.DrainHostResponse:
+        """Start, renew or undo a host's drain. Raises RequestError or StoreError."""
+        if request.seconds > MAX_DRAIN_SECONDS:
+            raise InvalidRequest(f"a drain lasts at most {MAX_DRAIN_SECONDS} s; use cards drain for longer")
+        host = request.host or self._host
+        async for _ in Attempts(WRITE_TRIES):
+            snapshot, reports = await self._observe(host)
+            self._tracker_from(snapshot)  # or a drain just after the start would seem to precede it
+            if request.undo:
+                entries = planned_stop.undo_drain(snapshot, host)
+            else:
+                entries = planned_stop.start_drain(snapshot, reports, host, request.seconds)
+            if await self._write(entries, snapshot):
+                no_receiver = not planned_stop.has_receiver(snapshot, reports, host)
+                return pb.DrainHostResponse(host=host, no_receiver=no_receiver)
+        raise StoreUnavailable("every attempt conflicted with another change")
+
+    async def status(self, host: str) -> pb.GetHostDrainResponse:
+        """Return the progress of a host's drain. Raises RequestError or StoreError."""
+        snapshot, reports = await self._observe(host)
+        return planned_stop.drain_status(snapshot, reports, host)
+
+    async def cycle(self, snapshot: ClusterSnapshot | None) -> None:
+        """End the drains that are over, and update `not_ready`. `snapshot` is None without a quorum."""
+        if snapshot is None:
+            return
+        tracker = self._tracker_from(snapshot)
+        running = None
+        if self.not_ready or planned_stop.planned_entries(snapshot, self._host):
+            running = await self._running_serials()
+        try:
+            await self._write(tracker.finished(snapshot, running, time.monotonic()), snapshot)
+            self._problem.reset()
+        except (StoreError, RequestError) as error:
+            if self._problem.changed(type(error).__name__):
+                log.warning("cannot end a planned drain; retrying", reason=str(error))
+        if self.not_ready:
+            reports = await self._reports.summary(cards_only=True)
+            self._readiness.update(snapshot, reports, running or (), time.monotonic())
+
+    def _tracker_from(self, snapshot: ClusterSnapshot) -> planned_stop.StopTracker:
+        if self._tracker is None:
+            self._tracker = planned_stop.StopTracker(self._host, snapshot.revision)
+        return self._tracker
+
+    async def _observe(self, host: str) -> tuple[ClusterSnapshot, pb.ReportSummary]:
+        membership = require_cluster(self._local.membership)
+        snapshot, reports = await asyncio.gather(
+            self._connection.snapshot(membership, READ_SECONDS), self._reports.summary(cards_only=True)
+        )
+        hosts = [record.host for record in snapshot.hosts]
+        if host not in hosts:
+            raise NotFound(f"there is no host {host[:64]!r}; the hosts are {', '.join(hosts)}")
+        return snapshot, reports
+
+    async def _write(self, entries: Sequence[RegistryEntry], snapshot: ClusterSnapshot) -> bool:
+        """Return False if the registry has changed since `snapshot`, for example by an operator's drain."""
+        if entries and not await write_drains(self._connection.request_client, entries, snapshot.revision):
+            return False
+        for entry in entries:
+            stop = entry.planned_stop
+            text = f"is draining for a planned stop of {stop.host}" if stop else "ended its planned drain"
+            self._events.record("card", entry.serial, text)
+        return True
