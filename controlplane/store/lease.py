@@ -19,6 +19,8 @@ from controlplane.store.errors import Action, Refusal, RequestRefused, StoreErro
 
 BULK_CALL_SECONDS = 60.0
 PARALLEL_REVOCATIONS = 64
+# A renewal that takes longer is also sent to the next endpoint.
+HEDGE_SECONDS = 0.5
 
 log = get_logger("etcd-lease")
 
@@ -80,19 +82,32 @@ class Lease:
             await self._renew()
 
     async def _renew(self) -> None:
-        """Try the endpoints in turn until one responds or the lease expires."""
+        """Try the endpoints in turn until one responds or the lease expires.
+
+        Slow attempts keep running, because on a busy host every attempt is slow.
+        """
         backoff = Backoff(0.05, 0.4, uniform=self._client.uniform)
-        while True:
-            for endpoint in self._pool.candidates():
-                if self.remaining() <= 0:
-                    self._mark_lost("no renewal was answered in time")
-                    return
-                if not endpoint.closed and await self._renew_at(endpoint):
-                    return
-            await asyncio.sleep(min(backoff.next(), self.remaining()))
+        attempts: set[asyncio.Task[bool]] = set()
+        try:
+            while True:
+                for endpoint in self._pool.candidates():
+                    if self.remaining() <= 0:
+                        self._mark_lost("no renewal was answered in time")
+                        return
+                    attempts.add(asyncio.create_task(self._renew_at(endpoint)))
+                    finished, attempts = await asyncio.wait(
+                        attempts, timeout=HEDGE_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                    )
+                    if any(attempt.result() for attempt in finished):
+                        return
+                await asyncio.sleep(min(backoff.next(), self.remaining()))
+        finally:
+            await cancel_and_wait(*attempts)
 
     async def _renew_at(self, endpoint: Endpoint) -> bool:
         """Attempt one renewal. Returns False if another endpoint should be tried."""
+        if endpoint.closed:
+            return False
         sent = self._client.clock()
         try:
             granted = await await_rpc(self._send_keep_alive(endpoint))
@@ -115,7 +130,7 @@ class Lease:
         """Send one keep-alive and return the granted TTL, which is 0 if the lease is gone."""
         call = endpoint.lease.LeaseKeepAlive(
             iter([pb.LeaseKeepAliveRequest(id=self.id)]),
-            timeout=min(0.5, self.ttl / 6),
+            timeout=self.remaining(),
             metadata=HAS_LEADER,
         )
         async for response in call:

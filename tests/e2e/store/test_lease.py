@@ -6,11 +6,12 @@ from akv.etcd import etcd_pb2 as pb
 
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
-from controlplane.store.lease import Lease
+from controlplane.store.lease import HEDGE_SECONDS, Lease
 from controlplane.store.watch import Watch
 from tests.support.addresses import LoopbackNet
 from tests.support.blackhole import black_hole
 from tests.support.etcd import EtcdCluster
+from tests.support.slow_link import slow_link
 from tests.support.waiting import eventually
 
 # Renewed after a third of this, which leaves room for a stall of the machine.
@@ -75,3 +76,19 @@ async def test_lease_survives_endpoint_changes(etcd: EtcdCluster, loopback_net: 
             await asyncio.sleep(TTL / 2 + 0.5)
             assert not lease.lost
             await lease.close()
+
+
+async def test_lease_survives_slow_responses(etcd: EtcdCluster) -> None:
+    async with (
+        slow_link(etcd.endpoints[0], 1.2 * HEDGE_SECONDS) as endpoint,
+        EtcdClient([endpoint], call_seconds=30.0) as client,
+    ):
+        lease = await Lease.grant(client, 3 * TTL)
+        granted_at = client.clock()
+
+        def renewed() -> bool:
+            assert not lease.lost
+            return client.clock() + lease.remaining() > granted_at + lease.ttl
+
+        await eventually(renewed, "the lease is renewed")
+        await lease.close(revoke=False)
