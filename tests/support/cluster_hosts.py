@@ -316,6 +316,19 @@ def wait_quorum(host: ClusterHost, voters: int) -> dict[str, Any]:
     return cluster
 
 
+def wait_leader(hosts: list[ClusterHost], via: ClusterHost | None = None) -> ClusterHost:
+    """Return the leader, as `via` or else the first host sees it. There is none during an election."""
+
+    def leader() -> ClusterHost | None:
+        try:
+            name = get_cluster(via or hosts[0])["leader"]
+        except CallError:
+            return None
+        return next((host for host in hosts if host.name == name), None)
+
+    return wait_until(leader, "one of the hosts leads", 60.0, every=0.1)
+
+
 def wait_cycles(hosts: list[ClusterHost], count: int) -> list[str]:
     """Wait for `count` more leader cycles, on whichever hosts lead, and return their summaries."""
     seen = [(host.running, len(host.running.events("cycle"))) for host in hosts]

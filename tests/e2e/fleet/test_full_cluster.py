@@ -31,8 +31,8 @@ from tests.support.cluster_hosts import (
     ClusterHost,
     cli_json,
     cluster_hosts,
-    get_members,
     join_all,
+    wait_leader,
 )
 from tests.support.procs import Program, python_module, wait_until
 from tests.support.shards import ENGINE, kill_shards
@@ -252,7 +252,7 @@ def check_agent_killed(fleet: FleetFixture, shard: dict[str, Any]) -> None:
 def check_leader_killed(fleet: FleetFixture) -> None:
     before = fleet.wait_running("chat-0-0", "chat-1-0")
     pids = {name: get(shard["address"])["pid"] for name, shard in before.items()}
-    leader = next(host for host in fleet.hosts if host.name == get_members(fleet.live_host())["leader"])
+    leader = wait_leader(fleet.hosts, fleet.live_host())
     leader.kill_etcd()
     os.kill(leader.running.pid, signal.SIGKILL)
     leader.running.wait_exit(20)

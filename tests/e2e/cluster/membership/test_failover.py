@@ -24,6 +24,7 @@ from tests.support.cluster_hosts import (
     get_members,
     join_all,
     wait_cycles,
+    wait_leader,
     wait_voters,
 )
 from tests.support.procs import suspend, wait_until
@@ -52,12 +53,7 @@ def settle(hosts: list[ClusterHost]) -> None:
     wait_voters(hosts[0], 3)
     for host in hosts:
         wait_until(host.etcd.has_leader, f"{host.name}'s etcd has a leader")
-    leader_of(hosts)
-
-
-def leader_of(hosts: list[ClusterHost], via: ClusterHost | None = None) -> ClusterHost:
-    name = str(wait_document(via or hosts[0], lambda document: document["leader"], "a leader")["leader"])
-    return next(host for host in hosts if host.name == name)
+    wait_leader(hosts)
 
 
 def wait_document(
@@ -84,14 +80,15 @@ def member_ids(host: ClusterHost) -> dict[str, str]:
 
 
 def test_another_host_leads_when_the_leaders_service_is_killed(hosts: list[ClusterHost]) -> None:
-    leader = leader_of(hosts)
+    leader = wait_leader(hosts)
     others = [host for host in hosts if host is not leader]
     etcd_pid = leader.etcd_pid()
     ids = member_ids(hosts[0])
     leader.running.kill()
     wait_until(lambda: not Path(f"/proc/{etcd_pid}").exists(), "etcd exits with its service")
     follower = wait_until(
-        lambda: next((h for h in others if leader_of(hosts, others[0]) is h), None), "another host is leader"
+        lambda: next((h for h in others if wait_leader(hosts, others[0]) is h), None),
+        "another host is leader",
     )
     wait_cards(follower)
     leader.start()
@@ -100,10 +97,10 @@ def test_another_host_leads_when_the_leaders_service_is_killed(hosts: list[Clust
 
 
 def test_clean_stop_transfers_leadership(hosts: list[ClusterHost]) -> None:
-    leader = leader_of(hosts)
+    leader = wait_leader(hosts)
     other = next(host for host in hosts if host is not leader)
     assert leader.running.stop() == 0
-    wait_until(lambda: leader_of(hosts, other) is not leader, "another host is leader")
+    wait_until(lambda: wait_leader(hosts, other) is not leader, "another host is leader")
     leader.start()
     settle(hosts)
 
@@ -129,7 +126,7 @@ def test_suspended_member_is_kept_and_works_again(hosts: list[ClusterHost]) -> N
     pid = hosts[2].etcd_pid()
     suspend(pid)
     try:
-        leader_of(hosts)  # Raft may have to choose another leader first
+        wait_leader(hosts)  # Raft may have to choose another leader first
         wait_cycles(hosts, 5)
         wait_cards(hosts[2])  # served through the other members
         assert member_ids(hosts[0]) == ids

@@ -18,6 +18,7 @@ from tests.support.cluster_hosts import (
     cluster_hosts,
     get_cluster,
     get_members,
+    wait_leader,
     wait_quorum,
     wait_voters,
 )
@@ -141,8 +142,7 @@ def test_add_node_on_a_removed_host_joins_it_again(hosts: list[ClusterHost]) -> 
 
 
 def test_leader_can_remove_itself(hosts: list[ClusterHost]) -> None:
-    name = get_cluster(hosts[0])["leader"]
-    leader = next(host for host in hosts if host.name == name)
+    leader = wait_leader(hosts)
     other = next(host for host in hosts if host is not leader)
     assert cli_json(leader, "remove_node", "-n", leader.name)["forgotten_serials"] == []
     wait_until(lambda: leader_name(other) not in {"", leader.name}, "another host is leader", 60.0)

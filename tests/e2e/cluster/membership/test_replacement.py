@@ -25,6 +25,7 @@ from tests.support.cluster_hosts import (
     get_cluster,
     get_members,
     join_all,
+    wait_leader,
     wait_quorum,
     wait_voters,
 )
@@ -134,7 +135,7 @@ def test_join_fails_over_when_the_contacted_host_is_suspended(
 ) -> None:
     """That host is also the leader, so the join must wait for its lease to expire."""
     newcomer = hosts[3]
-    leader = next(host for host in hosts[:3] if host.name == cluster_or_empty(hosts[0])["leader"])
+    leader = wait_leader(hosts[:3])
     other = next(host for host in hosts[:3] if host is not leader)
     since = len(newcomer.running.events("add_node waiting"))
     with add_node_in_background(newcomer, leader):

@@ -19,7 +19,14 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_program
-from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, wait_quorum, wait_voters
+from tests.support.cluster_hosts import (
+    ClusterHost,
+    cli_json,
+    cluster_hosts,
+    wait_leader,
+    wait_quorum,
+    wait_voters,
+)
 from tests.support.etcd import EtcdCluster
 from tests.support.procs import wait_until
 
@@ -107,9 +114,10 @@ async def test_no_poll_fails_while_members_come_and_go(tmp_path: Path, loopback_
             for host in hosts[3:]:
                 await run_command(host, "add_node", "-n", first.api)
             await wait_for_voters(first, 5)
-            cluster = await asyncio.to_thread(wait_quorum, first, 5)
+            await asyncio.to_thread(wait_quorum, first, 5)
+            leader = await asyncio.to_thread(wait_leader, hosts)
             # Remove the Raft leader and the cluster leader, or one more host if they are the same.
-            names = [await asyncio.to_thread(raft_leader, hosts), cluster["leader"], "host-5", "host-4"]
+            names = [await asyncio.to_thread(raft_leader, hosts), leader.name, "host-5", "host-4"]
             leaving = [next(h for h in hosts if h.name == name) for name in list(dict.fromkeys(names))[:2]]
             staying = [host for host in hosts if host not in leaving]
             for host in leaving:
