@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.k8s.commands import run
-from tests.support.k8s.node import KUBECONFIG, run_node
+from tests.support.k8s.control_plane import KUBECONFIG
+from tests.support.k8s.node import Kubernetes, run_kubernetes
 from tests.support.paths import REPO_ROOT
 
 
@@ -30,7 +31,9 @@ def log_dir() -> Path:
 
 
 @pytest.fixture(scope="session")
-def kubernetes(sandbox: None, log_dir: Path) -> Iterator[None]:
+def kubernetes(
+    sandbox: None, log_dir: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Kubernetes]:
     os.environ["KUBECONFIG"] = str(KUBECONFIG)
-    with run_node(log_dir):
-        yield
+    with run_kubernetes(log_dir, tmp_path_factory.mktemp("volumes")) as cluster:
+        yield cluster

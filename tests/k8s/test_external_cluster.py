@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.k8s.commands import IMAGE, TIMEOUT, Namespace, run
+from tests.support.k8s.commands import TIMEOUT, Namespace, run
+from tests.support.k8s.control_plane import CONTROL_ADDRESS
 from tests.support.k8s.engine import BLOCKS
-from tests.support.k8s.node import CTR, NODE_ADDRESS
+from tests.support.k8s.node import NEXT_IMAGE, Kubernetes
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, undisturbed
 from tests.support.k8s.storage_host import SERVICE, StorageHost
 
 # Longer than the supervisor waits for a hung process.
 OUTAGE_SECONDS = 25
 IDLE_SECONDS = 15
-NEXT_IMAGE = "localhost/akv:next"
 
 
 def apply_secret(namespace: Namespace, name: str, files: dict[str, str]) -> None:
@@ -28,7 +28,7 @@ def apply_secret(namespace: Namespace, name: str, files: dict[str, str]) -> None
 
 
 @pytest.fixture(scope="module")
-def storage(kubernetes: None, log_dir: Path) -> Iterator[StorageHost]:
+def storage(kubernetes: Kubernetes, log_dir: Path) -> Iterator[StorageHost]:
     host = StorageHost(log_dir / "storage-1")
     try:
         host.start()
@@ -41,7 +41,6 @@ def storage(kubernetes: None, log_dir: Path) -> Iterator[StorageHost]:
 
 @pytest.fixture(scope="module")
 def release(storage: StorageHost, log_dir: Path) -> Iterator[Release]:
-    run(*CTR, "images", "tag", "--force", IMAGE, NEXT_IMAGE)
     namespace = Namespace("external")
     apply_secret(namespace, "tls", storage.issue_certificate("pods-1"))
     apply_secret(namespace, "cards", {"key": storage.dhchap_key})
@@ -50,7 +49,7 @@ def release(storage: StorageHost, log_dir: Path) -> Iterator[Release]:
         "engine": TEST_ENGINE,
         "cluster": {"hosts": ["storage-1"], "tlsSecret": "tls"},
         "dhchap": {"existingSecret": "cards"},
-        "podSpec": {"hostAliases": [{"ip": NODE_ADDRESS, "hostnames": ["storage-1"]}]},
+        "podSpec": {"hostAliases": [{"ip": CONTROL_ADDRESS, "hostnames": ["storage-1"]}]},
     }
     with install(Release(namespace), values, log_dir) as release:
         release.wait_cards(2)

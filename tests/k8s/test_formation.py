@@ -8,21 +8,16 @@ from pathlib import Path
 import pytest
 
 from tests.support.k8s.commands import Namespace, run, succeeds, wait_for
+from tests.support.k8s.node import Kubernetes
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
-from tests.support.k8s.storage import SELECTOR, Storage, provision
+from tests.support.k8s.storage import SELECTOR, Storage
 
 SECRETS = "--selector=app.kubernetes.io/managed-by=awide-cluster"
 ANSWERED = "xkv_gateway_cluster_answered"
 
 
 @pytest.fixture(scope="module")
-def volumes(kubernetes: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("formation")
-
-
-@pytest.fixture(scope="module")
-def cluster(volumes: Path, log_dir: Path) -> Iterator[Release]:
-    provision(volumes, 6)
+def cluster(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
     values = {"storage": {"enabled": True}, "engine": {"enabled": False}}
     with install(Release(Namespace("formation")), values, log_dir) as release:
         yield release
@@ -135,10 +130,9 @@ def test_host_that_was_removed_while_down_returns_with_its_old_volume(
 
 
 def test_reinstall_without_the_secrets_and_the_first_volume(
-    cluster: Release, storage: Storage, team: Release, volumes: Path
+    cluster: Release, storage: Storage, team: Release
 ) -> None:
     identity, values = storage.identity(), cluster.values()
-    provision(volumes, 2)
     with undisturbed(team):
         cluster.helm("uninstall", "akv", "--cascade=foreground")
         cluster.namespace.kubectl("delete", "secrets", SECRETS)
@@ -149,12 +143,11 @@ def test_reinstall_without_the_secrets_and_the_first_volume(
 
 
 def test_gateways_follow_a_new_cluster_after_all_state_is_lost(
-    cluster: Release, storage: Storage, team: Release, volumes: Path
+    cluster: Release, storage: Storage, team: Release
 ) -> None:
     identity, values = storage.identity(), cluster.values()
     pod = team.pods()[0]
     prompt = pod.store_prompt()
-    provision(volumes, 3)
     with undisturbed(team):
         cluster.helm("uninstall", "akv", "--cascade=foreground")
         cluster.namespace.kubectl("delete", "pvc", *(f"state-akv-storage-{index}" for index in range(3)))

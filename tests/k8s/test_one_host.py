@@ -12,9 +12,8 @@ import pytest
 import yaml
 
 from tests.support.k8s.commands import TIMEOUT, Namespace, run
-from tests.support.k8s.node import add_volume
+from tests.support.k8s.node import NODES_HOME, Kubernetes
 from tests.support.k8s.release import CHART, TEST_ENGINE, Release, install
-from tests.support.k8s.storage import provision
 
 DISK_GROUP = 6
 # Like the default profile of containerd 2, which is newer than the node's.
@@ -25,18 +24,17 @@ NO_IO_URING = {
 
 
 @pytest.fixture(scope="module")
-def volumes(kubernetes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def volumes(kubernetes: Kubernetes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     directory = tmp_path_factory.mktemp("one-host")
-    provision(directory, 1)
     run("truncate", "--size=1G", directory / "drive")
     loop = run("losetup", "--find", "--show", directory / "drive").strip()
     try:
-        # A node of its own gets the usual owner and mode, whether or not this machine runs udev.
-        device = Path("/run/drive")
+        # A device file of its own gets the usual owner and mode, whether or not this machine runs udev.
+        device = NODES_HOME / "drive"
         os.mknod(device, stat.S_IFBLK, os.stat(loop).st_rdev)
         os.chown(device, 0, DISK_GROUP)
         device.chmod(0o660)
-        add_volume(device)
+        kubernetes.nodes[0].add_volumes(device)
         yield
         device.unlink()
     finally:
@@ -44,8 +42,8 @@ def volumes(kubernetes: None, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 @pytest.fixture(scope="module")
-def release(volumes: None, log_dir: Path) -> Iterator[Release]:
-    profile = Path("/var/lib/kubelet/seccomp/no-io-uring.json")
+def release(kubernetes: Kubernetes, volumes: None, log_dir: Path) -> Iterator[Release]:
+    profile = kubernetes.nodes[0].path("/var/lib/kubelet/seccomp/no-io-uring.json")
     profile.parent.mkdir(exist_ok=True)
     profile.write_text(json.dumps(NO_IO_URING))
     values = yaml.safe_load((CHART / "examples/existing-deployment.yaml").read_text())

@@ -14,8 +14,9 @@ import pytest
 
 from tests.support.k8s import vllm
 from tests.support.k8s.commands import Namespace
+from tests.support.k8s.node import Kubernetes
 from tests.support.k8s.release import TEST_ENGINE, Release, install
-from tests.support.k8s.storage import Storage, provision
+from tests.support.k8s.storage import Storage
 
 _CLIENT_VALUES = {
     "replicas": 2,
@@ -25,14 +26,12 @@ _CLIENT_VALUES = {
 
 
 @pytest.fixture(scope="session")
-def volumes(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("volumes")
-
-
-@pytest.fixture(scope="session")
-def cluster(kubernetes: None, log_dir: Path, volumes: Path) -> Iterator[Release]:
+def cluster(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
     """Three storage pods and two vLLM pods, or test engines if there is no model, from one install."""
-    provision(volumes, 6)
+    # The node without engines gets pod 0, which a rolling update reaches last.
+    for index, node in enumerate(kubernetes.nodes):
+        claim = {"namespace": "kv-cache", "name": f"state-akv-storage-{index}"}
+        node.add_volumes(kubernetes.new_volume(), claim=claim)
     values: dict[str, Any] = {
         "replicas": 2,
         "engine": TEST_ENGINE,
@@ -40,7 +39,7 @@ def cluster(kubernetes: None, log_dir: Path, volumes: Path) -> Iterator[Release]
     }
     kind = Release
     if model := os.environ.get("AKV_TEST_MODEL"):
-        values |= vllm.chart_values(Path(model), volumes / "vllm")
+        values |= vllm.chart_values(Path(model), kubernetes.new_volume() / "vllm")
         kind = vllm.VllmRelease
     # vLLM comes from host paths.
     with install(kind(Namespace("kv-cache", "privileged")), values, log_dir) as release:

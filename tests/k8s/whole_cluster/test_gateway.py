@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -11,14 +10,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, run, wait_for
+from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, wait_for
 from tests.support.k8s.engine import BLOCKS
 from tests.support.k8s.faults import crash_loop, hang
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
 from tests.support.paths import REPO_ROOT
 
 MODES = ["sidecar", "daemonset"]
-NODE_FOLDER = Path("/run/akv-node/daemonset/akv")
+NODE_FOLDER = "/run/akv-node/daemonset/akv"
 CAP_IPC_LOCK = 14
 
 
@@ -112,7 +111,8 @@ def test_engine_starts_without_a_cluster(daemonset: Release, log_dir: Path, mode
 def test_nodes_gateway_is_replaced_under_running_engines(daemonset: Release) -> None:
     pod = daemonset.pods()[0]
     prompt, old_gateway = pod.store_prompt(), pod.gateway.name
-    state = (NODE_FOLDER / "state/host_uuid").read_text()
+    state_file = pod.node.path(NODE_FOLDER) / "state/host_uuid"
+    state = state_file.read_text()
     with undisturbed(daemonset):
         daemonset.upgrade("gateway.config.io_timeout_strikes=4")
         daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
@@ -123,20 +123,21 @@ def test_nodes_gateway_is_replaced_under_running_engines(daemonset: Release) -> 
         daemonset.namespace.kubectl("delete", "pod", pod.gateway.name, "--force")
         wait_for(lambda: not dataplane.is_running(), "the old dataplane has exited")
         pod.wait_hit(prompt)
-    assert (NODE_FOLDER / "state/host_uuid").read_text() == state
+    assert state_file.read_text() == state
 
 
 def test_only_pods_that_mount_the_folder_reach_the_nodes_gateway(daemonset: Release) -> None:
-    folder = NODE_FOLDER.stat()
+    node_folder = daemonset.pods()[0].node.path(NODE_FOLDER)
+    folder = node_folder.stat()
     assert (folder.st_uid, stat.S_IMODE(folder.st_mode)) == (0, 0o700)
-    assert [path.name for path in (NODE_FOLDER / "socket").iterdir()] == ["gateway.sock"]
+    assert [path.name for path in (node_folder / "socket").iterdir()] == ["gateway.sock"]
     assert [daemonset.pods()[0].process(name).uids().effective for name in SIDECARS] == [10001, 10001]
 
 
 def test_restricted_pod_of_another_namespace_uses_the_nodes_gateway(daemonset: Release) -> None:
     namespace = Namespace("engines")
     claim = (REPO_ROOT / "deploy/kubernetes/socket-volume.yaml").read_text()
-    for manifest in yaml.safe_load_all(claim.replace("/run/akv-node/akv/akv", str(NODE_FOLDER))):
+    for manifest in yaml.safe_load_all(claim.replace("/run/akv-node/akv/akv", NODE_FOLDER)):
         namespace.apply(manifest)
     spec = daemonset.namespace.get("deployment", "akv")["spec"]["template"]["spec"] | {"securityContext": {}}
     spec["volumes"][0] = {"name": "akv-socket", "persistentVolumeClaim": {"claimName": "akv-socket"}}
@@ -151,10 +152,6 @@ def test_restricted_pod_of_another_namespace_uses_the_nodes_gateway(daemonset: R
 
 
 def test_rdma_profile_can_lock_memory_and_falls_back_to_tcp(daemonset: Release) -> None:
-    """The node advertises the resource, but has no device."""
-    [node] = json.loads(run("kubectl", "get", "nodes", "--output=json"))["items"]
-    patch = json.dumps({"status": {"capacity": {"example.com/rdma": "1"}}})
-    run("kubectl", "patch", "node", node["metadata"]["name"], "--subresource=status", "--patch", patch)
     pod = daemonset.pods()[0]
     prompt = pod.store_prompt()
     with undisturbed(daemonset):

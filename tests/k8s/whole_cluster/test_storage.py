@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
-from tests.support.k8s.commands import IMAGE, run, wait_for
-from tests.support.k8s.node import CTR
+from tests.support.k8s.commands import wait_for
 from tests.support.k8s.release import Release, undisturbed
-from tests.support.k8s.storage import SELECTOR, Storage, provision
+from tests.support.k8s.storage import SELECTOR, Storage
 
 # Enough to put some on each card.
 PROMPTS = 24
@@ -40,9 +38,8 @@ def wait_settled(storage: Storage, releases: list[Release], hosts: int = 3) -> N
         release.wait_metric("xkv_gateway_cluster_answered", 1)
 
 
-def test_scale_up_and_down(releases: list[Release], storage: Storage, volumes: Path) -> None:
+def test_scale_up_and_down(releases: list[Release], storage: Storage) -> None:
     cluster, sidecar, daemonset = releases
-    provision(volumes, 4)
     with undisturbed(*releases), keeps_blocks(sidecar, daemonset):
         cluster.upgrade("storage.replicas=5")
         wait_settled(storage, releases, 5)
@@ -71,10 +68,9 @@ def test_pods_are_deleted(releases: list[Release], storage: Storage, pods: str) 
 
 
 @pytest.mark.parametrize("index", [2, 0])
-def test_pod_loses_its_volumes(releases: list[Release], storage: Storage, volumes: Path, index: int) -> None:
+def test_pod_loses_its_volumes(releases: list[Release], storage: Storage, index: int) -> None:
     namespace, pod = releases[0].namespace, f"akv-storage-{index}"
     identity, members = storage.identity(), storage.members()
-    provision(volumes, 2)
     with undisturbed(*releases):
         # kubectl would wait for ever, because the StatefulSet creates objects of the same names.
         namespace.kubectl("delete", "--wait=false", f"pvc/state-{pod}", f"pvc/card-0-{pod}", f"pod/{pod}")
@@ -85,10 +81,9 @@ def test_pod_loses_its_volumes(releases: list[Release], storage: Storage, volume
 
 def test_rolling_upgrade_keeps_the_quorum_and_the_blocks(releases: list[Release], storage: Storage) -> None:
     cluster, sidecar, daemonset = releases
-    run(*CTR, "images", "tag", "--force", IMAGE, "localhost/akv:upgraded")
     members, addresses = storage.members(), storage.addresses()
     with undisturbed(*releases), keeps_blocks(daemonset, sidecar), ThreadPoolExecutor(1) as executor:
-        upgrade = executor.submit(cluster.upgrade, "storage.image.tag=upgraded")
+        upgrade = executor.submit(cluster.upgrade, "storage.image.tag=next")
 
         def finished() -> bool:
             # A pod is ready only while its member has a quorum.

@@ -1,31 +1,38 @@
-"""A single-node Kubernetes with cluster DNS. It must run inside tools/sandbox.
-
-There is no kube-proxy, which changes machine-wide settings, so only headless Services and the API server's
-can be reached. Resource limits and network policies are not enforced.
-"""
+"""Kubernetes nodes on one machine, each with its own network, mounts, containerd and kubelet."""
 
 from __future__ import annotations
 
 import json
-import secrets
-import socket
+import os
+import signal
+import tempfile
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from controlplane.local.process import Process, find_program
-from tests.support.k8s.commands import IMAGE, image, run, succeeds, wait_for
+from tests.support.k8s.commands import IMAGE, TIMEOUT, image, run
+from tests.support.k8s.control_plane import (
+    BRIDGE,
+    CONTROL_ADDRESS,
+    KUBECONFIG,
+    STORAGE_CLASS,
+    Daemons,
+    run_control_plane,
+    wait_ready,
+)
 
-NODE_ADDRESS = "10.244.0.1"
-CTR = ("ctr", "--namespace", "k8s.io")
+NODES_HOME = Path("/var/lib/nodes")
+# The image under test by another name, to upgrade to.
+NEXT_IMAGE = "localhost/akv:next"
 
-_HOME = Path("/var/lib/kubernetes")
-KUBECONFIG = _HOME / "kubeconfig"
-_ETCD = "http://127.0.0.1:12379"
-_BRIDGE = "cni0"
-# The node owns the address of the Service `kubernetes`, and the API server listens on that Service's port.
-_API_SERVICE_ADDRESS = "10.96.0.1"
+_IMAGES = NODES_HOME / "images.tar"
+# A released volume is not reused, so these must last for all tests.
+_VOLUMES_PER_NODE = 24
+# Advertised as a device plugin would, but there is no device.
+_RDMA_STATUS = {"status": {"capacity": {"example.com/rdma": "8"}}}
+_OWN_FOLDERS = ("/run", "/var/log", "/var/lib/cni", "/var/lib/containerd", "/var/lib/kubelet")
 _CONTAINERD = f"""
 version = 2
 disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs"]
@@ -34,28 +41,8 @@ sandbox_image = "{image("pause")}"
 disable_apparmor = true
 disable_cgroup = true
 restrict_oom_score_adj = true
-cni = {{ bin_dir = "/usr/lib/cni", conf_dir = "{_HOME}/cni" }}
+cni = {{ bin_dir = "/usr/lib/cni", conf_dir = "/var/lib/cni/conf" }}
 """
-_COREFILE = f"""
-. {{
-    bind {NODE_ADDRESS}
-    kubernetes cluster.local {{
-        kubeconfig {KUBECONFIG} test
-    }}
-}}
-"""
-_CNI = {
-    "cniVersion": "1.0.0",
-    "name": "pods",
-    "type": "bridge",
-    "bridge": _BRIDGE,
-    "ipam": {
-        "type": "host-local",
-        "subnet": "10.244.0.0/24",
-        "gateway": NODE_ADDRESS,
-        "routes": [{"dst": "0.0.0.0/0"}],
-    },
-}
 _KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
     "kind": "KubeletConfiguration",
@@ -64,7 +51,7 @@ _KUBELET = {
     "authorization": {"mode": "AlwaysAllow"},
     "cgroupDriver": "cgroupfs",
     "cgroupsPerQOS": False,
-    "clusterDNS": [NODE_ADDRESS],
+    "clusterDNS": [CONTROL_ADDRESS],
     "clusterDomain": "cluster.local",
     "enforceNodeAllocatable": [],
     "evictionHard": {"memory.available": "0%", "nodefs.available": "0%", "imagefs.available": "0%"},
@@ -77,111 +64,161 @@ _KUBELET = {
     "oomScoreAdj": 0,
     "resolvConf": "",
     "syncFrequency": "10s",  # how soon a changed Secret reaches the pods
-    "volumePluginDir": f"{_HOME}/volume-plugins",
+    "volumePluginDir": "/var/lib/kubelet/volume-plugins",
 }
-_API_SERVER_FLAGS = (
-    f"--advertise-address={NODE_ADDRESS}",
-    "--allow-privileged",
-    "--authorization-mode=RBAC",
-    f"--cert-dir={_HOME}",
-    f"--etcd-servers={_ETCD}",
-    "--kubelet-preferred-address-types=InternalIP",
-    "--secure-port=443",
-    "--service-account-issuer=https://kubernetes.default.svc",
-    f"--service-account-key-file={_HOME}/service-account.key",
-    f"--service-account-signing-key-file={_HOME}/service-account.key",
-    "--service-cluster-ip-range=10.96.0.0/24",
-    f"--token-auth-file={_HOME}/tokens.csv",
-)
-_ETCD_FLAGS = (
-    f"--advertise-client-urls={_ETCD}",
-    f"--data-dir={_HOME}/etcd",
-    f"--listen-client-urls={_ETCD}",
-    "--listen-peer-urls=http://127.0.0.1:12380",
-)
+
+
+class Node:
+    """A node, as the tests reach it from outside its namespaces."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        socket = self.path("/run/containerd/containerd.sock")
+        self.ctr = ("ctr", f"--address={socket}", "--namespace=k8s.io")
+
+    def path(self, path: str) -> Path:
+        """Locate a file in one of the folders that this node has to itself."""
+        return NODES_HOME / self.name / path.removeprefix("/")
+
+    def add_volumes(self, *paths: Path, claim: dict[str, str] | None = None) -> None:
+        """Offer directories or block devices, to any claim or to that with this `namespace` and `name`."""
+        here = {"key": "kubernetes.io/hostname", "operator": "In", "values": [self.name]}
+        manifests = []
+        for path in paths:
+            spec = {
+                "accessModes": ["ReadWriteOnce"],
+                "capacity": {"storage": "5Gi"},
+                "claimRef": claim,
+                "local": {"path": str(path)},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}},
+                "storageClassName": STORAGE_CLASS,
+                "volumeMode": "Block" if path.is_block_device() else "Filesystem",
+            }
+            metadata = {"name": uuid.uuid4().hex}
+            manifests.append(
+                {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+            )
+        run("kubectl", "create", "--filename=-", stdin="".join(map(json.dumps, manifests)))
+
+    @contextmanager
+    def cut_off(self) -> Iterator[None]:
+        """Unplug the node's network. Its processes keep running."""
+        run("ip", "link", "set", self.name, "down")
+        try:
+            yield
+        finally:
+            run("ip", "link", "set", self.name, "up")
+            self.wait_condition("Ready")
+
+    def wait_condition(self, condition: str) -> None:
+        run("kubectl", "wait", f"--for=condition={condition}", f"node/{self.name}", f"--timeout={TIMEOUT}s")
+
+
+class Kubernetes:
+    """Starts and destroys the nodes of the test cluster."""
+
+    def __init__(self, log_dir: Path, volumes: Path) -> None:
+        self._log_dir = log_dir
+        self._volumes = volumes
+        self._daemons: dict[str, Daemons] = {}
+
+    @property
+    def nodes(self) -> list[Node]:
+        return [Node(name) for name in sorted(self._daemons)]
+
+    def new_volume(self) -> Path:
+        return Path(tempfile.mkdtemp(dir=self._volumes))
+
+    def add_node(self, number: int) -> Node:
+        """Start `node-NUMBER` with the test images and empty volumes, in 10.244.NUMBER.0/24."""
+        node = Node(f"node-{number}")
+        daemons = Daemons(self._log_dir / node.name)
+        self._daemons[node.name] = daemons
+        _write_configuration(node, number)
+        enter = _create_namespaces(node, number, daemons)
+        containerd = daemons.start("containerd", "--config=/run/containerd.toml", wrapper=enter)
+        wait_ready(containerd, *node.ctr, "version")
+        run(*node.ctr, "images", "import", _IMAGES)
+        run(*node.ctr, "images", "tag", IMAGE, NEXT_IMAGE)
+        flags = (f"--kubeconfig={KUBECONFIG}", "--config=/run/kubelet.json", f"--node-ip=10.244.{number}.1")
+        wait_ready(daemons.start("kubelet", *flags, wrapper=enter), "kubectl", "get", "node", node.name)
+        node.add_volumes(*(self.new_volume() for _ in range(_VOLUMES_PER_NODE)))
+        run(
+            "kubectl", "patch", "node", node.name, "--subresource=status", "--patch", json.dumps(_RDMA_STATUS)
+        )
+        node.wait_condition("Ready")
+        return node
+
+    def destroy(self, node: Node) -> None:
+        """Cut the node's power, without telling the control plane."""
+        run("ip", "link", "delete", node.name)
+        tasks = run(*node.ctr, "tasks", "list").splitlines()[1:]
+        self._daemons.pop(node.name).close()
+        for task in tasks:
+            _, pid, state = task.split()
+            if state == "RUNNING":
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
 
 
 @contextmanager
-def run_node(log_dir: Path) -> Iterator[None]:
-    """Start Kubernetes with the test images loaded. The caller must export `KUBECONFIG`."""
-    _write_configuration()
-    # Without a fixed MAC address, the bridge's changes whenever a pod comes or goes.
-    run("ip", "link", "add", _BRIDGE, "address", "02:00:00:00:00:01", "up", "type", "bridge")
-    for address in (f"{NODE_ADDRESS}/24", f"{_API_SERVICE_ADDRESS}/32"):
-        run("ip", "address", "add", address, "dev", _BRIDGE)
-    with ExitStack() as cleanup:
-
-        def start(name: str, *arguments: str) -> Process:
-            process = Process(name, [find_program(name), *arguments], log_dir / f"{name}.log")
-            process.start()
-            cleanup.callback(process.kill)
-            return process
-
-        start("etcd", *_ETCD_FLAGS)
-        api_server = start("kube-apiserver", *_API_SERVER_FLAGS)
-        _wait_ready(start("containerd", f"--config={_HOME}/containerd.toml"), *CTR, "version")
-        _import_images(image("pause"), image("libraries"), IMAGE)
-        _wait_ready(api_server, "kubectl", "get", "--raw=/readyz")
-        kubeconfig = f"--kubeconfig={KUBECONFIG}"
-        flags = (kubeconfig, "--leader-elect=false", "--secure-port=0")
-        start("kube-controller-manager", *flags, f"--root-ca-file={_HOME}/apiserver.crt")
-        start("kube-scheduler", *flags)
-        start("coredns", f"-conf={_HOME}/Corefile")
-        kubelet = start("kubelet", kubeconfig, f"--config={_HOME}/kubelet.json", f"--node-ip={NODE_ADDRESS}")
-        _wait_ready(kubelet, "kubectl", "wait", "--for=condition=Ready", "nodes", "--all")
-        yield
+def run_kubernetes(log_dir: Path, volumes: Path) -> Iterator[Kubernetes]:
+    """Start three nodes. Engines run on the last two, so that the first can fail without taking one along."""
+    NODES_HOME.mkdir()
+    run(
+        "podman",
+        "save",
+        "--multi-image-archive",
+        "--output",
+        _IMAGES,
+        image("pause"),
+        image("libraries"),
+        IMAGE,
+    )
+    with run_control_plane(log_dir):
+        kubernetes = Kubernetes(log_dir, volumes)
+        with ThreadPoolExecutor() as executor:
+            list(executor.map(kubernetes.add_node, (1, 2, 3)))
+        run("kubectl", "label", "nodes", "node-2", "node-3", "role=engines")
+        yield kubernetes
+        for node in kubernetes.nodes:
+            kubernetes.destroy(node)
 
 
-def add_volume(path: Path) -> None:
-    """Offer a directory or a block device as a PersistentVolume to claims without a storage class."""
-    node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [socket.gethostname().lower()]}
-    spec = {
-        "accessModes": ["ReadWriteOnce"],
-        "capacity": {"storage": "5Gi"},
-        "local": {"path": str(path)},
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
-        "volumeMode": "Block" if path.is_block_device() else "Filesystem",
+def _create_namespaces(node: Node, number: int, daemons: Daemons) -> tuple[str, ...]:
+    """Return the command that enters them."""
+    holder = daemons.start("unshare", "--mount", "--net", "--uts", "sleep", "infinity")
+    wait_ready(holder, "grep", "--line-regexp", "sleep", f"/proc/{holder.pid}/comm")
+    enter = ("nsenter", f"--target={holder.pid}", "--mount", "--net", "--uts")
+    run(*enter, "hostname", node.name)
+    for folder in _OWN_FOLDERS:
+        run(*enter, "mount", "--mkdir", "--bind", node.path(folder), folder)
+    run(*enter, "mount", "--make-rshared", "/")
+    peer = ("peer", "name", "uplink", "netns", holder.pid)
+    run("ip", "link", "add", node.name, "master", BRIDGE, "up", "type", "veth", *peer)
+    network = f"""
+        link set lo up
+        link add cni0 address 02:00:00:00:{number:02x}:01 up type bridge
+        link set uplink master cni0 up
+        address add 10.244.{number}.1/16 dev cni0
+        route add default via {CONTROL_ADDRESS}
+    """
+    run(*enter, "ip", "-batch", "-", stdin=network)
+    return enter
+
+
+def _write_configuration(node: Node, number: int) -> None:
+    ipam = {
+        "type": "host-local",
+        "subnet": "10.244.0.0/16",
+        "rangeStart": f"10.244.{number}.2",
+        "rangeEnd": f"10.244.{number}.254",
+        "gateway": CONTROL_ADDRESS,
+        "routes": [{"dst": "0.0.0.0/0"}],
     }
-    metadata = {"name": uuid.uuid4().hex}
-    manifest = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
-    run("kubectl", "create", "--filename=-", stdin=json.dumps(manifest))
-
-
-def _wait_ready(process: Process, *command: str) -> None:
-    def ready() -> bool:
-        process.check()
-        return succeeds(*command)
-
-    wait_for(ready, f"{process.name} is ready; see {process.log_file}")
-
-
-def _import_images(*images: str) -> None:
-    archive = _HOME / "images.tar"
-    run("podman", "save", "--multi-image-archive", "--output", archive, *images)
-    run(*CTR, "images", "import", archive)
-    archive.unlink()
-
-
-def _write_configuration() -> None:
-    token = secrets.token_hex()
-    server = {"server": f"https://{NODE_ADDRESS}", "certificate-authority": f"{_HOME}/apiserver.crt"}
-    kubeconfig = {
-        "apiVersion": "v1",
-        "kind": "Config",
-        "clusters": [{"name": "test", "cluster": server}],
-        "users": [{"name": "admin", "user": {"token": token}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
-        "current-context": "test",
-    }
-    files = {
-        "Corefile": _COREFILE,
-        "cni/pods.conf": json.dumps(_CNI),
-        "containerd.toml": _CONTAINERD,
-        "kubeconfig": json.dumps(kubeconfig),
-        "kubelet.json": json.dumps(_KUBELET),
-        "service-account.key": run("openssl", "genrsa"),
-        "tokens.csv": f"{token},admin,admin,system:masters\n",
-    }
-    (_HOME / "cni").mkdir(parents=True)
-    for name, text in files.items():
-        (_HOME / name).write_text(text)
+    cni = {"cniVersion": "1.0.0", "name": "pods", "type": "bridge", "bridge": "cni0", "ipam": ipam}
+    for folder in (*_OWN_FOLDERS, "/var/lib/cni/conf"):
+        node.path(folder).mkdir(parents=True)
+    node.path("/var/lib/cni/conf/pods.conf").write_text(json.dumps(cni))
+    node.path("/run/containerd.toml").write_text(_CONTAINERD)
+    node.path("/run/kubelet.json").write_text(json.dumps(_KUBELET))

@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.k8s import engine
 from tests.support.k8s.commands import TIMEOUT, Namespace, image, run, wait_for
-from tests.support.k8s.node import CTR
+from tests.support.k8s.node import NODES_HOME, Node
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import wait_until
 
@@ -27,15 +27,7 @@ SIDECARS = ("akv-control", "akv-dataplane")
 TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(engine.__file__).read_text()]}
 
 _METRICS_PORT = 9557
-_LOW_CPU = {"resources": {"requests": {"cpu": "10m"}}}
-_TEST_VALUES = {
-    "image": {"tag": "test"},
-    "gateway": {
-        "control": _LOW_CPU,
-        "dataplane": {"resources": {"requests": {"cpu": "10m", "memory": "128Mi"}}},
-    },
-    "storage": {"capacityGiB": 1, "card": _LOW_CPU, "cluster": _LOW_CPU},
-}
+_TEST_VALUES = Path(__file__).with_name("values.yaml")
 
 
 def render(example: str, *settings: str, release: str = "akv") -> dict[str, Any]:
@@ -48,15 +40,21 @@ def render(example: str, *settings: str, release: str = "akv") -> dict[str, Any]
 class Pod:
     """A pod with an engine, a gateway or both."""
 
-    def __init__(self, namespace: Namespace, name: str, address: str) -> None:
+    def __init__(self, namespace: Namespace, manifest: Any) -> None:
         self._namespace = namespace
-        self._address = address
-        self.name = name
+        self._address = manifest["status"].get("podIP", "")
+        self.name: str = manifest["metadata"]["name"]
+        self.node = Node(manifest["spec"].get("nodeName", ""))
 
     @property
     def gateway(self) -> Pod:
-        """The pod that runs this pod's gateway: itself, or the DaemonSet's."""
-        pods = running_pods(self._namespace, "akv-gateway=akv")
+        """The pod that runs this pod's gateway: itself, or the DaemonSet's on its node."""
+
+        def on_this_node() -> list[Pod]:
+            pods = running_pods(self._namespace, "akv-gateway=akv")
+            return [pod for pod in pods if pod.node.name == self.node.name]
+
+        pods = wait_for(on_this_node, f"{self.node.name} has a gateway")
         return next((pod for pod in pods if pod.name == self.name), pods[0])
 
     def containers(self) -> dict[str, Any]:
@@ -76,7 +74,7 @@ class Pod:
         return wait_until(supervisor.children, f"{container} runs", TIMEOUT)[0]
 
     def first_process(self, container: str) -> psutil.Process:
-        pids = dict(line.split()[:2] for line in run(*CTR, "tasks", "list").splitlines())
+        pids = dict(line.split()[:2] for line in run(*self.node.ctr, "tasks", "list").splitlines())
         container_id = self.containers()[container]["containerID"].removeprefix("containerd://")
         return psutil.Process(int(pids[container_id]))
 
@@ -123,7 +121,7 @@ class Pod:
 
 def running_pods(namespace: Namespace, selector: str) -> list[Pod]:
     return [
-        Pod(namespace, item["metadata"]["name"], item["status"].get("podIP", ""))
+        Pod(namespace, item)
         for item in namespace.get("pods", f"--selector={selector}")["items"]
         if "deletionTimestamp" not in item["metadata"] and item["status"]["phase"] != "Succeeded"
     ]
@@ -140,8 +138,7 @@ class Release:
         return run("helm", *arguments, *options, stdin=stdin)
 
     def install(self, values: dict[str, Any]) -> None:
-        defaults = f"--set-json={json.dumps(_TEST_VALUES)}"
-        self.helm("install", "akv", CHART, defaults, "--values=-", stdin=json.dumps(values))
+        self.helm("install", "akv", CHART, f"--values={_TEST_VALUES}", "--values=-", stdin=json.dumps(values))
 
     def values(self) -> Any:
         return json.loads(
@@ -231,5 +228,7 @@ def install(release: Release, values: dict[str, Any], log_dir: Path) -> Iterator
         yield release
     finally:
         (log_dir / f"{namespace.name}.txt").write_text(namespace.kubectl("describe", "all"))
-        shutil.copytree("/var/log/pods", log_dir / "pods", dirs_exist_ok=True)
+        for logs in NODES_HOME.glob(f"*/var/log/pods/{namespace.name}_*"):
+            with suppress(OSError):  # the kubelet deletes those of ended pods
+                shutil.copytree(logs, log_dir / "pods" / logs.name, dirs_exist_ok=True)
         namespace.kubectl("delete", "namespace", namespace.name, "--wait=false")

@@ -3,21 +3,12 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from tests.support.k8s.commands import CommandError, Namespace, wait_for
-from tests.support.k8s.node import add_volume
 
 SELECTOR = "--selector=app.kubernetes.io/component=storage"
-
-
-def provision(directory: Path, count: int) -> None:
-    """Offer empty volumes in `directory`."""
-    for _ in range(count):
-        add_volume(Path(tempfile.mkdtemp(dir=directory)))
 
 
 class Storage:

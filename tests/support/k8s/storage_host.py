@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.support.k8s.commands import IMAGE, run, succeeds, wait_for
-from tests.support.k8s.node import NODE_ADDRESS
+from tests.support.k8s.control_plane import CONTROL_ADDRESS
 
 SERVICE = "awide-cluster"
 _MOUNTS = ("/etc/adp", "/var/lib/etcd", "/var/log/adp", "/srv/docker/awide/monitoring", "/run/akv")
@@ -17,7 +17,7 @@ _KEY_FILE = "/etc/adp/dhchap.key"
 _PKI_DIR = "/etc/adp/awide-cluster/state/pki"
 _SETTINGS = f"""
 AWC_HOST=storage-1
-AWC_ADDRESS={NODE_ADDRESS}
+AWC_ADDRESS={CONTROL_ADDRESS}
 AWC_CYCLE_SECONDS=2
 AWC_METRICS=exporters
 AWC_EXPORTER_TLS=1
@@ -41,7 +41,11 @@ class StorageHost:
         self._path(_KEY_FILE).write_text(self.dhchap_key)
         self._run(SERVICE, IMAGE, "awide-cluster")
         self._run(
-            "exporter", IMAGE, "akv-card-exporter", f"--listen={NODE_ADDRESS}:7891", f"--tls-dir={_PKI_DIR}"
+            "exporter",
+            IMAGE,
+            "akv-card-exporter",
+            f"--listen={CONTROL_ADDRESS}:7891",
+            f"--tls-dir={_PKI_DIR}",
         )
         socket = "/run/awide-cluster/admin.sock"
         wait_for(lambda: succeeds("podman", "exec", SERVICE, "test", "-S", socket), "the service listens")
@@ -58,7 +62,7 @@ class StorageHost:
         self._run(
             *(f"card-{number}", IMAGE, "akv-softcard", "serve", f"--id=xdp{number}"),
             *(f"--serial=L0P{number}", f"--nqn=nqn.2026-01.example.akv:{number}", "--capacity=512M"),
-            *(f"--listen={NODE_ADDRESS}:{4420 + number}", f"--dhchap-secret-file={_KEY_FILE}"),
+            *(f"--listen={CONTROL_ADDRESS}:{4420 + number}", f"--dhchap-secret-file={_KEY_FILE}"),
         )
 
     def issue_certificate(self, name: str) -> dict[str, str]:

@@ -1,0 +1,16 @@
+# Values of every test release. They fit all pods on one small machine.
+image: {tag: test}
+podSpec:
+  nodeSelector: {role: engines}
+gateway:
+  daemonset:
+    podSpec:
+      nodeSelector: {role: engines}
+  control: &little-cpu
+    resources:
+      requests: {cpu: 10m}
+  dataplane: *little-cpu
+storage:
+  capacityGiB: 1
+  card: *little-cpu
+  cluster: *little-cpu
