@@ -18,7 +18,6 @@ SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 CALL_SECONDS = 5.0
 # Kubernetes limits an object to about 1 MiB.
 MAX_RESPONSE_BYTES = 4 << 20
-_LABELS = {"app.kubernetes.io/name": "akv", "app.kubernetes.io/managed-by": "awide-cluster"}
 
 
 class KubernetesError(Exception):
@@ -51,28 +50,27 @@ class KubernetesApi:
         self._environment = environment
         self._directory = directory
 
-    async def read_secret(self, name: str, namespace: str | None = None) -> Secret | None:
-        """Return a Secret, or None if it does not exist. The default namespace is the pod's."""
+    async def read_secret(self, name: str, namespace: str | None = None) -> Secret:
+        """Return a Secret of the chart. The default namespace is the pod's."""
         try:
             document = await self._call("GET", "api/v1", f"secrets/{name}", namespace)
         except KubernetesError as error:
             if error.status == HTTPStatus.NOT_FOUND:
-                return None
+                raise KubernetesError(
+                    f"the Secret {name} is missing: run `helm upgrade` on the storage release to create it",
+                    error.status,
+                ) from error
             raise
         values = document.get("data", {}).items()
         data = {key: base64.b64decode(value).decode(errors="replace") for key, value in values}
         return Secret(data, document["metadata"]["resourceVersion"])
 
-    async def write_secret(self, name: str, data: Mapping[str, str], previous: Secret | None) -> bool:
-        """Update `previous`, or create the Secret for None. Return False if another writer was first."""
+    async def write_secret(self, name: str, data: Mapping[str, str], previous: Secret) -> bool:
+        """Update `previous`. Return False if another writer was first."""
         values = {key: base64.b64encode(value.encode()).decode() for key, value in data.items()}
-        metadata: dict[str, object]
-        if previous is None:
-            method, path, metadata = "POST", "secrets", {"name": name, "labels": _LABELS}
-        else:
-            method, path, metadata = "PATCH", f"secrets/{name}", {"resourceVersion": previous.version}
+        body = {"metadata": {"resourceVersion": previous.version}, "data": values}
         try:
-            await self._call(method, "api/v1", path, body={"metadata": metadata, "data": values})
+            await self._call("PATCH", "api/v1", f"secrets/{name}", body=body)
         except KubernetesError as error:
             if error.status == HTTPStatus.CONFLICT:
                 return False
@@ -106,8 +104,7 @@ class KubernetesApi:
                 f"token at {self._directory}"
             ) from error
         url = f"{server.url('https')}/{group}/namespaces/{namespace}/{path}"
-        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        headers = {"Authorization": f"Bearer {token}", "Content-Type": content_type}
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
         try:
             async with (
                 aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=CALL_SECONDS)) as session,

@@ -93,7 +93,7 @@ class ClusterSecret:
 
     async def _copy(self) -> None:
         secret = await self._api.read_secret(self._name, self._namespace)
-        if secret is None or not self._paths.keys() <= secret.data.keys():
+        if not self._paths.keys() <= secret.data.keys():
             raise CredentialsError("the storage pods have not published it yet; see their logs")
         outdated = {
             path: secret.data[name]

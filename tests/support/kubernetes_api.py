@@ -19,17 +19,19 @@ class FakeKubernetes(KubernetesApi):
         self.error: KubernetesError | None = None
         self._versions = itertools.count(1)
 
+    def add_secret(self, name: str) -> None:
+        """Create an empty Secret unless it exists, as Helm does."""
+        self.objects.setdefault(f"secrets/{name}", {"metadata": {"resourceVersion": "0"}})
+
     async def _call(
         self, method: str, group: str, path: str, namespace: str | None = None, body: Any = None
     ) -> Any:
         if self.error is not None:
             raise self.error
-        if method == "POST":
-            path += f"/{body['metadata']['name']}"
-        elif path not in self.objects:
+        if path not in self.objects:
             raise KubernetesError("not found", HTTPStatus.NOT_FOUND)
         if method != "GET":
-            current = self.objects[path]["metadata"]["resourceVersion"] if path in self.objects else None
+            current = self.objects[path]["metadata"]["resourceVersion"]
             if body["metadata"].get("resourceVersion") != current:
                 raise KubernetesError("conflict", HTTPStatus.CONFLICT)
             self.objects[path] = {**body, "metadata": {"resourceVersion": str(next(self._versions))}}

@@ -70,7 +70,7 @@ def next_step(record: ClusterRecord | None, host: Host) -> Save | Found | Join |
     if host.own is not None:
         return _as_member(record, host, host.own)
     if record is None:
-        return Save(ClusterRecord(host.replicas - {host.name}), "the cluster's Secret is missing")
+        return Save(ClusterRecord(host.replicas - {host.name}), "the cluster's Secret is empty")
     if host.via is not None and not host.removed:
         if host.name in record.holders:
             return Join(host.via)
@@ -87,7 +87,7 @@ def _as_member(record: ClusterRecord | None, host: Host, own: ClusterRecord) -> 
     if record.ca_pem != own.ca_pem:
         return Wait(
             "this pod's volume and the cluster's Secret belong to different clusters: delete the pod with "
-            "its volume claims, or delete the Secret to keep the volume's cluster"
+            "its volume claims, or delete the Secret and run `helm upgrade` to keep the volume's cluster"
         )
     if host.name not in record.holders:
         return Save(replace(record, holders=record.holders | {host.name}), "this host is a member")
@@ -106,5 +106,6 @@ def _as_empty_host(record: ClusterRecord, host: Host) -> Found | Wait:
         return Wait(f"a new cluster needs every pod to report an empty volume: waiting for {names} to start")
     return Wait(
         f"waiting for a quorum of {names}, which may have the cluster's data. If a majority is lost for "
-        "good, run clustercli recover on a survivor; if all volumes are lost, delete the cluster's Secret"
+        "good, run clustercli recover on a survivor; if all volumes are lost, delete the cluster's Secret "
+        "and run `helm upgrade`"
     )

@@ -73,7 +73,7 @@ class GatewaySecrets:
         secret_name = f"{self.statefulset}-gateway-{namespace}"
         secret = await self.api.read_secret(secret_name)
         identity = pki.Identity(pki.Role.GATEWAY, name)
-        if registered and secret is not None and _is_current(secret.data, identity, shared):
+        if registered and _is_current(secret.data, identity, shared):
             return
         key = pki.new_key()
         issued = await self.issuer.issue(identity.role, name, pki.make_request(key, identity).decode(), 0)

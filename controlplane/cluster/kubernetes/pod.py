@@ -87,7 +87,7 @@ class StoragePod:
     async def step(self) -> str | None:
         """Take one step. Return the reason for waiting, if there is one."""
         secret = await self.api.read_secret(self._secret_name)
-        record = _decode(secret) if secret is not None else None
+        record = _decode(secret) if secret.data else None
         match next_step(record, await self._observe(record)):
             case Save(new, reason):
                 if await self.api.write_secret(self._secret_name, _encode(new), secret):
@@ -100,7 +100,7 @@ class StoragePod:
             case Wait(reason):
                 return reason
             case None:
-                assert record is not None, "a member restores a missing record"
+                assert record is not None, "a member restores an empty record"
                 self._store_card_key(record.card_key)
                 if self.is_leader():
                     await self.gateways.publish(self._card_key())
@@ -136,7 +136,7 @@ class StoragePod:
         except RequestError:
             return None
 
-    async def _found(self, secret: Secret | None, card_key: str) -> None:
+    async def _found(self, secret: Secret, card_key: str) -> None:
         """Keep the cards' key of a lost cluster, because running cards may have loaded it."""
         authority = pki.create_authority(self._statefulset, str(uuid.uuid4()), pki.utc_now())
         record = _record(frozenset({self.settings.host}), authority, card_key or self._card_key())
@@ -192,6 +192,8 @@ def _encode(record: ClusterRecord) -> dict[str, str]:
 
 def _decode(secret: Secret) -> ClusterRecord:
     if "holders" not in secret.data:  # an empty list would permit a new cluster
-        raise RequestError("the cluster's Secret was not written by awide-cluster: delete it")
+        raise RequestError(
+            "the cluster's Secret was not written by awide-cluster: delete it and run `helm upgrade`"
+        )
     keys = (secret.data.get(name, "") for name in ("ca.pem", "ca.key", "dhchap.key"))
     return ClusterRecord(frozenset(secret.data["holders"].split()), *keys)

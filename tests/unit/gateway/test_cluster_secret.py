@@ -32,6 +32,7 @@ async def publish_new_cluster(api: FakeKubernetes, directory: Path) -> str:
     authority = TestAuthority(directory, pki.create_authority("akv", cluster_uuid, pki.utc_now()))
     folder = authority.issue(pki.Role.GATEWAY, "gateway").ca.parent
     data = {path.name: path.read_text() for path in folder.iterdir()} | {"dhchap.key": cluster_uuid}
+    api.add_secret("gateway")
     assert await api.write_secret("gateway", data, await api.read_secret("gateway"))
     return cluster_uuid
 

@@ -1,5 +1,8 @@
 {{- if .Values.storage.enabled }}
-{{- /* The storage pods create the Secrets named here. See docs/deploy/kubernetes-credentials.md. */}}
+{{- /*
+The storage pods fill these Secrets; see docs/deploy/kubernetes-credentials.md. They must not create any, because
+Kubernetes would put any service account's token into one of the right type. A Secret's type cannot change.
+*/}}
 {{- $storage := printf "%s-storage" (include "akv.name" .) }}
 {{- $allowed := .Values.storage.allowedNamespaces | default list }}
 {{- $namespaces := append $allowed .Release.Namespace | uniq | sortAlpha }}
@@ -21,6 +24,17 @@ metadata:
 automountServiceAccountToken: false
 {{- end }}
 ---
+apiVersion: v1
+kind: Secret
+type: Opaque
+metadata:
+  name: {{ $storage }}-cluster
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+  annotations:
+    # It lists the volumes with cluster data, which outlive the release too.
+    helm.sh/resource-policy: keep
+---
 # The leader reads this through the API, so a change replaces no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -35,10 +49,6 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
 rules:
-  # Kubernetes cannot restrict `create` by name.
-  - apiGroups: [""]
-    resources: [secrets]
-    verbs: [create]
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, patch]
@@ -64,6 +74,14 @@ subjects:
   - {kind: ServiceAccount, name: {{ $storage }}, namespace: {{ .Release.Namespace | quote }}}
 {{- range $namespaces }}
 {{- $name := printf "%s-gateway-%s" $storage . }}
+---
+apiVersion: v1
+kind: Secret
+type: Opaque
+metadata:
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "akv.labels" $ | nindent 4 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

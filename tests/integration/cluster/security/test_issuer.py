@@ -381,11 +381,12 @@ async def test_each_allowed_namespace_gets_only_a_gateway_certificate(signer: Si
 
     async def publish(*namespaces: str) -> dict[str, Identity]:
         api.objects["configmaps/s-access"] = {"data": {"namespaces": " ".join(namespaces)}}
+        for namespace in namespaces:
+            api.add_secret(f"s-gateway-{namespace}")
         await secrets.publish("card key")
         identities = {}
         for namespace in namespaces:
             secret = await api.read_secret(f"s-gateway-{namespace}")
-            assert secret is not None
             assert secret.data.keys() == {"ca.pem", "cert.pem", "key.pem", "dhchap.key"}
             certificate = secret.data["cert.pem"].encode()
             key = pki.load_key(secret.data["key.pem"].encode())
@@ -409,14 +410,13 @@ async def test_each_allowed_namespace_gets_only_a_gateway_certificate(signer: Si
 async def test_a_namespace_certificate_is_renewed_when_due(signer: SigningHost) -> None:
     api = FakeKubernetes()
     api.objects["configmaps/s-access"] = {"data": {"namespaces": "due"}}
+    api.add_secret("s-gateway-due")
     secrets = GatewaySecrets("s", api, signer.issuer)
     await secrets.publish("card key")
     secret = await api.read_secret("s-gateway-due")
-    assert secret is not None
     old = pki.load_certificate(secret.data["cert.pem"].encode())
     with patch.object(pki, "utc_now", return_value=old.not_valid_after_utc - timedelta(days=1)):
         await secrets.publish("card key")
     renewed = await api.read_secret("s-gateway-due")
-    assert renewed is not None
     assert renewed.data["key.pem"] != secret.data["key.pem"]
     assert pki.identity_of(renewed.data["cert.pem"].encode()).name == "namespace.due.1"

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from controlplane.base.config.errors import ConfigError
+from controlplane.base.kubernetes import KubernetesError
 from controlplane.base.request_errors import RequestError
 from controlplane.cluster.etcd.member_file import MembershipFile
 from controlplane.cluster.kubernetes.pod import StoragePod
@@ -25,6 +26,7 @@ SECRET = "s-cluster"
 def api() -> FakeKubernetes:
     api = FakeKubernetes()
     api.objects["statefulsets/s/scale"] = {"spec": {"replicas": 1}}
+    api.add_secret(SECRET)
     return api
 
 
@@ -55,6 +57,9 @@ async def settle(api: FakeKubernetes, volume: Path) -> tuple[str, bytes, str]:
 async def test_a_deleted_secret_is_restored_from_the_volume(api: FakeKubernetes, tmp_path: Path) -> None:
     first = await settle(api, tmp_path)
     deleted = api.objects.pop(f"secrets/{SECRET}")
+    with pytest.raises(KubernetesError, match="helm upgrade"):
+        await settle(api, tmp_path)
+    api.add_secret(SECRET)
     assert await settle(api, tmp_path) == first
     assert api.objects[f"secrets/{SECRET}"]["data"] == deleted["data"]
 
@@ -73,7 +78,7 @@ async def test_a_missing_key_in_a_read_only_directory_is_reported(
 
 
 async def test_a_foreign_secret_permits_no_cluster(api: FakeKubernetes, tmp_path: Path) -> None:
-    await api.write_secret(SECRET, {}, None)
+    await api.write_secret(SECRET, {"password": "x"}, await api.read_secret(SECRET))
     with pytest.raises(RequestError):
         await settle(api, tmp_path)
 
