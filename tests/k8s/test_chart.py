@@ -203,7 +203,10 @@ def test_helm_test_runs_on_a_node_with_a_gateway() -> None:
 def test_uninstall_keeps_the_service_account_of_a_patched_deployment(engine: str, kept: set[str]) -> None:
     manifests = render("shared-cache", f"engine.enabled={engine}")
     annotations = {name: item["metadata"].get("annotations", {}) for name, item in manifests.items()}
-    assert {name for name in manifests if "helm.sh/resource-policy" in annotations[name]} == kept
+    assert {name for name in manifests if "helm.sh/resource-policy" in annotations[name]} == {
+        "Secret/akv-storage-cluster",
+        *kept,
+    }
 
 
 def test_cluster_has_at_most_64_cards() -> None:
@@ -240,7 +243,7 @@ def test_storage_pods_are_spread_unless_the_user_decides() -> None:
 
 
 def test_network_policy_admits_gateways_to_the_api_etcd_and_the_cards() -> None:
-    _peers, gateways = render("storage-only")["NetworkPolicy/akv-storage"]["spec"]["ingress"]
+    _peers, _upgrade_check, gateways = render("storage-only")["NetworkPolicy/akv-storage"]["spec"]["ingress"]
     [source] = gateways["from"]
     assert source["namespaceSelector"]["matchExpressions"][0]["values"] == ["default", "team-a", "team-b"]
     assert [port["port"] for port in gateways["ports"]] == [5000, 2379, 4420, 4421]

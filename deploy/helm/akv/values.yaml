@@ -26,7 +26,7 @@ storage:
   replicas: 3  # before lowering it, see "Scale the storage" in docs/deploy/kubernetes.md
   drainSeconds: 120  # time for the dialogs in use to leave a pod before it stops; 0 stops it at once
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
-  # Kubernetes does not allow changing these three after the installation.
+  # To raise the capacity later, see "Grow the cards" in docs/runbooks/kubernetes.md.
   cardsPerHost: 1
   capacityGiB: 10  # of each card, which has a volume of its own
   persistence:

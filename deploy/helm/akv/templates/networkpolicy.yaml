@@ -12,6 +12,13 @@ spec:
         - podSelector:
             matchLabels: {{- include "akv.storage.selectorLabels" . | nindent 14 }}
     - from:
+        - podSelector:
+            matchLabels:
+              {{- include "akv.selectorLabels" . | nindent 14 }}
+              app.kubernetes.io/component: upgrade-check
+      ports:
+        - port: 9559
+    - from:
         - namespaceSelector:
             matchExpressions:
               - key: kubernetes.io/metadata.name

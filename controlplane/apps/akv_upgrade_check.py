@@ -1,0 +1,77 @@
+"""akv-upgrade-check: the Helm hook that refuses a rolling update while a storage pod is down.
+
+A StatefulSet with parallel pod management replaces its pods from the highest ordinal down. It waits for those
+that it has passed, but ignores the lower ones and the PodDisruptionBudget (kubernetes/kubernetes#96218).
+This program asks the pods themselves, because the API server notices a lost node only after about a minute.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from collections.abc import Sequence
+from http import HTTPStatus
+
+import aiohttp
+
+from controlplane.base.version import program_version
+
+PROGRAM = "akv-upgrade-check"
+PROBE_SECONDS = 3.0
+RETRY_SECONDS = 1.0
+# Outlasts an election in etcd, during which no pod is ready.
+OBSERVE_SECONDS = 15.0
+
+
+async def find_blockers(urls: Sequence[str], seconds: float = OBSERVE_SECONDS) -> list[str]:
+    """Return the pods that are down, and that an update would reach only after stopping a working pod.
+
+    Pods above the highest working one never block, so an upgrade can add or repair them.
+
+    Args:
+        urls: The readiness probe of each pod, by ordinal.
+        seconds: The time that pods get to become ready.
+    """
+    deadline = time.monotonic() + seconds
+    worked: set[int] = set()
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PROBE_SECONDS)) as session:
+        while True:
+            ready = await asyncio.gather(*(_is_ready(session, url) for url in urls))
+            worked.update(ordinal for ordinal in range(len(urls)) if ready[ordinal])
+            if all(ready) or time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(RETRY_SECONDS)
+    return [urls[ordinal] for ordinal in range(max(worked, default=0)) if not ready[ordinal]]
+
+
+async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:
+    try:
+        async with session.get(url) as response:
+            return response.status == HTTPStatus.OK
+    except (aiohttp.ClientError, TimeoutError):
+        return False
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        PROGRAM, description="Refuse a rolling update while a storage pod is down."
+    )
+    parser.add_argument("--version", action="version", version=program_version(PROGRAM))
+    parser.add_argument("--installed", required=True, help="checksum of the installed pod template")
+    parser.add_argument("--new", required=True, help="checksum of the new pod template")
+    parser.add_argument("urls", nargs="+", metavar="URL", help="readiness probe of each pod, by ordinal")
+    arguments = parser.parse_args()
+    if arguments.installed == arguments.new:
+        return
+    if blockers := asyncio.run(find_blockers(arguments.urls)):
+        sys.exit(
+            "upgrade refused: it would stop a working storage pod while these are not ready: "
+            f"{', '.join(blockers)}. Bring them back or replace their nodes first; see "
+            "docs/runbooks/kubernetes.md. Nothing was changed."
+        )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,67 @@
+{{- if .Values.storage.enabled }}
+{{- /* Refuses upgrades that would harm the storage pods, before anything changes. See docs/runbooks/kubernetes.md. */}}
+{{- $statefulSet := include (print .Template.BasePath "/storage.yaml") . | splitList "\n---\n" | last | fromYaml }}
+{{- $name := $statefulSet.metadata.name }}
+{{- $pod := $statefulSet.spec.template }}
+{{- $podChecksum := toJson $pod | sha256sum }}
+{{- $claimsChecksum := toJson $statefulSet.spec.volumeClaimTemplates | sha256sum }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-checksums" $name) }}
+{{- if ne $claimsChecksum (dig "data" "claims" $claimsChecksum $installed) }}
+{{- fail "Kubernetes cannot change the volumes of a StatefulSet (storage.capacityGiB, cardsPerHost or persistence); follow \"Grow the cards\" in docs/runbooks/kubernetes.md" }}
+{{- end }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-checksums
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+data:
+  pod: {{ quote $podChecksum }}
+  claims: {{ quote $claimsChecksum }}
+---
+# It runs the new image, so an image that cannot be pulled or started replaces no pod either.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "akv.name" . }}-upgrade-check
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  activeDeadlineSeconds: 240
+  ttlSecondsAfterFinished: 3600
+  template:
+    metadata:
+      {{- $labels := merge (dict "app.kubernetes.io/component" "upgrade-check") $pod.metadata.labels }}
+      labels: {{- toYaml $labels | nindent 8 }}
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      {{- with pick $pod.spec "securityContext" "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      containers:
+        - name: check
+          {{- include "akv.storage.container" . | nindent 10 }}
+          command:
+            - akv-upgrade-check
+            - --installed=$(INSTALLED)
+            - --new={{ $podChecksum }}
+            {{- range until (int .Values.storage.replicas) }}
+            - http://{{ $name }}-{{ . }}.{{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:9559/readyz
+            {{- end }}
+          env:
+            - name: INSTALLED
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}-checksums, key: pod, optional: true}
+          resources:
+            requests: {cpu: 10m}
+            limits: {cpu: 500m, memory: 128Mi}
+{{- end }}
