@@ -57,6 +57,7 @@ nav:
       - troubleshoot/hit-ratio.md
       - troubleshoot/alerts.md
       - runbooks/repair.md
+      - runbooks/kubernetes.md
       - runbooks/recovery.md
       - troubleshoot/cluster.md
       - troubleshoot/gateway.md

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.k8s.commands import Namespace, run, succeeds, wait_for
+from tests.support.k8s.commands import CommandError, Namespace, run, succeeds, wait_for
 from tests.support.k8s.node import Kubernetes
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
-from tests.support.k8s.storage import SELECTOR, Storage
+from tests.support.k8s.storage import SELECTOR, Storage, wait_settled
 
-SECRETS = "--selector=app.kubernetes.io/managed-by=awide-cluster"
+SECRETS = "--selector=app.kubernetes.io/name=akv"
 ANSWERED = "xkv_gateway_cluster_answered"
 
 
@@ -39,12 +40,6 @@ def wait_logged(namespace: Namespace, pod: str, container: str, text: str) -> No
     wait_for(lambda: text in namespace.kubectl("logs", pod, "-c", container), f"{pod} logs {text!r}")
 
 
-def wait_settled(storage: Storage, team: Release) -> None:
-    storage.wait_healthy(3)
-    team.wait_metric(ANSWERED, 1)
-    team.wait_cards(3)
-
-
 def test_namespace_gets_credentials_only_once_it_is_allowed(
     cluster: Release, storage: Storage, team: Release
 ) -> None:
@@ -55,7 +50,7 @@ def test_namespace_gets_credentials_only_once_it_is_allowed(
     before = storage.addresses(), [pod.process(name) for name in SIDECARS]
     with undisturbed(team):
         cluster.upgrade("storage.allowedNamespaces={team}")
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
     assert (storage.addresses(), [pod.process(name) for name in SIDECARS]) == before
 
 
@@ -70,11 +65,35 @@ def test_namespace_reads_only_its_own_secret_and_its_engines_none(cluster: Relea
     team.namespace.kubectl("exec", team.pods()[0].name, "-c", "engine", "--", "sh", "-ec", script)
 
 
+def test_storage_pods_cannot_obtain_a_token(cluster: Release) -> None:
+    namespace = cluster.namespace
+    account = "--as=system:serviceaccount:formation:akv-storage"
+    name = "akv-storage-gateway-formation"
+    request = json.dumps(
+        {
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "type": "kubernetes.io/service-account-token",
+            "metadata": {"name": name, "annotations": {"kubernetes.io/service-account.name": "default"}},
+        }
+    )
+    with pytest.raises(CommandError, match="immutable"):
+        namespace.kubectl("patch", "secret", name, "--patch", request, account)
+    namespace.kubectl("delete", "secret", name)
+    for verb in (["create"], ["apply", "--server-side"]):
+        with pytest.raises(CommandError, match="forbidden"):
+            namespace.kubectl(*verb, "--filename=-", account, stdin=request)
+    kept = namespace.get("secret", "akv-storage-gateway-team")["data"]
+    cluster.upgrade("storage.enabled=true")
+    wait_for(lambda: namespace.get("secret", name).get("data"), "the deleted Secret is filled again")
+    assert namespace.get("secret", "akv-storage-gateway-team")["data"] == kept
+
+
 def test_revoked_certificate_is_replaced(storage: Storage, team: Release) -> None:
     with undisturbed(team):
         storage.clustercli("pki", "revoke", "--name=namespace.team.1")
         team.wait_metric(ANSWERED, 0)
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
     active = {
         item["name"] for item in storage.clustercli("pki", "show")["certificates"] if not item["revoked"]
     }
@@ -99,7 +118,7 @@ def test_processes_restart_without_the_api_server(cluster: Release, storage: Sto
         gateway = team.pods()[0]
         gateway.process("akv-control").kill()
         wait_logged(team.namespace, gateway.name, "akv-control", "is unavailable")
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
     change_routes("delete")
 
 
@@ -116,7 +135,7 @@ def test_removed_host_stays_out_until_its_pod_is_replaced(
         assert sorted(storage.members()) == ["akv-storage-0", "akv-storage-1"]
         cluster.upgrade("storage.replicas=2")
         cluster.upgrade("storage.replicas=3")
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
 
 
 def test_host_that_was_removed_while_down_returns_with_its_old_volume(
@@ -126,7 +145,7 @@ def test_host_that_was_removed_while_down_returns_with_its_old_volume(
         cluster.upgrade("storage.replicas=2")
         storage.clustercli("remove_node", "-n", "akv-storage-2")
         cluster.upgrade("storage.replicas=3")
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
 
 
 def test_reinstall_without_the_secrets_and_the_first_volume(
@@ -138,7 +157,7 @@ def test_reinstall_without_the_secrets_and_the_first_volume(
         cluster.namespace.kubectl("delete", "secrets", SECRETS)
         cluster.namespace.kubectl("delete", "pvc", "state-akv-storage-0", "card-0-akv-storage-0")
         cluster.install(values)
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
     assert storage.identity() == identity
 
 
@@ -152,7 +171,7 @@ def test_gateways_follow_a_new_cluster_after_all_state_is_lost(
         cluster.helm("uninstall", "akv", "--cascade=foreground")
         cluster.namespace.kubectl("delete", "pvc", *(f"state-akv-storage-{index}" for index in range(3)))
         cluster.install(values)
-        wait_settled(storage, team)
+        wait_settled(storage, [team])
     assert set(storage.identity()).isdisjoint(identity)
     # The cards kept it, but the new cluster cannot know that it was not cleared.
     assert pod.call(f"/get/{prompt}") == 0

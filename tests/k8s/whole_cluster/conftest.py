@@ -65,3 +65,8 @@ def daemonset(cluster: Release, log_dir: Path) -> Iterator[Release]:
     with install(Release(Namespace("daemonset", "privileged")), values, log_dir) as release:
         release.wait_cards(3)
         yield release
+
+
+@pytest.fixture
+def releases(cluster: Release, sidecar: Release, daemonset: Release) -> list[Release]:
+    return [cluster, sidecar, daemonset]

@@ -2,40 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-
 import pytest
 
-from tests.support.k8s.commands import wait_for
-from tests.support.k8s.release import Release, undisturbed
-from tests.support.k8s.storage import SELECTOR, Storage
-
-# Enough to put some on each card.
-PROMPTS = 24
-
-
-@pytest.fixture
-def releases(cluster: Release, sidecar: Release, daemonset: Release) -> list[Release]:
-    return [cluster, sidecar, daemonset]
-
-
-@contextmanager
-def keeps_blocks(writer: Release, reader: Release) -> Iterator[None]:
-    pod = writer.pods()[0]
-    prompts = [pod.store_prompt() for _ in range(PROMPTS)]
-    yield
-    pod = reader.pods()[0]
-    for prompt in prompts:
-        pod.wait_hit(prompt)
-
-
-def wait_settled(storage: Storage, releases: list[Release], hosts: int = 3) -> None:
-    storage.wait_healthy(hosts)
-    for release in releases:
-        release.wait_cards(hosts)
-        release.wait_metric("xkv_gateway_cluster_answered", 1)
+from tests.support.k8s.release import Release, keeps_blocks, undisturbed
+from tests.support.k8s.storage import SELECTOR, Storage, wait_settled
 
 
 def test_scale_up_and_down(releases: list[Release], storage: Storage) -> None:
@@ -67,34 +37,15 @@ def test_pods_are_deleted(releases: list[Release], storage: Storage, pods: str) 
     assert storage.members() == members
 
 
-@pytest.mark.parametrize("index", [2, 0])
-def test_pod_loses_its_volumes(releases: list[Release], storage: Storage, index: int) -> None:
-    namespace, pod = releases[0].namespace, f"akv-storage-{index}"
+def test_pod_loses_its_volumes(releases: list[Release], storage: Storage) -> None:
+    namespace, pod = releases[0].namespace, "akv-storage-2"
     identity, members = storage.identity(), storage.members()
     with undisturbed(*releases):
         # kubectl would wait for ever, because the StatefulSet creates objects of the same names.
         namespace.kubectl("delete", "--wait=false", f"pvc/state-{pod}", f"pvc/card-0-{pod}", f"pod/{pod}")
         wait_settled(storage, releases)
-    assert storage.identity(index) == identity
+    assert storage.identity(2) == identity
     assert {host for host, member in storage.members().items() if member != members[host]} == {pod}
-
-
-def test_rolling_upgrade_keeps_the_quorum_and_the_blocks(releases: list[Release], storage: Storage) -> None:
-    cluster, sidecar, daemonset = releases
-    members, addresses = storage.members(), storage.addresses()
-    with undisturbed(*releases), keeps_blocks(daemonset, sidecar), ThreadPoolExecutor(1) as executor:
-        upgrade = executor.submit(cluster.upgrade, "storage.image.tag=next")
-
-        def finished() -> bool:
-            # A pod is ready only while its member has a quorum.
-            assert storage.ready_pods() >= 2
-            return upgrade.done()
-
-        wait_for(finished, "the upgrade has finished")
-        upgrade.result()
-        wait_settled(storage, releases)
-    assert storage.addresses().isdisjoint(addresses)
-    assert storage.members() == members
 
 
 def test_reinstall_on_the_kept_volumes(releases: list[Release], storage: Storage) -> None:

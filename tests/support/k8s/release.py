@@ -26,6 +26,8 @@ SIDECARS = ("akv-control", "akv-dataplane")
 # The image has Python but no akv, so the client comes from the chart.
 TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(engine.__file__).read_text()]}
 
+# Enough to put some on each card.
+_PROMPTS = 24
 _METRICS_PORT = 9557
 _TEST_VALUES = Path(__file__).with_name("values.yaml")
 
@@ -133,9 +135,9 @@ class Release:
     def __init__(self, namespace: Namespace) -> None:
         self.namespace = namespace
 
-    def helm(self, *arguments: object, stdin: str = "") -> str:
+    def helm(self, verb: str, *arguments: object, stdin: str = "") -> str:
         options = ["--namespace", self.namespace.name, "--wait", f"--timeout={2 * TIMEOUT}s"]
-        return run("helm", *arguments, *options, stdin=stdin)
+        return run("helm", verb, *options, *arguments, stdin=stdin)
 
     def install(self, values: dict[str, Any]) -> None:
         self.helm("install", "akv", CHART, f"--values={_TEST_VALUES}", "--values=-", stdin=json.dumps(values))
@@ -148,8 +150,8 @@ class Release:
     def test(self) -> None:
         run("helm", "test", "akv", "--namespace", self.namespace.name)
 
-    def upgrade(self, setting: str) -> None:
-        self.helm("upgrade", "akv", CHART, "--reuse-values", "--set", setting)
+    def upgrade(self, setting: str, *options: str) -> None:
+        self.helm("upgrade", "akv", CHART, "--reuse-values", "--set", setting, *options)
 
     def pods(self) -> list[Pod]:
         """Return the engines' pods."""
@@ -217,6 +219,17 @@ def undisturbed(*releases: Release) -> Iterator[None]:
     assert in_service()
     for release in releases:
         release.assert_pods_share_blocks()
+
+
+@contextmanager
+def keeps_blocks(writer: Release, reader: Release) -> Iterator[list[str]]:
+    """Store and yield some prompts, which must all hit afterwards."""
+    pod = writer.pods()[0]
+    prompts = [pod.store_prompt() for _ in range(_PROMPTS)]
+    yield prompts
+    pod = reader.pods()[0]
+    for prompt in prompts:
+        pod.wait_hit(prompt)
 
 
 @contextmanager

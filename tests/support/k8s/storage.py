@@ -7,6 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from tests.support.k8s.commands import CommandError, Namespace, wait_for
+from tests.support.k8s.node import Node
+from tests.support.k8s.release import Release
 
 SELECTOR = "--selector=app.kubernetes.io/component=storage"
 
@@ -33,6 +35,23 @@ class Storage:
     def addresses(self) -> set[str]:
         return {pod["status"]["podIP"] for pod in self._namespace.get("pods", SELECTOR)["items"]}
 
+    def node(self, pod: int) -> Node:
+        return Node(self._namespace.get("pod", f"akv-storage-{pod}")["spec"]["nodeName"])
+
+    def card_stats(self, pod: int) -> Any:
+        command = ("akv-softcard", "ctl", "--id=xdp0", "stats")
+        return json.loads(self._namespace.kubectl("exec", f"akv-storage-{pod}", "--", *command))
+
+    def draining(self) -> set[str]:
+        return {card["xdp_serial"] for card in self.clustercli("cards")["cards"] if card["draining"]}
+
+    def evict(self, pod: int) -> None:
+        """Evict one pod as `kubectl drain` does. Raises CommandError if that is refused."""
+        name = f"akv-storage-{pod}"
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+        path = f"/api/v1/namespaces/{self._namespace.name}/pods/{name}/eviction"
+        self._namespace.kubectl("create", "--raw", path, "--filename=-", stdin=json.dumps(eviction))
+
     def ready_pods(self) -> int:
         return sum(
             condition["type"] == "Ready" and condition["status"] == "True"
@@ -56,3 +75,11 @@ class Storage:
             return False
 
         wait_for(lambda: self.ready_pods() == hosts and healthy(), f"{hosts} storage hosts are healthy")
+
+
+def wait_settled(storage: Storage, releases: list[Release], hosts: int = 3) -> None:
+    """Wait until the hosts are healthy, and every gateway uses all their cards."""
+    storage.wait_healthy(hosts)
+    for release in releases:
+        release.wait_metric("xkv_gateway_cluster_answered", 1)
+        release.wait_cards(hosts)
