@@ -76,7 +76,7 @@ test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data
 
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm
-	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" $(BIN)/python -m pytest tests/k8s/test_chart.py
+	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" $(BIN)/python -m pytest tests/k8s/test_chart*.py
 
 test-systems: ## The demo and tests without root, compiler or dpkg, and the demo on Debian 13, as root
 	@tools/check-system bare demo test

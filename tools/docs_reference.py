@@ -1,4 +1,4 @@
-"""Writes the settings, command and Python API pages of docs/reference (`make docs`)."""
+"""Writes the generated pages of docs/reference, and the chart's schema (`make docs`)."""
 
 import ast
 import contextlib
@@ -22,6 +22,7 @@ from pydantic.fields import FieldInfo
 from controlplane.agent.settings import AgentConfig
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.cluster.settings import ClusterSettings
+from tools.chart_schema import SCHEMA_FILE, render_schema
 
 SETTINGS: dict[str, tuple[type[BaseModel], str]] = {
     "cluster": (ClusterSettings, "/etc/adp/awide-cluster/awide-cluster.env"),
@@ -171,3 +172,4 @@ def _leading_docstring(body: list[ast.stmt]) -> list[ast.stmt]:
 if __name__ == "__main__":
     for page, content in render_pages().items():
         page.write_text(content, encoding="utf-8")
+    SCHEMA_FILE.write_text(render_schema(), encoding="utf-8")

@@ -15,6 +15,8 @@ spec:
           - name: akv-client
             image: registry.example.com/akv:0.1.0
             command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
+            resources:
+              limits: {cpu: 100m, memory: 128Mi}
             volumeMounts:
               - {name: akv-client, mountPath: /out}
         containers:
@@ -33,7 +35,7 @@ spec:
             env:
               - {name: PYTHONPATH, value: /opt/akv/python}
             resources:
-              limits: {nvidia.com/gpu: 1}
+              limits: {nvidia.com/gpu: 1, memory: 16Gi}
             volumeMounts:
               - {name: akv-socket, mountPath: /run/akv, readOnly: true}
               - {name: akv-client, mountPath: /opt/akv/python, readOnly: true}

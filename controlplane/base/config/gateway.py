@@ -191,7 +191,7 @@ class GatewayConfig(ClusterClientSettings):
         description="Move the gateway to the cluster with this UUID. Remove the setting afterwards.",
     )
     shared_storage: bool = Field(default=True, description="True if other gateways use the same cards.")
-    start_clean: Annotated[int, BeforeValidator(_flag), Field(ge=0, le=1)] = Field(
+    start_clean: Annotated[int, Field(ge=0, le=1), BeforeValidator(_flag)] = Field(
         default=0,
         description="1 deletes every key on the cards each time `akv-dataplane` starts. Needs "
         "`storage_devices` and `shared_storage: false`.",

@@ -54,7 +54,7 @@ class Settings(BaseSettings):
         Raises:
             ConfigError: A key or variable is unknown, or a value is invalid. Lists one problem per line.
         """
-        variables = cls._variables()
+        variables = cls.variables()
         given = {
             name: text
             for name, text in environment.items()
@@ -89,12 +89,12 @@ class Settings(BaseSettings):
     @classmethod
     def name_variables(cls, problems: Iterable[str], environment: Mapping[str, str]) -> list[str]:
         """Add the variable's name to each problem that begins with an overridden key."""
-        overrides = {key: name for key, name in cls._variables().items() if name in environment}
+        overrides = {key: name for key, name in cls.variables().items() if name in environment}
         keyed = ((re.split(r"\W", problem, maxsplit=1)[0], problem) for problem in problems)
         return [f"{text} (set by ${overrides[key]})" if key in overrides else text for key, text in keyed]
 
     @classmethod
-    def _variables(cls) -> dict[str, str]:
+    def variables(cls) -> dict[str, str]:
         """Return the environment variable of each key."""
         prefix = cls.model_config["env_prefix"]
         return {

@@ -184,8 +184,10 @@ async def _check_serial(card: ListedCard, override: str | None, identify: CardId
         return warning(
             name, f"{card.device} ({serial}) is not running", "start the card to verify its serial"
         )
+    # In a storage pod, only the cards have RDMA devices.
+    path = next((path for path in card.paths if path.transport == "tcp"), card.paths[0])
     try:
-        identity: SubsystemIdentity = await identify.identify(card.paths[0], card.nqn)
+        identity: SubsystemIdentity = await identify.identify(path, card.nqn)
     except IdentifyError as error:
         remedy = "check NVMe-oF connectivity; after AWC_CARD_CHECK_SECONDS the card is registered unverified"
         return warning(name, f"cannot identify {card.device} ({serial}): {error}", remedy)

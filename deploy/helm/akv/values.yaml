@@ -1,5 +1,7 @@
 # See docs/deploy/kubernetes.md.
 # Choose one source of cards: storage.enabled, cluster.release, cluster.hosts or storageDevices.
+# Every section with `resources` is a container, and also takes env, envFrom, lifecycle, resizePolicy and volumeMounts.
+# The chart computes the memory of its own containers; see docs/deploy/kubernetes-production.md.
 
 # The image from `make images`. It is not published, so push it to your own registry.
 image:
@@ -12,11 +14,12 @@ clusterDomain: cluster.local  # of Kubernetes DNS
 # tcp: non-root, within the `restricted` Pod Security level.
 # rdma: kv-nvme with RDMA devices. The gateway runs as root.
 # spdk: kv-spdk in a privileged dataplane, with RDMA devices, the host's IPC and hugepages.
+# With rdma and spdk, the cards of `storage` listen on RDMA too.
 profile: tcp
 rdma:  # for the profiles rdma and spdk
-  # A device plugin's resource, such as rdma/hca_shared. Without it, a privileged dataplane mounts /dev/infiniband.
+  # A device plugin's resource, such as rdma/hca_shared. Without it, privileged containers mount /dev/infiniband.
   resource: ""
-  hostNetwork: true  # turn it off if the pod gets an RDMA interface of its own
+  hostNetwork: true  # turn it off if the pods get RDMA interfaces of their own
 spdk:
   hugepagesGiB: 3  # in 2 MiB pages, for the clients' part of shared_memory_size
 
@@ -28,7 +31,7 @@ storage:
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
   # To raise the capacity later, see "Grow the cards" in docs/runbooks/kubernetes.md.
   cardsPerHost: 1
-  capacityGiB: 10  # of each card, which has a volume of its own
+  capacityGiB: 512  # of each card, on a volume of its own; holds 14 Llama-70B prompts of 100,000 tokens
   persistence:
     storageClassName: ""
     volumeMode: Filesystem  # or Block
@@ -40,15 +43,22 @@ storage:
   cluster:
     env: []  # see docs/reference/settings.md
     resources:
-      requests: {cpu: 100m, memory: 256Mi}
+      requests: {cpu: 100m}
   card:
-    extraArgs: []  # for `akv-softcard serve`, such as --direct
-    # The memory request defaults to 256 MiB plus the card's index.
+    # For `akv-softcard serve`. Adding --direct empties existing cards; see docs/deploy/kubernetes-production.md.
+    extraArgs: []
+    rdmaInterfaces: []  # such as [ens1f0]; defaults to every interface with an RDMA device
     resources:
       requests: {cpu: 500m}
   exporter:
     resources:
-      requests: {cpu: 10m, memory: 96Mi}
+      requests: {cpu: 10m}
+  # On the host's network, these must differ from those of Kubernetes' own etcd. Set them only at the installation.
+  etcd: {clientPort: 2379, peerPort: 2380}
+  podSpec: {}  # further fields of the pod, such as runtimeClassName or dnsConfig
+  initContainers: []
+  extraContainers: []
+  volumes: []
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
@@ -94,6 +104,7 @@ gateway:
   mode: sidecar
   daemonset:
     podAnnotations: {}
+    podLabels: {}
     # Further fields of the pod. Add a nodeSelector that covers every node with an engine.
     podSpec:
       automountServiceAccountToken: false
@@ -105,15 +116,15 @@ gateway:
     core_list: auto
     shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
+  volumes: []  # for the volumeMounts of these two containers
   control:
     port: 9557  # metrics and probes
     env: []
     resources:
-      requests: {cpu: 50m, memory: 128Mi}
+      requests: {cpu: 50m}
   dataplane:
     port: 9558  # probes
     env: []
-    # The memory request defaults to shared_memory_size plus 256 MiB and 24 MiB per worker.
     resources:
       requests: {cpu: "1"}
   # Also applies to the init containers.
@@ -141,8 +152,9 @@ engine:
   args: []
   env: []
   port: 8000
-  resources: {}
-  volumeMounts: []
+  ports: []  # besides `port`
+  resources: {}  # set limits.memory, of which the connector's host pool takes up to a quarter
+  volumeMounts: []  # to keep models and compiled kernels, mount a volume at /home/vllm/.cache
   startupProbe:
     httpGet: {path: /health, port: http}
     periodSeconds: 5
@@ -157,8 +169,8 @@ engine:
     failureThreshold: 6
   securityContext:
     runAsNonRoot: true
-    runAsUser: 1000
-    runAsGroup: 1000
+    runAsUser: 2000  # the user `vllm` of the official image
+    runAsGroup: 0
     allowPrivilegeEscalation: false
     capabilities: {drop: [ALL]}
     seccompProfile: {type: RuntimeDefault}
@@ -172,6 +184,7 @@ service:
 podAnnotations: {}
 podLabels: {}
 # fsGroup lets the engine open the gateway's socket, and the gateway read its Secrets.
+# To leave users and groups to the platform, see examples/openshift.yaml.
 podSecurityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
@@ -180,6 +193,8 @@ podSpec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   terminationGracePeriodSeconds: 60  # the engine stops first; then the dataplane needs up to 10 s
+initContainers: []
+extraContainers: []
 volumes: []
 
 monitoring:

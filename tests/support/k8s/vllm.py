@@ -25,7 +25,7 @@ ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",  # OpenMP spins, which is very slow on shared cores
     "PATH": "/files:/usr/bin",
     "PYTHONPATH": "/opt/akv/python:/packages",
-    "PYTHONPYCACHEPREFIX": "/home/engine/pycache",  # its processes compile the read-only packages only once
+    "PYTHONPYCACHEPREFIX": "/home/vllm/pycache",  # its processes compile the read-only packages only once
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",

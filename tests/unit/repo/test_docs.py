@@ -8,6 +8,7 @@ from pydantic import BaseModel, Field
 from clustercli.main import main as clustercli_main
 from controlplane.apps.akv.cli import main as akv_main
 from tests.support.paths import REPO_ROOT
+from tools.chart_schema import SCHEMA_FILE, render_schema
 from tools.docs_reference import describe_command, describe_settings, render_pages
 
 
@@ -40,6 +41,10 @@ def test_subcommands_are_documented() -> None:
 def test_generated_pages_are_current() -> None:
     stale = [path.name for path, text in render_pages().items() if path.read_text(encoding="utf-8") != text]
     assert not stale, "run `make docs` and commit the result"
+
+
+def test_chart_schema_is_current() -> None:
+    assert SCHEMA_FILE.read_text(encoding="utf-8") == render_schema(), "run `make docs` and commit the result"
 
 
 def test_code_map_paths_exist() -> None:

@@ -5,6 +5,6 @@ engine:
   model: HuggingFaceTB/SmolLM2-135M-Instruct
   args: [--enable-prompt-tokens-details]
   resources:
-    limits: {nvidia.com/gpu: 1}
+    limits: {nvidia.com/gpu: 1, memory: 16Gi}
 storage:
   enabled: true

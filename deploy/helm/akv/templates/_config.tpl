@@ -13,13 +13,14 @@
 {{- fail "set storage.allowedNamespaces and storage.networkPolicy.enabled in the release that has storage.enabled" }}
 {{- end -}}
 client_socket: /run/akv/gateway.sock
-client_socket_group: {{ int64 .Values.podSecurityContext.fsGroup }}
+{{- $fsGroup := (.Values.podSecurityContext).fsGroup }}
+client_socket_group: {{ ternary "null" (int64 $fsGroup) (kindIs "invalid" $fsGroup) }}
 dataplane_socket: /var/lib/akv/dataplane.sock
 state_dir: /var/lib/akv
 status_file: /var/lib/akv/status.prom
 {{- if eq .Values.profile "spdk" }}
 storage_backend: kv-spdk
-hugepages_size: {{ mul .Values.spdk.hugepagesGiB 1073741824 | min .Values.gateway.config.shared_memory_size }}
+hugepages_size: {{ include "akv.dataplane.hugepageBytes" . }}
 {{- end }}
 {{- if .Values.gateway.namespaceSecrets }}
 namespace_secrets: /etc/akv/namespaces/secrets.yaml
@@ -50,9 +51,14 @@ storage_devices: {{ toJson .Values.storageDevices }}
 {{- fail (printf "gateway.config.%s would fail the probes on port %d; set gateway.%s.port instead" $key $port $sidecar) }}
 {{- end }}
 {{- end }}
-{{- /* Engines of any user may connect to a node's gateway. The mount decides who reaches it. */}}
-{{- $defaults := ternary (dict "client_socket_mode" "0666") (dict) (eq .Values.gateway.mode "daemonset") }}
-{{- merge (deepCopy .Values.gateway.config) $managed $listeners $defaults | toYaml }}
+{{- $defaults := dict "memory_limit" (include "akv.dataplane.memoryLimit" . | int64) }}
+{{- /* Without a group that they share with the gateway, engines of any user may connect. The mount decides. */}}
+{{- if or (include "akv.gateway.perNode" .) (kindIs "invalid" $managed.client_socket_group) }}
+{{- $_ := set $defaults "client_socket_mode" "0666" }}
+{{- end }}
+{{- $config := merge (deepCopy .Values.gateway.config) $managed $listeners $defaults }}
+{{- include "akv.validateConfig" (list . $config) }}
+{{- toYaml $config }}
 {{- end }}
 
 {{/* Changes when the pods must be replaced. A running gateway reloads the omitted keys. */}}

@@ -24,7 +24,7 @@ which for sidecars includes the former.
 {{/* Added capabilities are effective only for root, and only the dataplane's user can open its control socket. */}}
 {{- define "akv.gateway.securityContext" -}}
 {{- $root := ternary (dict) (dict "runAsUser" 0 "runAsNonRoot" false) (eq .Values.profile "tcp") }}
-{{- mergeOverwrite (deepCopy .Values.gateway.securityContext) $root | toYaml }}
+{{- mergeOverwrite (deepCopy (.Values.gateway.securityContext | default dict)) $root | toYaml }}
 {{- end }}
 
 {{/*
@@ -57,7 +57,7 @@ restartPolicy: Always
 {{- if and $rdma .Values.rdma.resource }}
 {{- $_ := set $devices .Values.rdma.resource 1 }}
 {{- end }}
-{{- $resources := deepCopy $values.resources }}
+{{- $resources := include "akv.dataplane.resources" . | fromYaml }}
 {{- if $devices }}
 {{- $resources = merge $resources (dict "requests" $devices "limits" (deepCopy $devices)) }}
 {{- end }}
@@ -68,20 +68,16 @@ restartPolicy: Always
 {{- else if $rdma }}
 {{- $_ := set $security "capabilities" (dict "drop" (list "ALL") "add" (list "IPC_LOCK")) }}
 {{- end }}
-{{- $env := $values.env }}
-{{- if include "akv.gateway.perNode" . }}
-{{- /* Engines outlive this pod, and so must the record of the namespaces that they have cleared. */}}
-{{- $env = prepend $env (dict "name" "AKV_CONFIG_STATE_DIR" "value" "/var/lib/akv-node") }}
-{{- end }}
-{{- $memoryMiB := add 256 (mul 24 (.Values.gateway.config.thread_pool_size | default 1)) (div (int64 .Values.gateway.config.shared_memory_size) 1048576) -}}
 - name: akv-dataplane
   {{- include "akv.gateway.process" (list . "akv-dataplane" $values.port) | nindent 2 }}
-  {{- with $env }}
-  env: {{- toYaml . | nindent 4 }}
+  {{- if include "akv.gateway.perNode" . }}
+  {{- /* Engines outlive this pod, and so must the record of the namespaces that they have cleared. */}}
+  env:
+    - {name: AKV_CONFIG_STATE_DIR, value: /var/lib/akv-node}
   {{- end }}
   ports:
     - {name: akv-probes, containerPort: {{ $values.port }}}
-  resources: {{- include "akv.resources" (list $resources $memoryMiB) | nindent 4 }}
+  resources: {{- toYaml $resources | nindent 4 }}
   securityContext: {{- toYaml $security | nindent 4 }}
   volumeMounts:
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
@@ -106,12 +102,9 @@ restartPolicy: Always
 {{- $values := .Values.gateway.control -}}
 - name: akv-control
   {{- include "akv.gateway.process" (list . "akv-gateway" $values.port) | nindent 2 }}
-  {{- with $values.env }}
-  env: {{- toYaml . | nindent 4 }}
-  {{- end }}
   ports:
     - {name: akv-metrics, containerPort: {{ $values.port }}}
-  resources: {{- toYaml $values.resources | nindent 4 }}
+  resources: {{- include "akv.resources" (list $values.resources 128 384) | nindent 4 }}
   securityContext: {{- include "akv.gateway.securityContext" . | nindent 4 }}
   volumeMounts:
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
@@ -120,14 +113,16 @@ restartPolicy: Always
     {{- include "akv.credentials.controlMounts" . | nindent 4 }}
 {{- end }}
 
+{{- define "akv.gateway.containers" -}}
+{{ include "akv.customize" (list (include "akv.gateway.dataplane" .) .Values.gateway.dataplane) }}
+{{ include "akv.customize" (list (include "akv.gateway.control" .) .Values.gateway.control) }}
+{{- end }}
+
 {{/* Fields of the pod's spec, except its containers and volumes. */}}
 {{- define "akv.gateway.podSpec" -}}
-securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+securityContext: {{- include "akv.podSecurityContext" .Values.podSecurityContext | nindent 2 }}
 {{ include "akv.credentials.podSpec" . }}
-{{- if and (ne .Values.profile "tcp") .Values.rdma.hostNetwork }}
-hostNetwork: true
-dnsPolicy: ClusterFirstWithHostNet
-{{- end }}
+{{ include "akv.hostNetwork" . }}
 {{- if eq .Values.profile "spdk" }}
 hostIPC: true
 {{- end }}
@@ -153,6 +148,9 @@ hostIPC: true
   hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
 {{- end }}
 {{ include "akv.credentials.volumes" . }}
+{{- with .Values.gateway.volumes }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{- define "akv.engine.labels" -}}
@@ -181,8 +179,7 @@ initContainers:
       - {name: akv-client, mountPath: /out}
   {{- end }}
   {{- if $sidecars }}
-  {{- include "akv.gateway.dataplane" . | nindent 2 }}
-  {{- include "akv.gateway.control" . | nindent 2 }}
+  {{- include "akv.gateway.containers" . | nindent 2 }}
   {{- end }}
 {{- end }}
 {{- end }}

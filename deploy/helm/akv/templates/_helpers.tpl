@@ -31,16 +31,48 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{/* Fields of an init container that only writes files. Without limits, the pod could not be Guaranteed. */}}
 {{- define "akv.initContainer" -}}
 {{ include "akv.container" . }}
-securityContext: {{- toYaml .Values.gateway.securityContext | nindent 2 }}
+securityContext: {{- toYaml (.Values.gateway.securityContext | default dict) | nindent 2 }}
 resources:
   limits: {cpu: 100m, memory: 128Mi}
 {{- end }}
 
-{{/* Takes (list RESOURCES MIB). Adds a memory request of MIB unless RESOURCES has a memory request or limit. */}}
-{{- define "akv.resources" -}}
-{{- $resources := deepCopy (first .) }}
-{{- if not (dig "limits" "memory" "" $resources) }}
-{{- $resources = merge $resources (dict "requests" (dict "memory" (printf "%dMi" (last .)))) }}
+{{/* Takes (list CONTAINERS VALUES), and adds the container fields in VALUES to each item of that YAML list. */}}
+{{- define "akv.customize" -}}
+{{- $containers := fromYamlArray (first .) }}
+{{- $values := last . }}
+{{- range $container := $containers }}
+{{- range $key := list "env" "envFrom" "volumeMounts" "resizePolicy" }}
+{{- with get $values $key }}
+{{- $_ := set $container $key (concat (get $container $key | default list) .) }}
 {{- end }}
-{{- toYaml $resources }}
+{{- end }}
+{{- range $hook, $action := $values.lifecycle }}
+{{- $lifecycle := $container.lifecycle | default dict }}
+{{- if hasKey $lifecycle $hook }}
+{{- fail (printf "lifecycle.%s of the container %s would replace the drain; remove it, or set storage.drainSeconds=0" $hook $container.name) }}
+{{- end }}
+{{- $_ := set $container "lifecycle" (set $lifecycle $hook $action) }}
+{{- end }}
+{{- end }}
+{{- toYaml $containers }}
+{{- end }}
+
+{{/*
+Takes a pod's security context. Unless the platform assigns a missing fsGroup, Secrets belong to group 0.
+The policy Always would make the private keys on a volume group-writable, and they would be refused.
+*/}}
+{{- define "akv.podSecurityContext" -}}
+{{- $context := merge (deepCopy (. | default dict)) (dict "fsGroupChangePolicy" "OnRootMismatch") }}
+{{- if kindIs "invalid" $context.fsGroup }}
+{{- $_ := set $context "supplementalGroups" (append ($context.supplementalGroups | default list) 0) }}
+{{- end }}
+{{- toYaml $context }}
+{{- end }}
+
+{{/* Fields of a pod that uses RDMA, which needs an IP address on the adapter. */}}
+{{- define "akv.hostNetwork" -}}
+{{- if and (ne .Values.profile "tcp") .Values.rdma.hostNetwork -}}
+hostNetwork: true
+dnsPolicy: ClusterFirstWithHostNet
+{{- end }}
 {{- end }}

@@ -9,11 +9,45 @@ namespace: {{ .Release.Namespace | quote }}
 labels: {{- include "akv.labels" . | nindent 2 }}
 {{- end }}
 
-{{/* Fields of every container of a storage pod. */}}
-{{- define "akv.storage.container" -}}
+{{- define "akv.storage.image" -}}
 {{- $image := merge (deepCopy .Values.storage.image) .Values.image -}}
 {{ include "akv.container" (dict "Chart" .Chart "Values" (dict "image" $image)) }}
-securityContext: {{- toYaml .Values.storage.securityContext | nindent 2 }}
+{{- end }}
+
+{{/* Fields of a storage pod's containers other than the cards. */}}
+{{- define "akv.storage.container" -}}
+{{ include "akv.storage.image" . }}
+securityContext: {{- toYaml (.Values.storage.securityContext | default dict) | nindent 2 }}
+{{- end }}
+
+{{- define "akv.card.securityContext" -}}
+{{- $context := deepCopy (.Values.storage.securityContext | default dict) }}
+{{- if ne .Values.profile "tcp" }}
+{{- $context = mergeOverwrite $context (dict "runAsUser" 0 "runAsNonRoot" false) }}
+{{- if .Values.rdma.resource }}
+{{- $_ := set $context "capabilities" (dict "drop" (list "ALL") "add" (list "IPC_LOCK" "SETUID")) }}
+{{- else }}
+{{- /* Only a privileged container may open devices from a host mount. */}}
+{{- $context = set (omit $context "capabilities" "allowPrivilegeEscalation") "privileged" true }}
+{{- end }}
+{{- end }}
+{{- toYaml $context }}
+{{- end }}
+
+{{/*
+The start of each command in a card's container. RDMA needs IPC_LOCK, which Kubernetes gives only to root.
+The card keeps it and becomes the pod's user, so that its files have the same owner in every profile.
+*/}}
+{{- define "akv.card.launcher" -}}
+{{- if ne .Values.profile "tcp" }}
+{{- $user := dig "runAsUser" (.Values.storage.podSecurityContext).runAsUser (.Values.storage.securityContext | default dict) }}
+{{- $_ := required "cards on RDMA need storage.securityContext.runAsUser; set it to the owner of their volumes" $user -}}
+- setpriv
+- --reuid={{ int64 $user }}
+- --inh-caps=+ipc_lock
+- --ambient-caps=+ipc_lock
+- --no-new-privs
+{{- end }}
 {{- end }}
 
 {{- define "akv.storage.podEnv" -}}
@@ -106,6 +140,8 @@ lifecycle:
     - {name: AWC_ADDRESS, value: $(POD_NAME).{{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}}
     - {name: AWC_LISTEN_ADDRESS, value: $(POD_IP)}
     - {name: AWC_PROBES, value: "$(POD_IP):9559"}
+    - {name: AWC_ETCD_CLIENT_PORT, value: {{ quote .Values.storage.etcd.clientPort }}}
+    - {name: AWC_ETCD_PEER_PORT, value: {{ quote .Values.storage.etcd.peerPort }}}
     - {name: AWC_STATE_DIR, value: /var/lib/akv/state}
     - {name: AWC_DATA_DIR, value: /var/lib/akv/etcd}
     - {name: AWC_LOG_DIR, value: /var/lib/akv/log}
@@ -116,13 +152,10 @@ lifecycle:
     - {name: AWC_PING_PORT, value: "0"}
     {{- /* Five minutes, so that a voter keeps its seat while its pod is replaced. */}}
     - {name: BAD_MEMBER_STRIKES, value: "50"}
-    {{- with .Values.storage.cluster.env }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
   ports:
     - {name: api, containerPort: 5000}
-    - {name: etcd-client, containerPort: 2379}
-    - {name: etcd-peer, containerPort: 2380}
+    - {name: etcd-client, containerPort: {{ .Values.storage.etcd.clientPort }}}
+    - {name: etcd-peer, containerPort: {{ .Values.storage.etcd.peerPort }}}
     - {name: probes, containerPort: 9559}
   startupProbe:
     httpGet: {path: /livez, port: probes}
@@ -139,7 +172,7 @@ lifecycle:
     httpGet: {path: /readyz, port: probes}
     periodSeconds: 2
     timeoutSeconds: 5
-  resources: {{- toYaml .Values.storage.cluster.resources | nindent 4 }}
+  resources: {{- include "akv.resources" (list .Values.storage.cluster.resources 256 1024) | nindent 4 }}
   {{- include "akv.storage.drainHook" . | nindent 2 }}
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
@@ -156,14 +189,27 @@ lifecycle:
 {{- $root := first . }}
 {{- $index := last . }}
 {{- $storage := $root.Values.storage }}
+{{- $rdma := ne $root.Values.profile "tcp" }}
+{{- $launcher := include "akv.card.launcher" $root }}
+{{- $probe := concat (fromYamlArray $launcher) (list "akv-softcard" "ctl" (printf "--id=xdp%d" $index) "stats") }}
 {{- $block := eq $storage.persistence.volumeMode "Block" -}}
 - name: card-{{ $index }}
-  {{- include "akv.storage.container" $root | nindent 2 }}
+  {{- include "akv.storage.image" $root | nindent 2 }}
+  securityContext: {{- include "akv.card.securityContext" $root | nindent 4 }}
   {{- /* On an empty volume, the cluster service has yet to write the key. */}}
   command:
+    {{- $launcher | nindent 4 }}
     - sh
     - -c
-    - trap exit TERM; until [ -s /etc/akv/dhchap/key ]; do sleep 1; done; exec akv-softcard serve "$@"
+    - |
+      trap exit TERM
+      until [ -s /etc/akv/dhchap/key ]; do sleep 1; done
+      {{- if $rdma }}
+      for address in $(python -m controlplane.apps.rdma_addresses {{ join " " $storage.card.rdmaInterfaces }}); do
+        set -- "$@" "--listen=rdma://$address:{{ add 4420 $index }}"
+      done
+      {{- end }}
+      exec akv-softcard serve "$@"
     - card
   args:
     - --id=xdp{{ $index }}
@@ -184,20 +230,25 @@ lifecycle:
     - {name: nvme-{{ $index }}, containerPort: {{ add 4420 $index }}}
   {{- /* A large card needs minutes to rebuild its index. */}}
   startupProbe:
-    exec: {command: [akv-softcard, ctl, --id=xdp{{ $index }}, stats]}
+    exec: {command: {{ toJson $probe }}}
     periodSeconds: 2
     timeoutSeconds: 5
     failureThreshold: 900
   livenessProbe:
-    exec: {command: [akv-softcard, ctl, --id=xdp{{ $index }}, stats]}
+    exec: {command: {{ toJson $probe }}}
     timeoutSeconds: 5
     terminationGracePeriodSeconds: 30
-  {{- /* The index takes about 1/450 of the capacity. */}}
-  {{- $memoryMiB := add 256 (div (mul $storage.capacityGiB 1024) 450) }}
-  resources: {{- include "akv.resources" (list $storage.card.resources $memoryMiB) | nindent 4 }}
+  {{- $resources := include "akv.card.resources" $root | fromYaml }}
+  {{- if and $rdma $root.Values.rdma.resource }}
+  {{- $_ := merge $resources.limits (dict $root.Values.rdma.resource 1) }}
+  {{- end }}
+  resources: {{- toYaml $resources | nindent 4 }}
   {{- include "akv.storage.waitHook" $root | nindent 2 }}
   volumeMounts:
     {{- include "akv.storage.hookMounts" $root | nindent 4 }}
+    {{- if and $rdma (not $root.Values.rdma.resource) }}
+    - {name: infiniband, mountPath: /dev/infiniband}
+    {{- end }}
     - {name: cards, mountPath: /run/akv}
     - {{- include "akv.storage.keyMount" $root | nindent 6 }}
       readOnly: true
@@ -216,7 +267,7 @@ lifecycle:
   env: {{- include "akv.storage.podEnv" . | nindent 4 }}
   ports:
     - {name: exporter, containerPort: 7891}
-  resources: {{- toYaml .Values.storage.exporter.resources | nindent 4 }}
+  resources: {{- include "akv.resources" (list .Values.storage.exporter.resources 96 256) | nindent 4 }}
   {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
@@ -230,7 +281,7 @@ lifecycle:
   env: {{- include "akv.storage.podEnv" . | nindent 4 }}
   ports:
     - {name: metrics, containerPort: 7892}
-  resources: {{- toYaml .Values.storage.exporter.resources | nindent 4 }}
+  resources: {{- include "akv.resources" (list .Values.storage.exporter.resources 96 256) | nindent 4 }}
   {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}

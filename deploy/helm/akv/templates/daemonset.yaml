@@ -1,6 +1,7 @@
 {{- if include "akv.gateway.perNode" . }}
 {{- $values := .Values.gateway.daemonset }}
-{{- $user := (include "akv.gateway.securityContext" . | fromYaml).runAsUser | int64 }}
+{{- $podUser := dig "runAsUser" 10001 (.Values.podSecurityContext | default dict) }}
+{{- $user := dig "runAsUser" $podUser (include "akv.gateway.securityContext" . | fromYaml) | int64 }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -18,6 +19,9 @@ spec:
         {{- include "akv.selectorLabels" . | nindent 8 }}
         app.kubernetes.io/component: gateway
         akv-gateway: {{ .Release.Name | quote }}
+        {{- with $values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
         checksum/akv-config: {{ include "akv.configChecksum" . | quote }}
         kubectl.kubernetes.io/default-container: akv-control
@@ -25,13 +29,11 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      {{- with $values.podSpec }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- $spec := include "akv.gateway.podSpec" . | fromYaml }}
       {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- $_ := set $spec "imagePullSecrets" . }}
       {{- end }}
-      {{- include "akv.gateway.podSpec" . | nindent 6 }}
+      {{- mergeOverwrite $spec $values.podSpec | toYaml | nindent 6 }}
       initContainers:
         # The kubelet creates the folders for root. The socket is open to every user of a pod that mounts it,
         # and the parent folder keeps the node's other users out.
@@ -50,8 +52,7 @@ spec:
           volumeMounts:
             - {name: akv-node, mountPath: /node}
       containers:
-        {{- include "akv.gateway.dataplane" . | nindent 8 }}
-        {{- include "akv.gateway.control" . | nindent 8 }}
+        {{- include "akv.gateway.containers" . | nindent 8 }}
       volumes:
         {{- include "akv.gateway.volumes" . | nindent 8 }}
         - name: akv-node

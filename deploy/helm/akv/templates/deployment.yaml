@@ -1,11 +1,12 @@
 {{- if .Values.engine.enabled }}
 {{- $engine := .Values.engine }}
 {{- $sidecars := not (include "akv.gateway.perNode" .) }}
-{{- /* SPDK sidecars bring the host's /dev/shm. */}}
-{{- $hasShm := and $sidecars (eq .Values.profile "spdk") }}
+{{- $mounted := list }}
 {{- range $engine.volumeMounts }}
-{{- $hasShm = or $hasShm (eq .mountPath "/dev/shm") }}
+{{- $mounted = append $mounted (clean .mountPath) }}
 {{- end }}
+{{- /* SPDK sidecars bring the host's /dev/shm. */}}
+{{- $hasShm := or (has "/dev/shm" $mounted) (and $sidecars (eq .Values.profile "spdk")) }}
 {{- if and $sidecars (has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port))) }}
 {{- fail "engine.port is used by a gateway container; choose another port" }}
 {{- end }}
@@ -52,13 +53,14 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      {{- with .Values.podSpec }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- $spec := include "akv.engine.podSpec" . | fromYaml }}
       {{- if not $sidecars }}
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- $_ := set $spec "securityContext" (.Values.podSecurityContext | default dict) }}
       {{- end }}
-      {{- include "akv.engine.podSpec" . | nindent 6 }}
+      {{- with .Values.initContainers }}
+      {{- $_ := set $spec "initContainers" (concat ($spec.initContainers | default list) .) }}
+      {{- end }}
+      {{- mergeOverwrite $spec .Values.podSpec | toYaml | nindent 6 }}
       containers:
         - name: {{ $engine.name }}
           image: {{ required "set engine.image, or engine.enabled=false to patch your own Deployment" $engine.image | quote }}
@@ -72,13 +74,15 @@ spec:
             - --kv-transfer-config
             - {{ include "akv.engine.kvTransferConfig" . | quote }}
           {{- end }}
-          {{- range $key := list "command" "args" "resources" "securityContext" "startupProbe" "readinessProbe" "livenessProbe" }}
+          {{- range $key := list "command" "args" "resources" "securityContext" "startupProbe" "readinessProbe" "livenessProbe"
+            "envFrom" "lifecycle" "workingDir" "volumeDevices" "resizePolicy" "terminationMessagePath"
+            "terminationMessagePolicy" "stdin" "tty" }}
           {{- with get $engine $key }}
           {{ $key }}: {{- toYaml . | nindent 12 }}
           {{- end }}
           {{- end }}
           {{- /* PyTorch and model caches need a user name and a home, which the image may lack for this uid. */}}
-          {{- $defaults := list (dict "name" "HOME" "value" "/home/engine") (dict "name" "USER" "value" "engine") }}
+          {{- $defaults := list (dict "name" "HOME" "value" "/home/vllm") (dict "name" "USER" "value" "vllm") }}
           {{- $overridden := dict }}
           {{- range $engine.env }}
           {{- $_ := set $overridden .name true }}
@@ -97,15 +101,27 @@ spec:
             {{- end }}
           ports:
             - {name: http, containerPort: {{ $engine.port }}}
+            {{- with $engine.ports }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           volumeMounts:
             {{- include "akv.engine.volumeMounts" . | nindent 12 }}
-            - {name: engine-home, mountPath: /home/engine}
+            {{- if not (has "/home/vllm" $mounted) }}
+            - {name: engine-home, mountPath: /home/vllm}
+            {{- /* For a mount at .cache/huggingface, the runtime would create a .cache that only root can write. */}}
+            {{- if not (has "/home/vllm/.cache" $mounted) }}
+            - {name: engine-home, mountPath: /home/vllm/.cache, subPath: .cache}
+            {{- end }}
+            {{- end }}
             {{- if not $hasShm }}
             - {name: engine-shm, mountPath: /dev/shm}
             {{- end }}
             {{- with $engine.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- with .Values.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         {{- include "akv.engine.volumes" . | nindent 8 }}
         - name: engine-home

@@ -1,5 +1,8 @@
 {{- if and .Values.storage.enabled .Values.storage.networkPolicy.enabled }}
 {{- $storage := .Values.storage }}
+{{- if include "akv.hostNetwork" . }}
+{{- fail "a NetworkPolicy does not protect pods on the host's network; turn off storage.networkPolicy.enabled or rdma.hostNetwork" }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
@@ -32,7 +35,7 @@ spec:
         {{- end }}
       ports:
         - port: 5000
-        - port: 2379
+        - port: {{ $storage.etcd.clientPort }}
         {{- range until (int $storage.cardsPerHost) }}
         - port: {{ add 4420 . }}
         {{- end }}

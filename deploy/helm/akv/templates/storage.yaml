@@ -16,7 +16,7 @@ spec:
   selector: {{- toYaml $selector.matchLabels | nindent 4 }}
   ports:
     - {name: api, port: 5000}
-    - {name: etcd-client, port: 2379}
+    - {name: etcd-client, port: {{ $storage.etcd.clientPort }}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -48,7 +48,10 @@ spec:
       enableServiceLinks: false
       {{- /* After the drain, a card syncs its file. */}}
       terminationGracePeriodSeconds: {{ add (include "akv.storage.hookSeconds" .) 120 }}
-      securityContext: {{- toYaml $storage.podSecurityContext | nindent 8 }}
+      securityContext: {{- include "akv.podSecurityContext" $storage.podSecurityContext | nindent 8 }}
+      {{- with mergeOverwrite (include "akv.hostNetwork" . | fromYaml) ($storage.podSpec | default dict) }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -70,11 +73,17 @@ spec:
         {{- end }}
       {{- end }}
       containers:
-        {{- include "akv.storage.clusterService" . | nindent 8 }}
+        {{- include "akv.customize" (list (include "akv.storage.clusterService" .) $storage.cluster) | nindent 8 }}
         {{- range $cards }}
-        {{- include "akv.storage.card" (list $ .) | nindent 8 }}
+        {{- include "akv.customize" (list (include "akv.storage.card" (list $ .)) $storage.card) | nindent 8 }}
         {{- end }}
-        {{- include "akv.storage.exporters" . | nindent 8 }}
+        {{- include "akv.customize" (list (include "akv.storage.exporters" .) $storage.exporter) | nindent 8 }}
+        {{- with $storage.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with $storage.initContainers }}
+      initContainers: {{- toYaml . | nindent 8 }}
+      {{- end }}
       volumes:
         - name: cards
           emptyDir: {medium: Memory}
@@ -89,6 +98,13 @@ spec:
         {{- with .Values.dhchap.existingSecret }}
         - name: dhchap
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
+        {{- if and (ne .Values.profile "tcp") (not .Values.rdma.resource) }}
+        - name: infiniband
+          hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
+        {{- end }}
+        {{- with $storage.volumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
         {{- include "akv.apiAccess.volume" . | nindent 8 }}
   volumeClaimTemplates:

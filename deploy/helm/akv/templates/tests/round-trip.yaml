@@ -12,7 +12,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   restartPolicy: Never
-  {{- $spec := merge (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec }}
+  {{- $spec := mergeOverwrite (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec }}
   {{- if include "akv.gateway.perNode" . }}
   {{- /* Only the DaemonSet's nodes have a gateway. */}}
   {{- $placement := pick .Values.gateway.daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}

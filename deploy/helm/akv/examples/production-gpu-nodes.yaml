@@ -1,0 +1,56 @@
+# Three nodes with eight GPUs each. Every node runs two engines, and cards on two of its own 7.68 TB drives.
+# Sized for Llama-70B with an agent request every two seconds; see docs/deploy/kubernetes-production.md.
+replicas: 6
+# No GPU is free for an additional pod.
+strategy:
+  rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+engine:
+  image: vllm/vllm-openai:v0.36.0
+  model: meta-llama/Llama-3.3-70B-Instruct
+  args: [--tensor-parallel-size=4]
+  envFrom:
+    - secretRef: {name: hugging-face}  # with HF_TOKEN
+  resources:
+    requests: {cpu: "16"}
+    # A quarter of the memory holds four requests of 131,072 tokens, which the connector's shared pool needs.
+    limits: {nvidia.com/gpu: 4, memory: 700Gi}
+  volumeMounts:
+    - {name: models, mountPath: /home/vllm/.cache/huggingface}
+volumes:
+  - name: models
+    persistentVolumeClaim: {claimName: models}  # ReadWriteMany, for 140 GB of weights
+podSpec:
+  tolerations:
+    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+gateway:
+  dataplane:
+    resources:
+      requests: {cpu: "4"}
+storage:
+  enabled: true
+  replicas: 3
+  cardsPerHost: 2
+  capacityGiB: 7000
+  dwpd: 3
+  persistence:
+    storageClassName: local-nvme
+    volumeMode: Block
+    stateStorageClassName: standard
+  card:
+    # Four threads leave the other cores to the engines.
+    extraArgs: [--direct, --file-readers=16, --threads=4]
+    resources:
+      requests: {cpu: "4"}
+  podSecurityContext:
+    supplementalGroups: [6]  # `disk`, which owns the devices
+  nodeSelector: {nvidia.com/gpu.present: "true"}
+  tolerations:
+    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: akv, app.kubernetes.io/component: storage}
+  networkPolicy:
+    enabled: true

@@ -1,0 +1,33 @@
+# Five dedicated nodes with two 7.68 TB drives each, for engines in other releases (see other-namespace.yaml).
+# Sized for Llama-70B with one agent request per second; see docs/deploy/kubernetes-production.md.
+# A cluster uses eight cards until you run `kubectl exec akv-storage-0 -- clustercli cards limit 64`.
+engine:
+  enabled: false
+storage:
+  enabled: true
+  replicas: 5
+  cardsPerHost: 2
+  capacityGiB: 7000
+  dwpd: 3
+  persistence:
+    storageClassName: local-nvme
+    volumeMode: Block
+    stateStorageClassName: standard
+  card:
+    extraArgs: [--direct, --file-readers=16]
+    resources:
+      requests: {cpu: "4"}
+  podSecurityContext:
+    supplementalGroups: [6]  # `disk`, which owns the devices
+  nodeSelector: {akv/storage: "true"}
+  tolerations:
+    - {key: akv/storage, operator: Exists, effect: NoSchedule}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: akv, app.kubernetes.io/component: storage}
+  allowedNamespaces: [inference]
+  networkPolicy:
+    enabled: true

@@ -1,0 +1,84 @@
+{{/* Memory requests and limits. See "Limit memory" in docs/deploy/kubernetes-production.md. */}}
+
+{{/* Converts a Kubernetes quantity, such as 500m, 1.5Gi or 2e9, to a number. */}}
+{{- define "akv.quantity" -}}
+{{- $units := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[a-zA-Z]*$" (toString .) }}
+{{- if not (hasKey $units $unit) }}
+{{- fail (printf "%v is not a quantity; write it like 500m or 2Gi" .) }}
+{{- end }}
+{{- mulf (trimSuffix $unit (toString .)) (get $units $unit) }}
+{{- end }}
+
+{{/*
+Takes (list RESOURCES REQUEST_MIB LIMIT_MIB), and adds the memory that RESOURCES leaves open.
+A larger request raises the default limit, and a limit in RESOURCES lowers a larger request.
+*/}}
+{{- define "akv.resources" -}}
+{{- $resources := deepCopy (first . | default dict) }}
+{{- $requests := $resources.requests | default dict }}
+{{- $limits := $resources.limits | default dict }}
+{{- if not $requests.memory }}
+{{- $_ := set $requests "memory" ($limits.memory | default (printf "%dMi" (index . 1))) }}
+{{- end }}
+{{- if not $limits.memory }}
+{{- $requestIsLarger := gt (include "akv.quantity" $requests.memory | float64) (mulf (last .) 1048576) }}
+{{- $_ := set $limits "memory" (ternary $requests.memory (printf "%dMi" (last .)) $requestIsLarger) }}
+{{- end }}
+{{- range $name, $limit := pick $limits "cpu" "memory" }}
+{{- $request := get $requests $name }}
+{{- if and $request $limit (gt (include "akv.quantity" $request | float64) (include "akv.quantity" $limit | float64)) }}
+{{- $_ := set $requests $name $limit }}
+{{- end }}
+{{- end }}
+{{- merge (dict "requests" $requests "limits" $limits) $resources | toYaml }}
+{{- end }}
+
+{{/* MiB for the dataplane's queues to 64 cards, as in dataplane/resources.py. */}}
+{{- define "akv.dataplane.queuesMiB" -}}
+{{- $config := .Values.gateway.config }}
+{{- $workers := $config.thread_pool_size | default 1 }}
+{{- if or (eq .Values.profile "spdk") (eq (get $config "storage_backend") "kv-spdk") }}
+{{- add 64 (mul 128 $workers) }}
+{{- else }}
+{{- mul 24 $workers }}
+{{- end }}
+{{- end }}
+
+{{/* MiB of its container that the dataplane leaves to its supervisor and to `kubectl exec`. */}}
+{{- define "akv.dataplane.reserveMiB" -}}
+128
+{{- end }}
+
+{{/* The part of shared_memory_size that is in hugepages, which a memory limit does not count. */}}
+{{- define "akv.dataplane.hugepageBytes" -}}
+{{- $config := .Values.gateway.config }}
+{{- ternary (mul .Values.spdk.hugepagesGiB 1073741824) $config.hugepages_size (eq .Values.profile "spdk") | min $config.shared_memory_size }}
+{{- end }}
+
+{{- define "akv.dataplane.resources" -}}
+{{- $config := .Values.gateway.config }}
+{{- $arenas := sub $config.shared_memory_size (include "akv.dataplane.hugepageBytes" .) }}
+{{- $socketValues := max 134217728 ($config.max_value_size | default 268435456) }}
+{{- $processMiB := add 128 (include "akv.dataplane.queuesMiB" .) (include "akv.dataplane.reserveMiB" .) }}
+{{- $totalMiB := add $processMiB (divf (add $arenas $socketValues) 1048576 | ceil) }}
+{{- include "akv.resources" (list .Values.gateway.dataplane.resources $totalMiB $totalMiB) }}
+{{- end }}
+
+{{/* The default of memory_limit. The dataplane would otherwise plan with all of its container's memory. */}}
+{{- define "akv.dataplane.memoryLimit" -}}
+{{- $limit := include "akv.quantity" (include "akv.dataplane.resources" . | fromYaml).limits.memory | float64 }}
+{{- sub $limit (mul (include "akv.dataplane.reserveMiB" .) 1048576) }}
+{{- end }}
+
+{{/* A card fits itself into its limit. See "Plan memory use" in docs/reference/softcard.md. */}}
+{{- define "akv.card.resources" -}}
+{{- $storage := .Values.storage }}
+{{- $arguments := join "=" $storage.card.extraArgs }}
+{{- $maxKeys := regexFind "--max-keys=[0-9]+" $arguments | trimPrefix "--max-keys=" }}
+{{- $maxValue := regexFind "--max-value=[0-9]+[kKmMgG]?" $arguments | trimPrefix "--max-value=" | upper }}
+{{- $valueBytes := include "akv.quantity" (regexReplaceAll "[KMG]" $maxValue "${0}i") | float64 }}
+{{- $indexBytes := max (div (mul $storage.capacityGiB 1073741824) 450) (mul $maxKeys 210) }}
+{{- $totalMiB := add 256 (div (add $indexBytes (mul $valueBytes 7)) 1048576) }}
+{{- include "akv.resources" (list $storage.card.resources $totalMiB $totalMiB) }}
+{{- end }}

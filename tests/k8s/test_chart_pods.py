@@ -1,0 +1,189 @@
+"""Memory, users, devices and custom fields of the chart's pods. These tests need only Helm."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from controlplane.base.config.gateway import GatewayConfig
+from dataplane.resources import memory_budgets, memory_problems
+from tests.support.k8s.release import CHART, render
+
+SECTIONS = {
+    "engine": "engine",
+    "gateway.control": "akv-control",
+    "gateway.dataplane": "akv-dataplane",
+    "storage.cluster": "cluster",
+    "storage.card": "card-0",
+    "storage.exporter": "exporter",
+}
+
+
+def pods(manifests: dict[str, Any]) -> dict[str, Any]:
+    """Return the spec of every pod and pod template."""
+    specs = {name: item.get("spec", {}) for name, item in manifests.items()}
+    templates = {name: spec["template"]["spec"] for name, spec in specs.items() if "template" in spec}
+    return {name: spec for name, spec in specs.items() if "containers" in spec} | templates
+
+
+def containers(*specs: Any) -> dict[str, Any]:
+    return {
+        item["name"]: item for spec in specs for item in spec.get("initContainers", []) + spec["containers"]
+    }
+
+
+def container(name: str, *settings: str) -> Any:
+    return containers(*pods(render("shared-cache", *settings)).values())[name]
+
+
+def gateway_config(manifests: dict[str, Any]) -> GatewayConfig:
+    return GatewayConfig.load(
+        "", yaml.safe_load(manifests["ConfigMap/akv-config"]["data"]["gateway.yaml"]), {}
+    )
+
+
+@pytest.mark.parametrize("example", sorted(path.stem for path in CHART.glob("examples/*.yaml")))
+def test_every_container_has_a_memory_limit(example: str) -> None:
+    manifests = render(example, "monitoring.podMonitor.enabled=true")
+    found = [item for spec in pods(manifests).values() for item in containers(spec).values()]
+    if patch := manifests.get("ConfigMap/akv-patch"):
+        found += yaml.safe_load(patch["data"]["patch"])["spec"]["template"]["spec"]["initContainers"]
+    assert all(item["resources"]["limits"]["memory"] for item in found)
+
+
+@pytest.mark.parametrize(
+    ("setting", "resource", "expected"),
+    [
+        ("requests.memory=64Mi", "memory", ("64Mi", "384Mi")),
+        ("requests.memory=0.5Gi", "memory", ("0.5Gi", "0.5Gi")),
+        ("requests.memory=1e9", "memory", ("1e9", "1e9")),
+        ("requests.memory=500000000", "memory", (500000000, 500000000)),
+        ("limits.memory=120M", "memory", ("120M", "120M")),
+        ("limits.cpu=20m", "cpu", ("20m", "20m")),
+        ("limits.cpu=1", "cpu", ("50m", 1)),
+    ],
+)
+def test_request_never_exceeds_the_limit(setting: str, resource: str, expected: object) -> None:
+    resources = container("akv-control", f"gateway.control.resources.{setting}")["resources"]
+    assert (resources["requests"][resource], resources["limits"][resource]) == expected
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "profile=tcp",
+        "profile=spdk",
+        "profile=spdk,gateway.config.shared_memory_size=10000000000",
+        "gateway.config.storage_backend=kv-spdk",
+        "gateway.config.thread_pool_size=32",
+        "gateway.config.max_value_size=4096",
+        "gateway.config.max_value_size=1073741824",
+    ],
+)
+def test_dataplane_gets_the_memory_that_its_settings_need(setting: str, tmp_path: Path) -> None:
+    manifests = render("shared-cache", setting)
+    config = gateway_config(manifests)
+    limit = containers(*pods(manifests).values())["akv-dataplane"]["resources"]["limits"]["memory"]
+    assert config.memory_limit == (int(limit.removesuffix("Mi")) - 128) << 20
+    assert not memory_problems(config, tmp_path)
+    budgets = memory_budgets(config, tmp_path)
+    assert budgets.shared == config.shared_memory_size
+    assert budgets.inline >= config.max_value_size
+
+
+@pytest.mark.parametrize(
+    ("setting", "limit"),
+    [
+        ("storage.capacityGiB=14400", "33024Mi"),
+        ("storage.card.extraArgs={--max-keys=104857600}", "21256Mi"),
+        ("storage.capacityGiB=450,storage.card.extraArgs={--max-value=64M}", "1728Mi"),
+    ],
+)
+def test_card_memory_follows_its_settings(setting: str, limit: str) -> None:
+    assert container("card-0", setting)["resources"]["limits"] == {"memory": limit}
+
+
+@pytest.mark.parametrize(("profile", "resource"), [("rdma", ""), ("rdma", "rdma/hca"), ("spdk", "")])
+def test_cards_listen_on_rdma_too_and_keep_their_user(profile: str, resource: str) -> None:
+    manifests = render("shared-cache", f"profile={profile}", f"rdma.resource={resource}")
+    spec = pods(manifests)["StatefulSet/akv-storage"]
+    card = containers(spec)["card-0"]
+    assert (spec["hostNetwork"], spec["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")
+    assert "--listen=$(POD_IP):4420" in card["args"]
+    assert "--listen=rdma://" in card["command"][-2]
+    for process in (card, card["startupProbe"]["exec"], card["livenessProbe"]["exec"]):
+        assert process["command"][:2] == ["setpriv", "--reuid=10001"]
+    mounts = [mount["mountPath"] for mount in card["volumeMounts"]]
+    assert card["securityContext"].get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
+    assert card["resources"]["limits"].get("rdma/hca") == (1 if resource else None)
+    assert containers(spec)["cluster"]["securityContext"]["runAsNonRoot"]
+
+
+def test_pods_with_their_own_rdma_interface_stay_off_the_hosts_network() -> None:
+    manifests = render("storage-only", "profile=rdma", "rdma.hostNetwork=false")
+    assert not any("hostNetwork" in spec for spec in pods(manifests).values())
+
+
+def test_etcd_ports_change_everywhere() -> None:
+    manifests = render("storage-only", "storage.etcd.clientPort=7001", "storage.etcd.peerPort=7002")
+    text = str([item for name, item in manifests.items() if name.endswith("/akv-storage")])
+    assert "2379" not in text
+    assert "2380" not in text
+
+
+def test_openshift_example_leaves_users_and_groups_to_the_platform() -> None:
+    for spec in pods(render("openshift")).values():
+        for item in (spec, *containers(spec).values()):
+            assert not item.get("securityContext", {}).keys() & {"fsGroup", "runAsUser", "runAsGroup"}
+
+
+@pytest.mark.parametrize("removed", ["podSecurityContext", "podSecurityContext.fsGroup"])
+def test_socket_and_secrets_are_accessible_without_an_fs_group(removed: str) -> None:
+    manifests = render("shared-cache", f"{removed}=null", f"storage.{removed}=null")
+    config = gateway_config(manifests)
+    assert (config.client_socket_group, config.client_socket_mode) == (None, "0666")
+    for name in ("Deployment/akv", "StatefulSet/akv-storage", "Pod/akv-test"):
+        context = pods(manifests)[name]["securityContext"]
+        assert (context["supplementalGroups"], context["fsGroupChangePolicy"]) == ([0], "OnRootMismatch")
+
+
+@pytest.mark.parametrize("mode", ["sidecar", "daemonset"])
+def test_every_container_takes_ordinary_fields(mode: str) -> None:
+    fields = (
+        "env[0].name=OWN",
+        "envFrom[0].secretRef.name=own",
+        "lifecycle.postStart.exec.command={own}",
+        "volumeMounts[0].name=own",
+        "volumeMounts[0].mountPath=/own",
+    )
+    settings = [f"{section}.{field}" for section in SECTIONS for field in fields]
+    found = containers(*pods(render("shared-cache", f"gateway.mode={mode}", *settings)).values())
+    for name in SECTIONS.values():
+        assert found[name]["env"][-1] == {"name": "OWN"}
+        assert found[name]["envFrom"] == [{"secretRef": {"name": "own"}}]
+        assert found[name]["lifecycle"]["postStart"] == {"exec": {"command": ["own"]}}
+        assert found[name]["volumeMounts"][-1] == {"name": "own", "mountPath": "/own"}
+
+
+@pytest.mark.parametrize(
+    ("prefix", "name"), [("", "Deployment/akv"), ("storage.", "StatefulSet/akv-storage")]
+)
+def test_pods_take_ordinary_fields(prefix: str, name: str) -> None:
+    lists = ("initContainers", "extraContainers", "volumes")
+    settings = [f"{prefix}{key}[0].name={key}" for key in lists]
+    spec = pods(render("shared-cache", "profile=rdma", f"{prefix}podSpec.dnsPolicy=None", *settings))[name]
+    assert spec["dnsPolicy"] == "None"
+    assert {"initContainers", "extraContainers"} < containers(spec).keys()
+    assert {"name": "volumes"} in spec["volumes"]
+
+
+@pytest.mark.parametrize("own", ["/home/vllm/.cache", "/home/vllm/.cache/huggingface"])
+def test_engine_is_the_official_images_user_with_a_writable_cache(own: str) -> None:
+    engine = container("engine", f"engine.volumeMounts[0].name=own,engine.volumeMounts[0].mountPath={own}")
+    assert engine["securityContext"].items() >= {"runAsUser": 2000, "runAsGroup": 0}.items()
+    assert {"name": "HOME", "value": "/home/vllm"} in engine["env"]
+    paths = [mount["mountPath"] for mount in engine["volumeMounts"]]
+    assert paths.count("/home/vllm") == paths.count("/home/vllm/.cache") == 1
