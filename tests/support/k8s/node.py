@@ -8,10 +8,10 @@ import signal
 import tempfile
 import uuid
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from controlplane.local.process import find_program
 from tests.support.k8s.commands import IMAGE, TIMEOUT, image, run
 from tests.support.k8s.control_plane import (
     BRIDGE,
@@ -177,8 +177,8 @@ def run_kubernetes(log_dir: Path, volumes: Path) -> Iterator[Kubernetes]:
     )
     with run_control_plane(log_dir):
         kubernetes = Kubernetes(log_dir, volumes)
-        with ThreadPoolExecutor() as executor:
-            list(executor.map(kubernetes.add_node, (1, 2, 3)))
+        for number in (1, 2, 3):
+            kubernetes.add_node(number)
         run("kubectl", "label", "nodes", "node-2", "node-3", "role=engines")
         yield kubernetes
         for node in kubernetes.nodes:
@@ -189,7 +189,7 @@ def _create_namespaces(node: Node, number: int, daemons: Daemons) -> tuple[str, 
     """Return the command that enters them."""
     holder = daemons.start("unshare", "--mount", "--net", "--uts", "sleep", "infinity")
     wait_ready(holder, "grep", "--line-regexp", "sleep", f"/proc/{holder.pid}/comm")
-    enter = ("nsenter", f"--target={holder.pid}", "--mount", "--net", "--uts")
+    enter = (find_program("nsenter"), f"--target={holder.pid}", "--mount", "--net", "--uts")
     run(*enter, "hostname", node.name)
     for folder in _OWN_FOLDERS:
         run(*enter, "mount", "--mkdir", "--bind", node.path(folder), folder)
