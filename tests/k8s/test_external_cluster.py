@@ -71,7 +71,7 @@ def test_idle_gateway_footprint(release: Release) -> None:
 
 def test_engine_of_another_user_shares_blocks(release: Release) -> None:
     pod = release.pods()[0]
-    assert [pod.process(name).uids().effective for name in ("engine", *SIDECARS)] == [1000, 10001, 10001]
+    assert [pod.process(name).uids().effective for name in ("engine", *SIDECARS)] == [2000, 10001, 10001]
     release.assert_pods_share_blocks()
 
 

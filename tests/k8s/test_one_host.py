@@ -77,7 +77,7 @@ def test_patched_deployment_shares_blocks_that_outlive_the_storage_pod(release: 
     security = yaml.safe_load((CHART / "values.yaml").read_text())["engine"]["securityContext"]
     container = TEST_ENGINE | {
         "name": "vllm",
-        "securityContext": security | {"runAsUser": 2000, "runAsGroup": 2000},
+        "securityContext": security | {"runAsUser": 3000, "runAsGroup": 3000},
         "readinessProbe": {"httpGet": {"path": "/health", "port": 8000}, "periodSeconds": 2},
     }
     template = {"metadata": {"labels": {"app": "own"}}, "spec": {"containers": [container]}}

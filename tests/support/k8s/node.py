@@ -127,7 +127,10 @@ class Kubernetes:
         return [Node(name) for name in sorted(self._daemons)]
 
     def new_volume(self) -> Path:
-        return Path(tempfile.mkdtemp(dir=self._volumes))
+        """Return an empty directory that belongs to group 0."""
+        path = Path(tempfile.mkdtemp(dir=self._volumes))
+        path.chmod(0o770)
+        return path
 
     def add_node(self, number: int) -> Node:
         """Start `node-NUMBER` with the test images and empty volumes, in 10.244.NUMBER.0/24."""

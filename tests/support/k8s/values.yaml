@@ -12,5 +12,6 @@ gateway:
   dataplane: *little-cpu
 storage:
   capacityGiB: 1
+  drainSeconds: 20  # the test engines use a prompt again within seconds
   card: *little-cpu
   cluster: *little-cpu
