@@ -43,7 +43,9 @@ def allocate_region(size: int) -> tuple[Region, SharedFile]:
     if size < 1:
         raise ValueError(f"region size must be positive, not {size}")
     with open(create_sealed("akv-region", size), "r+b", 0) as file:
-        view, address, _ = pin_buffer(mmap.mmap(file.fileno(), size), True)
+        # A page that the gateway touched first would count against the gateway's memory limit.
+        memory = mmap.mmap(file.fileno(), size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        view, address, _ = pin_buffer(memory, True)
         return Region(view), SharedFile(os.dup(file.fileno()), 0, address, size)
 
 

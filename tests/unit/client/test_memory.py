@@ -1,6 +1,7 @@
 """Buffer resolution, the mapping of the arena, and regions. See also tests/native/client."""
 
 import mmap
+import os
 
 import numpy as np
 import pytest
@@ -52,3 +53,8 @@ def test_only_a_shared_file_mapping_can_be_a_region() -> None:
         wrap_region(region.view, other_file.fd)
     with pytest.raises(ValueError, match="cannot open"):
         wrap_region(mmap.mmap(-1, 4096), None)
+
+
+def test_allocated_region_has_its_pages_before_the_gateway_sees_it() -> None:
+    _region, file = allocate_region(1 << 20)
+    assert os.fstat(file.fd).st_blocks * 512 >= file.size
