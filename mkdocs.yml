@@ -32,6 +32,7 @@ nav:
   - Deploy:
       - deploy/plan.md
       - deploy/kubernetes.md
+      - deploy/kubernetes-production.md
       - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
       - deploy/systems.md

@@ -19,8 +19,8 @@ import psutil
 
 from controlplane.base.addresses import is_loopback
 from controlplane.base.logging import configure_logging, get_logger
-from controlplane.store.snapshot import MAX_PATHS
 
+_MAX_ADDRESSES = 15  # gateways use 16 paths of a card, and one is for TCP
 _RDMA_PS_TCP = 0x0106  # the port space of reliable connections
 
 log = get_logger("rdma")
@@ -73,8 +73,7 @@ def main() -> None:
             errors=sorted(errors),
             fix="check `rdma link` on the node and storage.card.rdmaInterfaces, then delete this pod",
         )
-    # One path is left for TCP.
-    sys.stdout.writelines(f"{address}\n" for address in usable[: MAX_PATHS - 1])
+    sys.stdout.writelines(f"{address}\n" for address in usable[:_MAX_ADDRESSES])
 
 
 if __name__ == "__main__":

@@ -187,3 +187,17 @@ def test_engine_is_the_official_images_user_with_a_writable_cache(own: str) -> N
     assert {"name": "HOME", "value": "/home/vllm"} in engine["env"]
     paths = [mount["mountPath"] for mount in engine["volumeMounts"]]
     assert paths.count("/home/vllm") == paths.count("/home/vllm/.cache") == 1
+
+
+@pytest.mark.parametrize(
+    ("setting", "user"), [("profile=tcp", 10001), ("podSecurityContext.runAsUser=7", 7), ("profile=rdma", 0)]
+)
+def test_nodes_folders_belong_to_the_gateways_user(setting: str, user: int) -> None:
+    manifests = render("card-cluster", "gateway.mode=daemonset", "gateway.securityContext=null", setting)
+    assert f"chown -R {user} " in containers(*pods(manifests).values())["akv-folders"]["command"][-1]
+
+
+@pytest.mark.parametrize("mode", ["sidecar", "daemonset"])
+def test_no_pod_mounts_its_token_into_every_container(mode: str) -> None:
+    for spec in pods(render("shared-cache", f"gateway.mode={mode}")).values():
+        assert spec["automountServiceAccountToken"] is False

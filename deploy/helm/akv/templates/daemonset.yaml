@@ -1,7 +1,9 @@
 {{- if include "akv.gateway.perNode" . }}
 {{- $values := .Values.gateway.daemonset }}
-{{- $podUser := dig "runAsUser" 10001 (.Values.podSecurityContext | default dict) }}
-{{- $user := dig "runAsUser" $podUser (include "akv.gateway.securityContext" . | fromYaml) | int64 }}
+{{- $user := 10001 }}
+{{- range list (.Values.podSecurityContext).runAsUser (include "akv.gateway.securityContext" . | fromYaml).runAsUser }}
+{{- $user = ternary $user (int64 .) (kindIs "invalid" .) }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
