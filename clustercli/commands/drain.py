@@ -17,8 +17,8 @@ from clustercli.session import session_of
 
 POLL_SECONDS = 1.0
 PROGRESS_SECONDS = 5.0
-# Outlasts an etcd election. A longer silence means that the quorum or the service is gone.
-OUTAGE_SECONDS = 10.0
+# Outlasts an etcd election on a busy host. A longer silence means that the quorum or the service is gone.
+OUTAGE_SECONDS = 20.0
 
 
 def register(app: typer.Typer) -> None:

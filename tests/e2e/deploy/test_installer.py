@@ -256,6 +256,18 @@ def test_only_a_cluster_host_gets_etcd(machine: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.root
+def test_an_upgrade_drains_running_cards_first_and_survives_a_failed_drain(machine: Path) -> None:
+    install = ("--venv", str(VENV), "--host", "storage-1")
+    step = "drain the cards of this host"
+    assert step not in on_machine(machine, *install)[0]
+    subprocess.run([machine / "bin/systemctl", "enable", "akv-serve.service"], check=True)
+    (machine / "etc/systemd/system/awide-cluster.service").write_text("outdated")
+    assert f"would {step}" not in on_machine(machine, *install, "--dry-run", "--drain-seconds", "0")[0]
+    lines, _ = on_machine(machine, *install)
+    assert lines.index(step) < lines.index("restart awide-cluster.service")
+
+
+@pytest.mark.root
 def test_reinstall_keeps_witness_role(machine: Path) -> None:
     always = {"awide-cluster.service", "akv-ping-exporter.service"}
     venv = ("--venv", str(VENV))
@@ -308,6 +320,7 @@ def test_foreign_program_is_not_overwritten(root: Path) -> None:
         (["--host", "a/b"], 2, "not a host name"),
         (["--witness", "/dev/nvme1n1"], 2, "a witness has no cards"),
         (["--card-secret", "/dev/null"], 2, "holds no secret"),
+        (["--drain-seconds", "2m"], 2, "from 0 to 3600"),
         (["--purge"], 2, "requires uninstall"),
         (["--venv", "/v", "--from", "/f"], 2, "mutually exclusive"),
     ],
