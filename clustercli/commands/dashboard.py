@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import socket
+import asyncio
 from typing import Annotated
 
 import typer
@@ -11,6 +11,7 @@ from clustercli.call import EXIT_FAILED, CallError
 from clustercli.dashboard.state import DashboardState
 from clustercli.session import session_of
 from clustercli.target import LOOPBACK
+from controlplane.base.addresses import HostPort
 
 
 def register(app: typer.Typer) -> None:
@@ -24,14 +25,13 @@ def dashboard(
     ] = 0,
 ) -> None:
     """Serve a read-only live view of the cluster on loopback, and print its secret URL."""
-    from clustercli.dashboard.server import serve  # noqa: PLC0415 - aiohttp would slow down every command
+    from clustercli.dashboard.server import serve  # noqa: PLC0415 - it would slow down every command
 
+    state = DashboardState(session_of(context))
     try:
-        listener = socket.create_server((LOOPBACK, port))
+        asyncio.run(serve(state, HostPort(LOOPBACK, port), _announce))
     except OSError as error:
         raise CallError(f"dashboard: {error.strerror}; choose another --port", EXIT_FAILED) from None
-    with listener:
-        serve(DashboardState(session_of(context)), listener, _announce)
 
 
 def _announce(url: str) -> None:

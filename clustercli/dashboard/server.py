@@ -6,15 +6,18 @@ them out, and the Host check defeats DNS rebinding. No part of a request is pass
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-import socket
+import signal
 from collections.abc import Callable
+from dataclasses import replace
+from http import HTTPStatus
 from importlib.resources import files
 
-from aiohttp import web
-from aiohttp.typedefs import Handler
-
 from clustercli.dashboard.state import DashboardState
+from controlplane.base.addresses import HostPort
+from controlplane.base.http.messages import Handler, Request, Response
+from controlplane.base.http.server import serve_http
 
 # Any port is accepted, because an SSH tunnel may use a different one.
 _HOSTS = frozenset({"127.0.0.1", "localhost"})
@@ -35,45 +38,45 @@ _HEADERS = {
 }
 
 
-def serve(state: DashboardState, listener: socket.socket, on_ready: Callable[[str], None]) -> None:
-    """Serve on a loopback socket until SIGINT or SIGTERM. `on_ready` gets the secret URL."""
+async def serve(state: DashboardState, address: HostPort, on_ready: Callable[[str], None]) -> None:
+    """Serve until SIGINT or SIGTERM. `on_ready` gets the secret URL.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
     token = secrets.token_urlsafe(24)
-    host, port = listener.getsockname()
-    url = f"http://{host}:{port}/{token}/"
-    web.run_app(
-        _application(state, token),
-        sock=listener,
-        access_log=None,
-        shutdown_timeout=1.0,
-        print=lambda _: on_ready(url),
-    )
+    stop = asyncio.Event()
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
+    async with serve_http(address, _handler(state, token)) as port:
+        on_ready(f"http://{address.host}:{port}/{token}/")
+        await stop.wait()
 
 
-def _application(state: DashboardState, token: str) -> web.Application:
+def _handler(state: DashboardState, token: str) -> Handler:
     folder = files("clustercli.dashboard") / "static"
-    assets = {path: ((folder / name).read_text("utf-8"), kind) for path, (name, kind) in _ASSETS.items()}
+    assets = {
+        path: Response((folder / name).read_bytes(), content_type=f"{kind}; charset=utf-8")
+        for path, (name, kind) in _ASSETS.items()
+    }
 
-    @web.middleware
-    async def authorize(request: web.Request, handler: Handler) -> web.StreamResponse:
-        given = request.path.removeprefix("/").partition("/")[0].encode(errors="replace")
-        local = request.headers.get("Host", "").partition(":")[0] in _HOSTS
-        if not (local and secrets.compare_digest(given, token.encode())):
-            raise web.HTTPForbidden(text="Open the exact URL that clustercli dashboard printed.")
-        return await handler(request)
-
-    async def respond(request: web.Request) -> web.Response:
-        path = request.match_info["path"]
+    async def respond(request: Request) -> Response:
+        given, slash, path = request.path.removeprefix("/").partition("/")
+        local = request.headers.get("host", "").partition(":")[0] in _HOSTS
+        if not (local and secrets.compare_digest(given, token)):
+            return Response.error(
+                HTTPStatus.FORBIDDEN, "Open the exact URL that clustercli dashboard printed."
+            )
+        if request.method not in {"GET", "HEAD"}:
+            return Response.error(HTTPStatus.METHOD_NOT_ALLOWED)
+        if not slash:
+            return Response(b"", HTTPStatus.PERMANENT_REDIRECT, headers={"Location": f"/{token}/"})
         if path == "state.json":
-            return web.json_response(await state.read())
-        if path not in assets:
-            raise web.HTTPNotFound
-        text, kind = assets[path]
-        return web.Response(text=text, content_type=kind)
+            return Response.json(await state.read())
+        return assets.get(path, Response.error(HTTPStatus.NOT_FOUND))
 
-    async def add_headers(_request: web.Request, response: web.StreamResponse) -> None:
-        response.headers.update(_HEADERS)
+    async def add_headers(request: Request) -> Response:
+        response = await respond(request)
+        return replace(response, headers={**response.headers, **_HEADERS})
 
-    application = web.Application(middlewares=[authorize, web.normalize_path_middleware()])
-    application.router.add_get("/{token}/{path:.*}", respond)
-    application.on_response_prepare.append(add_headers)
-    return application
+    return add_headers

@@ -7,13 +7,16 @@ outage of the cache could restart the pod or take the engine out of its Service.
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import lru_cache
+from http import HTTPStatus
 
-from controlplane.base.addresses import HostPort, parse_host_port
-from controlplane.base.logging import get_logger
+from controlplane.base.addresses import parse_host_port
+from controlplane.base.http.messages import Request, Response, route
+from controlplane.base.http.server import serve_http
+from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -55,7 +58,7 @@ async def serve_probes(
         address: ADDRESS:PORT, or None to serve nothing.
         problem: Returns the reason why the process needs a restart, or None.
         stopping: Fails `/readyz` once set.
-        metrics: Returns the body of `/metrics`.
+        metrics: Returns the body of `/metrics`. It must not compute it, because anyone may ask.
         not_ready: Returns a further reason to fail `/readyz`, or None.
 
     Raises:
@@ -64,40 +67,34 @@ async def serve_probes(
     if address is None:
         yield
         return
-    from aiohttp import web  # noqa: PLC0415 - saves memory and startup time when there are no probes
+    log_limiter = LogRateLimiter()
+    encode = lru_cache(maxsize=1)(str.encode)  # slow readers share one copy
 
-    async def live(_: web.Request) -> web.Response:
+    async def live(_: Request) -> Response:
         reason = problem()
         if reason is None:
-            return web.Response(text="ok\n")
-        log.error("Probe failed", reason=reason)
-        return web.Response(status=503, text=f"{reason}\n")
+            return Response(b"ok\n")
+        if (suppressed := log_limiter.admit("failed")) is not None:
+            log.error("Probe failed", reason=reason, **repeat_field(suppressed))
+        return Response.error(HTTPStatus.SERVICE_UNAVAILABLE, reason)
 
-    async def ready(request: web.Request) -> web.Response:
+    async def ready(request: Request) -> Response:
         reason = "shutting down" if stopping.is_set() else not_ready()
-        return await live(request) if reason is None else web.Response(status=503, text=f"{reason}\n")
+        if reason is None:
+            return await live(request)
+        return Response.error(HTTPStatus.SERVICE_UNAVAILABLE, reason)
 
-    async def scrape(_: web.Request) -> web.Response:
+    async def scrape(_: Request) -> Response:
         if metrics is None:
-            raise web.HTTPNotFound
-        return web.Response(body=metrics().encode(), headers={"Content-Type": _METRICS_TYPE})
+            return Response.error(HTTPStatus.NOT_FOUND)
+        return Response(encode(metrics()), content_type=_METRICS_TYPE)
 
-    app = web.Application(client_max_size=1024)
-    app.add_routes([web.get("/livez", live), web.get("/readyz", ready), web.get("/metrics", scrape)])
-    runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5)
-    await runner.setup()
-    try:
-        await web.SockSite(runner, _listen(parse_host_port(address))).start()
+    handler = route({("GET", "/livez"): live, ("GET", "/readyz"): ready, ("GET", "/metrics"): scrape})
+    server = serve_http(parse_host_port(address), handler, urgent_paths=("/livez", "/readyz"))
+    async with AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(server)
+        except OSError as error:
+            cause = error.strerror or error
+            raise ProbeAddressError(f"{address!r} can't be listened on: {cause}; change it") from error
         yield
-    finally:
-        await runner.cleanup()
-
-
-def _listen(address: HostPort) -> socket.socket:
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    dual_stack = address.host == "::" and socket.has_dualstack_ipv6()
-    try:
-        return socket.create_server((address.host, address.port), family=family, dualstack_ipv6=dual_stack)
-    except OSError as error:
-        reason = error.strerror or error
-        raise ProbeAddressError(f"{str(address)!r} can't be listened on: {reason}; change it") from error

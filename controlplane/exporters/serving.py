@@ -1,25 +1,22 @@
-"""Command-line options and the HTTP(S) server shared by all exporters."""
+"""Command-line options and the /metrics endpoint shared by all exporters."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
-import socket
 import ssl
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Annotated
 
 import typer
 import uvloop
-from aiohttp import web
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port, parse_port
-from controlplane.base.listener import Peers, accept_connections
+from controlplane.base.http.messages import Handler, Request, Response, route
+from controlplane.base.http.server import serve_http
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
 from controlplane.base.security.http_tls import HttpTls
@@ -36,8 +33,6 @@ TlsOption = Annotated[
     typer.Option("--tls-dir", help="Serve HTTPS, with the cluster's ca.pem, cert.pem and key.pem in DIR."),
 ]
 TLS_POLL_SECONDS = 2.0
-HANDSHAKE_SECONDS = 5.0
-MAX_CONNECTIONS = 256
 
 log = get_logger("exporter")
 
@@ -94,28 +89,23 @@ class CertificateCollector:
         yield family
 
 
-def application(render: Render, tls: HttpTls | None = None) -> web.Application:
+def _metrics_handler(render: Render, tls: HttpTls | None) -> Handler:
+    """Concurrent scrapes share one rendering, so that a flood multiplies neither its time nor its memory."""
+    rendering: asyncio.Task[Response] | None = None
 
-    async def metrics(_request: web.Request) -> web.Response:
+    async def respond() -> Response:
         body = await render()
         if tls is not None:
             body += generate_latest(CertificateCollector(tls.files))
-        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+        return Response(body, content_type=CONTENT_TYPE_LATEST)
 
-    app = web.Application(client_max_size=1024)
-    app.router.add_get("/metrics", metrics)
-    return app
+    async def metrics(_request: Request) -> Response:
+        nonlocal rendering
+        if rendering is None or rendering.done():
+            rendering = asyncio.create_task(respond())
+        return await asyncio.shield(rendering)
 
-
-def _make_room(peers: Peers, _: str) -> bool:
-    """Admit every connection. At the limit, end the oldest one of the address that has the most."""
-    if len(peers) >= MAX_CONNECTIONS:
-        [(busiest, _count)] = Counter(peers.values()).most_common(1)
-        oldest = next(other for other, peer in peers.items() if peer == busiest)
-        del peers[oldest]
-        with contextlib.suppress(OSError):
-            oldest.shutdown(socket.SHUT_RDWR)
-    return True
+    return route({("GET", "/metrics"): metrics})
 
 
 async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: Path | None = None) -> None:
@@ -128,33 +118,13 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
     context = await _wait_for_certificate(tls, stop) if tls is not None else None
     if stop.is_set():
         return
-    family, _, _, _, address = socket.getaddrinfo(listen.host, listen.port, type=socket.SOCK_STREAM)[0]
-    with socket.create_server(address, family=family, backlog=MAX_CONNECTIONS) as listener:
-        listener.setblocking(False)
-        runner = web.AppRunner(application(render, tls), access_log=None)
-        await runner.setup()
-        assert runner.server is not None, "set by setup()"
-        server = runner.server
-
-        async def start(connection: socket.socket) -> None:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                server,
-                connection,
-                ssl=context,
-                ssl_handshake_timeout=HANDSHAKE_SECONDS if context is not None else None,
-            )
-
-        async with asyncio.TaskGroup() as tasks:
-            accepting = tasks.create_task(accept_connections(listener, _make_room, start))
-            port = listener.getsockname()[1]
-            log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
-            while not await wait_for_event(stop, TLS_POLL_SECONDS):
-                # A whole new context, because the CA changes too if the host joins another cluster.
-                if tls is not None and (current := tls.context()) is not context:
-                    context = current
-                    log.info("certificate reloaded", path=str(tls.files.certificate))
-            accepting.cancel()
-    await runner.cleanup()
+    async with serve_http(listen, _metrics_handler(render, tls), lambda: context) as port:
+        log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
+        while not await wait_for_event(stop, TLS_POLL_SECONDS):
+            # A whole new context, because the CA changes too if the host joins another cluster.
+            if tls is not None and (current := tls.context()) is not context:
+                context = current
+                log.info("certificate reloaded", path=str(tls.files.certificate))
 
 
 async def _wait_for_certificate(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLContext | None:

@@ -10,36 +10,31 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any
 
 import aiohttp
 import grpc
-from aiohttp import web
 from akv.v1 import cluster_pb2
 from google.protobuf.message import DecodeError
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.listener import Peers, accept_connections
+from controlplane.base.http.messages import Handler, Request, Response, route
+from controlplane.base.http.server import serve_http
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
 from controlplane.base.security import pki
 from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role
-from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken
 
 CA_PATH, ENROLL_PATH, PREFLIGHT_PATH = "/v1/ca", "/v1/enroll", "/v1/preflight"
 CALL_SECONDS = 10.0
-HANDSHAKE_SECONDS = 10.0
-# The port needs no client certificate, so connections are limited in number and duration.
-MAX_CONNECTIONS, CONNECTION_SECONDS = 64, 30.0
-MAX_CONNECTIONS_PER_ADDRESS = 16
 MAX_BYTES, MAX_REPORT_BYTES = 16 << 10, 1 << 20
 _FIELDS = ("token_id", "secret", "host", "address", "request_pem")
 _PREFLIGHT_FIELDS = ("token_id", "secret", "host", "endpoints")
@@ -57,10 +52,6 @@ Preflight = Callable[[cluster_pb2.CheckPeerRequest], Awaitable[cluster_pb2.Prefl
 log = get_logger("enrollment")
 
 
-def _has_room(peers: Peers, peer: str) -> bool:
-    return len(peers) < MAX_CONNECTIONS and list(peers.values()).count(peer) < MAX_CONNECTIONS_PER_ADDRESS
-
-
 class EnrollServer:
     """The enrollment listener. Token secrets are 32 random bytes, so guessing is not a concern."""
 
@@ -71,45 +62,23 @@ class EnrollServer:
         self._credentials = host_credentials
         self._issuer = issuer
         self._preflight = preflight
-        self._runner: web.AppRunner | None = None
-        self._listener: asyncio.Task[None] | None = None
+        self._serving = AsyncExitStack()
         self._context: ssl.SSLContext | None = None
         self._rejection_limiter = LogRateLimiter()
 
     async def start(self) -> None:
         """Start listening. Raises OSError if the address is in use."""
-        app = web.Application(client_max_size=MAX_BYTES)
-        app.router.add_get(CA_PATH, self._handle_ca)
-        app.router.add_post(ENROLL_PATH, self._handle_enroll)
-        app.router.add_post(PREFLIGHT_PATH, self._handle_preflight)
+        handlers: dict[tuple[str, str], Handler] = {
+            ("GET", CA_PATH): self._handle_ca,
+            ("POST", ENROLL_PATH): self._handle_enroll,
+            ("POST", PREFLIGHT_PATH): self._handle_preflight,
+        }
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3
         self.renew()
-        self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=5.0, shutdown_timeout=1.0)
-        await self._runner.setup()
-        address = (self._endpoint.host, self._endpoint.port)
-        try:
-            listener = socket.create_server(
-                address, family=socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-            )
-        except OSError:
-            await self.stop()
-            raise
-        listener.setblocking(False)
-        self._listener = asyncio.create_task(
-            accept_connections(listener, _has_room, self._start_tls), name="enrollment"
-        )
-        self._listener.add_done_callback(lambda _: listener.close())
+        server = serve_http(self._endpoint, route(handlers), lambda: self._context)
+        await self._serving.enter_async_context(server)
         log.info("enrollment server listening", listen=str(self._endpoint))
-
-    async def _start_tls(self, connection: socket.socket) -> None:
-        assert self._runner is not None, "set by start()"
-        assert self._runner.server is not None, "set by AppRunner.setup()"
-        loop = asyncio.get_running_loop()
-        transport, _ = await loop.connect_accepted_socket(
-            self._runner.server, connection, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_SECONDS
-        )
-        loop.call_later(CONNECTION_SECONDS, transport.abort)
 
     def renew(self) -> None:
         """Reload the certificate from disk. Raises OSError, including ssl.SSLError."""
@@ -117,21 +86,16 @@ class EnrollServer:
             self._context.load_cert_chain(self._credentials.files.certificate, self._credentials.files.key)
 
     async def stop(self) -> None:
-        if self._listener is not None:
-            await cancel_and_wait(self._listener)
-            self._listener = None
-        if self._runner is not None:
-            await self._runner.cleanup()
-            self._runner = None
+        await self._serving.aclose()
 
-    async def _handle_ca(self, _request: web.Request) -> web.Response:
+    async def _handle_ca(self, _request: Request) -> Response:
         try:
-            return web.Response(text=self._credentials.load().ca_pem.decode())
+            return Response(self._credentials.load().ca_pem)
         except RequestError as error:
-            return web.Response(text=str(error), status=503)
+            return Response(str(error).encode(), status=503)
 
-    async def _handle_enroll(self, request: web.Request) -> web.Response:
-        async def work(fields: dict[str, str]) -> web.Response:
+    async def _handle_enroll(self, request: Request) -> Response:
+        async def work(fields: dict[str, str]) -> Response:
             certificate, ca_key = await self._issuer.enroll(**fields)
             log.info(
                 "audit",
@@ -139,36 +103,36 @@ class EnrollServer:
                 call="enroll",
                 what=f"host={fields['host'][:80]!r}",
                 result="OK",
-                peer=_peer(request),
+                peer=request.peer,
             )
-            return web.json_response({"certificate_pem": certificate, "ca_key_pem": ca_key})
+            return Response.json({"certificate_pem": certificate, "ca_key_pem": ca_key})
 
         return await self._respond(request, _FIELDS, work)
 
-    async def _handle_preflight(self, request: web.Request) -> web.Response:
+    async def _handle_preflight(self, request: Request) -> Response:
         """Verify the token, then have the cluster's hosts probe the caller."""
 
-        async def work(fields: dict[str, str]) -> web.Response:
+        async def work(fields: dict[str, str]) -> Response:
             await self._issuer.verify_token(fields["token_id"], fields["secret"])
             endpoints = filter(None, fields["endpoints"].split(","))
             report = await self._preflight(
                 cluster_pb2.CheckPeerRequest(host=fields["host"], endpoints=endpoints)
             )
-            return web.Response(body=report.SerializeToString())
+            return Response(report.SerializeToString(), content_type="application/octet-stream")
 
         return await self._respond(request, _PREFLIGHT_FIELDS, work)
 
     async def _respond(
         self,
-        request: web.Request,
+        request: Request,
         names: Sequence[str],
-        work: Callable[[dict[str, str]], Awaitable[web.Response]],
-    ) -> web.Response:
+        work: Callable[[dict[str, str]], Awaitable[Response]],
+    ) -> Response:
         """Parse the request and run `work` within CALL_SECONDS, mapping errors to HTTP responses."""
         host = "unknown"
         try:
             async with asyncio.timeout(CALL_SECONDS):
-                fields = _parse_fields(await request.read(), names)
+                fields = _parse_fields(request.body, names)
                 host = fields["host"][:80]
                 return await work(fields)
         except RequestError as error:
@@ -177,19 +141,15 @@ class EnrollServer:
             code = grpc.StatusCode.DEADLINE_EXCEEDED
             message = f"timed out after {CALL_SECONDS:g} s; try again"
         self._audit_rejection(request, host, code)
-        return web.json_response({"error": message}, status=_STATUS.get(code, 500))
+        return Response.json({"error": message}, status=_STATUS.get(code, 500))
 
-    def _audit_rejection(self, request: web.Request, host: str, code: grpc.StatusCode) -> None:
+    def _audit_rejection(self, request: Request, host: str, code: grpc.StatusCode) -> None:
         """Audit a rejection, rate-limited per address, call and status to prevent log flooding."""
-        peer, call = _peer(request), request.path.rpartition("/")[2]
+        peer, call = request.peer, request.path.rpartition("/")[2]
         suppressed = self._rejection_limiter.admit((peer, call, code))
         if suppressed is not None:
             who = f"token, as host {host}"
             log.warning("audit", who=who, call=call, result=code.name, peer=peer, **repeat_field(suppressed))
-
-
-def _peer(request: web.Request) -> str:
-    return request.remote or "unknown"
 
 
 def _parse_fields(body: bytes, names: Sequence[str]) -> dict[str, str]:

@@ -13,15 +13,16 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.http.server import MAX_WAITING, Stage
 from controlplane.cluster.monitoring.metric_sources import parse_sample
 from controlplane.exporters.card import main
-from controlplane.exporters.serving import MAX_CONNECTIONS
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main
 from tests.support.cluster_hosts import ClusterHost, card
 from tests.support.procs import Program, descriptors, python_module, wait_until
 
 PORT = 7891
+MAX_CONNECTIONS = MAX_WAITING[Stage.REQUEST]
 
 
 @pytest.fixture(scope="module")
@@ -63,13 +64,14 @@ def test_idle_connections_displace_only_their_own_hosts(host: ClusterHost) -> No
     address = (host.address, PORT)
     with ExitStack() as stack:
         scraper = stack.enter_context(socket.create_connection(address, 15))
+        scraper.sendall(b"GET ")
         for _ in range(2 * MAX_CONNECTIONS):
-            stack.enter_context(socket.create_connection(address, 15, (host.address, 0)))
+            stack.enter_context(socket.create_connection(address, 15, (host.address, 0))).sendall(b"GET ")
         assert "card_cli_up" in scrape(host)
         assert host.exporter is not None
         pid = host.exporter.pid
         wait_until(lambda: len(descriptors(pid)) < MAX_CONNECTIONS + 50, "the surplus is closed")
-        scraper.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+        scraper.sendall(b"/metrics HTTP/1.0\r\n\r\n")
         assert b"200 OK" in scraper.recv(100)
 
 

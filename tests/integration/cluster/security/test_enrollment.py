@@ -1,8 +1,7 @@
-"""The enrollment server under malformed requests and connection floods."""
+"""The enrollment server under malformed requests."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator
@@ -18,7 +17,6 @@ from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.request_errors import PermissionDenied
 from controlplane.base.security.pki import Role
-from controlplane.cluster.security import enrollment
 from controlplane.cluster.security.enrollment import (
     CA_PATH,
     ENROLL_PATH,
@@ -30,7 +28,6 @@ from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import load_settings
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.pki import TestAuthority
-from tests.support.waiting import eventually
 
 SECONDS = 30.0
 
@@ -157,46 +154,6 @@ async def test_rejections_are_rate_limited_in_the_audit_log(
     logged = [line for line in capfd.readouterr().out.splitlines() if "audit" in line]
     assert len(logged) == 3, logged
     assert "token, as host host-0" in logged[0]
-
-
-@pytest.mark.parametrize("limit", ["MAX_CONNECTIONS", "MAX_CONNECTIONS_PER_ADDRESS"])
-async def test_connections_over_the_limit_are_closed(
-    listener: Listener, monkeypatch: pytest.MonkeyPatch, loopback_net: LoopbackNet, limit: str
-) -> None:
-    """Connections that never start TLS count too, and one address cannot use up all of them."""
-    monkeypatch.setattr(enrollment, limit, 4)
-    address, source = (listener.endpoint.host, listener.endpoint.port), (loopback_net.host(9), 0)
-    async with asyncio.timeout(SECONDS):
-        idle = [await asyncio.open_connection(*address, local_addr=source) for _ in range(12)]
-        await eventually(lambda: sum(r.at_eof() for r, _ in idle) == 8, "eight of twelve are refused")
-        if limit == "MAX_CONNECTIONS":
-            idle[0][1].write(b"not a TLS handshake")
-            await idle[0][0].read()
-        code, _ = await post(listener, body())
-        assert code == 403
-    for _, writer in idle:
-        writer.close()
-
-
-async def test_connections_are_bounded_in_number_and_in_time(
-    listener: Listener, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Idle connections are closed even during a flood."""
-    monkeypatch.setattr(enrollment, "CONNECTION_SECONDS", 0.5)
-    monkeypatch.setattr(enrollment, "MAX_CONNECTIONS", 4)
-    address = (listener.endpoint.host, listener.endpoint.port)
-    async with asyncio.timeout(SECONDS):
-        opened = await asyncio.gather(
-            *(asyncio.open_connection(*address, ssl=unverified_tls()) for _ in range(12)),
-            return_exceptions=True,
-        )
-        for connection in opened:
-            if not isinstance(connection, BaseException):
-                assert await connection[0].read() == b""
-                connection[1].close()
-    monkeypatch.undo()
-    code, _ = await post(listener, body())
-    assert code == 403
 
 
 async def test_ca_certificate_is_public(listener: Listener, tmp_path: Path) -> None:

@@ -1,0 +1,260 @@
+"""An HTTP server that keeps answering during a flood, in bounded memory.
+
+A limit that refused new connections would refuse probes too, and a prober may share the flood's address. So
+every connection is accepted, and counts against a limit only while its peer keeps it waiting. A probe arrives
+whole and is answered without a wait. Each stage has its own limit, so that cheap connections cannot displace
+those that have come further. If connections arrive faster than they are served, the kernel's queue would
+overflow and drop probes. Before that, the server resets connections after a glance at their first bytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import ssl
+import struct
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from http import HTTPStatus
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.http.messages import (
+    END_OF_HEAD,
+    MAX_HEAD_BYTES,
+    Handler,
+    RejectedRequestError,
+    Request,
+    Response,
+    parse_head,
+)
+from controlplane.base.http.stream import Stream, looks_like_client_hello, wait_ready
+from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
+from controlplane.base.tasks import cancel_and_wait
+
+
+class Stage(Enum):
+    """The input or progress that a connection needs from its peer."""
+
+    FIRST_BYTE = auto()
+    HANDSHAKE = auto()
+    REQUEST = auto()
+    RESPONSE = auto()
+    AUTHENTICATED_REQUEST = auto()
+
+
+# Together well below the usual limit of 1,024 descriptors.
+MAX_WAITING = {
+    Stage.FIRST_BYTE: 256,
+    Stage.HANDSHAKE: 128,
+    Stage.REQUEST: 128,
+    Stage.RESPONSE: 64,
+    Stage.AUTHENTICATED_REQUEST: 32,
+}
+MAX_HANDLERS = 32
+# For each of: the first byte with the handshake, the request, and the response.
+PEER_SECONDS = 10.0
+KEEP_ALIVE_SECONDS = 75.0
+HANDLER_SECONDS = 60.0
+
+# Per request, with its TLS handshake and framing.
+_MAX_INPUT_BYTES = 48 << 10
+_BACKLOG = 4096
+_OVERLOAD_BACKLOG = 1024
+# Per turn of the event loop.
+_STARTS_PER_TURN = 16
+_ACCEPTS_PER_TURN = 256
+_PEEK_BYTES = 4096
+# `tcpi_unacked` of TCP_INFO, which for a listener is the length of its queue.
+_QUEUE_LENGTH = struct.Struct("24xI")
+_ACCEPT_RETRY_SECONDS = 0.1
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+# Accepted sockets inherit these.
+_SOCKET_OPTIONS = (
+    # Socket buffers count against a container's memory limit.
+    (socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10),
+    (socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10),
+    # A socket is writable only once all is sent, so that closing it leaves no response in the kernel.
+    (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1),
+    (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
+    # The kernel holds a silent connection back for this many seconds, so a probe comes with its request.
+    (socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 3),
+)
+
+log = get_logger("http")
+
+
+@asynccontextmanager
+async def serve_http(
+    address: HostPort,
+    handler: Handler,
+    tls: Callable[[], ssl.SSLContext | None] = lambda: None,
+    *,
+    urgent_paths: tuple[str, ...] = ("/",),
+) -> AsyncIterator[int]:
+    """Serve on the running event loop, and yield the port. Leaving the block closes all connections.
+
+    Args:
+        address: Where to listen. Port 0 picks a free one.
+        handler: Answers a complete request. One that waits delays others once `MAX_HANDLERS` do.
+        tls: Returns the context for a new connection, or None for plain HTTP.
+        urgent_paths: Prefixes of the plain GET requests that are still answered in an overload.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
+    family, _, _, _, resolved = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
+    dual_stack = address.host == "::" and socket.has_dualstack_ipv6()
+    with socket.create_server(
+        resolved, family=family, backlog=_BACKLOG, dualstack_ipv6=dual_stack
+    ) as listener:
+        listener.setblocking(False)
+        for option in _SOCKET_OPTIONS:
+            listener.setsockopt(*option)
+        server = _Server(handler, tls, tuple(f"GET {path}".encode() for path in urgent_paths))
+        accepting = asyncio.create_task(server.accept(listener), name="http")
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            await cancel_and_wait(accepting, *server.tasks)
+
+
+@dataclass
+class _Server:
+    handler: Handler
+    tls: Callable[[], ssl.SSLContext | None]
+    urgent_requests: tuple[bytes, ...]
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    handler_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_HANDLERS))
+    # The peer's address by connection, oldest first.
+    waiting: dict[Stage, dict[asyncio.Task[None], str]] = field(
+        default_factory=lambda: {stage: {} for stage in Stage}
+    )
+    log_limiter: LogRateLimiter = field(default_factory=LogRateLimiter)
+
+    async def accept(self, listener: socket.socket) -> None:
+        while True:
+            await wait_ready(listener, select.POLLIN)
+            try:
+                # Complete requests are never displaced, so new ones queue in the kernel while handlers wait.
+                async with self.handler_slots:
+                    self._accept_some(listener)
+            except (BlockingIOError, ConnectionError):
+                continue
+            except OSError:  # out of descriptors or memory
+                await asyncio.sleep(_ACCEPT_RETRY_SECONDS)
+
+    def _accept_some(self, listener: socket.socket) -> None:
+        info = listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _QUEUE_LENGTH.size)
+        overloaded = _QUEUE_LENGTH.unpack(info)[0] > _OVERLOAD_BACKLOG
+        started: list[str] = []
+        for _ in range(_ACCEPTS_PER_TURN):
+            connection, (peer, *_) = listener.accept()
+            if overloaded and not self._is_urgent(connection, repeated_peer=peer in started):
+                connection.close()
+                continue
+            self.tasks.add(_Connection(self, connection, peer).task)
+            started.append(peer)
+            if len(started) == _STARTS_PER_TURN:
+                return
+
+    def _is_urgent(self, connection: socket.socket, *, repeated_peer: bool) -> bool:
+        try:
+            sent = connection.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        except OSError:
+            return False
+        if self.tls() is not None:
+            return looks_like_client_hello(sent) and not repeated_peer
+        _, end, surplus = sent.partition(END_OF_HEAD)
+        return sent.startswith(self.urgent_requests) and bool(end) and not surplus
+
+    def add_waiting(self, stage: Stage, task: asyncio.Task[None], peer: str) -> None:
+        """At the stage's limit, end the oldest connection of the address that has the most."""
+        waiting = self.waiting[stage]
+        waiting[task] = peer
+        if len(waiting) > MAX_WAITING[stage]:
+            [(busiest, _)] = Counter(waiting.values()).most_common(1)
+            oldest = next(other for other, address in waiting.items() if address == busiest)
+            del waiting[oldest]
+            oldest.cancel()
+
+
+class _Connection:
+    """Serves one socket in `task`, and closes it when that ends."""
+
+    def __init__(self, server: _Server, connection: socket.socket, peer: str) -> None:
+        connection.setblocking(False)
+        self._server = server
+        self._socket = connection
+        self._peer = peer
+        self._stage = Stage.FIRST_BYTE
+        self.task = asyncio.create_task(self._run())
+        self.task.add_done_callback(self._close)
+
+    async def _run(self) -> None:
+        stream = Stream(self._socket, _MAX_INPUT_BYTES, self._on_wait)
+        try:
+            await self._open(stream)
+            while await self._exchange(stream):
+                stream.allowance = _MAX_INPUT_BYTES
+                await asyncio.sleep(0)  # pipelined requests would never yield
+        except (OSError, asyncio.CancelledError):
+            # Not raised again: the task would keep the traceback, and with it the buffers, in a cycle.
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+
+    async def _open(self, stream: Stream) -> None:
+        async with asyncio.timeout(PEER_SECONDS):
+            await stream.fill()
+            if context := self._server.tls():
+                self._enter(Stage.REQUEST)
+                await stream.read_client_hello()
+                self._enter(Stage.HANDSHAKE)
+                await stream.start_tls(context)
+
+    async def _exchange(self, stream: Stream) -> bool:
+        """Answer one request, and return True if another may follow."""
+        try:
+            request = await self._read_request(stream)
+        except RejectedRequestError as error:
+            response = Response.error(error.status)
+            async with asyncio.timeout(PEER_SECONDS):
+                await stream.write(response.head(keep_alive=False) + response.body)
+                await stream.discard_input()
+            return False
+        self._enter(Stage.RESPONSE)
+        async with asyncio.timeout(HANDLER_SECONDS), self._server.handler_slots:
+            response = await self._server.handler(request)
+        # The leader keeps its connection to an exporter, so that it does not queue behind a flood.
+        keep_alive = request.keep_alive and stream.authenticated
+        async with asyncio.timeout(PEER_SECONDS):
+            await stream.write(response.head(keep_alive=keep_alive))
+            if request.method != "HEAD":
+                await stream.write(response.body)
+        return keep_alive
+
+    async def _read_request(self, stream: Stream) -> Request:
+        self._enter(Stage.AUTHENTICATED_REQUEST if stream.authenticated else Stage.REQUEST)
+        async with asyncio.timeout(KEEP_ALIVE_SECONDS if stream.authenticated else PEER_SECONDS):
+            head = await stream.read_until(END_OF_HEAD, MAX_HEAD_BYTES)
+            if head is None:
+                raise RejectedRequestError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+            request = parse_head(head, self._peer)
+            return replace(request, body=await stream.read(request.content_length))
+
+    def _enter(self, stage: Stage) -> None:
+        self._server.waiting[self._stage].pop(self.task, None)
+        self._stage = stage
+
+    def _on_wait(self) -> None:
+        self._server.add_waiting(self._stage, self.task, self._peer)
+
+    def _close(self, task: asyncio.Task[None]) -> None:
+        self._server.waiting[self._stage].pop(task, None)
+        self._server.tasks.discard(task)
+        self._socket.close()
+        error = None if task.cancelled() else task.exception()
+        if error is not None and (suppressed := self._server.log_limiter.admit(type(error))) is not None:
+            log.error("HTTP handler failed", exc_info=error, **repeat_field(suppressed))
