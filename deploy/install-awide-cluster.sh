@@ -21,7 +21,8 @@ readonly commands=(awide-cluster clustercli akv-card-exporter akv-ping-exporter 
   akv-dataplane akv-softcard akv-nvme akv-agent akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
-readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/lib/awide-prometheus /var/log/adp /srv/docker/awide/monitoring)
+readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/lib/awide-exporter /var/lib/awide-prometheus /var/log/adp
+  /srv/docker/awide/monitoring)
 
 action=install
 root=
@@ -363,14 +364,15 @@ END
     echo "# Without certificates, on loopback addresses only."
     echo "AWC_SECURITY=insecure-loopback"
   else
-    echo "# The exporters serve HTTPS with the host's certificate (see exporters.env)."
+    echo "# The exporters serve HTTPS with a certificate of their own (see exporters.env)."
     echo "AWC_EXPORTER_TLS=1"
+    echo "AWC_EXPORTER_TLS_DIR=/var/lib/awide-exporter"
   fi
 }
 
 exporters_file() {
   echo "# Flags of the exporters. With --tls-dir they serve once the host has joined, to hosts of the cluster only."
-  if ((insecure)); then echo "AWC_EXPORTER_FLAGS="; else echo "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-cluster/pki"; fi
+  if ((insecure)); then echo "AWC_EXPORTER_FLAGS="; else echo "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-exporter"; fi
 }
 
 install_settings() {

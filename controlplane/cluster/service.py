@@ -20,6 +20,9 @@ from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
 from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.exporter_tls import (
+    scraper_tls,
+)
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer
@@ -284,7 +287,8 @@ def _http_tls(settings: ClusterSettings) -> HttpTls | None:
 
 def _metric_source(settings: ClusterSettings) -> MetricSource:
     if settings.metrics == "exporters":
-        return ExporterSource(METRICS_SECONDS, _http_tls(settings))
+        files = CredentialFiles.in_directory(settings.pki_dir)
+        return ExporterSource(METRICS_SECONDS, scraper_tls(files) if settings.security == MTLS else None)
     max_age = settings.scrape_seconds * STALE_AFTER_SCRAPES
     return PrometheusSource(settings.prometheus_url, METRICS_SECONDS, max_age)
 

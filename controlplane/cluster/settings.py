@@ -243,6 +243,11 @@ class ClusterSettings(Settings):
         description="Directory of certificates and keys, outside AWC_DATA_DIR. Defaults to `pki` in "
         "AWC_STATE_DIR.",
     )
+    exporter_tls_dir: _AbsolutePath = Field(
+        default_factory=lambda fields: fields["state_dir"] / "exporter",
+        description="Directory in which the service keeps a certificate for the exporters' `--tls-dir`. "
+        "Defaults to `exporter` in AWC_STATE_DIR.",
+    )
     admin_socket: Annotated[Path, BeforeValidator(socket_path)] = _setting(
         "/run/awide-cluster/admin.sock", "Unix socket for local administration under mTLS."
     )
@@ -326,6 +331,8 @@ class ClusterSettings(Settings):
         if not is_ip_address(self.listen_address):
             yield f"AWC_ADDRESS: {self.address} is a name; set AWC_LISTEN_ADDRESS to this host's IP address"
         yield from _port_problems(self)
+        if self.pki_dir.is_relative_to(self.exporter_tls_dir):
+            yield "AWC_EXPORTER_TLS_DIR: contains AWC_PKI_DIR, which exporters must not read; move it"
         for key, directory in (("AWC_STATE_DIR", self.state_dir), ("AWC_PKI_DIR", self.pki_dir)):
             if directory.is_relative_to(self.data_dir):
                 yield f"{key}: {directory} is inside AWC_DATA_DIR, so both would be lost together; move it"

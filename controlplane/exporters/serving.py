@@ -19,6 +19,9 @@ from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
+from controlplane.base.security.exporter_tls import (
+    exporter_tls,
+)
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import wait_for_event
 from controlplane.base.version import program_version
@@ -30,7 +33,7 @@ Background = Callable[[asyncio.Event], Awaitable[object]]
 InsecureOption = Annotated[bool, typer.Option("--insecure", help="Allow a non-loopback --listen.")]
 TlsOption = Annotated[
     Path | None,
-    typer.Option("--tls-dir", help="Serve HTTPS, with the cluster's ca.pem, cert.pem and key.pem in DIR."),
+    typer.Option("--tls-dir", help="Serve HTTPS, with the files in the host's AWC_EXPORTER_TLS_DIR."),
 ]
 TLS_POLL_SECONDS = 2.0
 
@@ -73,7 +76,7 @@ def listen_address(text: str, default_port: int, insecure: bool, tls_dir: Path |
 
 
 class CertificateCollector:
-    """Exports when the host's certificate and the cluster's CA expire."""
+    """Exports when the host's certificate and the cluster's CA expire, as the exporter's own do with them."""
 
     def __init__(self, files: CredentialFiles) -> None:
         self._files = files
@@ -114,7 +117,7 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
     Raises:
         OSError: The address cannot be bound.
     """
-    tls = HttpTls(CredentialFiles.in_directory(tls_dir), server=True) if tls_dir is not None else None
+    tls = exporter_tls(tls_dir) if tls_dir is not None else None
     context = await _wait_for_certificate(tls, stop) if tls is not None else None
     if stop.is_set():
         return

@@ -125,7 +125,7 @@ class Server:
         return path
 
     def _prepare_card_records(self) -> None:
-        self.paths.card_records.mkdir(mode=0o700, exist_ok=True)
+        self.paths.card_records.mkdir(mode=0o750, exist_ok=True)  # the exporter reads as the group
         self._give_to_cards(self.paths.card_records)
         # An earlier run may have left files of another user.
         for path in self.paths.card_records.iterdir():

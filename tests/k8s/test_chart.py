@@ -87,6 +87,16 @@ def test_listeners_follow_the_probe_ports_and_may_use_ipv6() -> None:
     assert (config["metrics"], config["dataplane_probes"]) == ("0.0.0.0:9000", "[::]:9558")
 
 
+def test_exporters_mount_only_their_certificate_and_the_card_list() -> None:
+    manifests = render("shared-cache", "monitoring.podMonitor.enabled=true")
+    mounts = {
+        container["name"]: {mount["name"]: mount.get("readOnly") for mount in container["volumeMounts"]}
+        for container in manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]["containers"]
+    }
+    assert mounts["exporter"] == {"exporter-tls": True, "cards": True}
+    assert mounts["metrics"] == {"cards": True}
+
+
 def test_engine_mounts_neither_secrets_nor_the_control_socket() -> None:
     manifests = render("card-cluster", "dhchap.existingSecret=cards", "gateway.namespaceSecrets=tenants")
     [engine] = manifests["Deployment/akv"]["spec"]["template"]["spec"]["containers"]

@@ -49,8 +49,8 @@ def wait_hit() -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def host(sandbox: None, log_dir: Path) -> Iterator[None]:
-    # systemd needs SYS_ADMIN to apply the units' file system restrictions.
-    options = ("--systemd=always", "--cap-add=SYS_ADMIN,NET_RAW", "--network=none")
+    # systemd needs SYS_ADMIN to apply the units' file system restrictions, and nsenter the next two.
+    options = ("--systemd=always", "--cap-add=SYS_ADMIN,SYS_CHROOT,SYS_PTRACE,NET_RAW", "--network=none")
     run("podman", "run", "--detach", "--name=systemd-host", *options, image("systemd"))
     try:
         wait_command("systemctl is-active multi-user.target")
@@ -79,6 +79,22 @@ def test_units_serve_a_hit_and_report_the_card_healthy() -> None:
     wait_for(lambda: health() == [0], "Prometheus reports the card as healthy")
     for unit in (*CLUSTER_UNITS, *GATEWAY_UNITS):
         assert (show(unit, "ActiveState"), show(unit, "NRestarts")) == ("active", "0"), unit
+
+
+@pytest.mark.parametrize("unit", ["akv-card-exporter", "akv-ping-exporter"])
+def test_exporter_can_read_no_secret_but_its_own(unit: str) -> None:
+    pid = show(unit, "MainPID")
+    user = shell(f"stat --format %u /proc/{pid}")
+    enter = f"nsenter --target {pid} --mount setpriv --reuid {user} --regid awide --clear-groups"
+    shell(f"{enter} test -r /var/lib/awide-exporter/key.pem")
+    for path in (
+        "/var/lib/awide-cluster/pki/ca.key",
+        "/var/lib/awide-cluster/pki/key.pem",
+        "/var/lib/etcd",
+        "/etc/adp/awide-cluster/card.secret",
+        "/run/awide-cluster/admin.sock",
+    ):
+        shell(f"test -e {path} && {enter} test ! -r {path}")
 
 
 def test_second_installation_restarts_nothing() -> None:

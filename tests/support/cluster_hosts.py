@@ -62,12 +62,12 @@ class ClusterHost:
     @property
     def exporter_security(self) -> tuple[str, ...]:
         """TLS options for the exporters."""
-        return ("--tls-dir", str(self.pki_dir)) if self.secure else ()
+        return ("--tls-dir", str(self.exporter_tls_dir)) if self.secure else ()
 
     @property
     def exporters_wait(self) -> bool:
         """True while the exporters must wait for the host's certificate."""
-        return self.secure and not (self.pki_dir / "cert.pem").exists()
+        return self.secure and not (self.exporter_tls_dir / "cert.pem").exists()
 
     @property
     def environment(self) -> Mapping[str, str]:
@@ -90,6 +90,10 @@ class ClusterHost:
     @property
     def pki_dir(self) -> Path:
         return self.directory / "config" / "state" / "pki"
+
+    @property
+    def exporter_tls_dir(self) -> Path:
+        return self.pki_dir.with_name("exporter")
 
     @property
     def data_dir(self) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+from pathlib import Path
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
@@ -43,10 +44,14 @@ def new_connector(resolve_seconds: float) -> aiohttp.TCPConnector:
 
 
 class HttpTls:
-    """A client or server SSL context that is rebuilt when its credential files change."""
+    """A client or server SSL context that is rebuilt when its credential files change.
 
-    def __init__(self, files: CredentialFiles, *, server: bool) -> None:
+    It verifies peers against `peer_ca`, which defaults to the issuer of its own certificate.
+    """
+
+    def __init__(self, files: CredentialFiles, *, server: bool, peer_ca: Path | None = None) -> None:
         self.files = files
+        self._peer_ca = peer_ca or files.ca
         self._server = server
         self._state: _FileVersions = ()
         self._context: ssl.SSLContext | None = None
@@ -62,7 +67,7 @@ class HttpTls:
             try:
                 self.files.load()
                 self._context, self._state = self._build_context(), state
-            except (CredentialsError, OSError) as error:
+            except (CredentialsError, OSError, ValueError) as error:
                 if self._context is None:
                     raise CredentialsError(str(error)) from error
         return self._context
@@ -72,13 +77,13 @@ class HttpTls:
         context = ssl.SSLContext(side)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(self.files.ca)
+        context.load_verify_locations(cadata=self._peer_ca.read_text("ascii", "ignore"))
         context.load_cert_chain(self.files.certificate, self.files.key)
         return context
 
     def _read_state(self) -> _FileVersions:
         try:
-            stats = [path.stat() for path in (self.files.ca, self.files.certificate, self.files.key)]
+            stats = [path.stat() for path in (self._peer_ca, self.files.certificate, self.files.key)]
         except OSError:
             return ()
         return tuple((stat.st_mtime_ns, stat.st_ino) for stat in stats)

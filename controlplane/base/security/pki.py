@@ -8,6 +8,7 @@ no file I/O.
 from __future__ import annotations
 
 import hashlib
+import hmac
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
@@ -194,7 +195,43 @@ def create_authority(cluster_name: str, cluster_uuid: str, now: datetime) -> Aut
             x509.NameAttribute(NameOID.COMMON_NAME, f"CA of {cluster_name}"[:64]),
         ]
     )
-    builder = _builder(subject, subject, key.public_key(), now, now + timedelta(days=CA_DAYS))
+    return _self_signed(subject, key, now, now + timedelta(days=CA_DAYS))
+
+
+def exporter_authority(cluster: Authority) -> Authority:
+    """Derive the exporters' CA, whose name and key are the same on every host.
+
+    Only scrapers trust it. An exporter needs its host's names, and with a certificate of the cluster's CA
+    for them it could pose as the host's API or etcd.
+    """
+    secret = cluster.key.private_numbers().private_value.to_bytes(32)
+    # 31 bytes are always below the curve's order.
+    scalar = int.from_bytes(hmac.digest(secret, b"akv-exporter-ca-1", "sha256")[:31])
+    subject = x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_uuid_of(cluster.certificate)),
+            x509.NameAttribute(NameOID.COMMON_NAME, "Exporter CA"),
+        ]
+    )
+    return _self_signed(subject, ec.derive_private_key(scalar, ec.SECP256R1()), *_term(cluster.certificate))
+
+
+def issue_exporter(authority: Authority, key: PublicKey, host: Certificate) -> Certificate:
+    """Issue a server-only certificate from `exporter_authority`, with the names and validity of `host`."""
+    names = host.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    builder = _builder(host.subject, authority.certificate.subject, key, *_term(host))
+    builder = builder.serial_number(x509.random_serial_number())
+    builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+    return _sign_leaf(builder.add_extension(names, critical=False), authority)
+
+
+def _term(certificate: Certificate) -> tuple[datetime, datetime]:
+    """Return the times of issue and expiry."""
+    return certificate.not_valid_before_utc + CLOCK_SKEW, certificate.not_valid_after_utc
+
+
+def _self_signed(subject: x509.Name, key: PrivateKey, now: datetime, end: datetime) -> Authority:
+    builder = _builder(subject, subject, key.public_key(), now, end)
     builder = builder.serial_number(x509.random_serial_number())
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
@@ -267,10 +304,14 @@ def issue(
     builder = _builder(_subject(identity), authority.certificate.subject, key, now, end)
     serial = _gateway_serial(identity.name) if identity.role is Role.GATEWAY else x509.random_serial_number()
     builder = builder.serial_number(serial)
-    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-    builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
     builder = builder.add_extension(_purposes(identity.role), critical=False)
     builder = builder.add_extension(_alternative_names(identity, addresses), critical=False)
+    return _sign_leaf(builder, authority)
+
+
+def _sign_leaf(builder: x509.CertificateBuilder, authority: Authority) -> Certificate:
+    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
     authority_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     builder = builder.add_extension(authority_key, critical=False)
     return builder.sign(authority.key, hashes.SHA256())

@@ -13,7 +13,9 @@ from controlplane.base.addresses import is_ip_address
 from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.http_tls import HttpTls
+from controlplane.base.security.exporter_tls import (
+    scraper_tls,
+)
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.local_checks import (
     check_cards,
@@ -137,7 +139,7 @@ class HostDoctor:
                 "exporter", "it listens only once create_cluster or add_node has issued a certificate"
             )
         files = CredentialFiles.in_directory(self._settings.pki_dir)
-        tls = HttpTls(files, server=False) if self._settings.exporter_tls else None
+        tls = scraper_tls(files) if self._settings.exporter_tls else None
         return await check_exporter(self._settings.exporter_endpoint, tls)
 
     def _ports(self, is_member: bool) -> list[Finding]:

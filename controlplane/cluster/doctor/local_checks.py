@@ -67,7 +67,7 @@ async def check_exporter(endpoint: str, tls: HttpTls | None) -> Finding:
         await reader.get(f"{scheme}://{endpoint}/metrics")
     except HttpReadError as error:
         remedy = (
-            "see its log; it needs --tls-dir set to this host's AWC_PKI_DIR if AWC_EXPORTER_TLS=1, "
+            "see its log; it needs --tls-dir set to AWC_EXPORTER_TLS_DIR if AWC_EXPORTER_TLS=1, "
             "and no --tls-dir otherwise"
         )
         return warning("exporter", f"{subject} is listening, but over {scheme} it {error}", remedy)

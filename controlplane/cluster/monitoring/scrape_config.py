@@ -16,6 +16,9 @@ from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.exporter_tls import (
+    exporter_ca_path,
+)
 from controlplane.base.security.pki import HOST_DNS_NAME
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
@@ -82,7 +85,7 @@ def _tls_config(files: CredentialFiles, named: bool) -> str:
     """Render a job's tls_config. The `__scheme__` label selects HTTPS per target."""
     server_name = "" if named else f"      server_name: {HOST_DNS_NAME}\n"
     return f"""    tls_config:
-      ca_file: {json.dumps(str(files.ca))}
+      ca_file: {json.dumps(str(exporter_ca_path(files)))}
       cert_file: {json.dumps(str(files.certificate))}
       key_file: {json.dumps(str(files.key))}
 {server_name}"""

@@ -1,7 +1,7 @@
 """This host's TLS credentials: creation, renewal, and use for gRPC and etcd.
 
-AWC_PKI_DIR holds `ca.pem`, `cert.pem`, `key.pem`, `ca.key` and etcd's `revoked.crl`. Every host has the CA
-key and can sign.
+AWC_PKI_DIR holds `ca.pem`, `cert.pem`, `key.pem`, `ca.key`, `exporter-ca.pem` and etcd's `revoked.crl`. Every
+host has the CA key and can sign.
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ from controlplane.base.security.credentials import (
     read_private,
     write_credentials,
     write_file,
+)
+from controlplane.base.security.exporter_tls import (
+    write_exporter_credentials,
 )
 from controlplane.base.security.tls import (
     TLS_OPTIONS,
@@ -69,6 +72,9 @@ class HostCredentials:
         self._host = settings.host
         self._address = settings.address
         self._ca_key = settings.pki_dir / CA_KEY_FILE
+        self._exporter_dir = settings.exporter_tls_dir
+        self._exported_generation: int | None = None
+        self._export_log_dedup = ChangeDetector()
         self._days = settings.certificate_days
         self._now = now
         self._reloading = ReloadingCredentials(self.files)
@@ -191,6 +197,7 @@ class HostCredentials:
             current = self.files.load(self._now, allow_expired=True)
             if not self._is_due(current):
                 self._log_dedup.reset()
+                self._update_exporters()
                 return
             authority, key = self.load_authority(), pki.load_key(current.key_pem)
             fresh = self.sign_host(authority, key.public_key(), self._host, self._address)
@@ -210,6 +217,21 @@ class HostCredentials:
     def _notify(self) -> None:
         self.generation += 1
         self.changed.set()
+        self._update_exporters()
+
+    def _update_exporters(self) -> None:
+        """Make the exporters' certificate follow the host's. The next cycle retries after a failure."""
+        present = CredentialFiles.in_directory(self._exporter_dir).exist()
+        if present and self._exported_generation == self.generation:
+            return
+        try:
+            write_exporter_credentials(self.load_authority(), self.files, self._exporter_dir)
+        except (RequestError, pki.PkiError, OSError) as error:
+            if self._export_log_dedup.changed(str(error)):
+                log.warning("cannot write the certificate in AWC_EXPORTER_TLS_DIR", reason=str(error))
+            return
+        self._exported_generation = self.generation
+        self._export_log_dedup.reset()
 
 
 def write_revocation_list(files: CredentialFiles, names: Iterable[str]) -> None:

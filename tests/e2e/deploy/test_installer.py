@@ -124,7 +124,7 @@ def test_witness_with_non_loopback_address(root: Path) -> None:
     assert not any(line.startswith("AWC_SECURITY") for line in settings)
     assert "AWC_EXPORTER_TLS=1" in settings
     flags = (root / CONFIG / "exporters.env").read_text()
-    assert "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-cluster/pki" in flags
+    assert "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-exporter" in flags
 
 
 def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, tmp_path: Path) -> None:

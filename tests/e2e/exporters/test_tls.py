@@ -10,7 +10,11 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.http_tls import HttpTls
+from controlplane.base.security.exporter_tls import (
+    exporter_ca_path,
+    scraper_tls,
+    write_exporter_credentials,
+)
 from controlplane.base.security.pki import Role
 from controlplane.cluster.doctor.findings import Finding
 from controlplane.cluster.doctor.local_checks import check_exporter
@@ -48,8 +52,16 @@ class Exporter:
     def endpoint(self) -> str:
         return f"{self.host.address}:{EXPORTER_PORT}"
 
+    def trusting(self, files: CredentialFiles) -> CredentialFiles:
+        """Make a client trust this exporter, so that only the exporter can refuse the connection."""
+        exporter_ca_path(files).write_bytes(exporter_ca_path(self.credentials).read_bytes())
+        return files
+
+    def renew(self) -> None:
+        write_exporter_credentials(self.authority.authority, self.credentials, self.host.exporter_tls_dir)
+
     def read(self, files: CredentialFiles | None) -> HostSample:
-        tls = HttpTls(files, server=False) if files is not None else None
+        tls = scraper_tls(files) if files is not None else None
         return read(ExporterSource(30.0, tls), self.endpoint)
 
 
@@ -75,8 +87,10 @@ def exporter(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exporter]:
     credentials = authority.issue(Role.HOST, "s1")
     host.pki_dir.parent.mkdir(parents=True)
     credentials.key.parent.rename(host.pki_dir)
+    files = CredentialFiles.in_directory(host.pki_dir)
+    write_exporter_credentials(authority.authority, files, host.exporter_tls_dir)
     program.wait_event("ready", 30.0, where=lambda event: event["tls"])
-    yield Exporter(host, authority, CredentialFiles.in_directory(host.pki_dir))
+    yield Exporter(host, authority, files)
     program.stop()
 
 
@@ -86,18 +100,18 @@ def test_cluster_host_can_scrape(exporter: Exporter) -> None:
 
 def test_doctor_reports_a_tls_mismatch(exporter: Exporter, tmp_path: Path) -> None:
     def check(files: CredentialFiles | None) -> Finding:
-        tls = HttpTls(files, server=False) if files else None
+        tls = scraper_tls(files) if files else None
         return asyncio.run(check_exporter(exporter.endpoint, tls))
 
     assert check(exporter.credentials).result == "ok"
-    for files in (None, TestAuthority(tmp_path).issue(Role.HOST, "s1")):
+    for files in (None, exporter.trusting(TestAuthority(tmp_path).issue(Role.HOST, "s1"))):
         finding = check(files)
         assert finding.result == "warning"
         assert "--tls-dir" in finding.remedy
 
 
 def test_certificate_expiry_is_exported(exporter: Exporter) -> None:
-    context = HttpTls(exporter.credentials, server=False).context()
+    context = scraper_tls(exporter.credentials).context()
     context.check_hostname = False
     samples = dict(line.rsplit(" ", 1) for line in scrape_checked(exporter.endpoint, context).splitlines())
     served = CredentialFiles.in_directory(exporter.host.pki_dir).load().certificate
@@ -107,7 +121,7 @@ def test_certificate_expiry_is_exported(exporter: Exporter) -> None:
 
 def test_missing_or_foreign_certificate_is_rejected(exporter: Exporter, tmp_path: Path) -> None:
     foreign = TestAuthority(tmp_path).issue(Role.HOST, "s1")
-    for files in (None, foreign):
+    for files in (None, exporter.trusting(foreign)):
         sample = exporter.read(files)
         assert not sample.status
         assert sample.error
@@ -120,10 +134,11 @@ def test_gateway_certificate_cannot_impersonate_exporter(
     impostor = ClusterHost("s9", loopback_net.host(9), files.key.parent / "s9", secure=True)
     impostor.set_cards(card(0))
     impostor.pki_dir.parent.mkdir(parents=True)
-    impostor.pki_dir.symlink_to(files.key.parent)
+    files.ca.with_name("client-ca.pem").symlink_to(files.ca)
+    impostor.exporter_tls_dir.symlink_to(files.key.parent)
     impostor.start_exporter()
     try:
-        tls = HttpTls(exporter.credentials, server=False)
+        tls = scraper_tls(exporter.credentials)
         sample = read(ExporterSource(30.0, tls), f"{impostor.address}:{EXPORTER_PORT}")
         assert "is not a host of this cluster" in str(sample.error)
     finally:
@@ -133,12 +148,11 @@ def test_gateway_certificate_cannot_impersonate_exporter(
 def test_renewed_certificate_is_loaded_and_truncated_one_ignored(exporter: Exporter) -> None:
     program = exporter.host.exporter
     assert program is not None
-    renewed = exporter.authority.issue(Role.HOST, "s1")
-    exporter.credentials.certificate.write_bytes(renewed.certificate.read_bytes()[:100])
-    assert exporter.read(renewed).status == {"L0P0": 1.0}
+    certificate = exporter.host.exporter_tls_dir / "cert.pem"
+    certificate.write_bytes(certificate.read_bytes()[:100])
+    assert exporter.read(exporter.credentials).status == {"L0P0": 1.0}
     reloads = len(program.events("certificate reloaded"))
-    renewed.key.replace(exporter.credentials.key)
-    renewed.certificate.replace(exporter.credentials.certificate)
+    exporter.renew()
     wait_until(lambda: len(program.events("certificate reloaded")) > reloads, "certificate reload", 30.0)
     assert exporter.read(exporter.credentials).status == {"L0P0": 1.0}
 
@@ -170,6 +184,6 @@ def test_exporter_trusts_only_the_cluster_that_its_host_has_moved_to(
     new, own = exporter.authority.issue(Role.HOST, "s1"), exporter.credentials
     for source, target in ((new.ca, own.ca), (new.key, own.key), (new.certificate, own.certificate)):
         target.write_bytes(source.read_bytes())
+    exporter.renew()
     wait_until(lambda: exporter.read(own).status == {"L0P0": 1.0}, "the new cluster scrapes it", 30.0)
-    old.ca.write_bytes(old.ca.read_bytes() + new.ca.read_bytes())
-    assert not exporter.read(old).status
+    assert not exporter.read(exporter.trusting(old)).status

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,9 @@ import pytest_asyncio
 
 from controlplane.base.security import pki, tls
 from controlplane.base.security.credentials import CredentialFiles
+from controlplane.base.security.exporter_tls import (
+    write_exporter_credentials,
+)
 from controlplane.base.security.pki import Role
 from tests.support.pki import TestAuthority
 
@@ -90,6 +93,20 @@ async def refusal(target: str, credentials: grpc.ChannelCredentials) -> tuple[gr
 async def test_certificate_identifies_each_role(tls_server: TlsServer, role: Role) -> None:
     files = tls_server.authority.issue(role, "someone")
     assert await whoami(tls_server.target, tls.channel_credentials(files.load())) == f"{role} someone"
+
+
+async def test_exporter_can_neither_call_the_api_nor_pose_as_it(
+    tls_server: TlsServer, tmp_path: Path
+) -> None:
+    host = tls_server.authority.issue(Role.HOST, "someone")
+    write_exporter_credentials(tls_server.authority.authority, host, tmp_path)
+    exporter = CredentialFiles.in_directory(tmp_path)
+    stolen = replace(exporter.load(), ca_pem=host.load().ca_pem)
+    with pytest.raises(grpc.aio.AioRpcError):
+        await whoami(tls_server.target, tls.channel_credentials(stolen))
+    async with serving(exporter) as target:
+        with pytest.raises(grpc.aio.AioRpcError, match="CERTIFICATE_VERIFY_FAILED"):
+            await whoami(target, tls.channel_credentials(host.load()))
 
 
 async def test_unix_socket_caller_is_local_admin(tls_server: TlsServer) -> None:

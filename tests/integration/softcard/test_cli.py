@@ -34,8 +34,9 @@ def test_required_digests(tmp_path: Path, loopback_net: LoopbackNet) -> None:
 
 def test_files_are_private(card: Card) -> None:
     modes = {entry.name: entry.stat().st_mode & 0o777 for entry in os.scandir(card.state_dir)}
-    assert card.state_dir.stat().st_mode & 0o777 == 0o700
-    assert set(modes.values()) == {0o600}
+    assert card.state_dir.stat().st_mode & 0o777 == 0o750
+    assert {mode for name, mode in modes.items() if name.endswith(".sock")} == {0o600}
+    assert set(modes.values()) <= {0o600, 0o640}
     assert modes.keys() >= {"L0P0.card.json", "L0P0.card.lock", "L0P0.card.sock"}
 
 

@@ -15,6 +15,9 @@ from akv.etcd import etcd_pb2 as pb
 from cryptography import x509
 
 from controlplane.base.security.credentials import CredentialFiles, write_file
+from controlplane.base.security.exporter_tls import (
+    write_exporter_credentials,
+)
 from controlplane.base.security.pki import Role, issue, load_key, to_pem, utc_now
 from controlplane.store import kv, pki_records
 from controlplane.store.access import (
@@ -206,6 +209,14 @@ async def test_ports_accept_only_their_roles(etcd: TlsEtcd, root: EtcdClient) ->
         if _handshake(url, etcd.authority.issue(role, "someone"))
     }
     assert accepted == {("peer", Role.HOST), ("client", Role.HOST), ("client", Role.GATEWAY)}
+
+
+async def test_exporter_is_neither_a_client_nor_a_peer(etcd: TlsEtcd, tmp_path: Path) -> None:
+    host = etcd.authority.issue(Role.HOST, "someone")
+    write_exporter_credentials(etcd.authority.authority, host, tmp_path)
+    for url in (etcd.client_url, etcd.peer_url):
+        assert _handshake(url, host)
+        assert not _handshake(url, CredentialFiles.in_directory(tmp_path), host.ca)
 
 
 async def test_token_is_single_use_and_needs_its_secret(root: EtcdClient) -> None:

@@ -14,7 +14,7 @@ _OPTIONS = (
     *("--user=0", "--cap-drop=ALL", "--security-opt=no-new-privileges"),
 )
 _KEY_FILE = "/etc/adp/dhchap.key"
-_PKI_DIR = "/etc/adp/awide-cluster/state/pki"
+_TLS_DIR = "/etc/adp/awide-cluster/state/exporter"
 _SETTINGS = f"""
 AWC_HOST=storage-1
 AWC_ADDRESS={CONTROL_ADDRESS}
@@ -34,7 +34,7 @@ class StorageHost:
         self.dhchap_key = run("podman", "run", "--rm", IMAGE, "akv-nvme", "gen-dhchap-key")
 
     def start(self) -> None:
-        for path in (*_MOUNTS, "/etc/adp/awide-cluster"):
+        for path in (*_MOUNTS, _TLS_DIR, "/run/akv/cards"):
             self._path(path).mkdir(parents=True)
         self._path("/etc/adp/awide-cluster/awide-cluster.env").write_text(_SETTINGS)
         self._path(_KEY_FILE).touch(0o600)
@@ -45,7 +45,9 @@ class StorageHost:
             IMAGE,
             "akv-card-exporter",
             f"--listen={CONTROL_ADDRESS}:7891",
-            f"--tls-dir={_PKI_DIR}",
+            f"--tls-dir={_TLS_DIR}",
+            mounts=(_TLS_DIR, "/run/akv/cards"),
+            mode="ro",
         )
         socket = "/run/awide-cluster/admin.sock"
         wait_for(lambda: succeeds("podman", "exec", SERVICE, "test", "-S", socket), "the service listens")
@@ -73,8 +75,8 @@ class StorageHost:
     def _path(self, path: str) -> Path:
         return self._root / path.removeprefix("/")
 
-    def _run(self, name: str, *arguments: str) -> None:
-        volumes = [f"--volume={self._path(path)}:{path}" for path in _MOUNTS]
+    def _run(self, name: str, *arguments: str, mounts: tuple[str, ...] = _MOUNTS, mode: str = "rw") -> None:
+        volumes = [f"--volume={self._path(path)}:{path}:{mode}" for path in mounts]
         log = f"--log-opt=path={self._root}/{name}.log"
         self._containers.append(name)
         run("podman", "run", "--detach", f"--name={name}", log, *_OPTIONS, *volumes, *arguments)

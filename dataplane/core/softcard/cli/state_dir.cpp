@@ -29,6 +29,9 @@ using Json = nlohmann::ordered_json;
 constexpr std::string_view kRecordSuffix = ".card.json";
 constexpr std::string_view kLockSuffix = ".card.lock";
 constexpr std::string_view kSocketSuffix = ".card.sock";
+// The group may list the cards, so that an exporter can run as a user who cannot control them.
+constexpr mode_t kFileMode = S_IRUSR | S_IWUSR | S_IRGRP;
+constexpr auto kDirectoryMode = fs::perms::owner_all | fs::perms::group_read | fs::perms::group_exec;
 constexpr std::string_view kStartLock = "starting.lock";
 constexpr auto kStartLockTimeout = std::chrono::seconds(5);
 constexpr int kControlBacklog = 8;
@@ -50,7 +53,7 @@ struct flock whole_file(short type) {
 }
 
 UniqueFd open_lock(const fs::path& path) {
-  UniqueFd fd(::open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, S_IRUSR | S_IWUSR));
+  UniqueFd fd(::open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, kFileMode));
   if (!fd) fail("cannot open", path);
   return fd;
 }
@@ -180,7 +183,7 @@ CardList list_cards(const fs::path& directory) {
 // Unreadable records do not block startup. This card's own record is rewritten.
 CardRegistration::CardRegistration(fs::path directory, const CardRecord& record)
     : directory_(std::move(directory)), serial_(record.serial) {
-  if (fs::create_directories(directory_)) fs::permissions(directory_, fs::perms::owner_all);
+  if (fs::create_directories(directory_)) fs::permissions(directory_, kDirectoryMode);
   const auto startup_lock = lock_startup(directory_);
   const auto list = list_cards(directory_);
   for (const auto& unreadable : list.unreadable)
@@ -208,7 +211,7 @@ void CardRegistration::publish(const CardRecord& record) const {
   const auto temp_path = path.string() + ".new";
   const auto text = to_json(record).dump(2, ' ', false, Json::error_handler_t::replace) + "\n";
   {
-    const UniqueFd fd(::open(temp_path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, S_IRUSR | S_IWUSR));
+    const UniqueFd fd(::open(temp_path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, kFileMode));
     if (!fd) fail("cannot write", temp_path);
     if (::write(fd.get(), text.data(), text.size()) != static_cast<ssize_t>(text.size()))
       fail("cannot write", temp_path);

@@ -149,6 +149,7 @@ lifecycle:
     - {name: AWC_DHCHAP_SECRET_FILE, value: /etc/akv/dhchap/key}
     - {name: AWC_METRICS, value: exporters}
     - {name: AWC_EXPORTER_TLS, value: "1"}
+    - {name: AWC_EXPORTER_TLS_DIR, value: /run/akv-exporter}
     - {name: AWC_PING_PORT, value: "0"}
     {{- /* Five minutes, so that a voter keeps its seat while its pod is replaced. */}}
     - {name: BAD_MEMBER_STRIKES, value: "50"}
@@ -178,6 +179,7 @@ lifecycle:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: state, mountPath: /var/lib/akv}
     - {name: cards, mountPath: /run/akv}
+    - {name: exporter-tls, mountPath: /run/akv-exporter}
     - {name: admin, mountPath: /run/awide-cluster}
     - {name: tmp, mountPath: /tmp}
     - {{- include "akv.storage.keyMount" . | nindent 6 }}
@@ -263,7 +265,7 @@ lifecycle:
 {{- define "akv.storage.exporters" -}}
 - name: exporter
   {{- include "akv.storage.container" . | nindent 2 }}
-  command: [akv-card-exporter, "--listen=$(POD_IP),7891", --tls-dir=/var/lib/akv/state/pki]
+  command: [akv-card-exporter, "--listen=$(POD_IP),7891", --tls-dir=/run/akv-exporter]
   env: {{- include "akv.storage.podEnv" . | nindent 4 }}
   ports:
     - {name: exporter, containerPort: 7891}
@@ -271,8 +273,8 @@ lifecycle:
   {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
-    - {name: state, mountPath: /var/lib/akv, readOnly: true}
-    - {name: cards, mountPath: /run/akv}
+    - {name: exporter-tls, mountPath: /run/akv-exporter, readOnly: true}
+    - {name: cards, mountPath: /run/akv, readOnly: true}
 {{- if .Values.monitoring.podMonitor.enabled }}
 {{- /* Prometheus has no certificate of the cluster. Card health never depends on this plaintext copy. */}}
 - name: metrics
@@ -285,7 +287,7 @@ lifecycle:
   {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
-    - {name: cards, mountPath: /run/akv}
+    - {name: cards, mountPath: /run/akv, readOnly: true}
 {{- end }}
 {{- end }}
 

@@ -87,6 +87,8 @@ spec:
       volumes:
         - name: cards
           emptyDir: {medium: Memory}
+        - name: exporter-tls
+          emptyDir: {medium: Memory}
         - name: admin
           emptyDir: {medium: Memory}
         - name: draining

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import stat
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security import pki
+from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
 from controlplane.cluster.settings import load_settings
@@ -157,3 +159,24 @@ async def test_insecure_loopback_needs_no_credentials(tmp_path: Path) -> None:
     assert host_credentials.etcd_flags() == {}
     assert host_credentials.etcd_credentials() is None
     host_credentials.renew_when_due()
+
+
+async def test_exporters_get_their_own_key_and_follow_renewals(
+    host_credentials: HostCredentials, clock: Clock, tmp_path: Path
+) -> None:
+    directory = tmp_path / "state" / "exporter"
+    files = CredentialFiles.in_directory(directory)
+    host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
+    first = files.load(clock)
+    assert {path.name for path in directory.iterdir()} == {"ca.pem", "cert.pem", "key.pem", "client-ca.pem"}
+    assert first.key_pem != host_credentials.load().key_pem
+    host_credentials.renew_when_due()
+    assert files.load(clock) == first
+
+    clock.now = START + timedelta(days=300)
+    host_credentials.renew_when_due()
+    assert files.expiry_times() == host_credentials.files.expiry_times()
+
+    shutil.rmtree(directory)
+    host_credentials.renew_when_due()
+    files.load(clock).certificate.verify_directly_issued_by(pki.load_certificate(first.ca_pem))
