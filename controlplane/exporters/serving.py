@@ -121,7 +121,8 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
     context = await _wait_for_certificate(tls, stop) if tls is not None else None
     if stop.is_set():
         return
-    async with serve_http(listen, _metrics_handler(render, tls), lambda: context) as port:
+    handler = _metrics_handler(render, tls)
+    async with serve_http(listen, handler, lambda: context, urgent_paths=("/metrics",)) as port:
         log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
         while not await wait_for_event(stop, TLS_POLL_SECONDS):
             # A whole new context, because the CA changes too if the host joins another cluster.

@@ -3,8 +3,7 @@
 A limit that refused new connections would refuse probes too, and a prober may share the flood's address. So
 every connection is accepted, and counts against a limit only while its peer keeps it waiting. A probe arrives
 whole and is answered without a wait. Each stage has its own limit, so that cheap connections cannot displace
-those that have come further. If connections arrive faster than they are served, the kernel's queue would
-overflow and drop probes. Before that, the server resets connections after a glance at their first bytes.
+those that have come further.
 """
 
 from __future__ import annotations
@@ -13,15 +12,15 @@ import asyncio
 import select
 import socket
 import ssl
-import struct
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from http import HTTPStatus
 
 from controlplane.base.addresses import HostPort
+from controlplane.base.http import overload
 from controlplane.base.http.messages import (
     END_OF_HEAD,
     MAX_HEAD_BYTES,
@@ -31,7 +30,7 @@ from controlplane.base.http.messages import (
     Response,
     parse_head,
 )
-from controlplane.base.http.stream import Stream, looks_like_client_hello, wait_ready
+from controlplane.base.http.stream import Stream, looks_like_client_hello, reset_on_close, wait_ready
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.tasks import cancel_and_wait
 
@@ -62,16 +61,10 @@ HANDLER_SECONDS = 60.0
 
 # Per request, with its TLS handshake and framing.
 _MAX_INPUT_BYTES = 48 << 10
-_BACKLOG = 4096
-_OVERLOAD_BACKLOG = 1024
 # Per turn of the event loop.
 _STARTS_PER_TURN = 16
-_ACCEPTS_PER_TURN = 256
-_PEEK_BYTES = 4096
-# `tcpi_unacked` of TCP_INFO, which for a listener is the length of its queue.
-_QUEUE_LENGTH = struct.Struct("24xI")
+_ACCEPTS_PER_TURN = 128
 _ACCEPT_RETRY_SECONDS = 0.1
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 # Accepted sockets inherit these.
 _SOCKET_OPTIONS = (
     # Socket buffers count against a container's memory limit.
@@ -93,7 +86,7 @@ async def serve_http(
     handler: Handler,
     tls: Callable[[], ssl.SSLContext | None] = lambda: None,
     *,
-    urgent_paths: tuple[str, ...] = ("/",),
+    urgent_paths: tuple[str, ...] = (),
 ) -> AsyncIterator[int]:
     """Serve on the running event loop, and yield the port. Leaving the block closes all connections.
 
@@ -101,7 +94,8 @@ async def serve_http(
         address: Where to listen. Port 0 picks a free one.
         handler: Answers a complete request. One that waits delays others once `MAX_HANDLERS` do.
         tls: Returns the context for a new connection, or None for plain HTTP.
-        urgent_paths: Prefixes of the plain GET requests that are still answered in an overload.
+        urgent_paths: The only paths that plain HTTP still serves in an overload. Their responses must be
+            short, and the same for every GET.
 
     Raises:
         OSError: The address cannot be bound.
@@ -109,12 +103,12 @@ async def serve_http(
     family, _, _, _, resolved = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
     dual_stack = address.host == "::" and socket.has_dualstack_ipv6()
     with socket.create_server(
-        resolved, family=family, backlog=_BACKLOG, dualstack_ipv6=dual_stack
+        resolved, family=family, backlog=overload.BACKLOG, dualstack_ipv6=dual_stack
     ) as listener:
         listener.setblocking(False)
         for option in _SOCKET_OPTIONS:
             listener.setsockopt(*option)
-        server = _Server(handler, tls, tuple(f"GET {path}".encode() for path in urgent_paths))
+        server = _Server(handler, tls, urgent_paths)
         accepting = asyncio.create_task(server.accept(listener), name="http")
         try:
             yield listener.getsockname()[1]
@@ -122,11 +116,19 @@ async def serve_http(
             await cancel_and_wait(accepting, *server.tasks)
 
 
+def _accept(listener: socket.socket, limit: int) -> Iterator[tuple[socket.socket, str]]:
+    """Yield up to `limit` queued connections with their peers' addresses."""
+    with suppress(BlockingIOError, ConnectionError):
+        for _ in range(limit):
+            connection, address = listener.accept()
+            yield connection, address[0]
+
+
 @dataclass
 class _Server:
     handler: Handler
     tls: Callable[[], ssl.SSLContext | None]
-    urgent_requests: tuple[bytes, ...]
+    urgent_paths: tuple[str, ...]
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
     handler_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_HANDLERS))
     # The peer's address by connection, oldest first.
@@ -141,35 +143,61 @@ class _Server:
             try:
                 # Complete requests are never displaced, so new ones queue in the kernel while handlers wait.
                 async with self.handler_slots:
-                    self._accept_some(listener)
-            except (BlockingIOError, ConnectionError):
-                continue
+                    if not overload.is_overloaded(listener):
+                        for connection, peer in _accept(listener, _STARTS_PER_TURN):
+                            self._start(connection, peer)
+                    elif self.tls() is None:
+                        await self._answer_urgent(listener)
+                    else:
+                        self._start_one_handshake_per_peer(listener)
             except OSError:  # out of descriptors or memory
                 await asyncio.sleep(_ACCEPT_RETRY_SECONDS)
 
-    def _accept_some(self, listener: socket.socket) -> None:
-        info = listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _QUEUE_LENGTH.size)
-        overloaded = _QUEUE_LENGTH.unpack(info)[0] > _OVERLOAD_BACKLOG
-        started: list[str] = []
-        for _ in range(_ACCEPTS_PER_TURN):
-            connection, (peer, *_) = listener.accept()
-            if overloaded and not self._is_urgent(connection, repeated_peer=peer in started):
+    def _start(self, connection: socket.socket, peer: str) -> None:
+        self._track(_Connection(self, connection, peer).task)
+
+    def _track(self, task: asyncio.Task[None]) -> None:
+        self.tasks.add(task)
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self.tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and (suppressed := self.log_limiter.admit(type(error))) is not None:
+            log.error("HTTP handler failed", exc_info=error, **repeat_field(suppressed))
+
+    async def _answer_urgent(self, listener: socket.socket) -> None:
+        """Close a batch of connections, after one call of the handler for each urgent path among them."""
+        by_path: dict[str, list[socket.socket]] = {}
+
+        async def answer() -> None:
+            async with asyncio.timeout(HANDLER_SECONDS):
+                for path, connections in by_path.items():
+                    request = Request("", "GET", path, headers={}, keep_alive=False, content_length=0)
+                    overload.answer_all(connections, await self.handler(request))
+
+        with ExitStack() as batch:
+            for connection, _ in _accept(listener, _ACCEPTS_PER_TURN):
+                batch.enter_context(connection)
+                path = overload.requested_path(overload.first_bytes(connection))
+                if path is not None and path in self.urgent_paths:
+                    by_path.setdefault(path, []).append(connection)
+            answering = asyncio.create_task(answer())  # so that a failing handler cannot end the server
+            self._track(answering)
+            await asyncio.wait({answering})
+
+    def _start_one_handshake_per_peer(self, listener: socket.socket) -> None:
+        started: set[str] = set()
+        for connection, peer in _accept(listener, _ACCEPTS_PER_TURN):
+            if peer in started or not looks_like_client_hello(
+                overload.first_bytes(connection, socket.MSG_PEEK)
+            ):
                 connection.close()
                 continue
-            self.tasks.add(_Connection(self, connection, peer).task)
-            started.append(peer)
+            self._start(connection, peer)
+            started.add(peer)
             if len(started) == _STARTS_PER_TURN:
                 return
-
-    def _is_urgent(self, connection: socket.socket, *, repeated_peer: bool) -> bool:
-        try:
-            sent = connection.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-        except OSError:
-            return False
-        if self.tls() is not None:
-            return looks_like_client_hello(sent) and not repeated_peer
-        _, end, surplus = sent.partition(END_OF_HEAD)
-        return sent.startswith(self.urgent_requests) and bool(end) and not surplus
 
     def add_waiting(self, stage: Stage, task: asyncio.Task[None], peer: str) -> None:
         """At the stage's limit, end the oldest connection of the address that has the most."""
@@ -203,7 +231,7 @@ class _Connection:
                 await asyncio.sleep(0)  # pipelined requests would never yield
         except (OSError, asyncio.CancelledError):
             # Not raised again: the task would keep the traceback, and with it the buffers, in a cycle.
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            reset_on_close(self._socket)
 
     async def _open(self, stream: Stream) -> None:
         async with asyncio.timeout(PEER_SECONDS):
@@ -253,8 +281,4 @@ class _Connection:
 
     def _close(self, task: asyncio.Task[None]) -> None:
         self._server.waiting[self._stage].pop(task, None)
-        self._server.tasks.discard(task)
         self._socket.close()
-        error = None if task.cancelled() else task.exception()
-        if error is not None and (suppressed := self._server.log_limiter.admit(type(error))) is not None:
-            log.error("HTTP handler failed", exc_info=error, **repeat_field(suppressed))

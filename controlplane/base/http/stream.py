@@ -10,6 +10,7 @@ import asyncio
 import select
 import socket
 import ssl
+import struct
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -127,9 +128,7 @@ class Stream:
             await self._wait(select.POLLOUT)
 
     async def _wait(self, event: int) -> None:
-        poller = select.poll()
-        poller.register(self._socket, event)
-        while not poller.poll(0):
+        while not is_ready(self._socket, event):
             self._on_wait()
             await wait_ready(self._socket, event)
 
@@ -138,6 +137,17 @@ def looks_like_client_hello(data: bytes) -> bool:
     """Return True for exactly one TLS handshake record."""
     size = int.from_bytes(data[3:_TLS_RECORD_HEADER_BYTES])
     return len(data) == _TLS_RECORD_HEADER_BYTES + size and data[0] == _TLS_HANDSHAKE
+
+
+def reset_on_close(connection: socket.socket) -> None:
+    """Make the kernel drop unsent data when the socket is closed."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def is_ready(connection: socket.socket, event: int) -> bool:
+    poller = select.poll()
+    poller.register(connection, event)
+    return bool(poller.poll(0))
 
 
 async def wait_ready(connection: socket.socket, event: int) -> None:

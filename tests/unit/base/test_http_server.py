@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.http import server
+from controlplane.base.http import overload, server
 from controlplane.base.http.messages import (
     MAX_BODY_BYTES,
     MAX_HEAD_BYTES,
@@ -65,7 +65,9 @@ class Site:
     async def start(self) -> None:
         context = HttpTls(self._files, server=True).context()
         handler = route({("GET", path): self._respond for path in ("/", "/large", "/held")})
-        serving = serve_http(HostPort("127.0.0.1", 0), handler, lambda: context if self.secure else None)
+        serving = serve_http(
+            HostPort("127.0.0.1", 0), handler, lambda: context if self.secure else None, urgent_paths=("/",)
+        )
         self._port = await self._stack.enter_async_context(serving)
 
     async def _respond(self, request: Request) -> Response:
@@ -193,12 +195,12 @@ async def test_complete_requests_queue_for_a_slow_handler(site: Site) -> None:
 
 
 @pytest.mark.parametrize("secure", [False, True])
-async def test_overload_sheds_all_but_whole_requests(
+async def test_overload_sheds_all_but_urgent_requests(
     site: Site, monkeypatch: pytest.MonkeyPatch, secure: bool
 ) -> None:
-    monkeypatch.setattr(server, "_OVERLOAD_BACKLOG", 0)
+    monkeypatch.setattr(overload, "OVERLOAD_BACKLOG", 0)
     site.secure = secure
-    flood = [site.send(sent) for sent in (GET, client_hello()[:20], b"GET /held HTTP/1.1\r\n\r\n" * 2)]
+    flood = [site.send(sent) for sent in (GET, client_hello()[:20], b"GET /held HTTP/1.1\r\n\r\n")]
     await eventually(lambda: count_closed(flood) == len(flood), "they are shed")
     whole = site.send(client_hello() if secure else GET + b"\r\n")
     assert await asyncio.to_thread(whole.recv, 1)
