@@ -7,14 +7,15 @@ import time
 from collections.abc import Callable
 
 import grpc
-from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
+from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.logging import get_logger
-from controlplane.base.version import package_version
+from controlplane.base.version import CLUSTER_PROTOCOL, package_version
 from dataplane._native import (
     CARD_METRIC_HELP,
     COUNTER_NAMES,
     LATENCY_BOUNDS,
+    WIRE_VERSION,
     CardView,
     Dataplane,
     LatencySnapshot,
@@ -130,6 +131,13 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             draining_serials=self._draining_serials(),
             host_uuid=self._host_uuid,
             version=self._version,
+            cluster_protocol=CLUSTER_PROTOCOL,
+            incompatible_clients=[
+                cache_pb2.IncompatibleClient(
+                    namespace=client.namespace, client_protocol=client.version, gateway_protocol=WIRE_VERSION
+                )
+                for client in self._dataplane.incompatible_clients()
+            ],
             start_time_seconds=self._started,
             plan_sequence=self._plan.sequence if self._plan is not None and self._settled else 0,
         )

@@ -1,4 +1,4 @@
-"""The version that programs show with --version."""
+"""The version that programs show with --version, and the one that decides their compatibility."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 
 DISTRIBUTION = "akv"
+# Hosts and gateway processes work together if this is equal, whatever their releases. Raise it with an
+# incompatible change to a gRPC API, an etcd record, the slot layout or the value envelope.
+CLUSTER_PROTOCOL = 1
 
 
 @cache

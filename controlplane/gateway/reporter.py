@@ -12,6 +12,7 @@ from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
+from controlplane.base.version import CLUSTER_PROTOCOL, package_version
 from controlplane.gateway.members import MembersError, MemberSource
 from controlplane.gateway.traffic import IdleDetector, Reading, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW
@@ -39,6 +40,9 @@ class ReportBuilder:
             gateway_id=status.host_uuid,
             draining_serials=status.draining_serials,
             announcements=status.announcements,
+            control_version=cache_pb2.Version(release=package_version(), protocol=CLUSTER_PROTOCOL),
+            dataplane_version=cache_pb2.Version(release=status.version, protocol=status.cluster_protocol),
+            incompatible_clients=sorted(status.incompatible_clients, key=lambda client: client.namespace),
         )
         routable = {card.serial for card in plan.cards if card.reason is None}
         for card in status.cards:
@@ -70,7 +74,8 @@ class GatewayReporter:
         self._changed = asyncio.Event()
 
     def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan) -> None:
-        if not status.plan_sequence:  # The dataplane is between two plans.
+        # A compatible dataplane is only between two plans, whereas another may never accept one.
+        if not status.plan_sequence and status.cluster_protocol in {0, CLUSTER_PROTOCOL}:
             return
         previous, self._report = self._report, self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field
 from controlplane.base.fingerprints import MAX_PER_GATEWAY, Announcement
 from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.model.versions import GatewayVersions
 
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
 REPORT_SECONDS = 10
@@ -54,6 +55,7 @@ class GatewayReport:
     # The ID of the latest `TrafficSample`.
     sample_id: int
     announcements: Annotated[tuple[Announcement, ...], Field(max_length=MAX_PER_GATEWAY)]
+    versions: GatewayVersions
 
     @property
     def serials(self) -> set[str]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from controlplane.base.units import format_bytes
 from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
-from controlplane.cluster.status.alarms import gateway_alarms
+from controlplane.cluster.status.alarms import gateway_alarms, gateway_version_alarms
 from controlplane.model.alarms import Alarm
 from controlplane.server.card import Card
 from controlplane.server.child import Child
@@ -33,6 +33,7 @@ def list_alarms(server: Server, gateway: Gateway, problems: Mapping[Child, str])
     summary = gateway.reports.summary(time.monotonic(), cards_only=True)
     faults = {serial: dict(entry.gateways) for serial, entry in summary.card_faults.items()}
     alarms += gateway_alarms((card.serial for card in server.cards if card not in problems), faults)
+    alarms += gateway_version_alarms(summary)
     alarms += server.wear.alarms((card.serial for card in server.cards), time.time())
     return sorted(alarms)
 

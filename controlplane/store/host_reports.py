@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from controlplane.model.alarms import Alarm
+from controlplane.model.versions import Version
 from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.writes import put_if_changed
@@ -28,6 +29,7 @@ class HostReport:
         rejected: Those of `unreachable` whose port is open, but whose TLS handshake fails.
         alarms: Alarms about the host itself.
         leader_alarms: Alarms that count only while the host is the leader.
+        version: Every release must keep this record readable, so that an incompatible host can be named.
     """
 
     host: str
@@ -37,6 +39,7 @@ class HostReport:
     rejected: tuple[int, ...] = ()
     alarms: tuple[Alarm, ...] = ()
     leader_alarms: tuple[Alarm, ...] = ()
+    version: Version | None = None
 
 
 _REPORT = codec.Codec(HostReport)

@@ -25,6 +25,7 @@ from controlplane.cluster.status.alarms import (
     card_alarms,
     certificate_alarms,
     gateway_alarms,
+    gateway_version_alarms,
     namespace_alarms,
     quorum_alarms,
     quota_alarms,
@@ -137,6 +138,7 @@ class ClusterQueries:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         own_clock = self._credentials.alarms()
         alarms += own_clock
+        alarms += gateway_version_alarms(reports)
         alarms += quota_alarms(reports.over_quota)
         for alarm in quorum_alarms(state):
             unreliable = own_clock and alarm.name in {"no-quorum", "member-down"}

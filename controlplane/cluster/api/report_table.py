@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import asdict, replace
+from itertools import islice
 from typing import TypeVar
 
 from akv.v1 import cache_pb2 as pb
@@ -13,8 +14,11 @@ from pydantic import TypeAdapter, ValidationError
 from controlplane.base.fingerprints import group_engines
 from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.base.version import CLUSTER_PROTOCOL, package_version
 from controlplane.cluster.api.traffic_history import TrafficHistory, parse_sample
+from controlplane.model.alarms import Alarm
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS, GatewayReport
+from controlplane.model.versions import Version
 
 # The quota of each certificate name, which all replicas of a deployment may share.
 MAX_GATEWAYS = 5000
@@ -24,6 +28,7 @@ MAX_NAMESPACE_ENTRIES = 100_000
 MAX_SUBJECTS = 4096
 # Summed over the reports. Clients choose them, so a report with more loses them instead of being refused.
 MAX_ANNOUNCEMENTS = 10_000
+MAX_VERSION_ALARMS = 32
 MAX_LISTED_GATEWAYS = 1000
 
 T = TypeVar("T")
@@ -78,6 +83,10 @@ class _CertificateReports:
             for gateway_id, (expiry, report) in self.reports.items()
         )
         return sorted(ages, reverse=True)
+
+    def version_alarms(self, cluster: Version) -> Iterator[Alarm]:
+        for _, report in self.reports.values():
+            yield from report.versions.alarms(report.hostname, cluster)
 
     def _remove(self, gateway_id: str) -> None:
         if gateway_id in self.reports:
@@ -173,6 +182,10 @@ class ReportTable:
                 drain.progress.blocks_moved += report.blocks_moved
                 drain.progress.copies_pending += report.copies_pending
                 drain.progress.copies_failed += report.copies_failed
+        own = Version(package_version(), CLUSTER_PROTOCOL)
+        for sent in self._certificates.values():
+            for alarm in islice(sent.version_alarms(own), MAX_VERSION_ALARMS):
+                summary.version_alarms.add(**asdict(alarm))
         return summary
 
     def _expire(self, now: float, revoked: Container[str]) -> None:
@@ -192,6 +205,10 @@ def _discard(counter: Counter[T], keys: Iterable[T]) -> None:
             del counter[key]
 
 
+def _version(version: pb.Version) -> dict[str, object] | None:
+    return {"release": version.release, "protocol": version.protocol} if version.protocol else None
+
+
 def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
     if not is_uuid(request.gateway_id):
         raise InvalidRequest("gateway_id is not a UUID")
@@ -207,6 +224,18 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "clients": request.clients,
         "status_age_seconds": request.status_age_seconds,
         "sample_id": request.traffic.id,
+        "versions": {
+            "control": _version(request.control_version),
+            "dataplane": _version(request.dataplane_version),
+            "clients": [
+                {
+                    "namespace": row.namespace,
+                    "client_protocol": row.client_protocol,
+                    "gateway_protocol": row.gateway_protocol,
+                }
+                for row in request.incompatible_clients
+            ],
+        },
         "announcements": [
             {"namespace": row.namespace, "model": row.model, "parts": row.parts, "engines": row.engines}
             for row in request.announcements

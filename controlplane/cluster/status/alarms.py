@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from itertools import permutations
 
+from akv.v1 import cache_pb2
+
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
@@ -24,6 +26,7 @@ from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
+from controlplane.model.versions import host_version_alarms
 from controlplane.store.pki_records import NameRecord
 
 # Renewal starts with a third of the lifetime left. It is overdue once half of that has passed.
@@ -54,6 +57,8 @@ def quorum_alarms(state: QuorumState) -> Iterator[Alarm]:
         yield Alarm("critical", f"etcd-{kind.lower()}", "etcd", *_ETCD_ALARMS[kind])
     yield from _member_alarms(state)
     yield from _reported_alarms(state)
+    reports = (state.reports[member.id] for member in state.members if member.id in state.reports)
+    yield from host_version_alarms({report.host: report.version for report in reports if report.version})
 
 
 def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
@@ -173,6 +178,11 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
             yield Alarm(
                 "warning", "card-unreachable", serial, f"gateways that cannot use it: {listed}", remedy
             )
+
+
+def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
+    for alarm in summary.version_alarms:
+        yield Alarm("warning", alarm.name, alarm.subject, alarm.text, alarm.remedy)
 
 
 def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:

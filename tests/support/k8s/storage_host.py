@@ -42,6 +42,7 @@ class StorageHost:
         self._run(SERVICE, IMAGE, "awide-cluster")
         self._run(
             "exporter",
+            "--user=65534:0",
             IMAGE,
             "akv-card-exporter",
             f"--listen={CONTROL_ADDRESS}:7891",
