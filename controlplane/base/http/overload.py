@@ -15,7 +15,7 @@ from controlplane.base.http.messages import END_OF_HEAD, Response
 from controlplane.base.http.stream import is_ready, reset_on_close
 
 BACKLOG = 4096
-OVERLOAD_BACKLOG = 1024
+OVERLOAD_BACKLOG = 512
 
 _GLANCE_BYTES = 4096
 # `tcpi_unacked` of TCP_INFO, which for a listener is the length of its queue.

@@ -1,13 +1,11 @@
 """Incompatible versions in `clustercli status`, on a real cluster."""
 
-from contextlib import suppress
-
 import pytest
+from akv_client import connect
 from akv_client._protocol import handshake
-from akv_client.errors import ClientError
 
 from controlplane.local import LocalCluster
-from tests.support.cli import run_cli
+from tests.support.cli import cli
 from tests.support.procs import wait_until
 
 
@@ -15,13 +13,10 @@ def test_refused_client_is_named_with_both_versions(monkeypatch: pytest.MonkeyPa
     with LocalCluster(cards=1, capacity=64 << 20, hosts=1) as cluster:
 
         def status() -> str:
-            return run_cli(cluster.hosts[0].endpoint, "--output", "json", "status").stdout
-
-        def is_named() -> bool:
-            with suppress(ClientError):
-                cluster.gateway.connect(namespace="team-a").close()
-            return "'team-a' is refused: it speaks wire protocol 7, but this gateway speaks 1" in status()
+            return cli(cluster, "--output", "json", "status").stdout
 
         assert "incompatible-version" not in status()
         monkeypatch.setattr(handshake, "_VERSION", 7)
-        wait_until(is_named, "the status names the client", every=0.5)
+        expected = "'team-a' is refused: it speaks wire protocol 7, but this gateway speaks 1"
+        with connect(cluster.gateway.socket, namespace="team-a"):
+            wait_until(lambda: expected in status(), "the status names the client", every=0.5)
