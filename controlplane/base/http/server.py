@@ -163,7 +163,7 @@ class _Server:
     def _forget(self, task: asyncio.Task[None]) -> None:
         self.tasks.discard(task)
         error = None if task.cancelled() else task.exception()
-        if error is not None and (suppressed := self.log_limiter.admit(type(error))) is not None:
+        if error is not None and (suppressed := self.log_limiter.admit("failed")) is not None:
             log.error("HTTP handler failed", exc_info=error, **repeat_field(suppressed))
 
     async def _answer_urgent(self, listener: socket.socket) -> None:
