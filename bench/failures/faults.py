@@ -1,13 +1,17 @@
-"""The five faults. Each gets a system that holds the working set, and returns its measurements by unit."""
+"""The faults. Each gets a system that holds the working set, and returns its measurements by unit."""
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 
 from bench.failures.damage import flip_values
 from bench.failures.report import (
     AFTER,
+    DRAIN,
     DURING,
     FLIP,
     FLIPPED_BYTES,
@@ -15,7 +19,9 @@ from bench.failures.report import (
     HANG,
     KILL,
     METADATA,
+    MISSED,
     NEW,
+    ROLL,
     STALL,
     WRONG,
 )
@@ -23,80 +29,147 @@ from bench.failures.systems import System
 from bench.failures.workload import (
     BLOCKS,
     CONVERSATION_BYTES,
+    CONVERSATIONS,
     NODE_BYTES,
     NODES,
-    WORKING_SET,
+    TURN_SECONDS,
     Outcome,
     block_keys,
     block_value,
     hit_percent,
+    select_evenly,
 )
 from bench.results import BenchmarkError, require
+from controlplane.local.process import WaitTimeoutError
 
 _BASELINE_ATTEMPTS = 3
 _PASS_SECONDS = 5.0
-_RECOVERY_SECONDS = 15.0
 _OVERFILL_SECONDS = 30.0
+_MAX_CANDIDATES = 2 * CONVERSATIONS
+_DRAIN_TIMEOUT_PER_DOWNTIME = 6
+# A request that starts this close to the end of an outage cannot be expected to finish within it.
+_LAST_REQUEST_SECONDS = 0.1
 
 Measurements = dict[str, float]
 
 
 def store_working_set(system: System) -> None:
     """Raises BenchmarkError unless the healthy system returns every block intact."""
+    system.working_set = _store_evenly(system)
     for _ in range(_BASELINE_ATTEMPTS):  # On a busy machine, a first request can time out.
-        system.run("store", WORKING_SET, _PASS_SECONDS)
-        outcomes = system.run("load", WORKING_SET, _PASS_SECONDS)
+        outcomes = system.run("load", system.working_set, _PASS_SECONDS)
         require(not _worst(outcomes)[WRONG], "wrong bytes without a fault")
         if hit_percent(outcomes) == 100:
-            system.wait_until_persisted(BLOCKS * len(WORKING_SET))
             return
     raise BenchmarkError("misses without a fault; run the comparison on an idle machine")
 
 
+def _store_evenly(system: System) -> list[int]:
+    """Let the system place conversations until each node has its share, and delete the surplus."""
+    locations = {}
+    for conversation in range(_MAX_CANDIDATES):
+        [outcome] = system.run("store", [conversation], 0)
+        if outcome.blocks and (node := system.call("locate", conversation)):
+            locations[conversation] = node
+        if selected := select_evenly(locations, len(system.nodes)):
+            system.wait_until_persisted(BLOCKS * len(locations))
+            for surplus in locations.keys() - selected:
+                system.call("remove", surplus)
+            return selected
+    raise BenchmarkError(f"a node got less than its share of the conversations: {locations}")
+
+
 def flipped_byte(system: System, _seconds: float) -> Measurements:
-    conversations = WORKING_SET[:FLIPPED_BYTES]
+    """Read everything twice. The second pass shows whether storing again has repaired the damage."""
+    conversations = system.working_set[:FLIPPED_BYTES]
     flip_values(system.extents(), [block_value(block_keys(each)[BLOCKS // 2]) for each in conversations])
-    outcomes = system.run("load", WORKING_SET, _PASS_SECONDS)
-    return _worst(outcomes) | {DURING: hit_percent(outcomes)}
+    first = system.run("load", system.working_set, _PASS_SECONDS)
+    second = system.run("load", system.working_set, _PASS_SECONDS)
+    return _worst([*first, *second]) | {
+        WRONG: max(_worst(first)[WRONG], _worst(second)[WRONG]),
+        DURING: hit_percent(first),
+        AFTER: hit_percent(second),
+    }
 
 
 def hung_node(system: System, seconds: float) -> Measurements:
-    return _outage(system, system.node.suspend, system.node.resume, seconds)
+    return _single_outage(system, system.nodes[0].suspend, system.nodes[0].resume, seconds)
 
 
 def killed_node(system: System, seconds: float) -> Measurements:
-    return _outage(system, system.node.kill, system.restart_node, seconds)
+    return _single_outage(system, system.nodes[0].kill, partial(system.restart_node, 0), seconds)
+
+
+def rolling_restart(system: System, seconds: float) -> Measurements:
+    """Drain each node in turn, and stop it for `seconds` even if its drain has not finished in time."""
+    system.call("start_traffic", system.working_set, TURN_SECONDS)
+    outages = []
+    drain_seconds = []
+    for node in range(len(system.nodes)):
+        started = time.monotonic()
+        with suppress(WaitTimeoutError):
+            system.drain(node, _DRAIN_TIMEOUT_PER_DOWNTIME * seconds)
+        drain_seconds.append(time.monotonic() - started)
+        outages.append(_outage(system, partial(system.stop_node, node), seconds))
+        system.restart_node(node)
+        system.undo_drain(node)
+        time.sleep(TURN_SECONDS)
+    return _measure_traffic(system, outages) | {DRAIN: max(drain_seconds)}
 
 
 def full_storage(system: System, _seconds: float) -> Measurements:
     """Store new conversations of one and a half times the capacity, then read the newest and the oldest."""
     count = NODES * NODE_BYTES * 3 // 2 // CONVERSATION_BYTES
-    conversations = range(WORKING_SET.stop, WORKING_SET.stop + count)
+    conversations = range(_MAX_CANDIDATES, _MAX_CANDIDATES + count)
     stores = system.run("store", conversations, _OVERFILL_SECONDS)
-    new = system.run("load", conversations[-len(WORKING_SET) :], _PASS_SECONDS)
-    old = system.run("load", WORKING_SET, _PASS_SECONDS)
+    new = system.run("load", conversations[-CONVERSATIONS:], _PASS_SECONDS)
+    old = system.run("load", system.working_set, _PASS_SECONDS)
     return _worst([*stores, *new, *old]) | {DURING: hit_percent(old), NEW: hit_percent(new)}
 
 
 def restarted_metadata(system: System, seconds: float) -> Measurements:
     leader = system.metadata_leader()
-    return _outage(system, leader.kill, leader.start, seconds) if leader else {}
+    return _single_outage(system, leader.kill, leader.start, seconds) if leader else {}
 
 
-def _outage(
+def _single_outage(
     system: System, begin: Callable[[], None], end: Callable[[], None], seconds: float
 ) -> Measurements:
-    """Request the working set during the fault, during the recovery and after it."""
-    begin()
-    ended = time.monotonic() + seconds
-    system.submit("load", WORKING_SET, seconds)
-    time.sleep(seconds)
+    system.call("start_traffic", system.working_set, TURN_SECONDS)
+    time.sleep(_PASS_SECONDS)
+    outage = _outage(system, begin, seconds)
     end()
-    during = system.collect()
-    recovering = system.run("load", WORKING_SET, _RECOVERY_SECONDS)
-    after = system.run("load", WORKING_SET, _PASS_SECONDS)
-    hits = {DURING: hit_percent(during, ended), AFTER: hit_percent(after)}
-    return _worst([*during, *recovering, *after]) | hits
+    time.sleep(TURN_SECONDS)
+    return _measure_traffic(system, [outage])
+
+
+def _outage(system: System, begin: Callable[[], None], seconds: float) -> tuple[float, float]:
+    """Begin a fault in the middle of one request per node, wait, and return the times of both ends.
+
+    A request takes milliseconds, so a fault at an arbitrary time would rarely meet one.
+    """
+    system.call("hold", system.working_set[:NODES])
+    begin()
+    began = time.monotonic()
+    system.call("release")
+    time.sleep(seconds)
+    return began, time.monotonic()
+
+
+def _measure_traffic(system: System, outages: Sequence[tuple[float, float]]) -> Measurements:
+    """End the traffic, and request every conversation once more for the hits after the recovery."""
+    outcomes: list[Outcome] = system.call("stop_traffic")
+    during = []
+    for began, ended in outages:
+        requests = [each for each in outcomes if began <= each.started < ended - _LAST_REQUEST_SECONDS]
+        during.append(hit_percent(requests, ended))
+    after = system.run("load", system.working_set, _PASS_SECONDS)
+    outcomes += after
+    return _worst(outcomes) | {
+        DURING: statistics.mean(during),
+        AFTER: hit_percent(after),
+        MISSED: sum(BLOCKS - each.blocks for each in outcomes),
+    }
 
 
 def _worst(outcomes: Sequence[Outcome]) -> Measurements:
@@ -110,6 +183,7 @@ FAULTS: dict[str, Callable[[System, float], Measurements]] = {
     FLIP: flipped_byte,
     HANG: hung_node,
     KILL: killed_node,
+    ROLL: rolling_restart,
     FULL: full_storage,
     METADATA: restarted_metadata,
 }

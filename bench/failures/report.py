@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Mapping
 
 from bench.results import Result, markdown_table
@@ -11,11 +12,14 @@ STALL = "longest request, s"
 DURING = "% hits during the fault"
 AFTER = "% hits after recovery"
 NEW = "% hits on the newest blocks"
+MISSED = "blocks computed again"
+DRAIN = "longest drain, s"
 
 FLIPPED_BYTES = 10
 FLIP = f"{FLIPPED_BYTES} stored bytes flipped"
 HANG = "Storage node hangs"
 KILL = "Storage node killed, restarted"
+ROLL = "Each node drained, restarted"
 FULL = "Storage full"
 METADATA = "Metadata leader killed, restarted"
 
@@ -39,7 +43,9 @@ def short_summary(result: Result) -> str:
 
 def details(result: Result) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in result.conditions["versions"].items())
-    return f"{summary(result)}\n\n{result.table(STALL)}\n\nVersions: {versions}."
+    tables = [result.table(unit) for unit in (STALL, MISSED, DRAIN)]
+    footer = f"Runs per fault: {result.conditions['repeats']}. Versions: {versions}."
+    return "\n\n".join([summary(result), *tables, footer])
 
 
 def summary(result: Result, omit: str | None = None) -> str:
@@ -55,8 +61,9 @@ def summary(result: Result, omit: str | None = None) -> str:
 
 
 def _measurements(result: Result, fault: str, system: str) -> dict[str, float]:
+    """Return the medians of the runs, but the most wrong bytes of any."""
     return {
-        unit: cases[fault][system][0]
+        unit: max(cases[fault][system]) if unit == WRONG else statistics.median(cases[fault][system])
         for unit, cases in result.samples.items()
         if system in cases.get(fault, {})
     }

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
+import time
+import urllib.request
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -13,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.failures.damage import Extent, file_extent, memory_extents
-from bench.failures.workload import NODE_BYTES, NODES, Outcome
+from bench.failures.workload import NODE_BYTES, NODES, TURN_SECONDS, Outcome
 from bench.peers.install import Installation, run_command
 from bench.peers.systems import HOST, is_listening, wait_for_port
 from bench.results import REPO_ROOT, BenchmarkError, require
@@ -22,16 +25,20 @@ from controlplane.local import LocalCluster
 from controlplane.local.process import Process, find_program, free_port, wait_until
 
 _PASS_TIMEOUT = 300.0
+_HTTP_TIMEOUT = 30.0
+_GATEWAY_REPORT_SECONDS = 5.0
 
 
 class System(ABC):
     """A deployment and its client, which live as long as `stack`.
 
     Attributes:
-        node: The storage node that hangs or is killed.
+        nodes: The storage nodes.
+        working_set: The conversations in use. Consecutive ones begin on different nodes.
     """
 
-    node: Process
+    nodes: Sequence[Process]
+    working_set: Sequence[int]
 
     def __init__(self, stack: ExitStack, directory: Path, peers: Installation) -> None:
         self._stack, self._directory, self._peers = stack, directory, peers
@@ -50,24 +57,29 @@ class System(ABC):
     def wait_until_persisted(self, blocks: int) -> None:  # noqa: B027 - most systems have nothing to wait for
         """Wait for a system that writes to its drives in the background."""
 
-    def restart_node(self) -> None:
-        self.node.start()
+    def drain(self, _node: int, _timeout: float, /) -> None:  # noqa: B027 - a file server has no drain
+        """Move a node's blocks to the others. Raises WaitTimeoutError after the timeout, in seconds."""
 
-    def submit(self, operation: str, conversations: Sequence[int], seconds: float) -> None:
-        """Start `Worker.run` in the client process."""
-        self._channel.send((operation, conversations, seconds))
+    def undo_drain(self, _node: int, /) -> None:  # noqa: B027 - only akv's drain outlives a restart
+        """Let a restarted node take new blocks again."""
 
-    def collect(self) -> list[Outcome]:
-        """Wait for the submitted requests. Raises BenchmarkError if the client hangs or fails."""
+    def stop_node(self, node: int) -> None:
+        self.nodes[node].stop()
+
+    def restart_node(self, node: int) -> None:
+        self.nodes[node].start()
+
+    def call(self, method: str, *arguments: object) -> Any:
+        """Call a method of `Worker` in the client process. Raises BenchmarkError if it hangs or fails."""
+        self._channel.send((method, arguments))
         require(self._channel.poll(_PASS_TIMEOUT), f"a request did not end in {_PASS_TIMEOUT:.0f} s")
         try:
-            return list(self._channel.recv())
+            return self._channel.recv()
         except EOFError:
             raise BenchmarkError(f"the client failed:\n{self._worker.read_log()[-2000:]}") from None
 
     def run(self, operation: str, conversations: Sequence[int], seconds: float) -> list[Outcome]:
-        self.submit(operation, conversations, seconds)
-        return self.collect()
+        return list(self.call("run", operation, conversations, seconds))
 
     def _start_worker(self, python: Sequence[object], adapter: str, *arguments: object) -> None:
         socket = self._directory / "worker.sock"
@@ -99,7 +111,7 @@ class Akv(System):
         self._cluster = self._stack.enter_context(
             LocalCluster(self._directory, cards=NODES, hosts=NODES, capacity=NODE_BYTES, persistent=True)
         )
-        self.node = self._cluster.cards[0]
+        self.nodes = self._cluster.cards
         self._start_worker([sys.executable], "akv", self._cluster.gateway.socket)
 
     def extents(self) -> list[Extent]:
@@ -110,6 +122,25 @@ class Akv(System):
         hosts = {host.name: host for host in self._cluster.hosts}
         return hosts[wait_until(lambda: self._cluster.hosts[0].get_cluster().leader, "a leader")].service
 
+    def drain(self, node: int, timeout: float) -> None:
+        """Follow the manual: wait for one turn of every conversation, and then for the pending copies."""
+
+        def copied() -> bool:
+            progress = self._cards_drain(node)["progress"]
+            return progress is not None and not progress["copies_pending"]
+
+        self._cards_drain(node)
+        pause = TURN_SECONDS + _GATEWAY_REPORT_SECONDS
+        time.sleep(pause)
+        wait_until(copied, "the drain", timeout - pause, every=_GATEWAY_REPORT_SECONDS)
+
+    def undo_drain(self, node: int) -> None:
+        self._cards_drain(node, "--undo")
+
+    def _cards_drain(self, node: int, *options: str) -> Any:
+        cli = (find_program("clustercli"), "--host", self._cluster.hosts[0].endpoint, "--output=json")
+        return json.loads(run_command(*cli, "cards", "drain", self._cluster.cards[node].serial, *options))
+
 
 class VllmFilesystem(System):
     """vLLM's tier on one file server: a FUSE process that exports a file system of the total capacity."""
@@ -119,24 +150,31 @@ class VllmFilesystem(System):
         self._export.mkdir()
         self._mount.mkdir()
         run_command("mount", "-t", "tmpfs", "-o", f"size={NODES * NODE_BYTES}", "tmpfs", self._export)
-        self.node = self._spawn(
+        # While the server is not mounted, stores must fail instead of filling the directory below it.
+        run_command("mount", "-t", "tmpfs", "-o", "ro", "tmpfs", self._mount)
+        server = self._spawn(
             "bindfs",
             f"LD_LIBRARY_PATH={self._peers.debian_libraries}",
             *(self._peers.debian / "usr/bin/bindfs", "-f", self._export, self._mount),
         )
+        self.nodes = [server]
         self._wait_for_mount()
         self._start_worker(["PYTHONDONTWRITEBYTECODE=", ENGINE_PYTHON], "vllm_fs", self._mount)
 
     def extents(self) -> list[Extent]:
         return [file_extent(path) for path in self._export.rglob("*.bin")]
 
-    def restart_node(self) -> None:
+    def stop_node(self, node: int) -> None:
+        """On SIGTERM bindfs would unmount, but the clients of a stopped file server keep their mounts."""
+        self.nodes[node].kill()
+
+    def restart_node(self, node: int) -> None:
         run_command("umount", "--lazy", self._mount)
-        self.node.start()
+        super().restart_node(node)
         self._wait_for_mount()
 
     def _wait_for_mount(self) -> None:
-        wait_until(self._mount.is_mount, "bindfs to mount", processes=[self.node])
+        wait_until(lambda: os.access(self._mount, os.W_OK), "bindfs to mount", processes=self.nodes)
 
 
 class Mooncake(System):
@@ -153,18 +191,19 @@ class Mooncake(System):
         self._replicas, self._ssd = replicas, ssd
         self._environment = [f"LD_LIBRARY_PATH={self._peers.cuda_runtime}", f"MC_TCP_BIND_ADDRESS={HOST}"]
         self._environment += ["MOONCAKE_STORE_CHECKSUM=1"] * checksums
+        self._admin_ports: dict[Process, int] = {}
+        self._segments: list[str] = []
 
     def start(self) -> None:
         etcd = self._start_etcd()
         self._masters = dict(self._start_master(number, etcd) for number in range(2))
         wait_until(self.metadata_leader, "a Mooncake master to lead", processes=self._masters.values())
-        self._nodes = [self._start_node(number, etcd) for number in range(NODES)]
-        self.node = self._nodes[0]
+        self.nodes = [self._start_node(number, etcd) for number in range(NODES)]
         python = [*self._environment, self._peers.python]
         self._start_worker(python, "mooncake", self._replicas, HOST, "P2PHANDSHAKE", f"etcd://{etcd}")
 
     def extents(self) -> list[Extent]:
-        return [extent for node in self._nodes for extent in memory_extents(node.pid, NODE_BYTES)]
+        return [extent for node in self.nodes for extent in memory_extents(node.pid, NODE_BYTES)]
 
     def metadata_leader(self) -> Process | None:
         """Return the master that serves. A standby does not listen on its RPC port."""
@@ -175,6 +214,20 @@ class Mooncake(System):
             wait_until(
                 lambda: len(list(self._directory.rglob("*.bucket"))) >= blocks, "the offload", every=0.5
             )
+
+    def drain(self, node: int, timeout: float) -> None:
+        job = self._call_master("drain_jobs", {"segments": [self._segments[node]]})["job_id"]
+
+        def succeeded() -> bool:
+            return bool(self._call_master(f"drain_jobs/query?job_id={job}")["status_name"] == "SUCCEEDED")
+
+        wait_until(succeeded, "the drain job", timeout, every=1.0)
+
+    def _call_master(self, path: str, body: object = None) -> Any:
+        port = self._admin_ports[wait_until(self.metadata_leader, "a Mooncake master to lead")]
+        data = json.dumps(body).encode() if body else None
+        with urllib.request.urlopen(f"http://{HOST}:{port}/api/v1/{path}", data, _HTTP_TIMEOUT) as reply:
+            return json.load(reply)
 
     def _start_etcd(self) -> str:
         port, peer = free_port(HOST), f"http://{HOST}:{free_port(HOST)}"
@@ -189,17 +242,21 @@ class Mooncake(System):
 
     def _start_master(self, number: int, etcd: str) -> tuple[int, Process]:
         port = free_port(HOST)
-        return port, self._spawn(
+        admin_port = free_port(HOST)
+        master = self._spawn(
             f"master-{number}",
             *(*self._environment, self._peers.mooncake_program("master")),
-            *(f"--rpc_address={HOST}", f"--rpc_port={port}", f"--metrics_port={free_port(HOST)}"),
+            *(f"--rpc_address={HOST}", f"--rpc_port={port}", f"--metrics_port={admin_port}"),
             *("--enable_ha", "--ha_backend_type=etcd", f"--ha_backend_connstring={etcd}", "--enable_oplog"),
             f"--enable_offload={self._ssd}",
         )
+        self._admin_ports[master] = admin_port
+        return port, master
 
     def _start_node(self, number: int, etcd: str) -> Process:
         port, drive = free_port(HOST), self._directory / f"drive-{number}"
         drive.mkdir()
+        self._segments.append(f"{HOST}:{free_port(HOST)}")
         offload = {
             "FILE_STORAGE_PATH": drive,
             "BUCKET_MAX_TOTAL_SIZE": NODE_BYTES,
@@ -211,7 +268,7 @@ class Mooncake(System):
             f"node-{number}",
             *(f"MOONCAKE_OFFLOAD_{name}={value}" for name, value in offload.items() if self._ssd),
             *(*self._environment, self._peers.mooncake_program("client")),
-            *(f"--host={HOST}:{free_port(HOST)}", f"--port={port}", f"--global_segment_size={NODE_BYTES}"),
+            *(f"--host={self._segments[number]}", f"--port={port}", f"--global_segment_size={NODE_BYTES}"),
             *(f"--master_server_address=etcd://{etcd}", "--metadata_server=P2PHANDSHAKE"),
             f"--enable_offload={self._ssd}",
         )

@@ -1,6 +1,6 @@
 """One system's client process: `python -m bench.failures.worker SOCKET ADAPTER ARGUMENT...`.
 
-It receives the arguments of `Worker.run` over SOCKET and replies with the result. Standard library only.
+It serves the methods of `Worker` over SOCKET. Standard library only.
 """
 
 from __future__ import annotations
@@ -8,50 +8,126 @@ from __future__ import annotations
 import importlib
 import itertools
 import sys
+import threading
 import time
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
 from multiprocessing.connection import Listener
 
 from bench.failures.clients.base import SLOTS, PrefixCache
-from bench.failures.workload import BLOCK_BYTES, Outcome, block_keys, block_value, count_wrong_bytes
+from bench.failures.workload import BLOCK_BYTES, BLOCKS, Outcome, block_keys, block_value, count_wrong_bytes
+
+_HOLD_TIMEOUT = 120.0
 
 
 class Worker:
+    """Uses a cache as an engine does: it loads a conversation, and stores it again after a miss.
+
+    Every request has its own thread and no timeout, so a stalled one delays others only if the system
+    makes it.
+    """
+
     def __init__(self, cache: PrefixCache) -> None:
         self._cache = cache
         cache.memory[:] = bytes(len(cache.memory))  # Page faults would delay the first requests.
-        self._slots = itertools.cycle(range(SLOTS))
+        self._free_slots = deque(range(SLOTS))
+        self._pool = ThreadPoolExecutor(SLOTS)
+        self._requests: list[Future[Outcome]] = []
+        self._stopping = threading.Event()
+        self._released = threading.Event()
 
     def run(self, operation: str, conversations: Sequence[int], seconds: float) -> list[Outcome]:
-        """Load or store each conversation once, starting the requests evenly over `seconds`.
+        """Load or store each conversation once, starting the requests evenly over `seconds`."""
+        request = self._load if operation == "load" else self._store
+        self._pace(request, conversations, seconds / len(conversations))
+        return self._collect()
 
-        Every request has its own thread and no timeout, so a stalled one delays others only if the system
-        makes it.
-        """
-        request = {"load": self._load, "store": self._store}[operation]
-        started, futures = time.monotonic(), []
-        with ThreadPoolExecutor(len(conversations)) as pool:
-            for number, conversation in enumerate(conversations):
-                time.sleep(max(0.0, started + seconds * number / len(conversations) - time.monotonic()))
-                futures.append(pool.submit(request, block_keys(conversation), next(self._slots)))
-        return [future.result() for future in futures]
+    def start_traffic(self, conversations: Sequence[int], seconds: float) -> None:
+        """Load each conversation every `seconds`, until `stop_traffic`."""
+        interval = seconds / len(conversations)
+        self._traffic = self._pool.submit(self._pace, self._load, itertools.cycle(conversations), interval)
 
-    def _load(self, keys: list[bytes], slot: int) -> Outcome:
-        buffers = self._cache.buffers(slot)
-        for buffer in buffers:
-            buffer[:] = bytes(BLOCK_BYTES)
+    def stop_traffic(self) -> list[Outcome]:
+        """Wait for all requests, including those of `hold`, and return their outcomes."""
+        self._stopping.set()
+        self._traffic.result()
+        self._stopping.clear()
+        return self._collect()
+
+    def hold(self, conversations: Sequence[int]) -> None:
+        """Start loads, and return once all have done their lookup. They read after `release`."""
+        self._released.clear()
+        looked_up = threading.Barrier(len(conversations) + 1, timeout=_HOLD_TIMEOUT)
+        for conversation in conversations:
+            self._requests.append(self._pool.submit(self._held_load, conversation, looked_up))
+        looked_up.wait()
+
+    def release(self) -> None:
+        self._released.set()
+
+    def locate(self, conversation: int) -> str | None:
+        return self._cache.locate(block_keys(conversation)[0])
+
+    def remove(self, conversation: int) -> None:
+        self._cache.remove(block_keys(conversation))
+
+    def _pace(self, request: Callable[[int], Outcome], conversations: Iterable[int], interval: float) -> None:
         started = time.monotonic()
-        count = self._cache.load(keys, slot)
-        ended = time.monotonic()
-        return Outcome(started, ended, count, sum(map(count_wrong_bytes, keys[:count], map(bytes, buffers))))
+        for number, conversation in enumerate(conversations):
+            if self._stopping.wait(started + number * interval - time.monotonic()):
+                return
+            self._requests.append(self._pool.submit(request, conversation))
 
-    def _store(self, keys: list[bytes], slot: int) -> Outcome:
-        for key, buffer in zip(keys, self._cache.buffers(slot), strict=True):
-            buffer[:] = block_value(key)
-        started = time.monotonic()
-        stored = self._cache.store(keys, slot)
+    def _collect(self) -> list[Outcome]:
+        outcomes = [request.result() for request in self._requests]
+        self._requests.clear()
+        return outcomes
+
+    def _held_load(self, conversation: int, looked_up: threading.Barrier) -> Outcome:
+        """Time the load from its release, because the wait before that is not the system's."""
+        released = 0.0
+
+        def wait() -> None:
+            nonlocal released
+            looked_up.wait()
+            self._released.wait(_HOLD_TIMEOUT)
+            released = time.monotonic()
+
+        outcome = self._load(conversation, wait)
+        return replace(outcome, started=released)
+
+    def _load(self, conversation: int, after_lookup: Callable[[], None] = lambda: None) -> Outcome:
+        keys = block_keys(conversation)
+        with self._slot() as slot:
+            buffers = self._cache.buffers(slot)
+            for buffer in buffers:
+                buffer[:] = bytes(BLOCK_BYTES)
+            started = time.monotonic()
+            count = self._cache.load(keys, slot, after_lookup)
+            ended = time.monotonic()
+            wrong_bytes = sum(map(count_wrong_bytes, keys[:count], map(bytes, buffers)))
+        if count < BLOCKS:
+            self._store(conversation)  # Not timed, because an engine stores in the background.
+        return Outcome(started, ended, count, wrong_bytes)
+
+    def _store(self, conversation: int) -> Outcome:
+        keys = block_keys(conversation)
+        with self._slot() as slot:
+            for key, buffer in zip(keys, self._cache.buffers(slot), strict=True):
+                buffer[:] = block_value(key)
+            started = time.monotonic()
+            stored = self._cache.store(keys, slot)
         return Outcome(started, time.monotonic(), len(keys) if stored else 0)
+
+    @contextmanager
+    def _slot(self) -> Iterator[int]:
+        """Lend the slot that has been free the longest: a failed transfer may still access its memory."""
+        slot = self._free_slots.popleft()
+        yield slot
+        self._free_slots.append(slot)
 
 
 def main() -> None:
@@ -61,7 +137,8 @@ def main() -> None:
         print("worker ready", flush=True)
         connection = listener.accept()
         while True:
-            connection.send(worker.run(*connection.recv()))
+            method, parameters = connection.recv()
+            connection.send(getattr(worker, method)(*parameters))
 
 
 if __name__ == "__main__":

@@ -5,16 +5,18 @@ from __future__ import annotations
 import hashlib
 import operator
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
 BLOCK_BYTES = 128 << 10
 BLOCKS = 8  # Per conversation.
 CONVERSATION_BYTES = BLOCKS * BLOCK_BYTES
-WORKING_SET = range(60)  # Conversation numbers.
+CONVERSATIONS = 60
+# Between two requests for a conversation. It outlasts Mooncake's read lease, which holds up its drain.
+TURN_SECONDS = 15.0
 NODES = 3
-NODE_BYTES = 64 << 20
+NODE_BYTES = 96 << 20  # Two nodes have room for two replicas of every conversation.
 
 
 @dataclass(frozen=True)
@@ -38,7 +40,7 @@ def block_keys(conversation: int) -> list[bytes]:
     return [hashlib.sha256(b"%d/%d" % (conversation, position)).digest() for position in range(BLOCKS)]
 
 
-@lru_cache(len(WORKING_SET) * BLOCKS)
+@lru_cache(CONVERSATIONS * BLOCKS)
 def block_value(key: bytes) -> bytes:
     return random.Random(key).randbytes(BLOCK_BYTES)
 
@@ -46,6 +48,25 @@ def block_value(key: bytes) -> bytes:
 def count_wrong_bytes(key: bytes, value: bytes) -> int:
     expected = block_value(key)
     return 0 if value == expected else sum(map(operator.ne, value, expected))
+
+
+def select_evenly(locations: Mapping[int, str], nodes: int) -> list[int] | None:
+    """Choose `CONVERSATIONS` conversations, taking one from each node in turn.
+
+    Args:
+        locations: The node of each stored conversation.
+        nodes: The number of nodes.
+
+    Returns:
+        None if a node has less than its share.
+    """
+    by_node: dict[str, list[int]] = {}
+    for conversation, node in locations.items():
+        by_node.setdefault(node, []).append(conversation)
+    selected = [conversation for row in zip(*by_node.values(), strict=False) for conversation in row]
+    if len(by_node) != nodes or len(selected) < CONVERSATIONS:
+        return None
+    return selected[:CONVERSATIONS]
 
 
 def hit_percent(outcomes: Sequence[Outcome], deadline: float = float("inf")) -> float:

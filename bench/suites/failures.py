@@ -11,7 +11,7 @@ from rich.progress import Progress, TimeElapsedColumn
 
 from bench.failures import workload
 from bench.failures.faults import FAULTS
-from bench.failures.report import HANG, KILL, METADATA, TITLES
+from bench.failures.report import HANG, KILL, METADATA, ROLL, TITLES
 from bench.failures.trial import ISOLATE
 from bench.options import Options
 from bench.peers.install import Installation, install, run_command
@@ -20,20 +20,22 @@ from bench.vllm.server import ENGINE_PYTHON
 from controlplane.local.process import Process, find_program, python_module, wait_until
 
 # The hang outlasts the 60 s for which Mooncake waits for a transfer, and the others its 10 s client TTL.
-_FAULT_SECONDS = {HANG: 75, KILL: 20, METADATA: 20}
+# Each is a whole number of turns, so that all conversations count equally.
+_FAULT_SECONDS = {HANG: 75, KILL: 30, ROLL: 30, METADATA: 30}
 _QUICK_SECONDS = 5
 _TRIAL_TIMEOUT = 1200.0
 
 
 def run(options: Options, result: Result) -> None:
-    """Wrong bytes, stalls and hits of akv, vLLM's filesystem tier and Mooncake Store under five faults."""
+    """Wrong bytes, stalls and hits of akv, vLLM's filesystem tier and Mooncake Store under six faults."""
     names = options.systems or list(TITLES)
     require(set(names) <= set(TITLES), f"unknown system in {names}; choose from {', '.join(TITLES)}")
     durations = dict.fromkeys(_FAULT_SECONDS, _QUICK_SECONDS) if options.quick else _FAULT_SECONDS
+    trials = list(FAULTS) * options.repeats
     with Progress(*Progress.get_default_columns()[:2], TimeElapsedColumn()) as progress:
-        task = progress.add_task("Installing the peers", total=len(FAULTS))
+        task = progress.add_task("Installing the peers", total=len(trials))
         peers, versions = _install(options.peers_dir, names)
-        for fault in FAULTS:
+        for fault in trials:
             progress.update(task, description=fault)
             for name, measurements in _run_trial(peers, fault, durations.get(fault, 0), names).items():
                 for unit, value in measurements.items():
@@ -45,7 +47,9 @@ def run(options: Options, result: Result) -> None:
         "fault_seconds": durations,
         "block_bytes": workload.BLOCK_BYTES,
         "blocks_per_conversation": workload.BLOCKS,
-        "conversations": len(workload.WORKING_SET),
+        "conversations": workload.CONVERSATIONS,
+        "turn_seconds": workload.TURN_SECONDS,
+        "repeats": options.repeats,
         "capacity_bytes": workload.NODES * workload.NODE_BYTES,
     }
 

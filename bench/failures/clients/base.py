@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 
-from bench.failures.workload import BLOCK_BYTES, BLOCKS, CONVERSATION_BYTES, WORKING_SET
+from bench.failures.workload import BLOCK_BYTES, BLOCKS, CONVERSATION_BYTES, CONVERSATIONS
 
-# A failed transfer may still access its memory, so a slot is reused only two passes later.
-SLOTS = 2 * len(WORKING_SET)
+# Enough for every request of the longest fault to stall.
+SLOTS = 7 * CONVERSATIONS
 MEMORY_BYTES = SLOTS * CONVERSATION_BYTES
 
 
@@ -25,9 +26,20 @@ class PrefixCache(ABC):
         return [self.memory[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES] for block in blocks]
 
     @abstractmethod
-    def load(self, keys: list[bytes], slot: int) -> int:
-        """Look up the stored prefix and read it. Returns the number of leading blocks that arrived."""
+    def load(self, keys: list[bytes], slot: int, after_lookup: Callable[[], None]) -> int:
+        """Look up the stored prefix, call `after_lookup` even if there is none, and read it.
+
+        Returns:
+            The number of leading blocks that arrived.
+        """
 
     @abstractmethod
     def store(self, keys: list[bytes], slot: int) -> bool:
-        """Write a conversation, and return True if all of it was stored."""
+        """Write the blocks that the system lacks, and return True if it then has all of them."""
+
+    def locate(self, _key: bytes, /) -> str | None:
+        """Name the node or nodes that hold a block, or None. Systems with several nodes override this."""
+        return "server"
+
+    def remove(self, keys: list[bytes]) -> None:  # noqa: B027 - a single node has no surplus
+        """Delete a conversation that exceeds its node's share."""

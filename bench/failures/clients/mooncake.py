@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import mmap
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import takewhile
+from itertools import compress, takewhile
 
 from mooncake.store import ReplicateConfig
 
@@ -29,19 +30,39 @@ class Cache(PrefixCache):
         self._replication.replica_num = int(replicas)
         self._lookups = ThreadPoolExecutor(SLOTS)
 
-    def load(self, keys: list[bytes], slot: int) -> int:
+    def load(self, keys: list[bytes], slot: int, after_lookup: Callable[[], None]) -> int:
         lookup = self._lookups.submit(self._store.batch_is_exist, [key.hex() for key in keys])
         try:
             count = _count_leading(lookup.result(_LOOKUP_TIMEOUT), 1)
         except TimeoutError:
-            return 0
+            count = 0
+        after_lookup()
         if not count:
             return 0
         lengths = self._store.batch_get_into_multi_buffers(*self._batch(keys[:count], slot))
         return _count_leading(lengths, BLOCK_BYTES)
 
     def store(self, keys: list[bytes], slot: int) -> bool:
-        return not any(self._store.batch_put_from_multi_buffers(*self._batch(keys, slot), self._replication))
+        states = self._store.batch_is_exist([key.hex() for key in keys])
+        if min(states) < 0:
+            return False
+        missing = [state == 0 for state in states]
+        if not any(missing):
+            return True
+        batch = [list(compress(column, missing)) for column in self._batch(keys, slot)]
+        return not any(self._store.batch_put_from_multi_buffers(*batch, self._replication))
+
+    def locate(self, key: bytes) -> str | None:
+        endpoints = [
+            replica.get_memory_descriptor().buffer_descriptor.transport_endpoint
+            for replica in self._store.get_replica_desc(key.hex())
+            if replica.is_memory_replica()
+        ]
+        return ",".join(sorted(endpoints)) or None
+
+    def remove(self, keys: list[bytes]) -> None:
+        for key in keys:
+            self._store.remove(key.hex(), force=True)
 
     def _batch(self, keys: list[bytes], slot: int) -> tuple[list[str], list[list[int]], list[list[int]]]:
         addresses = [[address_of(buffer)] for buffer in self.buffers(slot)[: len(keys)]]

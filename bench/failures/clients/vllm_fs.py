@@ -21,6 +21,9 @@ from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
 from bench.failures.workload import BLOCK_BYTES, BLOCKS
 
 _STEP_SECONDS = 0.01
+# Hundreds of stalled requests that poll at every step would take the CPU from the other systems.
+_STALLED_AFTER_SECONDS = 1.0
+_STALLED_STEP_SECONDS = 0.25
 _BLOCK_TOKENS = 16
 
 T = TypeVar("T")
@@ -61,9 +64,10 @@ class Cache(PrefixCache):
         self._ids = itertools.count()
         self._finished: dict[int, JobResult] = {}
 
-    def load(self, keys: list[bytes], slot: int) -> int:
+    def load(self, keys: list[bytes], slot: int, after_lookup: Callable[[], None]) -> int:
         context, chunks = ReqContext(str(next(self._ids))), [make_offload_key(key, 0) for key in keys]
         count = self._step_until(lambda: self._look_up(chunks, context))
+        after_lookup()
         if count:
             result = self._transfer(chunks[:count], slot, context, load=True)
             count = count if result.success else len(result.successful_keys or ())
@@ -97,6 +101,7 @@ class Cache(PrefixCache):
 
     def _step_until(self, poll: Callable[[], T | None]) -> T:
         """Run scheduler steps until `poll` has a result. The tier has no deadline, so this has none."""
+        stalled_at = time.monotonic() + _STALLED_AFTER_SECONDS
         while True:
             with self._lock:
                 self._finished |= {result.job_id: result for result in self._tier.get_finished_jobs()}
@@ -104,4 +109,4 @@ class Cache(PrefixCache):
                 self._tier.on_schedule_end(ScheduleEndContext((), (), ()))
             if result is not None:
                 return result
-            time.sleep(_STEP_SECONDS)
+            time.sleep(_STEP_SECONDS if time.monotonic() < stalled_at else _STALLED_STEP_SECONDS)
