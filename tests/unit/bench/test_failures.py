@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import mmap
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from bench.failures import report
+from bench.failures.clients.base import PrefixCache
 from bench.failures.damage import file_extent, flip_values, memory_extents
 from bench.failures.report import AFTER, DURING, FLIP, FULL, HANG, NEW, STALL, WRONG
-from bench.failures.workload import BLOCKS, Outcome, block_value, count_wrong_bytes, hit_percent
+from bench.failures.worker import Worker
+from bench.failures.workload import (
+    BLOCKS,
+    CONVERSATION_BYTES,
+    CONVERSATIONS,
+    Outcome,
+    block_value,
+    count_wrong_bytes,
+    hit_percent,
+    select_evenly,
+)
 from bench.results import BenchmarkError, Result
 
 
@@ -38,6 +50,59 @@ def test_blocks_that_arrive_after_the_fault_are_not_hits_during_it() -> None:
     outcomes = [Outcome(0, 1, BLOCKS // 2), Outcome(0, 11, BLOCKS)]
     assert hit_percent(outcomes, deadline=10) == 25
     assert hit_percent(outcomes) == 75
+
+
+def test_every_node_gets_the_same_share_of_a_skewed_placement() -> None:
+    locations = dict(enumerate("aabc" * (CONVERSATIONS // 3)))
+    selected = select_evenly(locations, 3)
+    assert selected
+    assert "".join(locations[each] for each in selected) == "abc" * (CONVERSATIONS // 3)
+    assert select_evenly(locations, 4) is None
+    locations.popitem()
+    assert select_evenly(locations, 3) is None
+
+
+class DictCache(PrefixCache):
+    def __init__(self) -> None:
+        self.memory = memoryview(bytearray(8 * CONVERSATION_BYTES))
+        self.values: dict[bytes, bytes] = {}
+        self.failed_reads = 0
+
+    def load(self, keys: list[bytes], slot: int, after_lookup: Callable[[], None]) -> int:
+        found = keys[0] in self.values
+        after_lookup()
+        if keys[0] not in self.values:
+            self.failed_reads += found
+            return 0
+        for key, buffer in zip(keys, self.buffers(slot), strict=True):
+            buffer[:] = self.values[key]
+        return len(keys)
+
+    def store(self, keys: list[bytes], slot: int) -> bool:
+        self.values.update(zip(keys, map(bytes, self.buffers(slot)), strict=True))
+        return True
+
+
+def test_a_fault_falls_between_lookup_and_read_and_the_miss_is_stored_again() -> None:
+    cache = DictCache()
+    worker = Worker(cache)
+    worker.run("store", [0], 0)
+    worker.start_traffic([1], 3600)
+    worker.hold([0])
+    cache.values.clear()
+    worker.release()
+    assert hit_percent(worker.stop_traffic()) == 0
+    assert cache.failed_reads == 1
+    [outcome] = worker.run("load", [0], 0)
+    assert (outcome.blocks, outcome.wrong_bytes) == (BLOCKS, 0)
+
+
+def test_a_cell_shows_medians_but_hides_no_wrong_byte() -> None:
+    result = Result(suite="failures", conditions={"fault_seconds": {}})
+    for wrong, hits in [(0, 10), (0, 50), (2, 60)]:
+        for unit, value in {WRONG: wrong, STALL: 0, DURING: hits}.items():
+            result.add(FLIP, "cache", unit, value)
+    assert "| **2 wrong bytes**, 50 % hits |" in report.summary(result)
 
 
 @pytest.mark.parametrize(
