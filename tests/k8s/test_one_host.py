@@ -13,7 +13,8 @@ import yaml
 
 from tests.support.k8s.commands import TIMEOUT, Namespace, run
 from tests.support.k8s.node import NODES_HOME, Kubernetes
-from tests.support.k8s.release import CHART, TEST_ENGINE, Release, install
+from tests.support.k8s.release import CHART, TEST_ENGINE, Pod, Release, install, keeps_blocks
+from tests.support.k8s.runbook import Runbook
 
 DISK_GROUP = 6
 # Like the default profile of containerd 2, which is newer than the node's.
@@ -94,3 +95,22 @@ def test_patched_deployment_shares_blocks_that_outlive_the_storage_pod(release: 
     prompt = first.store_prompt()
     namespace.kubectl("delete", "pod", "akv-storage-0")
     second.wait_hit(prompt)
+
+
+def test_direct_io_is_turned_on_and_off(kubernetes: Kubernetes, log_dir: Path) -> None:
+    namespace = Namespace("direct")
+    runbook = Runbook("Bypass the page cache", namespace)
+
+    def is_direct() -> bool:
+        card = Pod(namespace, namespace.get("pod", "akv-storage-0"))
+        assert not any(card.restarts().values())
+        return "--direct" in card.process("card-0").cmdline()
+
+    values = {"engine": TEST_ENGINE, "storage": {"enabled": True, "replicas": 1}}
+    with install(Release(namespace), values, log_dir) as release:
+        release.pods()[0].store_prompt()
+        runbook.step()
+        assert is_direct()
+        with keeps_blocks(release, release):
+            runbook.step()
+        assert not is_direct()

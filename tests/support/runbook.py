@@ -18,9 +18,9 @@ BLOCK_SECONDS = 300
 _BLOCK = re.compile(r"^```sh\n# On (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
-def read_section(title: str) -> str:
-    """Return the text under the second-level heading `title` of a page in docs/runbooks."""
-    pages = (page.read_text(encoding="utf-8") for page in (REPO_ROOT / "docs/runbooks").glob("*.md"))
+def read_section(title: str, pattern: str) -> str:
+    """Return the text under the second-level heading `title` of a page that matches `pattern` in docs."""
+    pages = (page.read_text(encoding="utf-8") for page in (REPO_ROOT / "docs").glob(pattern))
     (section,) = (part for page in pages for part in page.split("\n## ") if part.startswith(f"{title}\n"))
     return section
 
@@ -29,7 +29,7 @@ class Runbook:
     """Each block names its machine in a comment. One that is not in `hosts` has no admin socket."""
 
     def __init__(self, title: str, hosts: Mapping[str, ClusterHost], directory: Path) -> None:
-        text = read_section(title)
+        text = read_section(title, "runbooks/*.md")
         self.remaining: deque[tuple[str, str]] = deque(_BLOCK.findall(text))
         assert len(self.remaining) == text.count("```sh"), "a block does not name its machine"
         self._hosts = hosts

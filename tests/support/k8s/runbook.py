@@ -1,4 +1,4 @@
-"""Executes the shell blocks of docs/runbooks/kubernetes.md unchanged."""
+"""Executes the shell blocks of the manual's Kubernetes pages unchanged."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Runbook:
     """One section, with the shell variables that it asks the reader to set."""
 
     def __init__(self, title: str, namespace: Namespace, **variables: object) -> None:
-        self._blocks = deque(_BLOCK.findall(read_section(title)))
+        self._blocks = deque(_BLOCK.findall(read_section(title, "*/kubernetes*.md")))
         self._namespace = namespace
         self._variables = [f"{name}={value}" for name, value in variables.items()]
 
