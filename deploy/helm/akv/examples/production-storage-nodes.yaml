@@ -1,6 +1,5 @@
 # Five dedicated nodes with two 7.68 TB drives each, for engines in other releases (see other-namespace.yaml).
 # Sized for Llama-70B with one agent request per second; see docs/deploy/kubernetes-production.md.
-# A cluster uses eight cards until you run `kubectl exec akv-storage-0 -- clustercli cards limit 64`.
 engine:
   enabled: false
 storage:
