@@ -64,6 +64,8 @@ _MAX_INPUT_BYTES = 48 << 10
 # Per turn of the event loop.
 _STARTS_PER_TURN = 16
 _ACCEPTS_PER_TURN = 128
+# Each costs about a millisecond, and a request on an open connection needs several turns.
+_HANDSHAKES_PER_TURN = 2
 _ACCEPT_RETRY_SECONDS = 0.1
 # Accepted sockets inherit these.
 _SOCKET_OPTIONS = (
@@ -144,7 +146,8 @@ class _Server:
                 # Complete requests are never displaced, so new ones queue in the kernel while handlers wait.
                 async with self.handler_slots:
                     if not overload.is_overloaded(listener):
-                        for connection, peer in _accept(listener, _STARTS_PER_TURN):
+                        limit = _STARTS_PER_TURN if self.tls() is None else _HANDSHAKES_PER_TURN
+                        for connection, peer in _accept(listener, limit):
                             self._start(connection, peer)
                     elif self.tls() is None:
                         await self._answer_urgent(listener)
@@ -196,7 +199,7 @@ class _Server:
                 continue
             self._start(connection, peer)
             started.add(peer)
-            if len(started) == _STARTS_PER_TURN:
+            if len(started) == _HANDSHAKES_PER_TURN:
                 return
 
     def add_waiting(self, stage: Stage, task: asyncio.Task[None], peer: str) -> None:
