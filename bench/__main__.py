@@ -26,6 +26,7 @@ from bench.suites import (
     lookup,
     overload,
     restore,
+    rolling_restart,
     serving,
     trace,
     transfer,
@@ -44,6 +45,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "eviction": eviction.run,
     "encryption": encryption.run,
     "failures": failures.run,
+    "rolling-restart": rolling_restart.run,
     "isolation": isolation.run,
     "idle": idle.run,
     "initiator": initiator.run,
@@ -73,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    listing = "\n".join(f"  {name:13} {str(run.__doc__).splitlines()[0]}" for name, run in SUITES.items())
+    listing = "\n".join(f"  {name:16} {str(run.__doc__).splitlines()[0]}" for name, run in SUITES.items())
     parser = argparse.ArgumentParser(
         "python -m bench",
         description=__doc__,

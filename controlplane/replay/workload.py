@@ -24,10 +24,14 @@ DEFAULT_CONCURRENCY = 64
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A prompt of `tokens` tokens. Each id in `ranges` stands for a block and the whole prefix before it."""
+    """A prompt of `tokens` tokens. Each id in `ranges` stands for a block and the whole prefix before it.
+
+    `arrival` is in seconds on the trace's clock.
+    """
 
     tokens: int
     ranges: tuple[range, ...]
+    arrival: float = 0.0
 
     @property
     def block_ids(self) -> list[int]:
@@ -53,28 +57,26 @@ class Workload:
 
     @classmethod
     def from_rows(cls, rows: Iterable[TraceRow]) -> Workload:
-        requests, times = [], []
-        for row in rows:
-            requests.append(Request(row.input_length, _as_ranges(row.hash_ids)))
-            times.append(row.timestamp / 1000)
+        requests = [Request(row.input_length, _as_ranges(row.hash_ids), row.timestamp / 1000) for row in rows]
+        times = [request.arrival for request in requests]
         return cls(requests, BLOCK_TOKENS, max(times, default=0) - min(times, default=0))
 
     @classmethod
     def from_conversations(cls, conversations: Iterable[Conversation], concurrency: int) -> Workload:
         """Interleave conversations. The first `concurrency` start at once, and each other when one ends."""
-        arrivals: list[tuple[float, Request]] = []
+        requests: list[Request] = []
         ends: list[float] = []
         count = 0
         for count, conversation in enumerate(conversations, start=1):
             began, base = heapq.heappop(ends) if len(ends) == concurrency else 0.0, count * LOCAL_IDS
             for turn in conversation.requests:
                 ranges = tuple(range(base + start, base + stop) for start, stop in turn.hash_ranges)
-                arrivals.append((began + turn.t, Request(turn.input_length, ranges)))
+                requests.append(Request(turn.input_length, ranges, began + turn.t))
             heapq.heappush(ends, began + max(turn.t for turn in conversation.requests))
-        arrivals.sort(key=lambda arrival: arrival[0])
+        requests.sort(key=lambda request: request.arrival)
         # The last conversation may run alone for hours, so its end would understate the rate of requests.
         seconds = sum(ends) / max(len(ends), 1)
-        return cls([request for _, request in arrivals], CONVERSATION_BLOCK_TOKENS, seconds, count, len(ends))
+        return cls(requests, CONVERSATION_BLOCK_TOKENS, seconds, count, len(ends))
 
 
 def read_workload(path: Path, concurrency: int = DEFAULT_CONCURRENCY, limit: int | None = None) -> Workload:

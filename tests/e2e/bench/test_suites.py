@@ -15,9 +15,10 @@ from controlplane.local.process import find_program
 from tests.support.prerequisites import require_programs
 
 _NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving", "overload")
+_TOO_SLOW = ("rolling-restart",)
 
 
-@pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])
+@pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS + _TOO_SLOW])
 def test_quick_run(name: str, tmp_path: Path) -> None:
     if name == "drive":
         require_programs("fio")
