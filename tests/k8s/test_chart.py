@@ -93,8 +93,9 @@ def test_exporters_mount_only_their_certificate_and_the_card_list() -> None:
         container["name"]: {mount["name"]: mount.get("readOnly") for mount in container["volumeMounts"]}
         for container in manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]["containers"]
     }
-    assert mounts["exporter"] == {"exporter-tls": True, "cards": True}
-    assert mounts["metrics"] == {"cards": True}
+    hook_locks = {"draining": True, "waiting": True}  # empty directories
+    assert mounts["exporter"] == {"exporter-tls": True, "cards": True} | hook_locks
+    assert mounts["metrics"] == {"cards": True} | hook_locks
 
 
 def test_engine_mounts_neither_secrets_nor_the_control_socket() -> None:
