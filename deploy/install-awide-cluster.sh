@@ -489,7 +489,7 @@ other_exporter() { if ((witness)); then echo akv-card-exporter.service; else ech
 
 # A failed drain costs only hits, and this installation may be the repair, so it goes on.
 drain_cards() {
-  env -u CLUSTERCLI_HOST "$venv/bin/clustercli" drain_node --seconds "$drain_seconds" ||
+  env -u CLUSTERCLI_HOST "$venv/bin/clustercli" drain_host --seconds "$drain_seconds" ||
     say "restarting the cards without a drain"
 }
 

@@ -1,4 +1,4 @@
-"""The prefill that a rolling restart costs, with and without `clustercli drain_node`.
+"""The prefill that a rolling restart costs, with and without `clustercli drain_host`.
 
 Time is the trace's: the replay runs as fast as it can, and pauses while the cluster changes.
 Blocks are small, so the result assumes links that keep up with the drain's copies.
@@ -55,7 +55,7 @@ def run(options: Options, result: Result) -> None:
         "normal_prefill_tokens_per_second": round(normal_rate * BLOCK_TOKENS),
     }
     means = {}
-    for name, drain in (("no drain", False), ("drain_node", True)):
+    for name, drain in (("no drain", False), ("drain_host", True)):
         cluster = LocalCluster(cards=_HOSTS, hosts=_HOSTS, persistent=True, settings=_SETTINGS)
         with cluster, cluster.gateway.connect(strict=True, timeout=60.0) as client:
             replay = _Replay(cluster, Replayer(client, _BLOCK_BYTES), arrivals)
@@ -71,8 +71,8 @@ def run(options: Options, result: Result) -> None:
         means[name] = sum(costs) / len(costs)
         result.add("mean", name, _UNIT, means[name])
     require(
-        options.quick or means["drain_node"] <= _TARGET_RATIO * means["no drain"],
-        f"a drained restart cost {means['drain_node']:.0f} s, more than a third of {means['no drain']:.0f} s",
+        options.quick or means["drain_host"] <= _TARGET_RATIO * means["no drain"],
+        f"a drained restart cost {means['drain_host']:.0f} s, more than a third of {means['no drain']:.0f} s",
     )
 
 
@@ -93,7 +93,7 @@ def _load_arrivals(options: Options) -> list[_Arrival]:
 
 
 def _drain(endpoint: str) -> bool:
-    command = python_module("clustercli.main", "--host", endpoint, "drain_node", "--seconds", "0")
+    command = python_module("clustercli.main", "--host", endpoint, "drain_host", "--seconds", "0")
     return subprocess.call(command, stdout=subprocess.DEVNULL) == 0
 
 
@@ -127,7 +127,7 @@ class _Replay:
         host = cluster.hosts[index]
         card = cluster.cards[index]
         if drain:
-            cluster.wait_until(lambda: _drain(host.endpoint), "clustercli drain_node to succeed")
+            cluster.wait_until(lambda: _drain(host.endpoint), "clustercli drain_host to succeed")
             cluster.wait_until(lambda: cluster.gateway.status().draining_serials, "the drain to begin")
         lost = self.advance(_DRAIN_SECONDS)
         card.stop()

@@ -1,4 +1,4 @@
-"""The drain_node command."""
+"""The drain_host command."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ OUTAGE_SECONDS = 20.0
 
 
 def register(app: typer.Typer) -> None:
-    app.command("drain_node")(drain_node)
+    app.command("drain_host")(drain_host)
 
 
-def drain_node(
+def drain_host(
     context: typer.Context,
     node: Annotated[
         str, typer.Option("-n", "--node", help="Name of the storage host. Default: the target host.")
@@ -36,18 +36,18 @@ def drain_node(
     """Drain a storage host's cards before a restart or upgrade.
 
     The cards return to service by themselves afterwards, except those drained with `cards drain`. An idle
-    cluster does not wait. For the models of a GPU node, see drain-node.
+    cluster does not wait.
     """
     session = session_of(context)
-    started = session.call("drain_node", pb.DrainHostRequest(host=node, seconds=seconds, undo=undo))
+    started = session.call("drain_host", pb.DrainHostRequest(host=node, seconds=seconds, undo=undo))
     request = pb.GetHostDrainRequest(host=started.host)
     if undo:
-        session.show(to_document(session.call("drain_node", request)), render_cache.host_undrained_text)
+        session.show(to_document(session.call("drain_host", request)), render_cache.host_undrained_text)
         return
     if started.no_receiver:
         status = pb.GetHostDrainResponse(host=started.host, state=pb.HOST_DRAIN_STATE_NO_RECEIVER)
     else:
-        status = wait_for_drain(lambda: session.call("drain_node", request), seconds)
+        status = wait_for_drain(lambda: session.call("drain_host", request), seconds)
     session.show(to_document(status), render_cache.host_drained_text)
 
 
@@ -71,7 +71,7 @@ def wait_for_drain(
             answered_at = clock()
             if status.state == pb.HOST_DRAIN_STATE_NOT_DRAINING:
                 raise CallError(
-                    f"drain_node: the drain of {status.host} ended early, because it was undone, the host "
+                    f"drain_host: the drain of {status.host} ended early, because it was undone, the host "
                     "restarted, or all other hosts are stopping too; see clustercli events",
                     EXIT_FAILED,
                 )
@@ -82,4 +82,4 @@ def wait_for_drain(
                 line = render_cache.host_draining_text(to_document(status), deadline - answered_at)
                 typer.echo(escape_controls(line), err=True)
         sleep(POLL_SECONDS)
-    raise CallError("drain_node: the cluster stopped responding; check clustercli get_members", EXIT_FAILED)
+    raise CallError("drain_host: the cluster stopped responding; check clustercli get_members", EXIT_FAILED)

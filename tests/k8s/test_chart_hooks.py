@@ -54,7 +54,7 @@ def test_the_other_containers_run_until_the_drain_ends(start_hook: StartHook, tm
     cluster = start_hook("cluster")
     others = [start_hook(name) for name in ("card-0", "card-1", "exporter", "metrics")]
     wait_until((tmp_path / "drain").exists, "the drain")
-    assert (tmp_path / "drain").read_text() == "drain_node --seconds 3600\n"
+    assert (tmp_path / "drain").read_text() == "drain_host --seconds 3600\n"
     programs = [Path(f"/proc/{hook.pid}/comm") for hook in others]
     wait_until(lambda: all(name.read_text() == "flock\n" for name in programs), "the hooks to wait")
     assert all(hook.poll() is None for hook in others)

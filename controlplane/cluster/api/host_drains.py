@@ -29,7 +29,7 @@ log = get_logger("drains")
 
 
 class HostDrains:
-    """Serves `clustercli drain_node`, and returns the cards to service afterwards.
+    """Serves `clustercli drain_host`, and returns the cards to service afterwards.
 
     Args:
         host: This host's name.

@@ -1,4 +1,4 @@
-"""`clustercli drain_node` around the restart of a real host."""
+"""`clustercli drain_host` around the restart of a real host."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def test_dialogs_survive_a_restart_and_only_the_operators_drain_remains() -> Non
         def drain() -> None:
             # The gateway's last report may still be from before it connected to the other host's cards.
             cluster.wait_until(
-                lambda: query(cluster, "drain_node", "-n", host.name, "--seconds", "0")["serials"],
+                lambda: query(cluster, "drain_host", "-n", host.name, "--seconds", "0")["serials"],
                 "the drain",
             )
             wait_draining(planned.serial, taken_over.serial)
 
-        assert cli(cluster, "drain_node", "-n", "nowhere").returncode == 1
+        assert cli(cluster, "drain_host", "-n", "nowhere").returncode == 1
         drain()
-        assert query(cluster, "drain_node", "-n", host.name, "--undo")["state"] == "not_draining"
+        assert query(cluster, "drain_host", "-n", host.name, "--undo")["state"] == "not_draining"
         wait_draining()
 
         drain()
-        assert query(cluster, "drain_node", "--seconds", "3600")["state"] == "no_receiver"
+        assert query(cluster, "drain_host", "--seconds", "3600")["state"] == "no_receiver"
         wait_draining()
 
         dialogs = [store_blocks(client, 3) for _ in range(100)]

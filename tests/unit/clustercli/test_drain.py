@@ -1,4 +1,4 @@
-"""The wait of `clustercli drain_node`, in virtual time."""
+"""The wait of `clustercli drain_host`, in virtual time."""
 
 from __future__ import annotations
 

@@ -101,7 +101,7 @@ lifecycle:
           flock --exclusive --wait 5 9
           for _ in $(seq 25); do
             if ! flock --exclusive --nonblock /run/prestop/waiting true; then
-              exec timeout {{ include "akv.storage.hookSeconds" . }} clustercli drain_node --seconds {{ int .Values.storage.drainSeconds }}
+              exec timeout {{ include "akv.storage.hookSeconds" . }} clustercli drain_host --seconds {{ int .Values.storage.drainSeconds }}
             fi
             sleep 0.2
           done
