@@ -253,7 +253,8 @@ class ControlProcess:
         if isinstance(response, DataplaneError):
             return
         self._resolver.set_connected(card.serial for card in response.cards if card.state == "live")
-        if self._view.plan is not None:
+        # An incompatible gateway may never be able to read a plan, and its report names it.
+        if self._view.plan is not None or self._view.stale is not None:
             self._reporter.update(response, self._view.plan)
 
     def _plan_changed(self) -> None:

@@ -34,7 +34,7 @@ class ReportBuilder:
         self._moved_before = self._failed_before = 0
 
     def build(
-        self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan
+        self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | None
     ) -> cache_pb2.ReportGatewayRequest:
         report = cache_pb2.ReportGatewayRequest(
             gateway_id=status.host_uuid,
@@ -44,7 +44,7 @@ class ReportBuilder:
             dataplane_version=cache_pb2.Version(release=status.version, protocol=status.cluster_protocol),
             incompatible_clients=sorted(status.incompatible_clients, key=lambda client: client.namespace),
         )
-        routable = {card.serial for card in plan.cards if card.reason is None}
+        routable = {card.serial for card in plan.cards if card.reason is None} if plan else set()
         for card in status.cards:
             lasting = not card.active or card.fault in {SATURATED, SLOW, CONNECTION_LIMIT}
             if card.serial in routable and card.fault and lasting:
@@ -73,9 +73,10 @@ class GatewayReporter:
         self._idle = IdleDetector()
         self._changed = asyncio.Event()
 
-    def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan) -> None:
+    def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | None) -> None:
         # A compatible dataplane is only between two plans, whereas another may never accept one.
-        if not status.plan_sequence and status.cluster_protocol in {0, CLUSTER_PROTOCOL}:
+        compatible = status.cluster_protocol in {0, CLUSTER_PROTOCOL}
+        if plan is not None and not status.plan_sequence and compatible:
             return
         previous, self._report = self._report, self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())

@@ -49,6 +49,12 @@ def test_dataplane_that_accepts_no_plan_is_named() -> None:
     assert "akv-dataplane is akv 9.0" in alarm.text
 
 
+def test_gateway_that_can_read_no_plan_reports_its_version() -> None:
+    reporter = GatewayReporter()
+    reporter.update(dataplane_pb2.GetStatusResponse(cluster_protocol=CLUSTER_PROTOCOL), None)
+    assert reporter.next_report().control_version.protocol == CLUSTER_PROTOCOL
+
+
 def test_invented_versions_hide_no_other_certificate() -> None:
     table = ReportTable(0.0)
     for _ in range(2 * MAX_VERSION_ALARMS):
