@@ -92,17 +92,18 @@ class HostDrains:
             return
         tracker = self._tracker_from(snapshot)
         running = None
+        reports = pb.ReportSummary()
         if self.not_ready or planned_stop.planned_entries(snapshot, self._host):
             running = await self._running_serials()
+            reports = await self._reports.summary(cards_only=True)
+        finished = tracker.finished(snapshot, running, time.monotonic())
         try:
-            await self._write(tracker.finished(snapshot, running, time.monotonic()), snapshot)
+            await self._write(finished or planned_stop.stranded(snapshot, reports, self._host), snapshot)
             self._problem.reset()
         except (StoreError, RequestError) as error:
             if self._problem.changed(type(error).__name__):
                 log.warning("cannot end a planned drain; retrying", reason=str(error))
-        if self.not_ready:
-            reports = await self._reports.summary(cards_only=True)
-            self._readiness.update(snapshot, reports, running or (), time.monotonic())
+        self._readiness.update(snapshot, reports, running or (), time.monotonic())
 
     def _tracker_from(self, snapshot: ClusterSnapshot) -> planned_stop.StopTracker:
         if self._tracker is None:

@@ -41,6 +41,12 @@ def undo_drain(snapshot: ClusterSnapshot, host: str) -> list[RegistryEntry]:
     return [_undrained(entry) for entry in planned_entries(snapshot, host)]
 
 
+def stranded(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str) -> list[RegistryEntry]:
+    """Return the entries to write if the other cards failed during the host's drain, which must end."""
+    entries = undo_drain(snapshot, host)
+    return entries if entries and not has_receiver(snapshot, reports, host) else []
+
+
 def planned_entries(snapshot: ClusterSnapshot, host: str) -> list[RegistryEntry]:
     """Return the cards that drain for a planned stop of the host."""
     return [entry for entry in snapshot.registry if entry.planned_stop and entry.planned_stop.host == host]

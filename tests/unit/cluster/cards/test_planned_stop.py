@@ -16,6 +16,7 @@ from controlplane.cluster.cards.planned_stop import (
     StopTracker,
     drain_status,
     start_drain,
+    stranded,
     undo_drain,
 )
 from controlplane.model.cards import (
@@ -93,6 +94,14 @@ def test_state(snapshot: ClusterSnapshot, reports: pb.ReportSummary, state: str)
     status = drain_status(written(snapshot, start_drain(snapshot, reports, "a", SECONDS)), reports, "a")
     assert pb.HostDrainState.Name(status.state) == f"HOST_DRAIN_STATE_{state}"
     assert list(status.serials) == (["A"] if state in {"DRAINING", "IDLE"} else [])
+
+
+def test_a_planned_drain_ends_when_the_other_cards_fail() -> None:
+    snapshot = planned(cluster("AB"))
+    assert stranded(snapshot, BUSY, "a") == []
+    assert stranded(snapshot, faults("B", unreachable=2), "a") == A_IN_SERVICE
+    assert stranded(replace(snapshot, health=cluster(sick="B").health), BUSY, "a") == A_IN_SERVICE
+    assert stranded(by_operator(snapshot), faults("B", unreachable=2), "a") == []
 
 
 def test_nobody_waits_when_all_hosts_stop() -> None:
