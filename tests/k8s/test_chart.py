@@ -253,6 +253,12 @@ def test_storage_pods_are_spread_unless_the_user_decides() -> None:
     assert pod["tolerations"] == [{"key": "storage"}]
 
 
+@pytest.mark.parametrize("port", [2380, 4420, 5000])
+def test_etcd_cannot_take_a_port_of_its_pod(port: int) -> None:
+    with pytest.raises(CommandError, match="already used"):
+        render("storage-only", f"storage.etcd.clientPort={port}")
+
+
 def test_network_policy_admits_gateways_to_the_api_etcd_and_the_cards() -> None:
     _peers, _upgrade_check, gateways = render("storage-only")["NetworkPolicy/akv-storage"]["spec"]["ingress"]
     [source] = gateways["from"]

@@ -6,6 +6,13 @@
 {{- if gt (mul $storage.replicas $storage.cardsPerHost) 64 }}
 {{- fail "a cluster has at most 64 cards; lower storage.replicas or storage.cardsPerHost" }}
 {{- end }}
+{{- $ports := list 5000 5001 7891 7892 9559 (int $storage.etcd.clientPort) (int $storage.etcd.peerPort) }}
+{{- range $cards }}
+{{- $ports = append $ports (add 4420 . | int) }}
+{{- end }}
+{{- if ne (len $ports) (len (uniq $ports)) }}
+{{- fail "a port in storage.etcd is already used in the storage pods; choose another" }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
