@@ -160,6 +160,7 @@ def test_every_command_is_documented() -> None:
         "add_node",
         "remove_node",
         "cards drain",
+        "drain_host",
         "namespace list",
         "namespace clear",
         "namespace prune",

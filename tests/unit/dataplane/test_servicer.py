@@ -55,6 +55,9 @@ class ScriptedDataplane:
     def heartbeat(self) -> float:
         return 0.0
 
+    def incompatible_clients(self) -> list[object]:
+        return []
+
 
 class Service:
     """The servicer on a Unix socket, with a client stub."""
