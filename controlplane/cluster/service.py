@@ -20,9 +20,7 @@ from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import (
-    scraper_tls,
-)
+from controlplane.base.security.exporter_tls import scraper_tls
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer

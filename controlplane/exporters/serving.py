@@ -19,9 +19,7 @@ from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
-from controlplane.base.security.exporter_tls import (
-    exporter_tls,
-)
+from controlplane.base.security.exporter_tls import exporter_tls
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import wait_for_event
 from controlplane.base.version import program_version

@@ -13,9 +13,7 @@ from controlplane.base.addresses import is_ip_address
 from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import (
-    scraper_tls,
-)
+from controlplane.base.security.exporter_tls import scraper_tls
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.local_checks import (
     check_cards,

@@ -16,9 +16,7 @@ from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import (
-    exporter_ca_path,
-)
+from controlplane.base.security.exporter_tls import exporter_ca_path
 from controlplane.base.security.pki import HOST_DNS_NAME
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings

@@ -26,9 +26,7 @@ from controlplane.base.security.credentials import (
     write_credentials,
     write_file,
 )
-from controlplane.base.security.exporter_tls import (
-    write_exporter_credentials,
-)
+from controlplane.base.security.exporter_tls import write_exporter_credentials
 from controlplane.base.security.tls import (
     TLS_OPTIONS,
     ReloadingCredentials,

@@ -10,11 +10,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import (
-    exporter_ca_path,
-    scraper_tls,
-    write_exporter_credentials,
-)
+from controlplane.base.security.exporter_tls import exporter_ca_path, scraper_tls, write_exporter_credentials
 from controlplane.base.security.pki import Role
 from controlplane.cluster.doctor.findings import Finding
 from controlplane.cluster.doctor.local_checks import check_exporter

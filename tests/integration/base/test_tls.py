@@ -17,9 +17,7 @@ import pytest_asyncio
 
 from controlplane.base.security import pki, tls
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import (
-    write_exporter_credentials,
-)
+from controlplane.base.security.exporter_tls import write_exporter_credentials
 from controlplane.base.security.pki import Role
 from tests.support.pki import TestAuthority
 

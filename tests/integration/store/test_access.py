@@ -15,9 +15,7 @@ from akv.etcd import etcd_pb2 as pb
 from cryptography import x509
 
 from controlplane.base.security.credentials import CredentialFiles, write_file
-from controlplane.base.security.exporter_tls import (
-    write_exporter_credentials,
-)
+from controlplane.base.security.exporter_tls import write_exporter_credentials
 from controlplane.base.security.pki import Role, issue, load_key, to_pem, utc_now
 from controlplane.store import kv, pki_records
 from controlplane.store.access import (
