@@ -15,6 +15,7 @@ from tests.support.k8s.commands import TIMEOUT, Namespace, run
 from tests.support.k8s.node import NODES_HOME, Kubernetes
 from tests.support.k8s.release import CHART, TEST_ENGINE, Pod, Release, install, keeps_blocks
 from tests.support.k8s.runbook import Runbook
+from tests.support.k8s.storage import Storage
 
 DISK_GROUP = 6
 # Like the default profile of containerd 2, which is newer than the node's.
@@ -67,10 +68,7 @@ def test_helm_test_stores_and_reads_a_block(release: Release) -> None:
 
 
 def test_card_works_without_io_uring(release: Release) -> None:
-    stats = ("akv-softcard", "ctl", "--id=xdp0", "stats")
-    assert (
-        json.loads(release.namespace.kubectl("exec", "akv-storage-0", "--", *stats))["io_engine"] == "threads"
-    )
+    assert Storage(release.namespace).card_stats(0)["io_engine"] == "threads"
 
 
 def test_patched_deployment_shares_blocks_that_outlive_the_storage_pod(release: Release) -> None:
