@@ -106,6 +106,7 @@ function(akv_skip_optimisation source)
 endfunction()
 
 add_subdirectory(dataplane/core)
+add_subdirectory(softcard)
 if(AKV_PYTHON)
   set(programs akv-softcard akv-nvme)
   if(SKBUILD)

@@ -14,7 +14,7 @@ TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
 SECONDS_EACH = $(or $(SECONDS),60)
 PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
-CPP_DIRS := dataplane/core integration/core bench/loadgen tests/native tests/fuzz
+CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := controlplane clustercli integration dataplane bench tests tools
 DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
@@ -116,7 +116,7 @@ tidy: ## clang-tidy over the C++ sources
 	@tools/setup check
 	@cmake -S . -B build/tidy -G Ninja -Wno-dev --log-level=WARNING -DAKV_PYTHON=ON \
 	  -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python -DAKV_TESTS=ON -DAKV_UNITY=OFF >/dev/null
-	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|integration/core|bench/loadgen)/.*'
+	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|softcard|integration/core|bench/loadgen)/.*'
 
 fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 	@tools/setup check

@@ -1,6 +1,6 @@
-"""Enforce one-way #include dependencies between the folders of dataplane/core.
+"""Enforce one-way #include dependencies between the folders of dataplane/core and softcard.
 
-Usage: check_includes.py [CORE_DIR]
+Usage: check_includes.py [REPOSITORY]
 
 Prints one line per violation and exits with status 1 if there are any.
 """
@@ -40,12 +40,18 @@ def project_includes(text: str) -> Iterator[tuple[int, PurePosixPath]]:
             yield number, header
 
 
-def violations(core: Path) -> Iterator[str]:
+def source_files(repository: Path) -> Iterator[tuple[Path, str]]:
+    """Yield each C++ file with its folder, spelled as in an #include."""
+    core = repository / "dataplane/core"
+    for tree, include_root in ((core, core), (repository / "softcard", repository)):
+        for path in sorted(tree.rglob("*")):
+            if path.suffix in SUFFIXES:
+                yield path, path.parent.relative_to(include_root).as_posix()
+
+
+def violations(repository: Path) -> Iterator[str]:
     """Yield a message for each forbidden include and each source file in an unknown folder."""
-    for path in sorted(core.rglob("*")):
-        if path.suffix not in SUFFIXES:
-            continue
-        folder = path.parent.relative_to(core).as_posix()
+    for path, folder in source_files(repository):
         allowed = allowed_folders(folder)
         if not allowed:
             yield f"{path}: add {folder}/ to STACKS in tools/check_includes.py"
@@ -57,8 +63,8 @@ def violations(core: Path) -> Iterator[str]:
 
 
 def main() -> int:
-    """Check the directory given on the command line, or dataplane/core."""
-    default = Path(__file__).resolve().parent.parent / "dataplane/core"
+    """Check the repository given on the command line, or this one."""
+    default = Path(__file__).resolve().parent.parent
     found = list(violations(Path(sys.argv[1]) if len(sys.argv) > 1 else default))
     print("\n".join(found) if found else "C++ includes: no layering violations")
     return 1 if found else 0

@@ -20,7 +20,7 @@ from controlplane.server.errors import ServerError
 
 log = get_logger("drives")
 
-# Magic, capacity, serial and alignment of `Superblock` in dataplane/core/softcard/store/file_format.hpp.
+# Magic, capacity, serial and alignment of `Superblock` in softcard/store/file_format.hpp.
 # The card checks the other fields and the checksum.
 _SUPERBLOCK = struct.Struct("<8s16xQ12x20sI4x")
 _MAGIC = b"AKVCARD1"

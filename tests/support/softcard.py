@@ -22,7 +22,7 @@ def softcard_program() -> str:
     named = os.environ.get("AKV_SOFTCARD")
     installed = shutil.which("akv-softcard", path=str(Path(sys.executable).parent))
     built = sorted(
-        REPO_ROOT.glob("build/*/dataplane/core/softcard/akv-softcard"),
+        REPO_ROOT.glob("build/*/softcard/akv-softcard"),
         key=lambda path: path.stat().st_mtime,
         reverse=True,
     )

@@ -10,8 +10,9 @@ from tools.check_includes import STACKS, allowed_folders, violations
 
 def check_line(tree: Path, folder: str, line: str) -> list[str]:
     """Return the violations of a tree whose only file is in `folder` and contains `line`."""
-    (tree / folder).mkdir(parents=True)
-    (tree / folder / "x.cpp").write_text(f"#pragma once\n{line}\n")
+    directory = tree / folder if folder.startswith("softcard/") else tree / "dataplane/core" / folder
+    directory.mkdir(parents=True)
+    (directory / "x.cpp").write_text(f"#pragma once\n{line}\n")
     return list(violations(tree))
 
 
@@ -64,7 +65,7 @@ def test_reports_unknown_folder(tmp_path: Path, folder: str) -> None:
 
 
 def test_repository_has_no_violations() -> None:
-    assert list(violations(REPO_ROOT / "dataplane/core")) == []
+    assert list(violations(REPO_ROOT)) == []
 
 
 def test_only_programs_and_bindings_have_no_dependents() -> None:

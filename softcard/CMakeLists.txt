@@ -14,6 +14,9 @@ add_library(akv_softcard STATIC
             transport/address.cpp transport/receiver.cpp transport/transfers.cpp transport/tx_queue.cpp)
 target_link_libraries(akv_softcard PUBLIC akv_nvme akv_verbs nlohmann_json::nlohmann_json
                       PRIVATE PkgConfig::SODIUM PkgConfig::URING)
+# Its headers are included as "softcard/...".
+target_include_directories(akv_softcard PUBLIC ${PROJECT_SOURCE_DIR})
+akv_unity_build(akv_softcard 50)
 target_compile_definitions(akv_softcard PUBLIC AKV_VERSION="${PROJECT_VERSION}")
 
 add_executable(akv-softcard cli/main.cpp)
