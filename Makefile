@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadsc
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
 CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
-PY_DIRS := controlplane clustercli integration dataplane bench tests tools
+PY_DIRS := akvcli controlplane clustercli integration dataplane bench tests tools
 DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
   hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["*.json", "*.txt", "*.safetensors"])
 

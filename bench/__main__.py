@@ -32,7 +32,7 @@ from bench.suites import (
     transfer,
     vllm_ttft,
 )
-from controlplane.local import LocalClusterError
+from akvcli.local import LocalClusterError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "transfer": transfer.run,

@@ -7,9 +7,9 @@ import os
 import subprocess
 from pathlib import Path
 
-from controlplane.local import LocalCard, LocalCluster, LocalClusterError
-from controlplane.local.gateway import LocalGateway
-from controlplane.local.process import DEFAULT_TIMEOUT, Process, wait_until
+from akvcli.local import LocalCard, LocalCluster, LocalClusterError
+from akvcli.local.gateway import LocalGateway
+from akvcli.local.process import DEFAULT_TIMEOUT, Process, wait_until
 
 UNLIMITED = 1e10  # Bytes per second.
 

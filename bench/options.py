@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.replay.synthetic import load_prompts, load_workload
-from controlplane.replay.workload import Workload
+from akvcli.replay.synthetic import load_prompts, load_workload
+from akvcli.replay.workload import Workload
 
 _CONVERSATION_TRACE_REQUESTS = 12_031
 

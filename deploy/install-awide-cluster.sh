@@ -270,7 +270,7 @@ source_digest() {
   if [ -f "$1" ]; then
     cat "${distributions[@]}" | sha256sum
   else
-    (cd "$1" && find pyproject.toml CMakeLists.txt clustercli controlplane dataplane integration protos softcard tools/protogen.py -type f \
+    (cd "$1" && find pyproject.toml CMakeLists.txt akvcli clustercli controlplane dataplane integration protos softcard tools/protogen.py -type f \
       -not -name '*.pyc' -not -name '*.so' -not -path 'integration/build/*' -not -path '*.egg-info/*' \
       -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
   fi

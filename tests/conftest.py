@@ -54,7 +54,7 @@ _VLLM = "tests/engines/vllm/"
 _DEPLOYMENTS = f"{_VLLM}test_deployments"
 # Emulated engines fork from one process, which imports vLLM once.
 _EMULATED = "tests/engines/emulated/"
-_LONGEST = (_FAULTS, _VLLM, _EMULATED, "tests/e2e/deploy/", "tests/e2e/apps/")
+_LONGEST = (_FAULTS, _VLLM, _EMULATED, "tests/e2e/deploy/", "tests/e2e/akvcli/")
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types

@@ -40,7 +40,7 @@ from bench.failures.workload import (
     select_evenly,
 )
 from bench.results import BenchmarkError, require
-from controlplane.local.process import WaitTimeoutError
+from akvcli.local.process import WaitTimeoutError
 
 _BASELINE_ATTEMPTS = 3
 _PASS_SECONDS = 5.0

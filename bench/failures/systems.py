@@ -21,8 +21,8 @@ from bench.peers.install import Installation, run_command
 from bench.peers.systems import HOST, is_listening, wait_for_port
 from bench.results import REPO_ROOT, BenchmarkError, require
 from bench.vllm.server import ENGINE_PYTHON
-from controlplane.local import LocalCluster
-from controlplane.local.process import Process, find_program, free_port, wait_until
+from akvcli.local import LocalCluster
+from akvcli.local.process import Process, find_program, free_port, wait_until
 
 _PASS_TIMEOUT = 300.0
 _HTTP_TIMEOUT = 30.0

@@ -13,7 +13,7 @@ from bench.overload.models import MODELS
 from bench.overload.sweep import Sweep, run_sweep
 from bench.overload.testbed import LOG_DIR, start_emulator
 from bench.results import BenchmarkError, Result
-from controlplane.local import LocalClusterError
+from akvcli.local import LocalClusterError
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -13,8 +13,8 @@ from typing import Any
 
 from bench.peers.install import install
 from bench.results import REPO_ROOT, BenchmarkError, require
-from controlplane.local import LocalCluster
-from controlplane.local.process import Process, find_program, free_port, wait_until
+from akvcli.local import LocalCluster
+from akvcli.local.process import Process, find_program, free_port, wait_until
 
 HOST = "127.0.0.1"
 BASELINE = "raw-socket"

@@ -33,8 +33,8 @@ from controlplane.gateway.control import MIN_READ_INTERVAL
 from controlplane.gateway.members import MemberSource
 from controlplane.gateway.reader import ClusterReader
 from controlplane.gateway.reporter import GatewayReporter
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.process import wait_until
+from akvcli.local.cluster import LocalCluster
+from akvcli.local.process import wait_until
 from controlplane.model.cards import Health
 from controlplane.model.debounce import PollLimits
 from controlplane.model.plan import GatewayPlan

@@ -16,7 +16,7 @@ from akv_client import Client, Status
 from bench.measure import cpu_seconds, shuffled
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from dataplane._native import BACKENDS
 
 _BATCH = 32

@@ -14,7 +14,7 @@ from akv_client import Client, Status
 from bench.measure import cpu_seconds, format_size, shuffled
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 _NAMESPACES = {"authenticated": {"encrypt": False}, "encrypted": {"encrypt": True}}
 _BATCH = 32

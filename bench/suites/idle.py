@@ -7,7 +7,7 @@ import time
 from bench.measure import cpu_seconds
 from bench.options import Options
 from bench.results import Result
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 # The control process polls the dataplane less often once nothing has changed for this long.
 _SETTLE_SECONDS = 12.0

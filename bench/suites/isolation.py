@@ -15,7 +15,7 @@ from akv_client import Client, Status
 from bench.measure import percentile
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCard, LocalCluster, LocalGateway
+from akvcli.local import LocalCard, LocalCluster, LocalGateway
 
 PROBES_PER_SECOND = 1000
 _BLOCK_BYTES = 64 << 10

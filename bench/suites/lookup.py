@@ -13,7 +13,7 @@ from akv_client import Client
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 _KEYS = 2048
 _STORED_KEYS = {"all stored": _KEYS, "half stored": _KEYS // 2, "none stored": 0}

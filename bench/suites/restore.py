@@ -15,7 +15,7 @@ from akv_client.connector.store import BlockStore
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 _BLOCK_BYTES = 2 << 20
 _BLOCK_TOKENS = 16

@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCluster
-from controlplane.local.process import python_module
-from controlplane.replay.replayer import Prompt, Replayer, unlimited_cache_hits
-from controlplane.replay.synthetic_agents import generate_agents
-from controlplane.replay.trace import BLOCK_TOKENS, block_key
-from controlplane.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
+from akvcli.local import LocalCluster
+from akvcli.local.process import python_module
+from akvcli.replay.replayer import Prompt, Replayer, unlimited_cache_hits
+from akvcli.replay.synthetic_agents import generate_agents
+from akvcli.replay.trace import BLOCK_TOKENS, block_key
+from akvcli.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 
 _HOSTS = 3
 _BLOCK_BYTES = 256

@@ -17,7 +17,7 @@ from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.aiperf import WHEELS, LoadGenerator, Report, Workload
 from bench.vllm.server import SMOLLM2, VllmServer, connector_config, fs_tier_config
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 TTFT, THROUGHPUT, HITS = "TTFT, ms", "throughput", "hits, % of prompt tokens"
 REQUEST_RATE = "requests/s"

@@ -6,8 +6,8 @@ import statistics
 
 from bench.options import Options
 from bench.results import Result, require
-from controlplane.local import LocalCluster
-from controlplane.replay.replayer import Replayer, unlimited_cache_hits
+from akvcli.local import LocalCluster
+from akvcli.replay.replayer import Replayer, unlimited_cache_hits
 
 _CARDS = 4
 _BLOCK_BYTES = 4096

@@ -18,7 +18,7 @@ from rich.progress import MofNCompleteColumn, Progress
 from bench.peers.install import run_command
 from bench.results import REPO_ROOT, require
 from bench.vllm.server import HOST, VllmServer, server_port
-from controlplane.local.process import Process, wait_until
+from akvcli.local.process import Process, wait_until
 
 WHEELS = ("aiperf==0.13.0", "vllm-router==0.1.17")
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
-from controlplane.local import LocalCluster, LocalClusterError
+from akvcli.local import LocalCluster, LocalClusterError
 
 _LOG_DIR = Path("build/engines/demo")
 _VERIFY_TIMEOUT = 1800
@@ -50,7 +50,7 @@ class _Demo:
         """Run `akv verify` as a user would, with prompts that a CPU computes in seconds."""
         arguments = ["verify", self._engine.url, "--max-context", "4096"]
         print("\n$ akv", *arguments, flush=True)
-        command = [sys.executable, "-m", "controlplane.apps.akv", *arguments]
+        command = [sys.executable, "-m", "akvcli", *arguments]
         if subprocess.run(command, check=False, timeout=_VERIFY_TIMEOUT).returncode:
             self.failed_steps.append("akv verify")
 

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from controlplane.local.process import LocalClusterError, Process, free_port, wait_until
+from akvcli.local.process import LocalClusterError, Process, free_port, wait_until
 
 _REPO_ROOT = Path(__file__).resolve().parents[2]
 ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"

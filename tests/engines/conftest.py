@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.engine_process import engine_command
 from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed
 

@@ -15,7 +15,7 @@ import psutil
 import pytest
 import structlog
 
-from controlplane.apps.akv.cli import main
+from akvcli.commands.cli import main
 from tests.support.procs import Program, python_environment, python_module
 
 START_TIMEOUT = 180.0
@@ -57,7 +57,7 @@ def run_verify(*arguments: object) -> tuple[set[str], dict[str, str]]:
 
 
 def start_akv(*arguments: object, **environment: str) -> Program:
-    command = python_module("controlplane.apps.akv", *map(str, arguments))
+    command = python_module("akvcli", *map(str, arguments))
     return Program(command, name="akv", env=python_environment(environment))
 
 

@@ -18,7 +18,7 @@ import structlog
 import typer
 
 from clustercli.main import main
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, python_module
 

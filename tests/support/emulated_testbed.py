@@ -13,7 +13,7 @@ from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import Layout
 from bench.vllm.server import connector_config
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import Any, Self
 import psutil
 
 from bench.vllm.server import ENGINE_PYTHON, server_port
-from controlplane.local.process import Process, wait_until
+from akvcli.local.process import Process, wait_until
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.paths import REPO_ROOT
 

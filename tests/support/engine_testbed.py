@@ -14,7 +14,7 @@ from akv.v1.cache_pb2 import EngineAnnouncement
 
 from bench.vllm.server import Completion
 from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
-from controlplane.local import LocalCard, LocalCluster
+from akvcli.local import LocalCard, LocalCluster
 
 GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.

@@ -1,4 +1,4 @@
-"""The process harness of `controlplane.local`, extended with access to a child's log lines and events."""
+"""The process harness of `akvcli.local`, extended with access to a child's log lines and events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
-from controlplane.local.process import DEFAULT_TIMEOUT, Process, python_module, suspend, wait_until
+from akvcli.local.process import DEFAULT_TIMEOUT, Process, python_module, suspend, wait_until
 from tests.support.paths import REPO_ROOT
 
 __all__ = [

@@ -10,13 +10,13 @@ from typing import Any
 from uuid import uuid4
 
 from bench.vllm.server import Completion, VllmServer, connector_config
-from controlplane.local import LocalCard, LocalCluster
-from controlplane.local.process import WaitTimeoutError
-from controlplane.replay.workload import Request
-from controlplane.sizing.catalog import parse_model
-from controlplane.sizing.config_file import read_files
-from controlplane.sizing.curve import UNLIMITED, compute_curve
-from controlplane.sizing.layout import Engine, plan_layout
+from akvcli.local import LocalCard, LocalCluster
+from akvcli.local.process import WaitTimeoutError
+from akvcli.replay.workload import Request
+from akvcli.sizing.catalog import parse_model
+from akvcli.sizing.config_file import read_files
+from akvcli.sizing.curve import UNLIMITED, compute_curve
+from akvcli.sizing.layout import Engine, plan_layout
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
 
 BLOCK = 32

@@ -13,7 +13,7 @@ import psutil
 
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.server import ENGINE_PYTHON, HOST
-from controlplane.local.process import Process, wait_until
+from akvcli.local.process import Process, wait_until
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine

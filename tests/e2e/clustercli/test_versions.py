@@ -4,7 +4,7 @@ import pytest
 from akv_client import connect
 from akv_client._protocol import handshake
 
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.cli import cli
 from tests.support.procs import wait_until
 

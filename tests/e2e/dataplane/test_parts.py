@@ -18,7 +18,7 @@ from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
 from bench.chats import BLOCK_TOKENS, generate_chats
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 Prompt = list[bytes]
 

@@ -11,8 +11,8 @@ import pytest
 from akv_client import Client, Status
 
 from bench.chats import generate_chats
-from controlplane.local import LocalCluster
-from controlplane.replay.synthetic import load_prompts
+from akvcli.local import LocalCluster
+from akvcli.replay.synthetic import load_prompts
 from tests.support.traces import each_trace
 
 Prompt = list[bytes]

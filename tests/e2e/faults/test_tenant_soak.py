@@ -15,9 +15,9 @@ import psutil
 import pytest
 from akv_client import Client, Status
 
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.process import Process
-from controlplane.replay.replayer import block_value
+from akvcli.local.cluster import LocalCluster
+from akvcli.local.process import Process
+from akvcli.replay.replayer import block_value
 
 KILLS = int(os.environ.get("AKV_TENANT_KILLS", "9"))
 SEED = int(os.environ.get("AKV_FAULT_SEED", "1"))

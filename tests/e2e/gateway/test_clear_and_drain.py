@@ -13,7 +13,7 @@ import pytest
 from akv.v1 import cache_pb2, cache_pb2_grpc
 from akv_client import Client, Status
 
-from controlplane.local.cluster import LocalCluster
+from akvcli.local.cluster import LocalCluster
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import cli, query
 from tests.support.clock import SkewedClock

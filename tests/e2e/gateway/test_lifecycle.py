@@ -15,9 +15,9 @@ import pytest
 import yaml
 from akv_client import Status
 
-from controlplane.local import LocalCluster
-from controlplane.local.gateway import LocalGateway
-from controlplane.local.process import suspend
+from akvcli.local import LocalCluster
+from akvcli.local.gateway import LocalGateway
+from akvcli.local.process import suspend
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, store_blocks
 from tests.support.dataplane import Dataplane, TestCard

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from akv_client import Client
 
-from controlplane.local.card import LocalCard
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.gateway import LocalGateway
-from controlplane.replay.replayer import Replayer
-from controlplane.replay.traffic import Traffic
+from akvcli.local.card import LocalCard
+from akvcli.local.cluster import LocalCluster
+from akvcli.local.gateway import LocalGateway
+from akvcli.replay.replayer import Replayer
+from akvcli.replay.traffic import Traffic
 from dataplane._native import BACKENDS
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import cli, query

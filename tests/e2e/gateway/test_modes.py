@@ -16,7 +16,7 @@ import akv_client
 import yaml
 
 from controlplane.base.security.pki import Role, create_authority, utc_now
-from controlplane.local.gateway import GatewayMonitor
+from akvcli.local.gateway import GatewayMonitor
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.cli import run_cli

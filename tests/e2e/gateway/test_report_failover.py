@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from controlplane.local.cluster import LocalCluster
-from controlplane.local.host import LocalHost
+from akvcli.local.cluster import LocalCluster
+from akvcli.local.host import LocalHost
 from tests.support.cli import run_cli
 from tests.support.procs import wait_until
 

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import akv_client
 import yaml
 
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks

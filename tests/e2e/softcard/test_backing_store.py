@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.server.drives import choose_drives
-from controlplane.server.errors import ServerError
+from akvcli.server.drives import choose_drives
+from akvcli.server.errors import ServerError
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host

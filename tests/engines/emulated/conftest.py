@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from bench.vllm.emulated.client import Emulator
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.engine_testbed import GATEWAY_SETTINGS
 

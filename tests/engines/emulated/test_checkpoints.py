@@ -8,10 +8,10 @@ import pytest
 
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, LAYOUTS, RECURRENT, WINDOW
-from controlplane.replay.workload import Request
-from controlplane.sizing.catalog import parse_model
-from controlplane.sizing.curve import UNLIMITED, compute_curve
-from controlplane.sizing.layout import Engine, plan_layout
+from akvcli.replay.workload import Request
+from akvcli.sizing.catalog import parse_model
+from akvcli.sizing.curve import UNLIMITED, compute_curve
+from akvcli.sizing.layout import Engine, plan_layout
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
 
 both_paths = pytest.mark.parametrize("path", IO_PATHS)

@@ -11,7 +11,7 @@ import pytest
 
 from bench.vllm.emulated.layouts import LAYOUTS
 from bench.vllm.emulated.results import WrongKvError
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 from tests.support.emulated_history import MAX_TOKENS, History, Scenario
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed
 

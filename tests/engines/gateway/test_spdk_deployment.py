@@ -12,7 +12,7 @@ import yaml
 
 from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
 from controlplane.base.security.credentials import CredentialFiles
-from controlplane.local.gateway import LocalGateway
+from akvcli.local.gateway import LocalGateway
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cluster_hosts import ClusterHost, cards_of, cli_json, cluster_hosts, get_cluster, join_all

@@ -10,7 +10,7 @@ from xmlrpc.client import Fault
 import pytest
 
 from bench.vllm.server import server_port
-from controlplane.local.process import wait_until
+from akvcli.local.process import wait_until
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.sglang_server import BACKEND

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from bench.vllm.server import VllmServer
-from controlplane.replay.workload import Request
+from akvcli.replay.workload import Request
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics
 

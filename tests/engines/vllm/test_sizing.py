@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from controlplane.sizing.config_file import read_files
-from controlplane.sizing.footprint import AUTO, derive_footprint
-from controlplane.sizing.layout import Engine
+from akvcli.sizing.config_file import read_files
+from akvcli.sizing.footprint import AUTO, derive_footprint
+from akvcli.sizing.layout import Engine
 from tests.support.engine_process import engine_command
 from tests.support.model_configs import CONFIGS, FP8_DECLARATIONS, write_model
 

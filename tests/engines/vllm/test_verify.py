@@ -8,7 +8,7 @@ import pytest
 from akv_client.offload.probe import ProbeSalt
 
 from bench.vllm.server import VllmServer
-from controlplane.apps.akv import verify
+from akvcli.commands import verify
 from tests.support.akv_command import run_akv, run_verify
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from akv.v1 import agent_pb2, plan_pb2
 
-from controlplane.local.process import find_program
+from akvcli.local.process import find_program
 from tests.support.agent_leader import run_leader
 from tests.support.agents import agent, write_config
 from tests.support.softcard import Card

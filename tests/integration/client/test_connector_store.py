@@ -16,7 +16,7 @@ from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 from akv_client.request import Request
 
-from controlplane.local import LocalCluster
+from akvcli.local import LocalCluster
 
 SIZE = 4096
 NO_DEADLINE = math.inf

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from controlplane.local.gateway import GatewayMonitor
+from akvcli.local.gateway import GatewayMonitor
 from tests.hosts import NetHost
 from tests.support.clock import SkewedClock
 from tests.support.netns_cluster.host import running, wait_for

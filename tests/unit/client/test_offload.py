@@ -11,7 +11,7 @@ from akv_client.offload.flush import Flush, StoreSource, plan_flush
 from akv_client.offload.memory import host_memory
 from akv_client.offload.options import OffloadOptions, parse_options
 
-from controlplane.sizing.layout import Engine
+from akvcli.sizing.layout import Engine
 
 HYBRID = Geometry({0: Group(32), 1: Group(32, trailing_chunks=4)}, hash_tokens=32)
 

@@ -11,7 +11,7 @@ from akv_client.connector.adapters import AdapterFingerprints
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.sources import LARGE_FILE_BYTES, Sources
 
-from controlplane.local.process import wait_until
+from akvcli.local.process import wait_until
 
 LOGGER = logging.getLogger(__name__)
 LARGE = "0" * LARGE_FILE_BYTES

@@ -12,7 +12,7 @@ from grpc_health.v1 import health_pb2
 
 from tests.support.paths import REPO_ROOT
 
-PRODUCT = ("clustercli", "controlplane", "dataplane", "integration")
+PRODUCT = ("akvcli", "clustercli", "controlplane", "dataplane", "integration")
 MODULES = (agent_pb2, cluster_pb2, dataplane_pb2, etcd_pb2, fleet_pb2, health_pb2, pki_pb2, recovery_pb2)
 METHODS = [
     method

@@ -47,7 +47,9 @@ def violations(importer: str, imported: str) -> list[str]:
         ("akv_client.client", "dataplane._native"),
         ("akv_client.client", "akv.v1.plan_pb2"),
         ("clustercli.main", "controlplane.store.client"),
-        ("controlplane.apps.akv", "bench.suites"),
+        ("akvcli.commands.demo", "bench.suites"),
+        ("controlplane.apps.awide_cluster", "akv_client.client"),
+        ("controlplane.apps.awide_cluster", "akvcli.local.process"),
     ],
 )
 def test_forbidden_import_is_reported(importer: str, imported: str) -> None:

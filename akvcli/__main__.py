@@ -1,0 +1,5 @@
+"""Runs the `akv` command with `python -m`."""
+
+from akvcli import main
+
+main()

@@ -1,0 +1,160 @@
+"""Check that running vLLM servers restore prompts from the cards, correctly and faster than prefill."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+
+import rich.progress
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from controlplane.base.version import program_version
+from akvcli.verify.evidence import Case, Evidence, Run
+from akvcli.verify.measure import Options, Progress, measure
+from akvcli.verify.outputs import distance
+from akvcli.verify.server import API_KEY_VARIABLE, RequestError, base_url
+from akvcli.verify.verdicts import Status, Verdict, judge
+
+_EXIT_FAILED = 1
+_EXIT_INCONCLUSIVE = 3
+_MAX_WIDTH = 110
+_STYLES = {Status.PASSED: "green", Status.FAILED: "bold red", Status.NOT_CHECKED: "yellow"}
+
+
+def run(options: argparse.Namespace) -> int:
+    api_key = os.environ.get(API_KEY_VARIABLE, "").strip()
+    settings = Options(options.stress, options.max_context, options.timeout, api_key)
+    try:
+        urls = list(dict.fromkeys(map(base_url, options.urls)))
+        with _show_progress() as progress:
+            evidence = _measure_until_interrupted(urls, settings, progress)
+    except (RequestError, ValueError, KeyboardInterrupt) as error:
+        if options.json:
+            nothing = Evidence([], error=str(error), interrupted=isinstance(error, KeyboardInterrupt))
+            print(json.dumps(_report(nothing, {}), indent=2))
+        raise
+    verdicts = judge(evidence)
+    if options.json:
+        print(json.dumps(_report(evidence, verdicts), indent=2))
+    else:
+        _print(urls, evidence, verdicts)
+    if evidence.interrupted:
+        raise KeyboardInterrupt
+    statuses = {verdict.status for verdict in verdicts.values() if verdict.applies}
+    if Status.FAILED in statuses:
+        return _EXIT_FAILED
+    return _EXIT_INCONCLUSIVE if Status.NOT_CHECKED in statuses else 0
+
+
+def _measure_until_interrupted(urls: Sequence[str], settings: Options, progress: Progress) -> Evidence:
+    """Cancel on a signal: a KeyboardInterrupt inside the event loop can leave a task waiting for ever."""
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        task = loop.create_task(measure(urls, settings, progress))
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, task.cancel)
+        try:
+            return loop.run_until_complete(task)
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
+
+
+@contextmanager
+def _show_progress() -> Iterator[Progress]:
+    """Draw a bar on standard error, or print a line for each activity if that is not a terminal."""
+    console = Console(stderr=True, markup=False, highlight=False)
+    columns = (
+        rich.progress.BarColumn(),
+        rich.progress.TimeElapsedColumn(),
+        rich.progress.TextColumn("{task.description}", markup=False),
+    )
+    with rich.progress.Progress(
+        *columns, console=console, transient=True, disable=not console.is_terminal
+    ) as bar:
+        task = bar.add_task("", total=100)
+
+        def update(activity: str, done: float) -> None:
+            if not console.is_terminal and activity != bar.tasks[0].description:
+                console.print(activity)
+            bar.update(task, description=activity, completed=99 * done)  # At 100, the clock would stop.
+
+        yield update
+
+
+def _print(urls: Sequence[str], evidence: Evidence, verdicts: Mapping[str, Verdict]) -> None:
+    console = Console(markup=False, highlight=False, emoji=False)
+    for url, replica in zip(urls, evidence.replicas, strict=True):
+        console.print(f"{replica.name}: {replica.model} at {url}", soft_wrap=True)
+    if evidence.cases:
+        console.print("", _times(evidence.cases))
+    checks = Table.grid(padding=(0, 2))
+    checks.add_column(style="bold", no_wrap=True)
+    checks.add_column(no_wrap=True)
+    checks.add_column(overflow="fold")
+    for name, verdict in verdicts.items():
+        checks.add_row(name, Text(verdict.status, _STYLES[verdict.status]), verdict.detail)
+        if verdict.cause:
+            checks.add_row("", "", f"Likely cause: {verdict.cause}")
+    console.print("", checks, width=min(console.width, _MAX_WIDTH))
+
+
+def _times(cases: Sequence[Case]) -> Table:
+    table = Table("", box=None, pad_edge=False)
+    for heading in ("prompt tokens", "from the cards", "prefill", "restore"):
+        table.add_column(heading, justify="right")
+    for case in cases:
+        from_cards = max((run.report.sources.cards for run in case.loaded), default=0)
+        restore = "-" if case.restore_seconds is None else f"{case.restore_seconds:.3f} s"
+        table.add_row(
+            case.server, f"{case.tokens:,}", f"{from_cards:,}", f"{case.prefill_seconds:.3f} s", restore
+        )
+    return table
+
+
+def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, object]:
+    """Describe the test without addresses, keys, salts or the names of namespaces."""
+    return {
+        "version": program_version("akv"),
+        "error": "interrupted" if evidence.interrupted else evidence.error,
+        "checks": {name: asdict(verdict) for name, verdict in verdicts.items()},
+        "servers": [
+            {
+                "name": replica.name,
+                "model": replica.model.rstrip("/").rpartition("/")[2],  # It may be a private path.
+                "engine": asdict(replica.report.engine) if replica.report else None,
+            }
+            for replica in evidence.replicas
+        ],
+        "prompts": [_describe_case(case) for case in evidence.cases],
+        "stress_prompts": [_describe_case(case) for case in evidence.stress or ()],
+    }
+
+
+def _describe_case(case: Case) -> dict[str, object]:
+    def describe(run: Run) -> dict[str, object]:
+        return {
+            "seconds": round(run.seconds, 4),
+            "cached_tokens": asdict(run.report.sources),
+            "load_failed": run.report.load_failed,
+            "distance_from_cold": round(distance(run, case.computed[0]), 6),
+        }
+
+    return {
+        "server": case.server,
+        "peer": case.peer,
+        "tokens": case.tokens,
+        "prefill_seconds": case.prefill_seconds,
+        "restore_seconds": case.restore_seconds,
+        "references": list(map(describe, case.references)),
+        "restored": list(map(describe, case.restored)),
+        "restored_from_peer": list(map(describe, case.shared)),
+        "decoy": describe(case.decoy) if case.decoy else None,
+    }

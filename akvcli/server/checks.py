@@ -1,0 +1,112 @@
+"""The alarms and the `doctor` checks of one server."""
+
+from __future__ import annotations
+
+import asyncio
+import grp
+import stat
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from controlplane.base.units import format_bytes
+from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
+from controlplane.cluster.status.alarms import gateway_alarms, gateway_version_alarms
+from controlplane.model.alarms import Alarm
+from akvcli.server.card import Card
+from akvcli.server.child import Child
+from akvcli.server.gateway import Gateway
+from akvcli.server.server import Server
+
+# Engines rarely store smaller values.
+_SMALL_BLOCK_BYTES = 256 << 10
+
+
+def list_alarms(server: Server, gateway: Gateway, problems: Mapping[Child, str]) -> list[Alarm]:
+    """Return the standing alarms, given the result of `Server.problems`."""
+    alarms = []
+    for child, reason in problems.items():
+        if isinstance(child, Card):
+            alarms.append(Alarm("warning", "card-sick", child.serial, reason, _card_remedy(server)))
+        else:
+            alarms.append(Alarm("critical", "gateway-down", child.name, reason, _log_remedy(server)))
+    summary = gateway.reports.summary(time.monotonic(), cards_only=True)
+    faults = {serial: dict(entry.gateways) for serial, entry in summary.card_faults.items()}
+    alarms += gateway_alarms((card.serial for card in server.cards if card not in problems), faults)
+    alarms += gateway_version_alarms(summary)
+    alarms += server.wear.alarms((card.serial for card in server.cards), time.time())
+    return sorted(alarms)
+
+
+async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
+    problems = await server.problems()
+    findings = []
+    for process in gateway.processes:
+        if process in problems:
+            findings.append(failed(process.name, problems[process], _log_remedy(server)))
+        else:
+            findings.append(ok(process.name, f"running{_restart_note(process)}"))
+    status = None if gateway.dataplane in problems else await gateway.status()
+    errors = {card.serial: card.metrics["errors_total"] for card in status.cards} if status else {}
+    findings += await asyncio.gather(
+        *(_check_card(server, card, problems.get(card), errors.get(card.serial, 0)) for card in server.cards)
+    )
+    for alarm in server.wear.alarms((card.serial for card in server.cards), time.time()):
+        findings.append(warning(alarm.name, f"{alarm.subject}: {alarm.text}", alarm.remedy))
+    findings.append(_check_index(server))
+    findings.append(check_socket(Path(gateway.config.client_socket)))
+    return findings
+
+
+def check_socket(path: Path) -> Finding:
+    """Tell who can connect to the gateway's socket."""
+    try:
+        gid = path.stat().st_gid
+    except OSError as error:
+        return failed("socket", f"{path}: {error.strerror}", "restart akv serve")
+    for directory in path.parents:
+        status = directory.stat()
+        if not status.st_mode & (stat.S_IXGRP if status.st_gid == gid else stat.S_IXOTH):
+            return ok("socket", f"{path} (closed to other users by {directory}; see --dir)")
+    try:
+        group = f"{grp.getgrgid(gid).gr_name}, gid {gid}"
+    except KeyError:
+        group = str(gid)
+    return ok("socket", f"{path} (open to the group {group})")
+
+
+async def _check_card(server: Server, card: Card, problem: str | None, errors: int) -> Finding:
+    if problem is not None:
+        return failed(card.name, problem, _card_remedy(server))
+    stats = await card.stats()
+    if stats is None:
+        return failed(card.name, f"the card on {card.path} does not answer", _card_remedy(server))
+    text = f"{format_bytes(card.drive.label.capacity)} on {card.path}{_restart_note(card)}"
+    if errors:
+        failures = f"{errors:,} of its commands have failed since the gateway started"
+        return warning(card.name, f"{text}; {failures}", _card_remedy(server))
+    if stats["io_engine"] != "io_uring":
+        remedy = "allow io_uring for the drive's full speed (docs/deploy/storage-server.md)"
+        return warning(card.name, f"{text}; it uses blocking I/O", remedy)
+    return ok(card.name, text)
+
+
+def _check_index(server: Server) -> Finding:
+    memory = format_bytes(server.machine.memory)
+    smallest = format_bytes(server.budget.bytes_per_key)
+    text = f"with {memory} of memory, blocks of {smallest} or more can fill the drives"
+    if server.budget.bytes_per_key > _SMALL_BLOCK_BYTES:
+        return warning("index-memory", text, "raise the memory limit, or smaller blocks are evicted early")
+    return ok("index-memory", text)
+
+
+def _restart_note(child: Child) -> str:
+    return f"; restarted after: {child.last_failure}" if child.last_failure else ""
+
+
+def _log_remedy(server: Server) -> str:
+    return f"see {server.paths.log_file}"
+
+
+def _card_remedy(server: Server) -> str:
+    return f"{_log_remedy(server)}; to replace the drive, give akv serve or the installer the new list"

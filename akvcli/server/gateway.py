@@ -1,0 +1,104 @@
+"""The two processes of the server's gateway, and the reports that a cluster's leader would keep about it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from pathlib import Path
+
+import aiohttp
+import yaml
+from akv.v1 import dataplane_pb2
+
+from controlplane.base.config.gateway import load_gateway_config
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import RequestError
+from controlplane.base.tasks import until_first
+from controlplane.cluster.api.report_table import ReportTable
+from controlplane.gateway.control import plan_for_devices
+from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
+from controlplane.gateway.reporter import GatewayReporter
+from akvcli.local.process import python_module
+from akvcli.server.child import Child, Output
+
+log = get_logger("server")
+
+_POLL_SECONDS = 2.0
+# Two probes and a status call must fit into clustercli's deadline.
+_PROBE_SECONDS = 3.0
+_STARTUP_SECONDS = 120.0
+_NO_CERTIFICATE = "-"
+
+
+class GatewayProcess(Child):
+    """Runs a Python module, and replaces it when `/livez` at the address `probes` stops passing."""
+
+    def __init__(self, name: str, module: str, config_file: Path, probes: str | None, output: Output) -> None:
+        super().__init__(name, output)
+        self._command = python_module(module, "--config", config_file)
+        self._probes = probes
+
+    async def is_live(self) -> bool:
+        if self._probes is None or not self.running:
+            return self.running
+        timeout = aiohttp.ClientTimeout(_PROBE_SECONDS)
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with aiohttp.request("GET", f"http://{self._probes}/livez", timeout=timeout) as response:
+                return response.status == HTTPStatus.OK
+        return False
+
+    async def _run_once(self) -> str:
+        return await until_first(self._execute(self._command), self._wait_hung(_STARTUP_SECONDS))
+
+
+class Gateway:
+    """Writes `settings` to `config_file`. `AKV_CONFIG_*` variables override them, also in `config`.
+
+    Raises:
+        ConfigError: The resulting settings are invalid.
+    """
+
+    def __init__(self, config_file: Path, settings: Mapping[str, object], output: Output) -> None:
+        header = "# Rewritten by every `akv serve`. Override a key with the variable AKV_CONFIG_<KEY>.\n"
+        write_atomically(config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
+        self.config = config = load_gateway_config(config_file)
+        self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
+        self.dataplane = GatewayProcess(
+            "akv-dataplane", "dataplane.main", config_file, config.dataplane_probes, output
+        )
+        self.processes = [
+            self.dataplane,
+            GatewayProcess(
+                "akv-gateway", "controlplane.apps.akv_gateway", config_file, config.metrics, output
+            ),
+        ]
+        self.reports = ReportTable(time.monotonic())
+        self._client = DataplaneClient(config.dataplane_socket)
+
+    async def close(self) -> None:
+        await self._client.close()
+
+    async def status(self) -> dataplane_pb2.GetStatusResponse | None:
+        """Return the dataplane's status, or None if it does not answer."""
+        try:
+            return await self._client.get_status()
+        except DataplaneError:
+            return None
+
+    async def collect_reports(self) -> None:
+        """Fill `reports` until cancelled."""
+        reporter = GatewayReporter()
+        while True:
+            status = await self.status()
+            if status is not None and status.plan_sequence:
+                reporter.update(status, self.plan)
+                try:
+                    self.reports.add(_NO_CERTIFICATE, reporter.next_report(), time.monotonic())
+                except RequestError as error:
+                    log.warning("Gateway report refused", error=str(error))
+                reporter.acknowledge()
+            await asyncio.sleep(_POLL_SECONDS)

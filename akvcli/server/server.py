@@ -1,0 +1,196 @@
+"""Configures the cards and the gateway of one server, and tells which of them work."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import pwd
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from akv.v1 import cluster_pb2 as pb
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
+from controlplane.base.files import write_atomically
+from controlplane.base.identify import CardIdentifier
+from controlplane.base.nvme import DEFAULT_DWPD, CardPath
+from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.cluster.cards.usage import read_usage
+from controlplane.cluster.cards.wear import WearMonitor
+from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
+from controlplane.model.alarms import DRIVE_FAILED
+from akvcli.server.budget import plan_budget, this_machine
+from akvcli.server.card import Card
+from akvcli.server.child import Child, Output
+from akvcli.server.drives import Drive
+from akvcli.server.gateway import Gateway
+
+_FIRST_CARD_PORT = 4420
+_METRICS_PORT = 9557
+_PROBES_PORT = 9558
+
+
+@dataclass(frozen=True, slots=True)
+class ServerOptions:
+    """The choices that the machine cannot make.
+
+    Attributes:
+        group: The gid that may use the sockets.
+        card_user: The cards' account, if it differs from this process's.
+        cluster_address: If set, the cards serve a cluster at this address, and no gateway runs.
+        secret_file: The cards' DH-HMAC-CHAP secret. Without one, the server makes its own.
+        dwpd: Drive writes per day that the drives are rated for.
+    """
+
+    paths: ServerPaths
+    group: int
+    card_user: pwd.struct_passwd | None = None
+    cluster_address: str | None = None
+    secret_file: Path | None = None
+    dwpd: float = DEFAULT_DWPD
+
+
+class Server:
+    """Writes the configuration and starts nothing. The caller must hold the state directory's lock."""
+
+    def __init__(self, drives: Sequence[Drive], options: ServerOptions, output: Output) -> None:
+        self.options = options
+        self.paths = options.paths
+        self.machine = this_machine()
+        capacities = [drive.label.capacity for drive in drives]
+        self.budget = plan_budget(self.machine, capacities, gateway=options.cluster_address is None)
+        self.secret_file = options.secret_file or self._create_secret()
+        self._prepare_card_records()
+        self.cards = [self._card(number, drive, output) for number, drive in enumerate(drives)]
+        self.wear = WearMonitor(self.paths.state)
+        self._usage_lock = asyncio.Lock()
+        self.gateway: Gateway | None = None
+        if options.cluster_address is None:
+            self.gateway = Gateway(
+                self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(), output
+            )
+
+    async def problems(self) -> dict[Child, str]:
+        """Return the processes that do not serve now, each with the reason."""
+        problems = await self._card_problems()
+        if self.gateway is None:
+            return problems
+        for process in self.gateway.processes:
+            if not await process.is_live():
+                problems[process] = _stop_reason(process) or "it does not answer"
+        status = await self.gateway.status()
+        if status is None:
+            problems.setdefault(self.gateway.dataplane, "it does not answer")
+            return problems
+        states = {card.serial: card for card in status.cards}
+        for card in self.cards:
+            state = states.get(card.serial)
+            if state is None or not state.active:
+                fault = state.fault if state is not None and state.fault else "not connected"
+                problems.setdefault(card, f"the gateway cannot use it ({fault})")
+        return problems
+
+    async def usage(self) -> list[pb.CardUsage]:
+        """Read each card's fill, eviction age and wear."""
+        async with self._usage_lock:
+            return await asyncio.gather(*map(self._card_usage, self.cards))
+
+    async def _card_usage(self, card: Card) -> pb.CardUsage:
+        identifier = CardIdentifier(dhchap_secret_file=self.secret_file)
+        path = CardPath("tcp", card.endpoint.host, str(card.endpoint.port))
+        return await read_usage(identifier, self.wear, card.serial, card.drive.nqn, [path])
+
+    async def _card_problems(self) -> dict[Child, str]:
+        command = [find_program("akv-softcard"), "list", "--json", f"--state-dir={self.paths.card_records}"]
+        try:
+            listed = {card.serial: card for card in await CardCli(command).list_cards()}
+        except CardCliError as error:
+            return dict.fromkeys(self.cards, f"its state is unknown: {error}")
+        reasons = {
+            card: _stop_reason(card) or _listed_problem(listed.get(card.serial)) for card in self.cards
+        }
+        return {card: reason for card, reason in reasons.items() if reason is not None}
+
+    def _create_secret(self) -> Path:
+        """Without a secret, every local user could read and replace blocks through the cards' ports."""
+        path = self.paths.state / "serve.secret"
+        command = [find_program("akv-nvme"), "gen-dhchap-key"]
+        secret = subprocess.check_output(command, timeout=DEFAULT_TIMEOUT)
+        write_atomically(path, secret, 0o600, durable=False)
+        self._give_to_cards(path)
+        return path
+
+    def _prepare_card_records(self) -> None:
+        self.paths.card_records.mkdir(mode=0o750, exist_ok=True)  # the exporter reads as the group
+        self._give_to_cards(self.paths.card_records)
+        # An earlier run may have left files of another user.
+        for path in self.paths.card_records.iterdir():
+            self._give_to_cards(path)
+
+    def _give_to_cards(self, path: Path) -> None:
+        if user := self.options.card_user:
+            os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+
+    def _card(self, number: int, drive: Drive, output: Output) -> Card:
+        options = [
+            f"--dhchap-secret-file={self.secret_file}",
+            f"--dwpd={self.options.dwpd}",
+            f"--max-keys={self.budget.max_keys(drive.label.capacity)}",
+        ]
+        if memory := self.budget.card_memory(drive.label.capacity):
+            options.append(f"--memory-limit={memory}")
+        port = _FIRST_CARD_PORT + number
+        if self.options.cluster_address is None:
+            endpoint = self._loopback_endpoint(port)
+        else:
+            endpoint = HostPort(self.options.cluster_address, port)
+        return Card(
+            drive, f"xdp{number}", endpoint, self.paths.card_records, options, self.options.card_user, output
+        )
+
+    def _loopback_endpoint(self, preferred_port: int) -> HostPort:
+        """Give each further directory an address of its own, so that servers do not compete for ports."""
+        address = "127.0.0.1"
+        if self.paths != default_paths():
+            digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()
+            address = "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
+        return HostPort(address, free_port(address, preferred_port))
+
+    def _gateway_settings(self) -> dict[str, object]:
+        devices = [
+            {
+                "serial": card.serial,
+                "nqn": card.drive.nqn,
+                "traddr": card.endpoint.host,
+                "trsvcid": card.endpoint.port,
+            }
+            for card in self.cards
+        ]
+        return {
+            "storage_devices": devices,
+            "dhchap_secret_file": str(self.secret_file),
+            "thread_pool_size": self.budget.workers,
+            "shared_memory_size": self.budget.shared_memory,
+            "memory_limit": self.budget.dataplane_memory,
+            "client_socket": str(self.paths.runtime / "gateway.sock"),
+            "client_socket_group": self.options.group,
+            "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),
+            "status_file": str(self.paths.runtime / "status.prom"),
+            "state_dir": str(self.paths.state),
+            "metrics": str(self._loopback_endpoint(_METRICS_PORT)),
+            "dataplane_probes": str(self._loopback_endpoint(_PROBES_PORT)),
+        }
+
+
+def _stop_reason(child: Child) -> str | None:
+    return None if child.running else child.last_failure or "it is starting"
+
+
+def _listed_problem(listed: ListedCard | None) -> str | None:
+    if listed is None or listed.state != "running":
+        return "it is reading its index"
+    return f"{DRIVE_FAILED}: {listed.drive_error}" if listed.drive_error else None

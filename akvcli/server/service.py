@@ -1,0 +1,108 @@
+"""Runs a server from its start to a signal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
+from logging.handlers import RotatingFileHandler
+from typing import Any
+
+from controlplane.base.backoff import Deadline
+from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait, until_first
+from controlplane.model.alarms import DRIVE_FAILED
+from akvcli.server.api import serve_api
+from akvcli.server.child import Child
+from akvcli.server.drives import Drive
+from akvcli.server.errors import ServerError
+from akvcli.server.server import Server, ServerOptions
+
+log = get_logger("server")
+
+_LOG_BYTES = 16 << 20
+_POLL_SECONDS = 0.25
+_PROGRESS_SECONDS = 10.0
+# A card reads its index at 1 to 2 s per million keys. One that needs longer joins when it is done.
+_START_SECONDS = 600.0
+
+# Gets the started server, and the cards that it lacks with the reason.
+Announce = Callable[[Server, Mapping[Child, str]], None]
+
+
+async def serve(drives: Sequence[Drive], options: ServerOptions, announce: Announce) -> None:
+    """Serve until SIGINT or SIGTERM.
+
+    Raises:
+        ServerError: The gateway or every card failed to start.
+        ConfigError: An `AKV_CONFIG_*` variable is invalid.
+    """
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    # The stack stops the gateway before the cards, so that the stores in flight complete.
+    async with AsyncExitStack() as stack:
+        log_file = RotatingFileHandler(
+            options.paths.log_file, "a", _LOG_BYTES, backupCount=1, encoding="utf-8"
+        )
+        stack.callback(log_file.close)
+        server = Server(drives, options, lambda line: log_file.emit(logging.makeLogRecord({"msg": line})))
+        tasks = _start(stack, (card.keep_running() for card in server.cards))
+        if gateway := server.gateway:
+            stack.push_async_callback(gateway.close)
+            tasks += _start(stack, (process.keep_running() for process in gateway.processes))
+            tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
+            await stack.enter_async_context(serve_api(server, gateway))
+        await until_first(stop.wait(), _supervise(server, tasks, announce))
+
+
+def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
+    tasks = [asyncio.create_task(coroutine) for coroutine in work]
+    stack.push_async_callback(cancel_and_wait, *tasks)
+    return tasks
+
+
+async def _supervise(server: Server, tasks: Sequence[asyncio.Task[None]], announce: Announce) -> None:
+    announce(server, await _wait_started(server))
+    _notify_systemd()
+    crashed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    crashed.pop().result()
+
+
+async def _wait_started(server: Server) -> dict[Child, str]:
+    """Wait until every process serves or has failed, and return the cards that do not serve."""
+    deadline = Deadline(_START_SECONDS)
+    next_progress = Deadline(_PROGRESS_SECONDS)
+    while True:
+        problems = await server.problems()
+        failed = {
+            child: child.last_failure or reason
+            for child, reason in problems.items()
+            if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
+        }
+        gateway_failed = any(child not in server.cards for child in failed)
+        no_card_started = all(card in failed and card.last_failure for card in server.cards)
+        if gateway_failed or no_card_started:
+            reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
+            fix = f"see {server.paths.log_file}" if gateway_failed else "correct this, or name other drives"
+            raise ServerError(f"cannot start; {fix}{reasons}")
+        if len(failed) == len(problems):
+            return failed
+        if next_progress.expired:
+            next_progress = Deadline(_PROGRESS_SECONDS)
+            for child in problems.keys() - failed.keys():
+                log.info("Still starting", name=child.name, reason=problems[child])
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def _notify_systemd() -> None:
+    """Report readiness to a unit with Type=notify."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        if address.startswith("@"):
+            address = "\0" + address[1:]
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+            notifier.sendto(b"READY=1", socket.MSG_DONTWAIT, address)

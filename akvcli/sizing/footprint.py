@@ -1,0 +1,115 @@
+"""The bytes that a model stores with an engine's settings, and the conditions under which that holds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from akvcli.sizing.catalog import is_causal, parse_model
+from akvcli.sizing.config_file import ModelFiles
+from akvcli.sizing.layout import DTYPE_BYTES, Engine, Layout, plan_layout, shared_copies
+from akvcli.sizing.model import Model
+from akvcli.sizing.quantization import automatic_dtype, declares_quantized_cache
+
+AUTO = "auto"
+
+_GPUS_PER_SERVER = 8
+# Ratios below this come from the padding of blocks alone.
+_NOTABLE_RATIO = 1.2
+_POOLING_SUFFIXES = ("Classification", "Model")
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """The model's part of a report. `context` is its longest prompt in tokens, or 0 if unknown."""
+
+    description: str
+    layout: Layout
+    context: int
+    assumptions: list[str]
+    warnings: list[str]
+
+
+def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
+    """Size a known model. The engine's dtype may be `AUTO`.
+
+    Raises:
+        UnsupportedModelError: The size of the model's cache is not known.
+        ValueError: vLLM would refuse the engine's settings.
+    """
+    model = parse_model(files.config)
+    warnings = list(_connector_warnings(files))
+    source = ""
+    if engine.kv_cache_dtype == AUTO:
+        engine = replace(engine, kv_cache_dtype=automatic_dtype(model, files))
+        if DTYPE_BYTES[engine.kv_cache_dtype] == 1:
+            source = " (chosen by the checkpoint)"
+        else:
+            warnings += _fp8_warnings(model, files)
+    layout = plan_layout(model, engine)
+    warnings += _parallel_warnings(model, engine, layout)
+
+    stride = layout.stride_blocks * layout.block_tokens
+    assumptions = [
+        f"vLLM runs on Hopper GPUs with --kv-cache-dtype {engine.kv_cache_dtype}{source} and "
+        f"--tensor-parallel-size {engine.tensor_parallel_size}, without pipeline parallelism or a draft "
+        f"model. Hits are multiples of {layout.block_tokens} tokens"
+        + (f", with a checkpoint every {stride} tokens of a long prefill." if stride else ".")
+    ]
+    if (copies := shared_copies(model, engine)) > 1 and not model.is_mla:
+        assumptions.append(
+            f"The connector has memory for a shared pool. With staging buffers it stores {copies} times "
+            "as much."
+        )
+    description = f"{model}; {8 * DTYPE_BYTES[engine.kv_cache_dtype]}-bit KV cache"
+    return Footprint(description, layout, model.context, assumptions, warnings)
+
+
+def given_footprint(bytes_per_token: int, block_tokens: int, files: ModelFiles | None) -> Footprint:
+    """Size any model as one with full attention. Its files only tell whether the connector accepts it."""
+    assumption = (
+        f"Each token takes {bytes_per_token:,} bytes over all layers and GPUs (--bytes-per-token), whatever "
+        f"the dtype and the parallel size. A prompt can resume after any block of {block_tokens} tokens; "
+        "sliding windows and recurrent states save less."
+    )
+    layout = Layout(block_tokens, block_tokens * bytes_per_token, full_chunks=1)
+    warnings = list(_connector_warnings(files)) if files else []
+    return Footprint("sized by --bytes-per-token", layout, 0, [assumption], warnings)
+
+
+def _connector_warnings(files: ModelFiles) -> Iterator[str]:
+    """Name the refusals of `akv_client.vllm.support` that follow from the model."""
+    architectures = files.config.get("architectures")
+    name = str(architectures[0]) if isinstance(architectures, list) and architectures else ""
+    if not is_causal(files.config):
+        yield "AkvConnector refuses this model, because its attention is not causal."
+    elif name.endswith(_POOLING_SUFFIXES) and not name.endswith(("LMHeadModel", "ChatModel")):
+        yield f"AkvConnector refuses {name} if it is served with pooling that needs every token's output."
+
+
+def _fp8_warnings(model: Model, files: ModelFiles) -> Iterator[str]:
+    if declares_quantized_cache(files):
+        yield (
+            "The checkpoint declares a quantized KV cache in a form that vLLM ignores, so these sizes are "
+            "for 16 bits. For 8 bits, pass --kv-cache-dtype fp8 to vLLM and to this command."
+        )
+    if model.is_mla and model.indexers:
+        yield (
+            "On Blackwell GPUs, vLLM may choose an FP8 cache for this model. If its log says so, pass "
+            "--kv-cache-dtype fp8_e4m3."
+        )
+
+
+def _parallel_warnings(model: Model, engine: Engine, layout: Layout) -> Iterator[str]:
+    if engine.tensor_parallel_size > 1:
+        return
+    try:
+        parallel = plan_layout(model, replace(engine, tensor_parallel_size=_GPUS_PER_SERVER))
+    except ValueError:
+        return
+    ratio = parallel.bytes_per_token / layout.bytes_per_token if layout.bytes_per_token else 1
+    if ratio >= _NOTABLE_RATIO:
+        yield (
+            f"These sizes are for one GPU. On {_GPUS_PER_SERVER}, this model stores {ratio:.1f} times as "
+            "much per token; pass your --tensor-parallel-size."
+        )

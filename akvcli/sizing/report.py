@@ -1,0 +1,266 @@
+"""Turns the curve into capacities, bandwidths and drive writes, and states what they assume."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from controlplane.base.nvme import MAX_CARD_LIMIT
+from akvcli.replay.workload import Request, Workload
+from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
+from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
+from akvcli.sizing.footprint import Footprint
+from akvcli.sizing.layout import Layout
+
+# A value's envelope and a software card's charge per key.
+VALUE_OVERHEAD_BYTES = 64 + 128
+# Cards evict independently. With room for fewer conversations each, they fall measurably short of one LRU.
+MIN_CONVERSATIONS_PER_CARD = 10
+# A cache has enough space if it gets this share of an unlimited cache's hits.
+SUGGESTED_SHARE = 0.99
+_MAX_POINTS = 26
+
+
+class Limit(StrEnum):
+    """A reason to need capacity."""
+
+    SPACE = "space"
+    ENDURANCE = "endurance"
+    BANDWIDTH = "bandwidth"
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """The user's figures.
+
+    Attributes:
+        request_rate: Requests per second of all engines together, or None for that of the workload.
+        prefill_rate: Tokens per second that one engine prefills.
+        cards: The least number of cards, each on its own drive.
+    """
+
+    request_rate: float | None = None
+    prefill_rate: float = 10_000
+    cards: int = 4
+    drive: Drive = field(default_factory=Drive)
+
+    def cards_for(self, capacity_bytes: int) -> int:
+        return max(self.cards, math.ceil(capacity_bytes / self.drive.size_bytes))
+
+
+@dataclass(frozen=True)
+class Point:
+    """The prediction for one capacity. Rates are means over the workload.
+
+    Attributes:
+        capacity_bytes: The size of all cards together, including their garbage.
+        prefill_saved: The share of prompt tokens that are loaded instead of computed.
+        drive_writes_per_day: Includes write amplification, which `write_bytes_per_s` does not.
+        conversations_per_card: The number of conversations of typical length that fit on one card.
+    """
+
+    capacity_bytes: int
+    prefill_saved: float
+    read_bytes_per_s: float
+    write_bytes_per_s: float
+    drive_writes_per_day: float
+    conversations_per_card: float
+
+
+@dataclass(frozen=True)
+class Report:
+    """The result of `akv size`.
+
+    Attributes:
+        checkpoint_bytes: The size of the windows or states from which a prompt resumes.
+        break_even_bytes_per_s: The bandwidth at which an engine loads a hit as fast as it would compute it.
+        suggested_bytes: The smallest capacity on the curve that meets all of `needed_bytes`.
+        decided_by: The limit that rules out the next smaller capacity.
+        needed_bytes: The capacity that each limit requires at the traffic of the suggested one. That of
+            bandwidth is 0 if the least number of cards carries the traffic.
+    """
+
+    layout: Layout
+    bytes_per_token: float
+    checkpoint_bytes: int
+    requests: int
+    requests_per_s: float
+    mean_prompt_tokens: float
+    unlimited_prefill_saved: float
+    break_even_bytes_per_s: float
+    suggested_bytes: int
+    suggested_cards: int
+    decided_by: Limit
+    needed_bytes: dict[Limit, int]
+    curve: list[Point]
+    assumptions: list[str]
+    warnings: list[str]
+
+
+def build_report(
+    footprint: Footprint,
+    workload: Workload,
+    deployment: Deployment,
+    progress: Callable[[Sequence[Request]], Iterable[Request]] = iter,
+) -> Report:
+    """Size the cache. `progress` wraps the requests of the pass that computes the curve.
+
+    Raises:
+        ValueError: The workload has no duration or no reuse.
+    """
+    layout = footprint.layout
+    requests = workload.requests
+    if not workload.seconds:
+        raise ValueError("all requests of the trace arrive at once; rates need their real arrival times")
+    [unlimited] = compute_curve(requests, workload.block_tokens, layout, [UNLIMITED])
+    if not unlimited.hit_tokens:
+        raise ValueError(f"no cache would help: no prompt reuses a block of {layout.block_tokens} tokens")
+
+    # Another rate means more or fewer users of the same kind, so that sizes and traffic grow in proportion.
+    request_rate = deployment.request_rate or len(requests) / workload.seconds
+    scale = request_rate * workload.seconds / len(requests)
+    stored_bytes = (layout.chunk_bytes + VALUE_OVERHEAD_BYTES) * scale
+    tokens = sum(request.tokens for request in requests)
+    # Long conversations hold most of the tokens, so the mean is weighted by length.
+    typical_tokens = sum(request.tokens**2 for request in requests) / tokens
+    conversation_bytes = typical_tokens * layout.bytes_per_token + layout.checkpoint_bytes
+
+    def point(capacity: int, totals: Totals) -> Point:
+        write_rate = totals.written_chunks * stored_bytes / workload.seconds
+        return Point(
+            capacity,
+            prefill_saved=totals.hit_tokens / tokens,
+            read_bytes_per_s=totals.read_chunks * layout.chunk_bytes * scale / workload.seconds,
+            write_bytes_per_s=write_rate,
+            drive_writes_per_day=daily_writes(write_rate) / capacity,
+            conversations_per_card=capacity
+            * LIVE_SHARE
+            / deployment.cards_for(capacity)
+            / conversation_bytes,
+        )
+
+    holds_everything = unlimited.written_chunks * stored_bytes / LIVE_SHARE
+    capacities = _capacities(2 * conversation_bytes * scale, holds_everything)
+    chunks = [int(capacity * LIVE_SHARE / stored_bytes) for capacity in capacities]
+    totals = compute_curve(progress(requests), workload.block_tokens, layout, chunks)
+    curve = list(map(point, capacities, totals))
+    # The last point evicts nothing, so more capacity leaves its traffic as it is.
+    for_traffic = max(_traffic_needs(curve[-1], deployment).values())
+    if for_traffic > capacities[-1]:
+        curve.append(point(_round_up(for_traffic), totals[-1]))
+
+    best = unlimited.hit_tokens / tokens
+    spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
+    suggested, decided_by = _suggest(spacious, deployment)
+    loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
+    return Report(
+        layout,
+        layout.bytes_per_token,
+        layout.checkpoint_bytes,
+        len(requests),
+        request_rate,
+        mean_prompt_tokens=tokens / len(requests),
+        unlimited_prefill_saved=best,
+        break_even_bytes_per_s=deployment.prefill_rate * loaded_bytes_per_token,
+        suggested_bytes=suggested.capacity_bytes,
+        suggested_cards=deployment.cards_for(suggested.capacity_bytes),
+        decided_by=decided_by,
+        needed_bytes={Limit.SPACE: spacious[0].capacity_bytes, **_traffic_needs(suggested, deployment)},
+        curve=curve,
+        assumptions=[*footprint.assumptions, *_assumptions(workload, deployment, scale)],
+        warnings=[
+            *footprint.warnings,
+            *_warnings(footprint.context, workload, deployment, curve),
+            *_size_warnings(suggested, deployment),
+        ],
+    )
+
+
+def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
+    """Return the capacities in bytes that a point's traffic requires."""
+    drive = deployment.drive
+    count = drive.count_to_carry(point.read_bytes_per_s, point.write_bytes_per_s)
+    return {
+        Limit.ENDURANCE: drive.capacity_to_endure(point.write_bytes_per_s),
+        Limit.BANDWIDTH: count * drive.size_bytes if count > deployment.cards else 0,
+    }
+
+
+def _suggest(spacious: Sequence[Point], deployment: Deployment) -> tuple[Point, Limit]:
+    """Return the first point that suits its own traffic, and the limit that ruled out the one before."""
+    decided_by = Limit.SPACE
+    for point in spacious:
+        needs = _traffic_needs(point, deployment)
+        if point.capacity_bytes >= max(needs.values()):
+            return point, decided_by
+        decided_by = max(needs, key=needs.__getitem__)
+    raise AssertionError("the curve ends with a point that suits its traffic")
+
+
+def _round_up(size: int) -> int:
+    """Round up to four significant bits, which adds at most an eighth."""
+    unit = 1 << max(size.bit_length() - 4, 0)
+    return -(-size // unit) * unit
+
+
+def _capacities(smallest: float, largest: float) -> list[int]:
+    """Return round sizes that cover a span: two per doubling, or one if that gives too many."""
+    last = max(math.ceil(math.log2(largest)), 1)
+    exponents = range(min(max(math.ceil(math.log2(smallest)), 1), last), last)
+    factors = (2, 3) if 2 * len(exponents) < _MAX_POINTS else (2,)
+    return [factor << exponent - 1 for exponent in exponents for factor in factors] + [1 << last]
+
+
+def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> Iterator[str]:
+    if workload.conversations:
+        yield (
+            f"The workload has no start times. {workload.concurrency} conversations are open at a time, "
+            "pauses included (--concurrency). They share no system prompt; sharing one would save more."
+        )
+    if deployment.request_rate:
+        yield f"There are {scale:.3g} times as many users as in the workload (--request-rate)."
+    else:
+        yield "The load is that of the workload. Sizes and traffic grow in proportion to --request-rate."
+    yield f"One engine prefills {deployment.prefill_rate:,.0f} tokens/s (--prefill-rate); measure yours."
+    yield (
+        "Every hit is read from the cards. The engines' own caches lower the reads, and with perfect routing "
+        "they alone save about as much as the row of their total size."
+    )
+    yield "The cache is one LRU that starts empty. A reply counts as new tokens of the next prompt."
+    drive = deployment.drive
+    yield (
+        f"A drive holds {drive.size_bytes / 1e12:g} TB (--drive-size), sustains {drive.bytes_per_s / 1e9:g} "
+        f"GB/s (--drive-bandwidth) and is rated for {drive.dwpd:g} drive writes per day (--dwpd)."
+    )
+    yield (
+        f"A full card writes {WRITE_AMPLIFICATION} bytes per byte stored, and {100 * (1 - LIVE_SHARE):.0f} % "
+        "of it is garbage. Rates are means, and last all day."
+    )
+
+
+def _size_warnings(suggested: Point, deployment: Deployment) -> Iterator[str]:
+    if deployment.cards_for(suggested.capacity_bytes) > MAX_CARD_LIMIT:
+        yield (
+            f"A cluster has at most {MAX_CARD_LIMIT} cards. Choose larger, faster or more durable drives, or "
+            "divide the engines among several clusters."
+        )
+
+
+def _warnings(context: int, workload: Workload, deployment: Deployment, curve: list[Point]) -> Iterator[str]:
+    if deployment.cards > 1 and curve[0].conversations_per_card < MIN_CONVERSATIONS_PER_CARD:
+        yield (
+            f"Cards that hold fewer than {MIN_CONVERSATIONS_PER_CARD} conversations each can save less than "
+            f"shown, because each of the {deployment.cards} (--cards) evicts on its own."
+        )
+    if workload.concurrency > 1 and 4 * workload.concurrency > workload.conversations:
+        yield (
+            f"{workload.conversations} conversations are too few to keep {workload.concurrency} open, "
+            "so the curve is optimistic. Lower --concurrency and raise --request-rate."
+        )
+    if context and (too_long := sum(request.tokens > context for request in workload.requests)):
+        yield (
+            f"{too_long:,} prompts exceed the {context:,} tokens of the model's "
+            "max_position_embeddings. They are counted in full."
+        )

@@ -1,0 +1,95 @@
+"""Tells wrong KV from an engine's own variation. All distances are differences of log probabilities."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import combinations
+from statistics import fmean
+from typing import NamedTuple
+
+from akvcli.verify.evidence import Case, Run
+
+# A few runs underestimate the variation.
+_MARGIN = 4
+# Rounding that another batch or replica may cause, even if no reference run happened to show it.
+_ROUNDING_32_BITS = 0.001
+_ROUNDING_16_BITS = 0.2
+
+
+class Difference(NamedTuple):
+    """The distance of a case's restored output from its references, and the most that is allowed."""
+
+    distance: float
+    allowed: float
+
+    @property
+    def is_excessive(self) -> bool:
+        return self.distance > self.allowed
+
+
+def distance(first: Run, second: Run) -> float:
+    """Return the mean difference of the likeliest tokens' log probabilities.
+
+    Rounding can decide a tie either way, and the outputs are unrelated from there on. The comparison
+    therefore ends with the first token that differs.
+    """
+    differences = []
+    for one, other in zip(first.output, second.output, strict=False):
+        # A token that is not listed is at most as likely as the last one that is.
+        one_bound = min(one.logprobs.values())
+        other_bound = min(other.logprobs.values())
+        for token in one.logprobs.keys() | other.logprobs.keys():
+            differences.append(
+                abs(one.logprobs.get(token, one_bound) - other.logprobs.get(token, other_bound))
+            )
+        if one.token != other.token:
+            break
+    return fmean(differences)
+
+
+def _spread(runs: Iterable[Run]) -> float:
+    valid = (run for run in runs if run.is_valid)
+    return max((distance(*pair) for pair in combinations(valid, 2)), default=0.0)
+
+
+def _nearest(run: Run, references: Iterable[Run]) -> float:
+    return min(distance(run, reference) for reference in references)
+
+
+class Comparison:
+    """Compares outputs, allowing each server the variation that it showed without akv in any of `cases`."""
+
+    def __init__(self, cases: Sequence[Case]) -> None:
+        self._allowed: dict[str, float] = {}
+        for case in cases:
+            rounding = _ROUNDING_32_BITS if case.engine.dtype == "float32" else _ROUNDING_16_BITS
+            so_far = self._allowed.get(case.server, rounding)
+            self._allowed[case.server] = max(so_far, _MARGIN * _spread(case.references))
+
+    def difference(self, case: Case, runs: Sequence[Run] | None = None) -> Difference:
+        """Judge the given runs of a case, or all that loaded anything."""
+        systematic = _systematic_difference(case)
+        if systematic and systematic.is_excessive:
+            return systematic
+        distances = (_nearest(run, case.references) for run in (case.loaded if runs is None else runs))
+        return Difference(max(distances, default=0.0), self._allowed[case.server])
+
+    def is_sensitive(self, case: Case) -> bool:
+        """Return True if the KV of another prompt would have been noticed."""
+        if case.decoy is None or not case.computed[0].is_valid:
+            return False
+        return _nearest(case.decoy, case.references) > self._allowed[case.server]
+
+
+def _systematic_difference(case: Case) -> Difference | None:
+    """Find damage that is smaller than rounding, but present in every restore.
+
+    A run that resumes on the device does the same arithmetic on the same bytes as one that is restored up to
+    the same position. Returns None without such runs.
+    """
+    positions = {run.report.sources.device for run in case.resumed}
+    restored = [run for run in case.whole(case.restored) if positions == {run.report.sources.cards}]
+    if len(restored) < 2 or len(case.resumed) < 2:
+        return None
+    allowed = max(_ROUNDING_32_BITS, _MARGIN * _spread(case.resumed))
+    return Difference(min(_nearest(run, case.resumed) for run in restored), allowed)

@@ -1,0 +1,262 @@
+"""Turns the evidence into verdicts. There is no I/O and no clock here."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from akvcli.verify.evidence import Case, Evidence, Replica, Run
+from akvcli.verify.outputs import Comparison
+
+_MAX_LISTED_CASES = 3
+_NO_RESTORE = "Nothing was restored from the cards."
+_NO_GATEWAY = (
+    "The gateway is stopped or hangs, or the engine cannot use its socket. Start it, and compare its socket "
+    "with the one in --kv-transfer-config. The engine's log has the error."
+)
+_CORRUPTION = (
+    "KV is corrupted between the device and the gateway, since reads from the cards are checksummed. "
+    "Stop using akv with this engine, and report it with the output of --json."
+)
+_FINGERPRINT_INPUTS = {
+    "attention_backend": "--attention-backend",
+    "code": "remote code, --model-impl or the version of transformers",
+    "config": "config.json or --hf-overrides",
+    "draft": "--speculative-config",
+    "dtype": "--dtype or --kv-cache-dtype",
+    "environment": "VLLM_* variables that change precision",
+    "files": "the model's and tokenizer's other files",
+    "hardware": "the GPU generation",
+    "hashes": "PYTHONHASHSEED or --prefix-caching-hash-algo",
+    "layout": "--block-size or the KV cache's layout",
+    "namespace": "the connector's namespace option",
+    "processor": "multimodal settings",
+    "quantization": "--quantization",
+    "sharding": "parallel sizes, bytes per block, or staging buffers beside a pool",
+    "vllm": "the version of vLLM",
+    "weight_update": "weights that were updated after startup",
+    "weights": "the weight files, --revision or the connector's model_id",
+}
+
+
+class Status(StrEnum):
+    PASSED = "passed"
+    FAILED = "failed"
+    NOT_CHECKED = "not checked"
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """A check's result.
+
+    Attributes:
+        detail: The observation, or the reason why there is none.
+        cause: The likely cause of a failure, and its fix.
+        applies: False if the command line did not ask for the check.
+    """
+
+    status: Status
+    detail: str
+    cause: str | None = None
+    applies: bool = True
+
+
+def judge(evidence: Evidence) -> dict[str, Verdict]:
+    """Return the verdict of each check, by its name."""
+    measured = {
+        "source": _check_source(evidence.cases),
+        "outputs": _check_outputs(evidence.cases, Comparison(evidence.cases)),
+        "sharing": _check_sharing(evidence),
+        "speed": _check_speed(evidence.cases),
+        "stress": _check_stress(evidence),
+    }
+    if evidence.error:
+        unfinished = Verdict(Status.NOT_CHECKED, "A failed request ended the test early.")
+        measured |= {
+            name: unfinished
+            for name, verdict in measured.items()
+            if verdict.applies and verdict.status is not Status.FAILED
+        }
+    if evidence.interrupted:
+        measured |= {name: _provisional(verdict) for name, verdict in measured.items() if verdict.applies}
+    return {
+        "connection": _check_connection(evidence),
+        "fingerprints": _check_fingerprints(evidence.replicas),
+        **measured,
+    }
+
+
+def _provisional(verdict: Verdict) -> Verdict:
+    """Qualify the verdict of an interrupted test, which has not tried every length or repeated bad runs."""
+    if verdict.status is Status.FAILED:
+        return replace(verdict, detail=f"Interrupted, so possibly unconfirmed: {verdict.detail}")
+    if verdict.status is Status.PASSED:
+        return Verdict(Status.NOT_CHECKED, f"Interrupted. So far: {verdict.detail}")
+    return Verdict(Status.NOT_CHECKED, "Interrupted.")
+
+
+def _check_connection(evidence: Evidence) -> Verdict:
+    if evidence.error:
+        cause = "The server has crashed, is overloaded or refuses the request. See its log."
+        return Verdict(Status.FAILED, evidence.error, cause)
+    if names := [replica.name for replica in evidence.replicas if replica.report is None]:
+        cause = (
+            "vLLM runs without akv's --kv-transfer-config or with another version of akv-client, or a proxy "
+            "drops cache_salt or kv_transfer_params. Use the server's own URL."
+        )
+        return Verdict(Status.FAILED, f"No answer from akv's connector in {', '.join(names)}.", cause)
+    reports = {replica.name: replica.report for replica in evidence.replicas if replica.report}
+    reports |= {case.server: case.restored[-1].report for case in evidence.cases if case.restored}
+    if names := [name for name, report in reports.items() if not report.connected]:
+        return Verdict(Status.FAILED, f"No gateway responds to {', '.join(names)}.", _NO_GATEWAY)
+    return Verdict(Status.PASSED, "Each server runs the connector and reaches its gateway.")
+
+
+def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
+    if len(replicas) == 1:
+        return Verdict(Status.NOT_CHECKED, "Needs the URL of a second replica.", applies=False)
+    known = [(replica.name, replica.report.engine.fingerprint) for replica in replicas if replica.report]
+    if len(known) < len(replicas):
+        return Verdict(Status.NOT_CHECKED, "Not every server reported its fingerprint.")
+    first_name, first = known[0]
+    details = []
+    differing: set[str] = set()
+    for name, fingerprint in known[1:]:
+        if parts := {part for part, _ in first.items() ^ fingerprint.items()}:
+            details.append(f"{name} differs from {first_name} in {', '.join(sorted(parts))}")
+            differing |= parts
+    if not differing:
+        return Verdict(Status.PASSED, f"All {len(replicas)} servers have one fingerprint and namespace.")
+    inputs = "; ".join(_FINGERPRINT_INPUTS.get(part, part) for part in sorted(differing))
+    detail = f"They cannot share blocks: {'; '.join(details)}."
+    return Verdict(Status.FAILED, detail, f"The servers were started differently. Compare {inputs}.")
+
+
+def _check_source(cases: Sequence[Case]) -> Verdict:
+    tried = [(case, case.restored or case.shared) for case in cases if case.restored or case.shared]
+    if not tried:
+        return Verdict(Status.NOT_CHECKED, "Needs a connected server that stores, and one that loads.")
+    for case, runs in tried:
+        failed_loads = [run for run in runs if run.report.load_failed]
+        if failed_loads or not case.whole(runs):
+            cause = (
+                "The cards did not keep the prompt: none is usable, or they are too small or too busy for "
+                "it. Run `clustercli doctor` and `clustercli stats`."
+            )
+            return _explain_miss(case.label, (failed_loads or runs)[-1], cause)
+    whole = sum(len(case.whole(runs)) for case, runs in tried)
+    total = sum(len(runs) for _, runs in tried)
+    detail = f"{whole} of {total} restores came whole from the cards, and not from the engine's memory."
+    return Verdict(Status.PASSED, detail)
+
+
+def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
+    report = run.report
+    if not report.connected:
+        cause = _NO_GATEWAY
+    elif report.load_failed:
+        cause = (
+            "The blocks were found but could not be read: a card fails, hangs or returns corrupted data. "
+            "The engine computed them instead. Run `clustercli doctor`, and see the gateway's log."
+        )
+    elif report.sources.device or report.sources.host:
+        cause = "The engine's own memory answered. A proxy may be repeating requests; use the server's URL."
+    else:
+        cause = cause_of_absence
+    return Verdict(Status.FAILED, f"{report.sources.cards:,} tokens came from the cards ({label}).", cause)
+
+
+def _check_outputs(cases: Sequence[Case], comparison: Comparison) -> Verdict:
+    compared = [(case, comparison.difference(case)) for case in cases if case.loaded]
+    if wrong := [(case, difference) for case, difference in compared if difference.is_excessive]:
+        examples = "; ".join(
+            f"by {difference.distance:.4f} with {difference.allowed:.4f} allowed ({case.label})"
+            for case, difference in wrong[:_MAX_LISTED_CASES]
+        )
+        detail = f"Log probabilities differ for {len(wrong)} of {len(compared)} prompts: {examples}."
+        if all(
+            case.restored and not comparison.difference(case, case.restored).is_excessive for case, _ in wrong
+        ):
+            cause = (
+                "Only KV from another replica is wrong, so the replicas compute different KV under one "
+                "fingerprint. Check that they do not use one model_id for different weights."
+            )
+            return Verdict(Status.FAILED, detail, cause)
+        return Verdict(Status.FAILED, detail, _CORRUPTION)
+
+    from_cards = {case.server for case in cases if any(run.report.sources.cards for run in case.loaded)}
+    if not from_cards:
+        return Verdict(Status.NOT_CHECKED, _NO_RESTORE)
+    if missing := sorted({case.server for case in cases if case.restored} - from_cards):
+        return Verdict(Status.NOT_CHECKED, f"Nothing was restored from the cards on {', '.join(missing)}.")
+    conclusive = [case for case, _ in compared if comparison.is_sensitive(case)]
+    if noisy := sorted(from_cards - {case.server for case in conclusive}):
+        detail = (
+            f"The output of {', '.join(noisy)} is so unstable without akv, or depends so little on the "
+            "prompt, that wrong KV would not show. Repeat this without other traffic."
+        )
+        return Verdict(Status.NOT_CHECKED, detail)
+    worst = max(difference for _, difference in compared)
+    detail = (
+        f"Cold and restored outputs of {len(conclusive)} prompts agree: log probabilities differ by at most "
+        f"{worst.distance:.4f}, with {worst.allowed:.4f} allowed."
+    )
+    if len(conclusive) < len(compared):
+        detail += f" {len(compared) - len(conclusive)} more depend too little on their KV to count."
+    return Verdict(Status.PASSED, detail)
+
+
+def _check_sharing(evidence: Evidence) -> Verdict:
+    if len(evidence.replicas) == 1:
+        return Verdict(Status.NOT_CHECKED, "Needs the URL of a second replica.", applies=False)
+    cases = [case for case in evidence.cases if case.shared]
+    for case in cases:
+        if not case.whole(case.shared):
+            cause = (
+                "Their gateways use different cards, secrets or encryption keys. Join them to one cluster."
+            )
+            return _explain_miss(f"{case.label} stored by {case.peer}", case.shared[-1], cause)
+    involved = {name for case in cases for name in (case.server, case.peer)}
+    if len(involved) < len(evidence.replicas):
+        return Verdict(Status.NOT_CHECKED, "Needs servers that have one fingerprint and can use the cards.")
+    pairs = sorted({f"{case.server} from {case.peer}" for case in cases})
+    return Verdict(Status.PASSED, f"Prompts were restored across replicas: {', '.join(pairs)}.")
+
+
+def _check_speed(cases: Sequence[Case]) -> Verdict:
+    if slow := [case for case in cases if case.is_slow]:
+        if max(case.tokens for case in slow) < max(case.tokens for case in cases if case.restore_seconds):
+            cause = "This engine computes short prompts faster than a card delivers them. Longer ones gain."
+        else:
+            cause = (
+                "A card's drive or link is too slow or too busy for this model. Compare the throughput in "
+                "`clustercli stats` with the break-even of `akv size`."
+            )
+        labels = "; ".join(case.label for case in slow)
+        return Verdict(Status.FAILED, f"Restoring is no faster than prefill on {labels}.", cause)
+    gains = [case.prefill_seconds / case.restore_seconds for case in cases if case.restore_seconds]
+    if not gains or any(case.restore_seconds is None for case in cases if case.engine.loads):
+        return Verdict(Status.NOT_CHECKED, "Needs a whole restore at every length.")
+    return Verdict(
+        Status.PASSED, f"Restoring is {min(gains):.1f} to {max(gains):.1f} times as fast as prefill."
+    )
+
+
+def _check_stress(evidence: Evidence) -> Verdict:
+    cases = evidence.stress
+    if cases is None:
+        return Verdict(Status.NOT_CHECKED, "Needs --stress, which floods the servers.", applies=False)
+    verdict = _check_outputs(cases, Comparison(evidence.cases + cases))
+    if verdict.status is not Status.PASSED:
+        return verdict
+    # A case's first restore has its original salt, so it finds whatever the device has kept.
+    evicted = [case for case in cases if case.restored and not case.restored[0].report.sources.device]
+    if spared := sorted({case.server for case in cases} - {case.server for case in evicted}):
+        return Verdict(Status.NOT_CHECKED, f"The device cache of {', '.join(spared)} did not overflow.")
+    read = [case for case in cases if any(run.report.sources.cards for run in case.restored)]
+    if unread := sorted({case.server for case in cases} - {case.server for case in read}):
+        detail = f"The cards were too small or too busy to keep any of the flood of {', '.join(unread)}."
+        return Verdict(Status.NOT_CHECKED, detail)
+    counts = f"Of {len(cases)} prompts, {len(evicted)} left the device and {len(read)} came from the cards."
+    return Verdict(Status.PASSED, f"{counts} {verdict.detail}")

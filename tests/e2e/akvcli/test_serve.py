@@ -1,0 +1,77 @@
+"""`akv serve` when it, its processes or its drives go away, and under a memory limit."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import akv_client
+import psutil
+import pytest
+from akv.v1 import cluster_pb2
+
+from clustercli.session import Output, Session
+from clustercli.target import Target
+from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
+from tests.support.blocks import MIB, random_keys
+from tests.support.memory_cgroup import memory_cgroup
+from tests.support.procs import Program, python_module, wait_until
+
+
+def wait_hit(directory: Path) -> None:
+    with akv_client.connect(str(directory / "gateway.sock"), namespace="test") as client:
+        wait_until(lambda: client.match_prefix(["key"]), "the block is found", START_TIMEOUT)
+
+
+def alarm_texts(directory: Path) -> str:
+    session = Session(Target(f"unix:{directory}/server.sock"), Output.JSON, START_TIMEOUT)
+    return " ".join(alarm.text for alarm in session.call("alarms", cluster_pb2.ListAlarmsRequest()).alarms)
+
+
+def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) -> None:
+    first, second = short_path / "first", short_path / "second"
+    socket = str(short_path / "gateway.sock")
+    with start_akv("serve", "--dir", short_path, "--capacity", "16M", first, second) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
+            assert client.put(["key"], [b"value"]) == [akv_client.Status.OK]
+        children = psutil.Process(server.pid).children()
+        for child in children:
+            with suppress(psutil.NoSuchProcess):  # The server also runs short commands.
+                child.kill()
+        wait_until(lambda: not any(child.is_running() for child in children), "the children are reaped")
+        wait_hit(short_path)
+
+        os.kill(server.pid, signal.SIGKILL)
+        wait_until(lambda: not processes_using(short_path), "the children exit with their parent")
+
+    hidden = second.rename(short_path / "hidden")
+    with start_akv("serve", "--dir", short_path) as server:
+        assert str(second) in server.wait_line("NOT SERVING", START_TIMEOUT)
+        wait_until(lambda: "missing" in alarm_texts(short_path), "an alarm names the missing drive")
+        assert not second.exists()
+        hidden.rename(second)
+        wait_until(lambda: not alarm_texts(short_path), "the card returns", START_TIMEOUT, every=0.5)
+        wait_hit(short_path)
+
+
+@pytest.mark.root
+def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
+    drives = [str(short_path / name) for name in ("first", "second")]
+    serve = python_module(
+        "akvcli", "serve", "--dir", str(short_path), "--capacity=256M", *drives
+    )
+    keys = random_keys(4)
+    value = os.urandom(16 * MIB)
+    buffers = [bytearray(len(value)) for _ in keys]
+    with memory_cgroup(780 * MIB) as limited:
+        with Program([*limited, *serve], name="akv") as server:
+            server.wait_line("Ready", START_TIMEOUT)
+            socket = str(short_path / "gateway.sock")
+            with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
+                assert set(client.put(keys, [value] * len(keys))) == {akv_client.Status.OK}
+                client.get(keys, buffers)
+        wait_until(lambda: not processes_using(short_path), "the cgroup is empty")
+    assert all(buffer == value for buffer in buffers)

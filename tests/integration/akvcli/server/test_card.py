@@ -1,0 +1,57 @@
+"""The supervision of a real card."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from controlplane.base.addresses import HostPort
+from controlplane.base.tasks import cancel_and_wait
+from akvcli.server import child
+from akvcli.server.card import Card
+from akvcli.server.drives import MIN_CAPACITY, choose_drives
+from tests.support.akv_command import START_TIMEOUT
+from tests.support.waiting import eventually
+
+
+class ObservedCard(Card):
+    has_answered = False
+
+    async def is_live(self) -> bool:
+        live = await super().is_live()
+        self.has_answered |= live
+        return live
+
+
+@pytest.fixture
+async def card(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ObservedCard]:
+    monkeypatch.setattr(child, "HANG_SECONDS", 1)
+    [drive] = choose_drives([], MIN_CAPACITY, short_path)
+    card = ObservedCard(drive, "xdp0", HostPort("127.0.0.1", 0), short_path, [], None, print)
+    task = asyncio.create_task(card.keep_running())
+    try:
+        await eventually(lambda: card.has_answered, "the card answers", START_TIMEOUT)
+        yield card
+    finally:
+        await cancel_and_wait(task)
+
+
+async def test_hung_card_is_replaced(card: ObservedCard) -> None:
+    processes = psutil.process_iter(["cmdline"])
+    [process] = (process for process in processes if f"--file={card.path}" in (process.info["cmdline"] or ()))
+    process.suspend()
+    await eventually(lambda: not process.is_running(), "the hung card ends", START_TIMEOUT)
+    card.has_answered = False
+    await eventually(lambda: card.has_answered, "another card answers", START_TIMEOUT)
+    assert card.last_failure == "stopped responding"
+
+
+async def test_card_stops_when_its_drive_is_removed(card: ObservedCard) -> None:
+    card.path.unlink()
+    await eventually(lambda: "missing" in str(card.last_failure), "the drive is missed", START_TIMEOUT)
+    assert not card.running
+    assert not card.path.exists()

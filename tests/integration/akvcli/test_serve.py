@@ -1,0 +1,80 @@
+"""Smoke test of one server: cards, gateway, client and `clustercli`, started by `akv serve`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import akv_client
+import pytest
+
+from controlplane.base.server_paths import ServerPaths
+from akvcli.local.process import find_program
+from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
+from tests.support.blocks import count_hits, store_blocks
+from tests.support.procs import Program, wait_until
+from tests.support.wear import save_heavy_wear
+
+
+def printed_command(server: Program, name: str) -> Any:
+    """Run `clustercli` with the options that the server printed, and return the command's document."""
+    command = [*shlex.split(server.wait_line(".sock stats"))[:-1], name, "--output=json", "--timeout=60"]
+    return json.loads(
+        subprocess.run(command, stdout=subprocess.PIPE, timeout=START_TIMEOUT, check=False).stdout
+    )
+
+
+def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
+    short_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = ("serve", "--dir", short_path, "--capacity", "32M", "--dwpd", "0.5")
+    records = ServerPaths(short_path, short_path).card_records
+    with start_akv(*options) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        transfer_config = json.loads(shlex.split(server.wait_line("vllm serve"))[-1])
+        socket = transfer_config["kv_connector_extra_config"]["socket"]
+        with akv_client.connect(socket, namespace="smoke", strict=True, timeout=60) as client:
+            blocks = store_blocks(client, 8)
+
+            def stats_show_the_client() -> bool:
+                stats = printed_command(server, "stats")
+                clients = [gateway["clients"] for gateway in stats["gateways"]]
+                return clients == [1] and stats["usage"][0]["used_bytes"] > 0
+
+            wait_until(stats_show_the_client, "stats show the client and its blocks", START_TIMEOUT)
+            [usage] = printed_command(server, "stats")["usage"]
+            assert usage["wear"]["rated_dwpd"] == 0.5
+            assert usage["wear"]["written_bytes"] >= usage["used_bytes"]
+            assert not usage["wear"]["above_rating"]
+            control = [find_program("akv-softcard"), "ctl", f"--state-dir={records}", "--id=xdp0"]
+            subprocess.run([*control, "fault", "retrieve", "error", "count=1"], check=True, timeout=60)
+            count_hits(client, blocks)
+        wait_until(
+            lambda: "have failed" in str(printed_command(server, "doctor")), "doctor warns", START_TIMEOUT
+        )
+        wait_until(lambda: printed_command(server, "doctor")["failed"] == 0, "doctor passes", START_TIMEOUT)
+        with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as metrics:
+            assert b"xkv_gateway_" in metrics.read()
+
+        assert run_akv(*options) == 2
+        assert "already running" in capsys.readouterr().err
+
+        os.kill(server.pid, signal.SIGINT)
+        assert server.wait_exit() == 0
+    assert not processes_using(short_path)
+
+    (short_path / "wear.json").unlink()  # raises unless the server saved its history
+    save_heavy_wear(short_path, usage["xdp_serial"], usage["capacity_bytes"])
+    with start_akv(*options, short_path / "second.card", short_path) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        with akv_client.connect(socket, namespace="smoke", strict=True, timeout=60) as client:
+            # With default settings, a lookup may skip a card on a busy machine.
+            wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
+        alarms = printed_command(server, "alarms")["alarms"]
+        assert [alarm["subject"] for alarm in alarms if alarm["name"] == "card-wear"] == [usage["xdp_serial"]]

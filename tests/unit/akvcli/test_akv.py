@@ -1,0 +1,74 @@
+"""Input validation of the `akv` command, and the demo's overall verdict."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from akvcli.commands.demo import Report
+from tests.support.akv_command import run_akv, write_trace
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("serve unmounted/", "does not exist"),
+        ("serve --prepare", "needs the drives"),
+        ("serve --capacity lots", "such as 512M"),
+        ("serve --capacity 1K", "at least 16M"),
+        ("serve --capacity 1.5G", "whole-number"),
+        ("serve --dir new --capacity 9999T", "has room for"),
+        ("serve --dir . bad.jsonl", "holds other data"),
+        ("serve --group no-such-group", "no group"),
+        ("serve --cluster-address 127.0.0.1", "needs --secret-file"),
+        ("serve --dir bad.jsonl", "cannot create directory"),
+        ("serve --dir " + "x" * 100, "too long"),
+        *((f"serve --dir a{character}41", "choose a path without") for character in "#?%,"),
+        ("demo --requests 10", "from 50 to"),
+        ("demo --requests x", "got 'x'"),
+        ("demo --block-bytes 1", "from 64 to"),
+        ("demo --report missing/report.json", "cannot write --report"),
+        ("demo --report .", "Is a directory"),
+        ("demo --trace missing.jsonl", "missing.jsonl"),
+        ("demo --trace bad.jsonl", "bad.jsonl:1: Invalid JSON"),
+        ("demo --trace short.jsonl", "at least 50 requests"),
+        ("replay --trace /dev/null", "is empty"),
+        ("replay --secret-file bad.jsonl", "64 hexadecimal digits"),
+        ("replay --socket /missing.sock", "/missing.sock"),
+    ],
+)
+def test_bad_input_is_explained(
+    short_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    command: str,
+    message: str,
+) -> None:
+    monkeypatch.chdir(short_path)
+    Path("bad.jsonl").write_text("no\n")
+    write_trace(Path("short.jsonl"), [[0, 1]])
+    assert run_akv(*command.split()) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (short_path / "drives.json").write_text("{")
+    assert run_akv("serve", "--dir", short_path, "--capacity", "16M") == 2
+    assert "drives.json is corrupt" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("command", "text"), [("--version", "akv "), ("demo --help", "exit codes")])
+def test_help_and_version(capsys: pytest.CaptureFixture[str], command: str, text: str) -> None:
+    assert run_akv(*command.split()) == 0
+    assert text in capsys.readouterr().out
+
+
+def test_demo_passes_only_if_every_check_ran_and_no_block_was_wrong() -> None:
+    report = Report(trace="synthetic", requests=50, block_bytes=64)
+    for check in report.checks:
+        assert not report.passed
+        check.passed = True
+    assert report.passed
+    assert not report.model_copy(update={"wrong_blocks": 1}).passed
+    assert not report.model_copy(update={"failure": "a card exited"}).passed
