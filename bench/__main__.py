@@ -11,6 +11,7 @@ from akv_client import ClientError
 from rich.console import Console
 from rich.markdown import Markdown
 
+from akvcli.local import LocalClusterError
 from bench.options import Options
 from bench.overload import report
 from bench.results import BenchmarkError, Result
@@ -32,7 +33,6 @@ from bench.suites import (
     transfer,
     vllm_ttft,
 )
-from akvcli.local import LocalClusterError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "transfer": transfer.run,

@@ -21,7 +21,7 @@ PROGRAM = "akv-dataplane"
 
 _DESCRIPTION = (
     "Moves KV blocks between the clients of one gateway pod and the cards: shared memory and sockets on one "
-    "side, NVMe-oF on the other. akv-gateway supplies the list of cards."
+    "side, NVMe-oF on the other. akv-control supplies the list of cards."
 )
 _EXIT_CODES = """\
 exit codes:

@@ -85,7 +85,7 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
 def _dhchap_secret(config: GatewayConfig, key: str) -> str:
     path = getattr(config, key)
     if key == "dhchap_secret_file" and config.cluster_secret and path and not os.path.exists(path):
-        return ""  # akv-gateway has not fetched it yet
+        return ""  # akv-control has not fetched it yet
     try:
         return "" if path is None else read_dhchap_secret(path)
     except ValueError as error:

@@ -13,10 +13,6 @@ from pathlib import Path
 from akv_client import ClientError
 
 from akvcli.commands import demo, replay, serve, size, verify
-from controlplane.base.addresses import canonical_address
-from controlplane.base.config.errors import ConfigError
-from controlplane.base.nvme import DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
-from controlplane.base.version import program_version
 from akvcli.local import LocalClusterError
 from akvcli.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from akvcli.replay.workload import DEFAULT_CONCURRENCY
@@ -26,6 +22,10 @@ from akvcli.sizing.footprint import AUTO
 from akvcli.sizing.layout import DTYPE_BYTES, Engine
 from akvcli.sizing.report import Deployment
 from akvcli.verify.measure import Options as VerifyOptions
+from controlplane.base.addresses import canonical_address
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.nvme import DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
+from controlplane.base.version import program_version
 
 _EXIT_ERROR, _EXIT_INTERRUPTED = 2, 130
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)

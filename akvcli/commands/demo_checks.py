@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from akvcli.local import LocalCluster
 from akvcli.local.process import Process, free_port, python_module, suspend, wait_until
-from controlplane.model.slots import match_slots
 from akvcli.replay.replayer import Replayer
 from akvcli.replay.traffic import Observation, Traffic
+from controlplane.model.slots import match_slots
 
 POLL_MS = 1000
 _MAX_POLLS_TO_JOIN = 2

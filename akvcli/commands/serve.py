@@ -13,10 +13,6 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from controlplane.base.files import try_lock
-from controlplane.base.logging import configure_logging
-from controlplane.base.server_paths import ServerPaths, default_paths
-from controlplane.base.units import format_bytes
 from akvcli.local.cluster import prepare_directory
 from akvcli.local.process import find_program
 from akvcli.server.checks import check_socket
@@ -26,6 +22,10 @@ from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
 from akvcli.server.server import Server, ServerOptions
 from akvcli.server.service import serve
+from controlplane.base.files import try_lock
+from controlplane.base.logging import configure_logging
+from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.base.units import format_bytes
 
 
 def run(arguments: argparse.Namespace) -> int:

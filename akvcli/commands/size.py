@@ -15,7 +15,6 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from akvcli.commands.progress import with_progress
-from controlplane.base.units import format_bytes
 from akvcli.replay.synthetic import load_workload
 from akvcli.replay.synthetic_agents import generate_agents
 from akvcli.replay.workload import Workload, read_workload
@@ -31,6 +30,7 @@ from akvcli.sizing.report import (
     Report,
     build_report,
 )
+from controlplane.base.units import format_bytes
 
 _CHAT_REQUESTS = 12_000  # About an hour.
 _MAX_WIDTH = 100

@@ -16,12 +16,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from controlplane.base.version import program_version
 from akvcli.verify.evidence import Case, Evidence, Run
 from akvcli.verify.measure import Options, Progress, measure
 from akvcli.verify.outputs import distance
 from akvcli.verify.server import API_KEY_VARIABLE, RequestError, base_url
 from akvcli.verify.verdicts import Status, Verdict, judge
+from controlplane.base.version import program_version
 
 _EXIT_FAILED = 1
 _EXIT_INCONCLUSIVE = 3

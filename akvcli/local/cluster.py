@@ -15,12 +15,12 @@ from typing import Any, Self
 from akv.v1 import plan_pb2
 from pydantic import BaseModel, ValidationError
 
-from controlplane.base.files import write_atomically
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from akvcli.local.card import LocalCard
 from akvcli.local.gateway import LocalGateway
 from akvcli.local.host import DEFAULT_PORTS, LocalHost
 from akvcli.local.process import DEFAULT_TIMEOUT, LocalClusterError, Process, free_port, wait_until
+from controlplane.base.files import write_atomically
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.model.plan import FIXED_LIST
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
 

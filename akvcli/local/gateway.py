@@ -12,8 +12,8 @@ import yaml
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from prometheus_client.parser import text_string_to_metric_families
 
-from controlplane.base.addresses import unix_target
 from akvcli.local.process import DEFAULT_TIMEOUT, Process, free_port, python_module, wait_until
+from controlplane.base.addresses import unix_target
 
 # Local processes restart within seconds, so gRPC's default backoff would dominate every wait.
 CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 100)]
@@ -120,7 +120,7 @@ class LocalGateway(GatewayMonitor):
             return Process(f"{name}-{role}", command, log_dir / f"{name}-{role}.log")
 
         self.dataplane = process("dataplane", "dataplane.main")
-        self.control = process("control", "controlplane.apps.akv_gateway")
+        self.control = process("control", "controlplane.apps.akv_control")
 
     def start(self) -> None:
         """Start whichever process is not running, and wait until the dataplane responds."""

@@ -16,12 +16,12 @@ from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 from google.protobuf.message import Message
 
-from controlplane.base.addresses import unix_target
-from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.model.cards import Health
 from akvcli.server.checks import check_server, list_alarms
 from akvcli.server.gateway import Gateway
 from akvcli.server.server import Server
+from controlplane.base.addresses import unix_target
+from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.model.cards import Health
 
 _MAX_CALLS = 32
 

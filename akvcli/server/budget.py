@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 
 import psutil
 
+from akvcli.server.errors import ServerError
 from controlplane.base.cgroups import cpu_limit, memory_limit
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, QUEUE_MEMORY_BYTES
-from akvcli.server.errors import ServerError
 
 _MIB = 1 << 20
 _CORES_PER_WORKER = 4
@@ -22,7 +22,7 @@ INDEX_BYTES_PER_KEY = 206
 _SMALLEST_VALUE_BYTES = 16 << 10
 _MIN_KEYS = 65536
 _MAX_KEYS = 1 << 31
-# `akv serve` itself, akv-gateway, and the commands that they run.
+# `akv serve` itself, akv-control, and the commands that they run.
 _CONTROL_BYTES = 224 * _MIB
 # The dataplane without its arenas and queues (dataplane/resources.py).
 _DATAPLANE_BYTES = 256 * _MIB

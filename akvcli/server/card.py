@@ -13,12 +13,12 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.addresses import HostPort
-from controlplane.base.tasks import until_first
 from akvcli.server.child import POLL_SECONDS, Child, Output
 from akvcli.server.contents import holds_card
 from akvcli.server.drives import Drive, locate
 from akvcli.server.errors import ServerError
+from controlplane.base.addresses import HostPort
+from controlplane.base.tasks import until_first
 
 _ALIASES = Path("/dev/akv")
 _STATS_SECONDS = 5.0

@@ -9,14 +9,14 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from controlplane.base.units import format_bytes
-from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
-from controlplane.cluster.status.alarms import gateway_alarms, gateway_version_alarms
-from controlplane.model.alarms import Alarm
 from akvcli.server.card import Card
 from akvcli.server.child import Child
 from akvcli.server.gateway import Gateway
 from akvcli.server.server import Server
+from controlplane.base.units import format_bytes
+from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
+from controlplane.cluster.status.alarms import gateway_alarms, gateway_version_alarms
+from controlplane.model.alarms import Alarm
 
 # Engines rarely store smaller values.
 _SMALL_BLOCK_BYTES = 256 << 10

@@ -12,11 +12,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from akvcli.server.errors import ServerError
 from controlplane.base.backoff import Backoff, Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd import child_guard
-from akvcli.server.errors import ServerError
 
 log = get_logger("server")
 

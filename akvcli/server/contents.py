@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from akvcli.server.errors import ServerError
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.units import format_bytes
-from akvcli.server.errors import ServerError
 
 log = get_logger("drives")
 

@@ -14,14 +14,14 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from controlplane.base.files import write_atomically
-from controlplane.base.logging import get_logger
-from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.base.units import format_bytes
 from akvcli.local.process import Process, find_program, wait_until
 from akvcli.server import contents
 from akvcli.server.contents import Label
 from akvcli.server.errors import ServerError
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.units import format_bytes
 
 log = get_logger("drives")
 

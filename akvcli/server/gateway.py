@@ -13,6 +13,8 @@ import aiohttp
 import yaml
 from akv.v1 import dataplane_pb2
 
+from akvcli.local.process import python_module
+from akvcli.server.child import Child, Output
 from controlplane.base.config.gateway import load_gateway_config
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
@@ -22,8 +24,6 @@ from controlplane.cluster.api.report_table import ReportTable
 from controlplane.gateway.control import plan_for_devices
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.reporter import GatewayReporter
-from akvcli.local.process import python_module
-from akvcli.server.child import Child, Output
 
 log = get_logger("server")
 
@@ -73,7 +73,7 @@ class Gateway:
         self.processes = [
             self.dataplane,
             GatewayProcess(
-                "akv-gateway", "controlplane.apps.akv_gateway", config_file, config.metrics, output
+                "akv-control", "controlplane.apps.akv_control", config_file, config.metrics, output
             ),
         ]
         self.reports = ReportTable(time.monotonic())

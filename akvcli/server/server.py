@@ -13,6 +13,12 @@ from pathlib import Path
 
 from akv.v1 import cluster_pb2 as pb
 
+from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
+from akvcli.server.budget import plan_budget, this_machine
+from akvcli.server.card import Card
+from akvcli.server.child import Child, Output
+from akvcli.server.drives import Drive
+from akvcli.server.gateway import Gateway
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.files import write_atomically
@@ -21,13 +27,7 @@ from controlplane.base.nvme import DEFAULT_DWPD, CardPath
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.cluster.cards.usage import read_usage
 from controlplane.cluster.cards.wear import WearMonitor
-from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
 from controlplane.model.alarms import DRIVE_FAILED
-from akvcli.server.budget import plan_budget, this_machine
-from akvcli.server.card import Card
-from akvcli.server.child import Child, Output
-from akvcli.server.drives import Drive
-from akvcli.server.gateway import Gateway
 
 _FIRST_CARD_PORT = 4420
 _METRICS_PORT = 9557

@@ -12,15 +12,15 @@ from contextlib import AsyncExitStack, suppress
 from logging.handlers import RotatingFileHandler
 from typing import Any
 
-from controlplane.base.backoff import Deadline
-from controlplane.base.logging import get_logger
-from controlplane.base.tasks import cancel_and_wait, until_first
-from controlplane.model.alarms import DRIVE_FAILED
 from akvcli.server.api import serve_api
 from akvcli.server.child import Child
 from akvcli.server.drives import Drive
 from akvcli.server.errors import ServerError
 from akvcli.server.server import Server, ServerOptions
+from controlplane.base.backoff import Deadline
+from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait, until_first
+from controlplane.model.alarms import DRIVE_FAILED
 
 log = get_logger("server")
 

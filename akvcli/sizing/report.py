@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from controlplane.base.nvme import MAX_CARD_LIMIT
 from akvcli.replay.workload import Request, Workload
 from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
 from akvcli.sizing.footprint import Footprint
 from akvcli.sizing.layout import Layout
+from controlplane.base.nvme import MAX_CARD_LIMIT
 
 # A value's envelope and a software card's charge per key.
 VALUE_OVERHEAD_BYTES = 64 + 128

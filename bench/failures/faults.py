@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from akvcli.local.process import WaitTimeoutError
 from bench.failures.damage import flip_values
 from bench.failures.report import (
     AFTER,
@@ -40,7 +41,6 @@ from bench.failures.workload import (
     select_evenly,
 )
 from bench.results import BenchmarkError, require
-from akvcli.local.process import WaitTimeoutError
 
 _BASELINE_ATTEMPTS = 3
 _PASS_SECONDS = 5.0

@@ -13,11 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+from akvcli.local import LocalClusterError
 from bench.failures.faults import FAULTS, Measurements, store_working_set
 from bench.failures.systems import SYSTEMS
 from bench.peers.install import Installation, run_command
 from bench.results import BenchmarkError
-from akvcli.local import LocalClusterError
 
 # Options of unshare(1). Every mount and process ends with it, and no server is reachable from outside.
 ISOLATE = ("--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")

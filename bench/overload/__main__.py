@@ -7,13 +7,13 @@ import json
 import sys
 from dataclasses import fields, replace
 
+from akvcli.local import LocalClusterError
 from bench.overload import report
 from bench.overload.cases import CASES, run_case
 from bench.overload.models import MODELS
 from bench.overload.sweep import Sweep, run_sweep
 from bench.overload.testbed import LOG_DIR, start_emulator
 from bench.results import BenchmarkError, Result
-from akvcli.local import LocalClusterError
 
 
 def _parser() -> argparse.ArgumentParser:

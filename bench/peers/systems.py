@@ -11,10 +11,10 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
-from bench.peers.install import install
-from bench.results import REPO_ROOT, BenchmarkError, require
 from akvcli.local import LocalCluster
 from akvcli.local.process import Process, find_program, free_port, wait_until
+from bench.peers.install import install
+from bench.results import REPO_ROOT, BenchmarkError, require
 
 HOST = "127.0.0.1"
 BASELINE = "raw-socket"

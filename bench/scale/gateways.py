@@ -27,14 +27,14 @@ import structlog
 import uvloop
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 
+from akvcli.local.cluster import LocalCluster
+from akvcli.local.process import wait_until
 from controlplane.base.addresses import HostPort, parse_host_port
 from controlplane.base.tasks import take_event
 from controlplane.gateway.control import MIN_READ_INTERVAL
 from controlplane.gateway.members import MemberSource
 from controlplane.gateway.reader import ClusterReader
 from controlplane.gateway.reporter import GatewayReporter
-from akvcli.local.cluster import LocalCluster
-from akvcli.local.process import wait_until
 from controlplane.model.cards import Health
 from controlplane.model.debounce import PollLimits
 from controlplane.model.plan import GatewayPlan

@@ -13,10 +13,10 @@ from itertools import product
 
 from akv_client import Client, Status
 
+from akvcli.local import LocalCluster
 from bench.measure import cpu_seconds, shuffled
 from bench.options import Options
 from bench.results import Result, require
-from akvcli.local import LocalCluster
 from dataplane._native import BACKENDS
 
 _BATCH = 32

@@ -11,10 +11,10 @@ from itertools import product
 
 from akv_client import Client, Status
 
+from akvcli.local import LocalCluster
 from bench.measure import cpu_seconds, format_size, shuffled
 from bench.options import Options
 from bench.results import Result, require
-from akvcli.local import LocalCluster
 
 _NAMESPACES = {"authenticated": {"encrypt": False}, "encrypted": {"encrypt": True}}
 _BATCH = 32

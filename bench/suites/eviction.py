@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import takewhile
 
+from akvcli.local import LocalCluster
+from akvcli.replay.replayer import Prompt, Replayer
+from akvcli.replay.trace import BLOCK_TOKENS, block_key
 from bench.chats import generate_chats
 from bench.measure import LruCache
 from bench.options import Options
 from bench.results import Result, require
-from akvcli.local import LocalCluster
-from akvcli.replay.replayer import Prompt, Replayer
-from akvcli.replay.trace import BLOCK_TOKENS, block_key
 
 _CARDS = 4
 _PERCENTS = (5, 10, 25)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
+from akvcli.local import LocalCluster
 from bench.measure import cpu_seconds
 from bench.options import Options
 from bench.results import Result
-from akvcli.local import LocalCluster
 
 # The control process polls the dataplane less often once nothing has changed for this long.
 _SETTLE_SECONDS = 12.0

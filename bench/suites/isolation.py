@@ -12,10 +12,10 @@ from itertools import cycle
 
 from akv_client import Client, Status
 
+from akvcli.local import LocalCard, LocalCluster, LocalGateway
 from bench.measure import percentile
 from bench.options import Options
 from bench.results import Result, require
-from akvcli.local import LocalCard, LocalCluster, LocalGateway
 
 PROBES_PER_SECOND = 1000
 _BLOCK_BYTES = 64 << 10

@@ -10,10 +10,10 @@ from itertools import product
 
 from akv_client import Client
 
+from akvcli.local import LocalCluster
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import Result, require
-from akvcli.local import LocalCluster
 
 _KEYS = 2048
 _STORED_KEYS = {"all stored": _KEYS, "half stored": _KEYS // 2, "none stored": 0}

@@ -12,10 +12,10 @@ from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
+from akvcli.local import LocalCluster
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import Result, require
-from akvcli.local import LocalCluster
 
 _BLOCK_BYTES = 2 << 20
 _BLOCK_TOKENS = 16

@@ -13,11 +13,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from akvcli.local import LocalCluster
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.aiperf import WHEELS, LoadGenerator, Report, Workload
 from bench.vllm.server import SMOLLM2, VllmServer, connector_config, fs_tier_config
-from akvcli.local import LocalCluster
 
 TTFT, THROUGHPUT, HITS = "TTFT, ms", "throughput", "hits, % of prompt tokens"
 REQUEST_RATE = "requests/s"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import statistics
 
-from bench.options import Options
-from bench.results import Result, require
 from akvcli.local import LocalCluster
 from akvcli.replay.replayer import Replayer, unlimited_cache_hits
+from bench.options import Options
+from bench.results import Result, require
 
 _CARDS = 4
 _BLOCK_BYTES = 4096

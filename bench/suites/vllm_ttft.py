@@ -6,11 +6,11 @@ import random
 import subprocess
 from contextlib import ExitStack
 
+from akvcli.local import LocalCluster
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.server import SMOLLM2, VllmServer, connector_config, fs_tier_config
-from akvcli.local import LocalCluster
 
 _BASELINE, _CONNECTOR, _FS_TIER = "no connector", "AkvConnector", "vLLM fs tier"
 _POOL_BYTES = 512 << 20  # Holds a request of max_model_len.

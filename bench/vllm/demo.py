@@ -8,8 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
 from akvcli.local import LocalCluster, LocalClusterError
+from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
 
 _LOG_DIR = Path("build/engines/demo")
 _VERIFY_TIMEOUT = 1800

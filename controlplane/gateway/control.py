@@ -1,4 +1,4 @@
-"""Main loop of `akv-gateway`: reads the cluster, computes plans and pushes them to the dataplane."""
+"""Main loop of `akv-control`: reads the cluster, computes plans and pushes them to the dataplane."""
 
 from __future__ import annotations
 

@@ -75,6 +75,6 @@ class StateDir:
             ) from error
         if lock is None:
             raise StateError(
-                f"state_dir: another akv-gateway runs with {self._path}; stop it, or choose another state_dir"
+                f"state_dir: another akv-control runs with {self._path}; stop it, or choose another state_dir"
             )
         return lock

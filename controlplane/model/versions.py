@@ -43,7 +43,7 @@ class GatewayVersions:
     clients: Annotated[tuple[IncompatibleClient, ...], Field(max_length=8)]
 
     def alarms(self, hostname: str, cluster: Version) -> Iterator[Alarm]:
-        for program, version in (("akv-gateway", self.control), ("akv-dataplane", self.dataplane)):
+        for program, version in (("akv-control", self.control), ("akv-dataplane", self.dataplane)):
             if version is not None and version.protocol != cluster.protocol:
                 yield _mismatch(hostname, program, version, cluster)
         release = (self.dataplane or cluster).release

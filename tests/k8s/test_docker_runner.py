@@ -13,11 +13,11 @@ from pathlib import Path
 import docker
 import pytest
 
+from akvcli.local.process import Process, find_program
 from controlplane.cluster.doctor.docker_check import check_docker
 from controlplane.cluster.etcd.binary import EtcdBinaryError
 from controlplane.cluster.etcd.docker_runner import DockerRunner
 from controlplane.cluster.etcd.runner import LOG_FILE, EtcdConfig, EtcdRunnerError
-from akvcli.local.process import Process, find_program
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import ClusterHost, cli_json, get_members
 from tests.support.k8s.commands import image, run, succeeds, wait_for

@@ -109,7 +109,7 @@ def test_blocks_survive_reboots_and_a_join(host: Host, tmp_path: Path) -> None:
     shell("clustercli create_cluster --name kv-cache")
     shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
     shell("mkdir -p /etc/adp/gateway && cat >/etc/adp/gateway/main.yaml", GATEWAY_YAML)
-    shell("systemctl enable --now akv-gateway@main")
+    shell("systemctl enable --now akv-control@main")
     wait_for(lambda: 0 < prompts_that_hit() < PROMPTS, "the remaining card serves the cluster")
 
     for images in ((first, second), (second, first)):

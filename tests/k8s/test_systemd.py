@@ -14,7 +14,7 @@ SHELL = ("podman", "exec", "--interactive", "systemd-host", "bash", "-euc")
 INSTALLER = "/deploy/install-awide-cluster.sh"
 INSTALL = f"{INSTALLER} --host storage-1 --from /wheels/akv-*.whl --capacity 64M /srv/card"
 CLUSTER_UNITS = ("akv-serve", "awide-cluster", "akv-card-exporter", "akv-ping-exporter", "awide-prometheus")
-GATEWAY_UNITS = ("akv-gateway@main", "akv-dataplane@main")
+GATEWAY_UNITS = ("akv-control@main", "akv-dataplane@main")
 GATEWAY_YAML = """
 cluster_hostname: 127.0.0.1
 cluster_ca: /etc/adp/gateway/main/ca.pem
@@ -62,7 +62,7 @@ def host(sandbox: None, log_dir: Path) -> Iterator[None]:
         shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/adp/gateway/main")
         shell("groupadd inference")
         shell("cat >/etc/adp/gateway/main.yaml", GATEWAY_YAML)
-        shell("systemctl enable --now akv-gateway@main")
+        shell("systemctl enable --now akv-control@main")
         wait_client('client.put(["key"], [b"value"]) == [Status.OK]')
         yield
     finally:

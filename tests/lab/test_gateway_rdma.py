@@ -11,9 +11,9 @@ import pytest
 from akv_client import Client, Status
 
 import dataplane.main  # noqa: F401  # so that tools/lab compiles its bytecode on the host
-from controlplane.base.nvme import CardPath
 from akvcli.replay.replayer import Replayer, unlimited_cache_hits
 from akvcli.replay.synthetic import load_prompts
+from controlplane.base.nvme import CardPath
 from tests.support import roce
 from tests.support.backends import needs_spdk
 from tests.support.blocks import KIB, MIB, count_hits, random_keys, region_buffers, store_blocks

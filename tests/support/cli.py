@@ -17,8 +17,8 @@ from unittest import mock
 import structlog
 import typer
 
-from clustercli.main import main
 from akvcli.local import LocalCluster
+from clustercli.main import main
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, python_module
 

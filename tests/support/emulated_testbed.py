@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 from uuid import uuid4
 
+from akvcli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import Layout
 from bench.vllm.server import connector_config
-from akvcli.local import LocalCluster
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from typing import Any, Self
 
 import psutil
 
-from bench.vllm.server import ENGINE_PYTHON, server_port
 from akvcli.local.process import Process, wait_until
+from bench.vllm.server import ENGINE_PYTHON, server_port
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.paths import REPO_ROOT
 

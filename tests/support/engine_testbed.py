@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from akv.v1.cache_pb2 import EngineAnnouncement
 
+from akvcli.local import LocalCard, LocalCluster
 from bench.vllm.server import Completion
 from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
-from akvcli.local import LocalCard, LocalCluster
 
 GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.

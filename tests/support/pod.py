@@ -11,7 +11,7 @@ from tests.support.procs import DEFAULT_TIMEOUT, Program, python_module, wait_un
 
 
 class Pod:
-    """Directory, configuration and process of one `akv-gateway`."""
+    """Directory, configuration and process of one `akv-control`."""
 
     def __init__(self, directory: Path, hosts: list[str], **settings: Any) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -46,8 +46,8 @@ class Pod:
         """Write the configuration and start the process."""
         self.settings |= settings
         self.config.write_text(yaml.safe_dump(self.settings))
-        command = python_module("controlplane.apps.akv_gateway", "--config", str(self.config))
-        self.program = Program(command, name="akv-gateway")
+        command = python_module("controlplane.apps.akv_control", "--config", str(self.config))
+        self.program = Program(command, name="akv-control")
         return self.program
 
     def stop(self) -> None:

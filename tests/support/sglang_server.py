@@ -6,8 +6,8 @@ from typing import Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from bench.vllm.server import Completion
 from akvcli.local.process import wait_until
+from bench.vllm.server import Completion
 from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception, assert_same_output
 

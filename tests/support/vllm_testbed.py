@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from bench.vllm.server import Completion, VllmServer, connector_config
 from akvcli.local import LocalCard, LocalCluster
 from akvcli.local.process import WaitTimeoutError
 from akvcli.replay.workload import Request
@@ -17,6 +16,7 @@ from akvcli.sizing.catalog import parse_model
 from akvcli.sizing.config_file import read_files
 from akvcli.sizing.curve import UNLIMITED, compute_curve
 from akvcli.sizing.layout import Engine, plan_layout
+from bench.vllm.server import Completion, VllmServer, connector_config
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
 
 BLOCK = 32

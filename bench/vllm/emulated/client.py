@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import psutil
 
+from akvcli.local.process import Process, wait_until
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.server import ENGINE_PYTHON, HOST
-from akvcli.local.process import Process, wait_until
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine

@@ -1,4 +1,4 @@
-"""Schema of `gateway.yaml`, which both `akv-gateway` and `akv-dataplane` read.
+"""Schema of `gateway.yaml`, which both `akv-control` and `akv-dataplane` read.
 
 Checks that depend on the machine are in `gateway_checks`.
 """
@@ -160,7 +160,7 @@ class GatewayConfig(ClusterClientSettings):
     cluster_secret: Annotated[str, AfterValidator(_secret_name)] | None = Field(
         default=None,
         description="`NAMESPACE/NAME` of the Kubernetes Secret in which storage pods publish credentials. "
-        "`akv-gateway` copies it to `cluster_ca`, `cluster_cert`, `cluster_key` and `dhchap_secret_file`, "
+        "`akv-control` copies it to `cluster_ca`, `cluster_cert`, `cluster_key` and `dhchap_secret_file`, "
         "and follows it to a re-created cluster.",
     )
     storage_backend: Literal["kv-nvme", "kv-spdk"] = Field(
@@ -280,7 +280,7 @@ class GatewayConfig(ClusterClientSettings):
     )
     dataplane_socket: _Socket = Field(
         default="/run/akv/dataplane.sock",
-        description="Unix socket between `akv-gateway` and `akv-dataplane`.",
+        description="Unix socket between `akv-control` and `akv-dataplane`.",
     )
     client_socket: _Socket = Field(
         default="/run/akv/gateway.sock", description="Unix socket for local clients."
@@ -307,7 +307,7 @@ class GatewayConfig(ClusterClientSettings):
     )
     metrics: Annotated[str, AfterValidator(_listen)] | None = Field(
         default=None,
-        description="`ADDRESS:PORT` at which `akv-gateway` serves `/metrics`, `/livez` and `/readyz`.",
+        description="`ADDRESS:PORT` at which `akv-control` serves `/metrics`, `/livez` and `/readyz`.",
     )
     dataplane_probes: Annotated[str, AfterValidator(_listen)] | None = Field(
         default=None, description="`ADDRESS:PORT` at which `akv-dataplane` serves `/livez` and `/readyz`."

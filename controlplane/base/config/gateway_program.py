@@ -1,4 +1,4 @@
-"""Command line and signals that `akv-gateway` and `akv-dataplane` have in common."""
+"""Command line and signals that `akv-control` and `akv-dataplane` have in common."""
 
 from __future__ import annotations
 

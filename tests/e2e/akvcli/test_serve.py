@@ -60,9 +60,7 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
 @pytest.mark.root
 def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
     drives = [str(short_path / name) for name in ("first", "second")]
-    serve = python_module(
-        "akvcli", "serve", "--dir", str(short_path), "--capacity=256M", *drives
-    )
+    serve = python_module("akvcli", "serve", "--dir", str(short_path), "--capacity=256M", *drives)
     keys = random_keys(4)
     value = os.urandom(16 * MIB)
     buffers = [bytearray(len(value)) for _ in keys]

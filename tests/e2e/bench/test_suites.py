@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from akvcli.local import LocalCluster
+from akvcli.local.process import find_program
 from bench.__main__ import SUITES, main
 from bench.peers.install import run_command
 from bench.results import BenchmarkError, Result
-from akvcli.local import LocalCluster
-from akvcli.local.process import find_program
 from tests.support.prerequisites import require_programs
 
 _NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving", "overload")

@@ -17,8 +17,8 @@ from akv_client.connector.options import ConnectorOptions
 from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
-from bench.chats import BLOCK_TOKENS, generate_chats
 from akvcli.local import LocalCluster
+from bench.chats import BLOCK_TOKENS, generate_chats
 
 Prompt = list[bytes]
 

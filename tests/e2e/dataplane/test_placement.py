@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from akv_client import Client, Status
 
-from bench.chats import generate_chats
 from akvcli.local import LocalCluster
 from akvcli.replay.synthetic import load_prompts
+from bench.chats import generate_chats
 from tests.support.traces import each_trace
 
 Prompt = list[bytes]

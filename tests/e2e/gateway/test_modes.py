@@ -15,8 +15,8 @@ from uuid import uuid4
 import akv_client
 import yaml
 
-from controlplane.base.security.pki import Role, create_authority, utc_now
 from akvcli.local.gateway import GatewayMonitor
+from controlplane.base.security.pki import Role, create_authority, utc_now
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.cli import run_cli
@@ -57,7 +57,7 @@ def run_gateway(mode: str, directory: Path, **overrides: str) -> Iterator[Gatewa
         env = python_environment({f"AKV_CONFIG_{key.upper()}": value for key, value in overrides.items()})
         arguments = ("--config", str(example(mode)))
         with (
-            Program(python_module("controlplane.apps.akv_gateway", *arguments), env=env) as control,
+            Program(python_module("controlplane.apps.akv_control", *arguments), env=env) as control,
             Program(python_module("dataplane.main", *arguments), env=env) as dataplane,
         ):
             dataplane.wait_event("Dataplane ready")

@@ -1,4 +1,4 @@
-"""akv-gateway as a process, between a real etcd, a real GetMembers server and a real DataplaneService."""
+"""akv-control as a process, between a real etcd, a real GetMembers server and a real DataplaneService."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_second_instance_is_refused(pod: Pod, records: ClusterRecords, dataplane
     second = pod.start()
     try:
         assert second.wait_exit() == 3
-        assert "another akv-gateway runs" in second.tail()
+        assert "another akv-control runs" in second.tail()
     finally:
         pod.program = first
 
@@ -209,7 +209,7 @@ def test_metrics_are_served_over_http(
 def test_invalid_config_exits_with_code_2(pod: Pod, flag: str) -> None:
     pod.settings["shared_memory_size"] = "10GiB"
     pod.config.write_text("\n".join(f"{key}: {value}" for key, value in pod.settings.items()))
-    program = Program(python_module("controlplane.apps.akv_gateway", flag, str(pod.config)))
+    program = Program(python_module("controlplane.apps.akv_control", flag, str(pod.config)))
     assert program.wait_exit() == 2
     (line,) = program.lines
     assert line == (

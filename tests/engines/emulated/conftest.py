@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.vllm.emulated.client import Emulator
 from akvcli.local import LocalCluster
+from bench.vllm.emulated.client import Emulator
 from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.engine_testbed import GATEWAY_SETTINGS
 

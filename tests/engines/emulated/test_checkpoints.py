@@ -6,12 +6,12 @@ from itertools import product
 
 import pytest
 
-from bench.vllm.emulated.config import EngineConfig, Gpu
-from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, LAYOUTS, RECURRENT, WINDOW
 from akvcli.replay.workload import Request
 from akvcli.sizing.catalog import parse_model
 from akvcli.sizing.curve import UNLIMITED, compute_curve
 from akvcli.sizing.layout import Engine, plan_layout
+from bench.vllm.emulated.config import EngineConfig, Gpu
+from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, LAYOUTS, RECURRENT, WINDOW
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
 
 both_paths = pytest.mark.parametrize("path", IO_PATHS)

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from akvcli.local import LocalCluster
 from bench.vllm.emulated.layouts import LAYOUTS
 from bench.vllm.emulated.results import WrongKvError
-from akvcli.local import LocalCluster
 from tests.support.emulated_history import MAX_TOKENS, History, Scenario
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed
 

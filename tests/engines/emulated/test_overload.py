@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from akvcli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from bench.vllm.emulated.results import Reply
-from akvcli.local import LocalCard
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
 from tests.support.links import REQUIRES_LINKS
 

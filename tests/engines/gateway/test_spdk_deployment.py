@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from akvcli.local.gateway import LocalGateway
 from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
 from controlplane.base.security.credentials import CredentialFiles
-from akvcli.local.gateway import LocalGateway
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cluster_hosts import ClusterHost, cards_of, cli_json, cluster_hosts, get_cluster, join_all

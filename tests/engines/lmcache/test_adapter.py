@@ -9,8 +9,8 @@ from xmlrpc.client import Fault
 
 import pytest
 
-from bench.vllm.server import server_port
 from akvcli.local.process import wait_until
+from bench.vllm.server import server_port
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.vllm.server import VllmServer
 from akvcli.local import LocalCluster
+from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed

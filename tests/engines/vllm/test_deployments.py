@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
 from akvcli.replay.workload import Request
+from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
 from tests.support.engine_process import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT

@@ -7,8 +7,8 @@ from contextlib import nullcontext
 import pytest
 from akv_client.offload.probe import ProbeSalt
 
-from bench.vllm.server import VllmServer
 from akvcli.commands import verify
+from bench.vllm.server import VllmServer
 from tests.support.akv_command import run_akv, run_verify
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 

@@ -14,8 +14,8 @@ from urllib.request import urlopen
 import akv_client
 import pytest
 
-from controlplane.base.server_paths import ServerPaths
 from akvcli.local.process import find_program
+from controlplane.base.server_paths import ServerPaths
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import Program, wait_until

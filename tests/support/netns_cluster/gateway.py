@@ -40,7 +40,7 @@ class Gateway(GatewayMonitor):
         wait_for(DATAPLANE_READY, self.spawn_dataplane())
         if not running(self.control):
             self._earlier_events = self.events()
-            self.control = self._spawn("controlplane.apps.akv_gateway", "gateway")
+            self.control = self._spawn("controlplane.apps.akv_control", "gateway")
 
     def spawn_dataplane(self) -> list[Program]:
         """Start the dataplane if necessary, without waiting, and return the started processes."""

@@ -23,7 +23,7 @@ def test_pin_is_private(tmp_path: Path) -> None:
 
 
 def test_state_directory_is_locked(tmp_path: Path) -> None:
-    with StateDir(tmp_path), pytest.raises(StateError, match="another akv-gateway"):
+    with StateDir(tmp_path), pytest.raises(StateError, match="another akv-control"):
         StateDir(tmp_path)
     with StateDir(tmp_path):
         pass

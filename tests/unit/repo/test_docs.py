@@ -5,8 +5,8 @@ import re
 import pytest
 from pydantic import BaseModel, Field
 
-from clustercli.main import main as clustercli_main
 from akvcli.commands.cli import main as akv_main
+from clustercli.main import main as clustercli_main
 from tests.support.paths import REPO_ROOT
 from tools.chart_schema import SCHEMA_FILE, render_schema
 from tools.docs_reference import describe_command, describe_settings, render_pages

@@ -28,7 +28,7 @@ groups:
           runbook: docs/troubleshoot/alerts.md#akvdataplanedown
 
       # A process that is up for one scrape now and then restarts the timers of AkvTargetDown and
-      # AkvDataplaneDown. The range keeps this rule firing while akv-gateway serves no metrics.
+      # AkvDataplaneDown. The range keeps this rule firing while akv-control serves no metrics.
       - alert: AkvGatewayRestarting
         expr: changes(xkv_gateway_start_time_seconds[20m]) >= 3
         labels: {severity: warning}

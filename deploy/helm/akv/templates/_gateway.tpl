@@ -101,7 +101,7 @@ restartPolicy: Always
 {{- define "akv.gateway.control" -}}
 {{- $values := .Values.gateway.control -}}
 - name: akv-control
-  {{- include "akv.gateway.process" (list . "akv-gateway" $values.port) | nindent 2 }}
+  {{- include "akv.gateway.process" (list . "akv-control" $values.port) | nindent 2 }}
   ports:
     - {name: akv-metrics, containerPort: {{ $values.port }}}
   resources: {{- include "akv.resources" (list $values.resources 128 384) | nindent 4 }}

@@ -9,11 +9,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.base.addresses import HostPort
-from controlplane.base.tasks import cancel_and_wait
 from akvcli.server import child
 from akvcli.server.card import Card
 from akvcli.server.drives import MIN_CAPACITY, choose_drives
+from controlplane.base.addresses import HostPort
+from controlplane.base.tasks import cancel_and_wait
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.waiting import eventually
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.cgroups import cpu_limit
 from akvcli.server.budget import INDEX_BYTES_PER_KEY, Machine, plan_budget
 from akvcli.server.errors import ServerError
+from controlplane.base.cgroups import cpu_limit
 
 
 @pytest.mark.parametrize("memory", [2 << 30, 64 << 30, 2 << 40])

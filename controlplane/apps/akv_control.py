@@ -1,4 +1,4 @@
-"""`akv-gateway`: the control process of a gateway pod."""
+"""`akv-control`: the control process of a gateway pod."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from controlplane.base.probes import ProbeAddressError
 from controlplane.gateway.control import ControlProcess
 from controlplane.gateway.state import StateDir, StateError
 
-PROGRAM = "akv-gateway"
+PROGRAM = "akv-control"
 EXIT_STATE = 3
 
 _DESCRIPTION = (
@@ -27,7 +27,7 @@ exit codes:
   0  stopped by SIGTERM or SIGINT, or the configuration is valid
   1  unexpected error; see the log
   2  invalid command line or configuration
-  3  state_dir is unusable or locked by another akv-gateway
+  3  state_dir is unusable or locked by another akv-control
 """
 
 
