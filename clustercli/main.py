@@ -143,7 +143,3 @@ def main() -> None:
     except CallError as error:
         typer.echo(escape_controls(f"clustercli: {error}"), err=True)
         sys.exit(error.exit_code)
-
-
-if __name__ == "__main__":
-    main()

@@ -11,7 +11,7 @@ import grpc
 
 from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port, unix_target
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
-from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 from controlplane.base.server_paths import SYSTEM_PATHS, default_paths
 
 DEFAULT_PORT = 5000

@@ -20,7 +20,7 @@ from controlplane.base.security.credentials import (
     CredentialsError,
     replace_certificate,
 )
-from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 
 CALL_SECONDS = 5.0
 # Checks get more frequent as the expiry approaches, within these bounds.

@@ -54,7 +54,3 @@ def _run(source: ConfigSource) -> None:
         uvloop.run(serve(source, dataplane))
     finally:
         Path(source.config.dataplane_socket).unlink(missing_ok=True)
-
-
-if __name__ == "__main__":
-    main()

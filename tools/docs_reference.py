@@ -105,7 +105,9 @@ def _cli_page() -> Iterator[str]:
     scripts = tomllib.loads((_ROOT / "pyproject.toml").read_text())["project"]["scripts"]
     yield "# Commands\n\nThe `--help` of each Python program. See also the [software card](softcard.md).\n"
     for program, entry_point in sorted(scripts.items()):
-        yield from describe_command(pkgutil.resolve_name(entry_point), [program])
+        # The launcher would freeze this process's objects.
+        main = pkgutil.resolve_name(entry_point.replace("__main__:start", "main:main"))
+        yield from describe_command(main, [program])
 
 
 def describe_command(main: Callable[[], None], command: list[str]) -> Iterator[str]:

@@ -119,7 +119,7 @@ class LocalGateway(GatewayMonitor):
             command = python_module(module, "--config", self.config_file)
             return Process(f"{name}-{role}", command, log_dir / f"{name}-{role}.log")
 
-        self.dataplane = process("dataplane", "dataplane.main")
+        self.dataplane = process("dataplane", "dataplane")
         self.control = process("control", "controlplane.apps.akv_control")
 
     def start(self) -> None:

@@ -61,7 +61,9 @@ class LocalHost:
 
         service = python_module("controlplane.apps.awide_cluster", "--config-dir", config_dir)
         listen = f"{address}:{ports['AWC_EXPORTER_PORT']}"
-        exporter = python_module("controlplane.exporters.card", "--listen", listen, "--card-cli", card_cli)
+        exporter = python_module(
+            "controlplane.apps.akv_exporter", "card", "--listen", listen, "--card-cli", card_cli
+        )
         self.service = Process(self.name, service, log_dir / f"{self.name}.log")
         self.exporter = Process(f"{self.name}-exporter", exporter, log_dir / f"{self.name}-exporter.log")
         self._channel = grpc.insecure_channel(self.endpoint, CHANNEL_OPTIONS)

@@ -68,7 +68,7 @@ class Gateway:
         self.config = config = load_gateway_config(config_file)
         self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
         self.dataplane = GatewayProcess(
-            "akv-dataplane", "dataplane.main", config_file, config.dataplane_probes, output
+            "akv-dataplane", "dataplane", config_file, config.dataplane_probes, output
         )
         self.processes = [
             self.dataplane,

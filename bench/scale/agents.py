@@ -28,7 +28,7 @@ from akv.v1 import agent_pb2_grpc, fleet_pb2, fleet_pb2_grpc
 from bench.measure import cpu_seconds, percentile
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import configure_logging
-from controlplane.base.security import pki, tls
+from controlplane.base.security import pki, tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles, Credentials, write_credentials
 from controlplane.base.security.pki import Role
 from controlplane.fleet.agents.connections import Connection
@@ -44,7 +44,7 @@ HEARTBEAT_SECONDS = 5.0
 GPUS = 8
 STOP_TIMEOUT = 30.0
 SERVER_OPTIONS = [("grpc.max_receive_message_length", 4 << 20), ("grpc.keepalive_time_ms", 20000)]
-CHANNEL_OPTIONS = [*tls.TLS_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
+CHANNEL_OPTIONS = [*tls_channel.TLS_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
 
 
 # --- Leader process ---
@@ -171,7 +171,7 @@ class Agent:
 async def agents(directory: Path, target: str, first: int, count: int) -> None:
     async with asyncio.TaskGroup() as group:
         for number in range(first, first + count):
-            credentials = tls.channel_credentials(load(directory / f"gpu-{number}"))
+            credentials = tls_channel.channel_credentials(load(directory / f"gpu-{number}"))
             agent = Agent(f"gpu-{number}", target, credentials)
             group.create_task(agent.run())
             await asyncio.sleep(0.04)
@@ -267,7 +267,7 @@ async def stop_leader(leader: asyncio.subprocess.Process) -> None:
 async def report(
     options: argparse.Namespace, directory: Path, target: str, leader: asyncio.subprocess.Process
 ) -> None:
-    credentials = tls.channel_credentials(load(directory / "admin"))
+    credentials = tls_channel.channel_credentials(load(directory / "admin"))
     channel_options = [*CHANNEL_OPTIONS, ("grpc.max_receive_message_length", 64 << 20)]
     async with grpc.aio.secure_channel(target, credentials, options=channel_options) as channel:
         stub = fleet_pb2_grpc.FleetServiceStub(channel)

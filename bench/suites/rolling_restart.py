@@ -93,7 +93,7 @@ def _load_arrivals(options: Options) -> list[_Arrival]:
 
 
 def _drain(endpoint: str) -> bool:
-    command = python_module("clustercli.main", "--host", endpoint, "drain_host", "--seconds", "0")
+    command = python_module("clustercli", "--host", endpoint, "drain_host", "--seconds", "0")
     return subprocess.call(command, stdout=subprocess.DEVNULL) == 0
 
 

@@ -15,7 +15,7 @@ from controlplane.base.addresses import AddressError, HostPort, is_loopback, par
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError
-from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 from controlplane.base.tasks import until_first
 
 MAX_QUEUED = 512

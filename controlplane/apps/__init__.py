@@ -1,1 +1,1 @@
-"""Composition roots: one module per program."""
+"""Composition roots, one per program. A daemon's `__main__.py` imports its `main.py` cheaply and runs it."""

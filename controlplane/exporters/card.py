@@ -1,4 +1,4 @@
-"""akv-card-exporter: exports the state of each card's storage service and drive on port 7891.
+"""`akv-exporter card`: exports the state of each card's storage service and drive on port 7891.
 
 If the card CLI fails, `xdp_service_status` is omitted, because a 0 would mark healthy cards sick.
 """
@@ -18,15 +18,9 @@ from prometheus_client.exposition import generate_latest
 
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.logging import configure_logging, get_logger
-from controlplane.exporters.serving import (
-    InsecureOption,
-    TlsOption,
-    listen_address,
-    run_exporter,
-    version_option,
-)
+from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
 
-PROGRAM = "akv-card-exporter"
+SERVICE = "akv-card-exporter"
 DEFAULT_PORT = 7891
 
 log = get_logger("card-exporter")
@@ -126,11 +120,10 @@ def command(
     ] = 1.0,
     tls_dir: TlsOption = None,
     insecure: InsecureOption = False,
-    _version: Annotated[bool, version_option(PROGRAM)] = False,
 ) -> None:
     """Serve the state of this host's cards to Prometheus."""
     argv = _split_command(card_cli)
-    configure_logging(PROGRAM)
+    configure_logging(SERVICE)
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
     reader = CardReader(CardCli(argv, timeout), max_age)
 
@@ -139,11 +132,3 @@ def command(
         return generate_latest(CardCollector(reading, reader.failures))
 
     run_exporter(address, render, tls_dir)
-
-
-def main() -> None:
-    typer.run(command)
-
-
-if __name__ == "__main__":
-    main()

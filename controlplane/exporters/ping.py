@@ -1,4 +1,4 @@
-"""akv-ping-exporter: exports packet loss to the other hosts' data addresses on port 9427.
+"""`akv-exporter ping`: exports packet loss to the other hosts' data addresses on port 9427.
 
 The cluster service writes the targets file. If this host cannot send ICMP, the exporter sets
 `ping_socket_up` to 0 and omits the loss metrics.
@@ -17,15 +17,9 @@ from prometheus_client.exposition import generate_latest
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.logging import configure_logging
 from controlplane.exporters.pinger import IcmpProbe, Pinger, PingOptions, TargetsFile
-from controlplane.exporters.serving import (
-    InsecureOption,
-    TlsOption,
-    listen_address,
-    run_exporter,
-    version_option,
-)
+from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
 
-PROGRAM = "akv-ping-exporter"
+SERVICE = "akv-ping-exporter"
 DEFAULT_PORT = 9427
 DEFAULT_TARGETS = Path("/srv/docker/awide/monitoring/ping-targets.json")
 _LABELS = ("source", "destination", "address")
@@ -79,7 +73,6 @@ def command(
     window: Annotated[float, typer.Option(help="Averaging window in seconds.", min=0.5, max=600)] = 20.0,
     tls_dir: TlsOption = None,
     insecure: InsecureOption = False,
-    _version: Annotated[bool, version_option(PROGRAM)] = False,
 ) -> None:
     """Serve the packet loss to the other hosts to Prometheus."""
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
@@ -89,7 +82,7 @@ def command(
             f"{window:g} s hold fewer than {options.minimum} pings at --interval {interval:g}",
             param_hint="--window",
         )
-    configure_logging(PROGRAM)
+    configure_logging(SERVICE)
     pinger = Pinger(TargetsFile(targets), IcmpProbe(_parse_source(source)), options)
     collector = PingCollector(pinger)
 
@@ -97,11 +90,3 @@ def command(
         return generate_latest(collector)
 
     run_exporter(address, render, tls_dir, pinger.run)
-
-
-def main() -> None:
-    typer.run(command)
-
-
-if __name__ == "__main__":
-    main()

@@ -22,7 +22,6 @@ from controlplane.base.security.credentials import CredentialFiles, CredentialsE
 from controlplane.base.security.exporter_tls import exporter_tls
 from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import wait_for_event
-from controlplane.base.version import program_version
 
 Render = Callable[[], Awaitable[bytes]]
 # A task that runs alongside the server and returns once the event is set.
@@ -36,19 +35,6 @@ TlsOption = Annotated[
 TLS_POLL_SECONDS = 2.0
 
 log = get_logger("exporter")
-
-
-def version_option(program: str) -> typer.models.OptionInfo:
-
-    def show(requested: bool) -> None:
-        if requested:
-            typer.echo(program_version(program))
-            raise typer.Exit
-
-    option: typer.models.OptionInfo = typer.Option(
-        "--version", callback=show, is_eager=True, help="Show the version."
-    )
-    return option
 
 
 def listen_address(text: str, default_port: int, insecure: bool, tls_dir: Path | None) -> HostPort:

@@ -1,4 +1,4 @@
-"""akv-witness-exporter: replaces the card exporter on port 7891 of a host without cards."""
+"""`akv-exporter witness`: replaces the card exporter on port 7891 of a host without cards."""
 
 from __future__ import annotations
 
@@ -13,15 +13,9 @@ from prometheus_client.exposition import generate_latest
 
 from controlplane.base.logging import configure_logging
 from controlplane.base.version import package_version
-from controlplane.exporters.serving import (
-    InsecureOption,
-    TlsOption,
-    listen_address,
-    run_exporter,
-    version_option,
-)
+from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
 
-PROGRAM = "akv-witness-exporter"
+SERVICE = "akv-witness-exporter"
 DEFAULT_PORT = 7891
 
 
@@ -46,22 +40,13 @@ def command(
     name: Annotated[str, typer.Option(help="Name of this host; default: the machine's.")] = "",
     tls_dir: TlsOption = None,
     insecure: InsecureOption = False,
-    _version: Annotated[bool, version_option(PROGRAM)] = False,
 ) -> None:
     """Serve a witness host's presence to Prometheus."""
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
-    configure_logging(PROGRAM)
+    configure_logging(SERVICE)
     collector = WitnessCollector(name or socket.gethostname(), time.time())
 
     async def render() -> bytes:
         return generate_latest(collector)
 
     run_exporter(address, render, tls_dir)
-
-
-def main() -> None:
-    typer.run(command)
-
-
-if __name__ == "__main__":
-    main()

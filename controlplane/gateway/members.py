@@ -17,7 +17,7 @@ from controlplane.base.addresses import AddressError, HostPort, is_loopback, par
 from controlplane.base.logging import get_logger
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.security.credentials import CredentialsValidityError
-from controlplane.base.security.tls import TLS_OPTIONS
+from controlplane.base.security.tls_channel import TLS_OPTIONS
 from controlplane.store.endpoints import CredentialsSource
 
 log = get_logger("members")

@@ -14,7 +14,7 @@ from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff, Random
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialsValidityError
-from controlplane.base.security.tls import host_options
+from controlplane.base.security.tls_channel import host_options
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.store.errors import Refusal, classify_error
 

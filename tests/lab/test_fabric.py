@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 import structlog
 
-import controlplane.apps.akv_agent  # noqa: F401 - lets the host compile the agents' bytecode
+import controlplane.apps.akv_agent.main  # noqa: F401 - lets the host compile the agents' bytecode
 from controlplane.agent.discovery.sysfs import read_number
 from controlplane.fleet.inventory.nodes import FleetTimeouts
 from tests.support.agents import agent_process

@@ -84,7 +84,7 @@ def _logging_as_before() -> Iterator[None]:
 def run_program(*arguments: str) -> Outcome:
     """Run clustercli once as the program that it is."""
     done = subprocess.run(
-        python_module("clustercli.main", *arguments),
+        python_module("clustercli", *arguments),
         capture_output=True,
         text=True,
         env=python_environment(),

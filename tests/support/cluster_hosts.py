@@ -176,7 +176,9 @@ class ClusterHost:
         listen = f"{self.address}:{EXPORTER_PORT}"
         cli = ("--card-cli", str(self.directory / "cards"), "--max-age", "0.1")
         arguments = ("--listen", listen, *cli, *self.exporter_security)
-        self.exporter = Program(self.wrap_command(python_module("controlplane.exporters.card", *arguments)))
+        self.exporter = Program(
+            self.wrap_command(python_module("controlplane.apps.akv_exporter", "card", *arguments))
+        )
         return self.exporter
 
     def etcd_pid(self) -> int:

@@ -116,7 +116,7 @@ class Dataplane:
     def command(self) -> list[str]:
         """Write the configuration file and return the command line."""
         self.config.write_text(yaml.safe_dump(self.settings))
-        return python_module("dataplane.main", "--config", str(self.config))
+        return python_module("dataplane", "--config", str(self.config))
 
     def start(self, env: Mapping[str, str] | None = None) -> Program:
         """Start the process and wait until it serves."""

@@ -13,7 +13,7 @@ import grpc
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import agent_pb2_grpc, fleet_pb2_grpc
 
-from controlplane.base.security import tls
+from controlplane.base.security import tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
 from controlplane.fleet.api.fleet_service import insecure_channel
@@ -155,8 +155,8 @@ async def leading(etcd: EtcdCluster, *, stalls: bool = False, **host: Any) -> As
 
 
 def secure_channel(target: str, files: CredentialFiles) -> grpc.aio.Channel:
-    options = [*tls.TLS_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
-    return grpc.aio.secure_channel(target, tls.channel_credentials(files.load()), options=options)
+    options = [*tls_channel.TLS_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
+    return grpc.aio.secure_channel(target, tls_channel.channel_credentials(files.load()), options=options)
 
 
 @dataclass

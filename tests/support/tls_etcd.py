@@ -9,7 +9,7 @@ from pathlib import Path
 
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
-from controlplane.base.security.tls import channel_credentials
+from controlplane.base.security.tls_channel import channel_credentials
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, etcd_arguments
 from controlplane.cluster.security.host_credentials import etcd_tls_flags

@@ -1,8 +1,4 @@
-"""Mutual TLS for gRPC, with certificate rotation and caller identification.
-
-Clients verify `HOST_DNS_NAME` instead of the address they dialled, so any alias of a cluster host works.
-Those that need one particular host use `host_options`.
-"""
+"""Mutual TLS for gRPC, with certificate rotation and caller identification."""
 
 from __future__ import annotations
 
@@ -11,7 +7,6 @@ from typing import Protocol
 
 import grpc
 
-from controlplane.base.addresses import parse_host_port
 from controlplane.base.files import file_version
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import (
@@ -21,17 +16,14 @@ from controlplane.base.security.credentials import (
     CredentialsValidityError,
 )
 from controlplane.base.security.pki import (
-    HOST_DNS_NAME,
     Identity,
     PkiError,
     Role,
     identity_of,
-    server_name,
     utc_now,
 )
+from controlplane.base.security.tls_channel import channel_credentials
 
-# For a channel to any host of the cluster.
-TLS_OPTIONS: tuple[tuple[str, str], ...] = (("grpc.ssl_target_name_override", HOST_DNS_NAME),)
 # Identity of callers on the admin socket, which file permissions restrict to root.
 LOCAL_ADMIN = Identity(Role.ADMIN, "local")
 
@@ -47,24 +39,6 @@ class ServerContext(Protocol):
 
 class NoPeerError(Exception):
     """The caller presented no valid identity. The message is safe to return to it."""
-
-
-def host_options(target: str) -> tuple[tuple[str, str | int], ...]:
-    """Return the options for a channel to the host that advertises `target` (ADDRESS:PORT)."""
-    return (
-        ("grpc.ssl_target_name_override", server_name(parse_host_port(target).host)),
-        # By default a reconnect uses the previous addresses for 30 s.
-        ("grpc.dns_min_time_between_resolutions_ms", 1000),
-    )
-
-
-def channel_credentials(credentials: Credentials) -> grpc.ChannelCredentials:
-    """Build client credentials. The channel also needs `TLS_OPTIONS` or `host_options`."""
-    return grpc.ssl_channel_credentials(
-        root_certificates=credentials.ca_pem,
-        private_key=credentials.key_pem,
-        certificate_chain=credentials.certificate_pem,
-    )
 
 
 class ReloadingCredentials:

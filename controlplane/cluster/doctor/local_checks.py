@@ -58,7 +58,8 @@ async def check_exporter(endpoint: str, tls: HttpTls | None) -> Finding:
     subject = f"card or witness exporter at {endpoint}"
     if reason := await connect_error(endpoint):
         remedy = (
-            "start akv-card-exporter (akv-witness-exporter on a witness); card health is unknown without it"
+            "start `akv-exporter card`, or `akv-exporter witness` on a witness; "
+            "card health is unknown without it"
         )
         return warning("exporter", f"{subject}: {reason}", remedy)
     scheme = "https" if tls else "http"

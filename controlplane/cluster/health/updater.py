@@ -39,7 +39,7 @@ _REMEDIES = {
     "packet loss unconfirmed": "check the link of the host that reports it",
     "health flapping": "repair the card or its link",
     "metrics unavailable": "start Prometheus on the leader, and check AWC_PROMETHEUS_URL",
-    "witness unreachable": "start akv-witness-exporter there, and open its port",
+    "witness unreachable": "start `akv-exporter witness` there, and open its port",
 }
 
 log = get_logger("health")

@@ -13,7 +13,8 @@ from itertools import combinations
 
 import aiohttp
 
-from controlplane.base.security.http_tls import HttpTls, new_connector
+from controlplane.base.http_connector import new_connector
+from controlplane.base.security.http_tls import HttpTls
 from controlplane.store.host_reports import HostReport
 from controlplane.store.membership import Member
 

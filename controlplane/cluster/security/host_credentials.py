@@ -27,12 +27,8 @@ from controlplane.base.security.credentials import (
     write_file,
 )
 from controlplane.base.security.exporter_tls import write_exporter_credentials
-from controlplane.base.security.tls import (
-    TLS_OPTIONS,
-    ReloadingCredentials,
-    channel_credentials,
-    host_options,
-)
+from controlplane.base.security.tls import ReloadingCredentials
+from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials, host_options
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import MTLS, ClusterSettings
 from controlplane.model.alarms import CLOCK_WRONG, Alarm

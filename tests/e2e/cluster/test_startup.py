@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.apps.awide_cluster import main
+from controlplane.apps.awide_cluster.main import main
 from controlplane.cluster.etcd.member_file import Membership, MembershipFile
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli, run_main

@@ -50,9 +50,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def dashboard(cluster: LocalCluster) -> Iterator[Program]:
-    with Program(
-        python_module("clustercli.main", "--host", cluster.hosts[0].endpoint, "dashboard")
-    ) as program:
+    with Program(python_module("clustercli", "--host", cluster.hosts[0].endpoint, "dashboard")) as program:
         yield program
 
 

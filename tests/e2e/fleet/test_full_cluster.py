@@ -168,7 +168,7 @@ def check_text_output(fleet: FleetFixture) -> None:
     command = ("--host", fleet.live_host().cli_target, "start", "chat", "--replicas", "1")
     with (
         socket.create_connection((address, int(port)), SECONDS) as request,
-        Program(python_module("clustercli.main", *command)) as start,
+        Program(python_module("clustercli", *command)) as start,
     ):
         start.wait_line("scaled down to 1 replicas")
         request.close()  # it has kept the shard draining
@@ -205,7 +205,7 @@ def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
         shard["shard_id"],
         "--follow",
     )
-    with Program(python_module("clustercli.main", *command)) as follower:
+    with Program(python_module("clustercli", *command)) as follower:
         follower.wait_line("GET /environment", SECONDS)
         with contextlib.suppress(urllib.error.HTTPError):
             get(shard["address"], "/written-later")

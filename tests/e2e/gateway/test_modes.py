@@ -58,7 +58,7 @@ def run_gateway(mode: str, directory: Path, **overrides: str) -> Iterator[Gatewa
         arguments = ("--config", str(example(mode)))
         with (
             Program(python_module("controlplane.apps.akv_control", *arguments), env=env) as control,
-            Program(python_module("dataplane.main", *arguments), env=env) as dataplane,
+            Program(python_module("dataplane", *arguments), env=env) as dataplane,
         ):
             dataplane.wait_event("Dataplane ready")
             with akv_client.connect(

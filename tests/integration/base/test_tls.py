@@ -15,7 +15,7 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from controlplane.base.security import pki, tls
+from controlplane.base.security import pki, tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.exporter_tls import write_exporter_credentials
 from controlplane.base.security.pki import Role
@@ -23,7 +23,7 @@ from tests.support.pki import TestAuthority
 
 SECONDS = 60.0
 WHO = "/test.Who/Are"
-OWN_CONNECTION = [*tls.TLS_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
+OWN_CONNECTION = [*tls_channel.TLS_OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
 
 
 class IdentityEcho(grpc.GenericRpcHandler):
@@ -90,7 +90,7 @@ async def refusal(target: str, credentials: grpc.ChannelCredentials) -> tuple[gr
 @pytest.mark.parametrize("role", list(Role))
 async def test_certificate_identifies_each_role(tls_server: TlsServer, role: Role) -> None:
     files = tls_server.authority.issue(role, "someone")
-    assert await whoami(tls_server.target, tls.channel_credentials(files.load())) == f"{role} someone"
+    assert await whoami(tls_server.target, tls_channel.channel_credentials(files.load())) == f"{role} someone"
 
 
 async def test_exporter_can_neither_call_the_api_nor_pose_as_it(
@@ -101,10 +101,10 @@ async def test_exporter_can_neither_call_the_api_nor_pose_as_it(
     exporter = CredentialFiles.in_directory(tmp_path)
     stolen = replace(exporter.load(), ca_pem=host.load().ca_pem)
     with pytest.raises(grpc.aio.AioRpcError):
-        await whoami(tls_server.target, tls.channel_credentials(stolen))
+        await whoami(tls_server.target, tls_channel.channel_credentials(stolen))
     async with serving(exporter) as target:
         with pytest.raises(grpc.aio.AioRpcError, match="CERTIFICATE_VERIFY_FAILED"):
-            await whoami(target, tls.channel_credentials(host.load()))
+            await whoami(target, tls_channel.channel_credentials(host.load()))
 
 
 async def test_unix_socket_caller_is_local_admin(tls_server: TlsServer) -> None:
@@ -125,7 +125,7 @@ async def test_foreign_certificate_is_rejected(tls_server: TlsServer, tmp_path: 
     )
     code, _ = await refusal(tls_server.target, mixed)
     assert code is grpc.StatusCode.UNAVAILABLE
-    code, details = await refusal(tls_server.target, tls.channel_credentials(other))
+    code, details = await refusal(tls_server.target, tls_channel.channel_credentials(other))
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "CERTIFICATE_VERIFY_FAILED" in details
 
@@ -137,9 +137,9 @@ async def test_expired_certificate_is_rejected(tmp_path: Path) -> None:
     files = authority.issue(Role.HOST, "storage-1")
     async with serving(files) as target:
         valid = authority.issue(Role.ADMIN, "a")
-        assert await whoami(target, tls.channel_credentials(valid.load())) == "admin a"
+        assert await whoami(target, tls_channel.channel_credentials(valid.load())) == "admin a"
         expired = authority.issue(Role.ADMIN, "a", now=then, days=1)
-        code, _ = await refusal(target, tls.channel_credentials(expired.load(lambda: then)))
+        code, _ = await refusal(target, tls_channel.channel_credentials(expired.load(lambda: then)))
         assert code is grpc.StatusCode.UNAVAILABLE
 
 
@@ -159,7 +159,7 @@ async def test_certificate_without_identity_is_unauthenticated(tls_server: TlsSe
 async def test_gateway_cannot_impersonate_a_host(tmp_path: Path) -> None:
     """Its certificate is of the right CA, but not a host's."""
     authority = TestAuthority(tmp_path)
-    client = tls.channel_credentials(authority.issue(Role.ADMIN, "a").load())
+    client = tls_channel.channel_credentials(authority.issue(Role.ADMIN, "a").load())
     async with serving(authority.issue(Role.GATEWAY, "pod-1")) as target:
         code, details = await refusal(target, client)
     assert code is grpc.StatusCode.UNAVAILABLE
@@ -167,7 +167,7 @@ async def test_gateway_cannot_impersonate_a_host(tmp_path: Path) -> None:
 
 
 async def test_server_picks_up_rotated_certificate(tls_server: TlsServer, tmp_path: Path) -> None:
-    admin = tls.channel_credentials(tls_server.authority.issue(Role.ADMIN, "a").load())
+    admin = tls_channel.channel_credentials(tls_server.authority.issue(Role.ADMIN, "a").load())
     assert await whoami(tls_server.target, admin) == "admin a"
     other = TestAuthority(tmp_path / "other")
     fresh = other.issue(Role.HOST, "storage-1")
@@ -180,13 +180,13 @@ async def test_server_picks_up_rotated_certificate(tls_server: TlsServer, tmp_pa
     code, _ = await refusal(tls_server.target, admin)
     assert code is grpc.StatusCode.UNAVAILABLE
     assert (
-        await whoami(tls_server.target, tls.channel_credentials(other.issue(Role.ADMIN, "b").load()))
+        await whoami(tls_server.target, tls_channel.channel_credentials(other.issue(Role.ADMIN, "b").load()))
         == "admin b"
     )
 
 
 async def test_server_keeps_last_valid_certificate(tls_server: TlsServer) -> None:
-    admin = tls.channel_credentials(tls_server.authority.issue(Role.ADMIN, "a").load())
+    admin = tls_channel.channel_credentials(tls_server.authority.issue(Role.ADMIN, "a").load())
     tls_server.files.certificate.write_bytes(b"half a certif")
     assert await whoami(tls_server.target, admin) == "admin a"
 
@@ -223,7 +223,7 @@ async def test_certificate_source_reports_only_changes(tls_server: TlsServer) ->
 
 
 async def test_concurrent_handshakes(tls_server: TlsServer) -> None:
-    credentials = tls.channel_credentials(tls_server.authority.issue(Role.ADMIN, "a").load())
+    credentials = tls_channel.channel_credentials(tls_server.authority.issue(Role.ADMIN, "a").load())
     answers = await asyncio.gather(*(whoami(tls_server.target, credentials) for _ in range(100)))
     assert set(answers) == {"admin a"}
 
@@ -240,7 +240,7 @@ async def test_grpc_hides_optional_client_certificates(tmp_path: Path) -> None:
     await server.start()
     try:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await whoami(f"127.0.0.1:{port}", tls.channel_credentials(admin))
+            await whoami(f"127.0.0.1:{port}", tls_channel.channel_credentials(admin))
     finally:
         await server.stop(0)
     assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED

@@ -160,7 +160,7 @@ def test_kv_spdk_error_names_both_fixes(tmp_path: Path) -> None:
 def test_validate_config_starts_nothing(tmp_path: Path) -> None:
     dataplane = Dataplane(tmp_path)
     dataplane.command()
-    with Program(python_module("dataplane.main", "--validate-config", str(dataplane.config))) as program:
+    with Program(python_module("dataplane", "--validate-config", str(dataplane.config))) as program:
         assert program.wait_exit() == 0
         assert list(program.lines) == ["gateway.yaml: the configuration is valid"]
     assert not dataplane.client_socket.exists()

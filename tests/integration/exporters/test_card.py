@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.apps.akv_exporter.main import main
 from controlplane.base.http.server import MAX_WAITING, Stage
 from controlplane.cluster.monitoring.metric_sources import parse_sample
-from controlplane.exporters.card import main
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main
 from tests.support.cluster_hosts import ClusterHost, card
@@ -115,14 +115,14 @@ def test_concurrent_scrapes_share_one_cli_call(host: ClusterHost) -> None:
     ],
 )
 def test_invalid_options_are_rejected(arguments: tuple[str, ...], message: str) -> None:
-    result = run_main(main, "akv-card-exporter", *arguments)
+    result = run_main(main, "akv-exporter", "card", *arguments)
     assert result.returncode == 2
     assert message in " ".join(result.stderr.replace("│", " ").split())
 
 
 def test_address_in_use_is_a_usage_error(host: ClusterHost, tmp_path: Path) -> None:
     with Program(
-        python_module("controlplane.exporters.card", "--listen", f"{host.address}:{PORT}")
+        python_module("controlplane.apps.akv_exporter", "card", "--listen", f"{host.address}:{PORT}")
     ) as program:
         assert program.wait_exit() == 2
         assert "cannot listen on" in program.tail()

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from controlplane.apps.akv_exporter.main import main
 from controlplane.base.ping_targets import PingTarget, PingTargets, encode_targets
-from controlplane.exporters.ping import main
 from controlplane.exporters.pinger import IcmpProbe
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main
@@ -48,7 +48,9 @@ def targets(tmp_path: Path) -> Path:
 @pytest.fixture
 def exporter(loopback_net: LoopbackNet, targets: Path) -> Iterator[Program]:
     arguments = ["--listen", f"{loopback_net.host(1)}:{PORT}", "--source", loopback_net.host(1)]
-    command = python_module("controlplane.exporters.ping", *arguments, "--targets", str(targets), *FAST)
+    command = python_module(
+        "controlplane.apps.akv_exporter", "ping", *arguments, "--targets", str(targets), *FAST
+    )
     with Program(command) as program:
         program.wait_event("ready")
         yield program
@@ -83,7 +85,7 @@ def test_missing_cap_net_raw_is_reported_without_loss(loopback_net: LoopbackNet,
     targets.write_bytes(encode_targets(PingTargets("s", (PingTarget("near", loopback_net.host(2)),))))
     arguments = ["--listen", f"{loopback_net.host(1)}:{PORT}", "--targets", str(targets), *FAST]
     command = ["setpriv", "--bounding-set", "-net_raw"]
-    with Program([*command, *python_module("controlplane.exporters.ping", *arguments)]) as program:
+    with Program([*command, *python_module("controlplane.apps.akv_exporter", "ping", *arguments)]) as program:
         assert "CAP_NET_RAW" in program.wait_event("cannot ping")["reason"]
         program.wait_event("ready")
         metrics = wait_metrics(loopback_net.host(1), lambda m: m["ping_socket_up", ""] == 0)
@@ -114,7 +116,7 @@ async def test_concurrent_probes_get_their_own_replies(loopback_net: LoopbackNet
     ],
 )
 def test_invalid_options_are_rejected(arguments: tuple[str, ...], message: str) -> None:
-    result = run_main(main, "akv-ping-exporter", *arguments)
+    result = run_main(main, "akv-exporter", "ping", *arguments)
     assert result.returncode == 2
     assert message in " ".join(result.stderr.replace("│", " ").split())
 
@@ -122,7 +124,7 @@ def test_invalid_options_are_rejected(arguments: tuple[str, ...], message: str) 
 def test_witness_exports_no_card_metrics(loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     arguments = ("--listen", f"{address}:7891", "--name", "witness-1")
-    with Program(python_module("controlplane.exporters.witness", *arguments)) as program:
+    with Program(python_module("controlplane.apps.akv_exporter", "witness", *arguments)) as program:
         program.wait_event("ready")
         with urllib.request.urlopen(f"http://{address}:7891/metrics", timeout=15) as response:
             text = response.read().decode()

@@ -13,7 +13,7 @@ import pytest_asyncio
 from akv.etcd import etcd_pb2 as pb
 
 from controlplane.base.security.pki import Role
-from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials
+from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 from controlplane.store import kv, schema
 from controlplane.store.access import GATEWAY_ROLE, GUARD_KEY, add_user, enable_access_control, remove_user
 from controlplane.store.client import EtcdClient

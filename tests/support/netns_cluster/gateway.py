@@ -46,7 +46,7 @@ class Gateway(GatewayMonitor):
         """Start the dataplane if necessary, without waiting, and return the started processes."""
         if running(self.dataplane):
             return []
-        self.dataplane = self._spawn("dataplane.main", "dataplane")
+        self.dataplane = self._spawn("dataplane", "dataplane")
         return [self.dataplane]
 
     def close(self) -> None:

@@ -37,7 +37,7 @@ class MonitoredHost(StorageHost):
             return super().spawn_exporter()
         arguments = ("--listen", f"{self.address}:7891", "--name", self.name, *self.exporter_security)
         self.exporter = Program(
-            self.wrap_command(python_module("controlplane.exporters.witness", *arguments))
+            self.wrap_command(python_module("controlplane.apps.akv_exporter", "witness", *arguments))
         )
         return self.exporter
 
@@ -47,7 +47,7 @@ class MonitoredHost(StorageHost):
             listen = ("--listen", f"{self.address}:{PING_PORT}")
             targets = ("--targets", str(self.monitoring_dir / "ping-targets.json"))
             arguments = (*listen, *targets, *_PING_OPTIONS, *self.exporter_security)
-            command = python_module("controlplane.exporters.ping", *arguments)
+            command = python_module("controlplane.apps.akv_exporter", "ping", *arguments)
             self.ping = Program(self.wrap_command(command), name=f"ping-{self.name}")
             started += [] if self.exporters_wait else [self.ping]
         return started

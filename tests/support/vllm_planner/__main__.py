@@ -9,7 +9,7 @@ from tests.support.vllm_planner import hopper
 
 def main() -> None:
     hopper.install()
-    from tests.support.vllm_planner.plan import plan  # noqa: PLC0415 - It makes vLLM choose a platform.
+    from tests.support.vllm_planner.plan import plan
 
     Path(sys.argv[1]).write_text(json.dumps([plan(flags) for flags in json.load(sys.stdin)]))
 

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from controlplane.agent.settings import AgentConfig
-from controlplane.apps.akv_agent import main
+from controlplane.apps.akv_agent.main import main
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.security.pki import Role
 from tests.support.pki import TestAuthority

@@ -265,7 +265,7 @@ lifecycle:
 {{- define "akv.storage.exporters" -}}
 - name: exporter
   {{- include "akv.storage.container" . | nindent 2 }}
-  command: [akv-card-exporter, "--listen=$(POD_IP),7891", --tls-dir=/run/akv-exporter]
+  command: [akv-exporter, card, "--listen=$(POD_IP),7891", --tls-dir=/run/akv-exporter]
   env: {{- include "akv.storage.podEnv" . | nindent 4 }}
   ports:
     - {name: exporter, containerPort: 7891}
@@ -279,7 +279,7 @@ lifecycle:
 {{- /* Prometheus has no certificate of the cluster. Card health never depends on this plaintext copy. */}}
 - name: metrics
   {{- include "akv.storage.container" . | nindent 2 }}
-  command: [akv-card-exporter, "--listen=$(POD_IP),7892", --insecure]
+  command: [akv-exporter, card, "--listen=$(POD_IP),7892", --insecure]
   env: {{- include "akv.storage.podEnv" . | nindent 4 }}
   ports:
     - {name: metrics, containerPort: 7892}

@@ -241,7 +241,7 @@ def test_same_serial_on_two_hosts_is_one_card_only_if_namespaces_match(
 def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, card_dir: Path) -> None:
     with Card(card_dir, loopback_net.host(11), serial="L0P0") as softcard:
         follower = Program(
-            python_module("clustercli.main", "--host", host.api, "--output", "json", "events", "--follow"),
+            python_module("clustercli", "--host", host.api, "--output", "json", "events", "--follow"),
             env=python_environment(),
             name="follower",
         )
@@ -262,7 +262,7 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
         assert len(cli_json(host, "events", "--limit", "1")["events"]) == 1
         watched = Program(
             python_module(
-                "clustercli.main",
+                "clustercli",
                 "--host",
                 host.api,
                 "--output",

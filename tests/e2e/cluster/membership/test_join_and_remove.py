@@ -88,9 +88,7 @@ def test_join_survives_a_killed_joiner(hosts: list[ClusterHost]) -> None:
     wrapper = joiner.directory / "etcd-fast"
     good = wrapper.read_text()
     wrapper.write_text(good.replace("exec ", 'case "$*" in *--data-dir*) exit 1;; esac; exec '))
-    with Program(
-        python_module("clustercli.main", "--host", joiner.api, "add_node", "-n", hosts[0].api)
-    ) as cli:
+    with Program(python_module("clustercli", "--host", joiner.api, "add_node", "-n", hosts[0].api)) as cli:
         wait_until(joiner.member_file.exists, "the join is accepted", 30.0)
         assert json.loads(joiner.member_file.read_text())["phase"] == "joining"
         joiner.running.kill()

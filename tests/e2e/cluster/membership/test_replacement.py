@@ -110,7 +110,7 @@ def broken_etcd(host: ClusterHost, message: str = "boom") -> Iterator[None]:
 
 
 def add_node_in_background(host: ClusterHost, via: ClusterHost) -> Program:
-    return Program(python_module("clustercli.main", "--host", host.api, "add_node", "-n", via.api))
+    return Program(python_module("clustercli", "--host", host.api, "add_node", "-n", via.api))
 
 
 def test_stuck_learner_times_out_and_unblocks_the_next_host(hosts: list[ClusterHost]) -> None:

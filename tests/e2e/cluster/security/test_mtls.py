@@ -19,7 +19,7 @@ import grpc
 import pytest
 from akv.v1 import cache_pb2, cache_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 
-from controlplane.base.security import pki, tls
+from controlplane.base.security import pki, tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
 from controlplane.cluster.security.enrollment import enroll
@@ -105,7 +105,7 @@ def status(host: ClusterHost, credentials: grpc.ChannelCredentials) -> tuple[grp
     """Call GetCluster directly with these credentials, and return the status and details."""
 
     async def call() -> tuple[grpc.StatusCode, str]:
-        options = list(tls.TLS_OPTIONS)
+        options = list(tls_channel.TLS_OPTIONS)
         async with grpc.aio.secure_channel(host.api, credentials, options=options) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             try:
@@ -291,8 +291,8 @@ def report(host: ClusterHost, issued: Issued, *namespaces: list[str]) -> list[gr
     """Send one report for each list of namespaces, all at once and under invented IDs."""
 
     async def send() -> list[grpc.StatusCode]:
-        credentials = tls.channel_credentials(issued.files.load())
-        async with grpc.aio.secure_channel(host.api, credentials, tls.TLS_OPTIONS) as channel:
+        credentials = tls_channel.channel_credentials(issued.files.load())
+        async with grpc.aio.secure_channel(host.api, credentials, tls_channel.TLS_OPTIONS) as channel:
             stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
             requests = (
                 cache_pb2.ReportGatewayRequest(gateway_id=str(uuid4()), namespaces=dict.fromkeys(names, ""))
@@ -370,8 +370,8 @@ def test_host_joins_only_as_itself(hosts: list[ClusterHost]) -> None:
     files = CredentialFiles.in_directory(hosts[1].pki_dir)
 
     async def attempt() -> tuple[grpc.StatusCode, str]:
-        credentials = tls.channel_credentials(files.load())
-        options = list(tls.TLS_OPTIONS)
+        credentials = tls_channel.channel_credentials(files.load())
+        options = list(tls_channel.TLS_OPTIONS)
         async with grpc.aio.secure_channel(hosts[0].api, credentials, options=options) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -393,13 +393,13 @@ def test_missing_foreign_and_wrong_role_certificates_are_rejected(
     foreign = grpc.ssl_channel_credentials(ca, other.key_pem, other.certificate_pem)
     assert status(host, foreign)[0] is grpc.StatusCode.UNAVAILABLE
     valid = ours.issue(Role.ADMIN, "bob").load()
-    assert status(host, tls.channel_credentials(valid))[0] is grpc.StatusCode.OK
+    assert status(host, tls_channel.channel_credentials(valid))[0] is grpc.StatusCode.OK
     key, eve = pki.new_key(), pki.Identity(Role.ADMIN, "eve")
     nameless = ours.issue_unchecked(key.public_key(), eve, common_name=False)
     code, expected = status(host, grpc.ssl_channel_credentials(ca, pki.key_pem(key), nameless))
     assert code is grpc.StatusCode.UNAUTHENTICATED
     assert "0 common names" in expected
-    code, expected = status(host, tls.channel_credentials(ours.issue(Role.AGENT, "gpu-1").load()))
+    code, expected = status(host, tls_channel.channel_credentials(ours.issue(Role.AGENT, "gpu-1").load()))
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert "requires role admin or gateway or host" in expected
 

@@ -16,7 +16,8 @@ from akv.v1 import cluster_pb2, pki_pb2
 from grpc import StatusCode
 
 from controlplane.base.security.pki import Role
-from controlplane.base.security.tls import TLS_OPTIONS, channel_credentials, server_credentials
+from controlplane.base.security.tls import server_credentials
+from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 from controlplane.cluster.api.handlers import ClusterServicer, PkiServicer
 from controlplane.cluster.api.server import ClusterServer
 from controlplane.cluster.security import authorization, quotas

@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controlplane.base.security import pki, tls
+from controlplane.base.security import pki, tls_channel
 from controlplane.base.security.credentials import Credentials
 from controlplane.base.security.pki import Role
 from tests.support.etcd import EtcdCluster
@@ -27,7 +27,7 @@ async def refused(host: FleetHost, channel: grpc.aio.Channel) -> tuple[grpc.Stat
 
 
 def channel_with(host: FleetHost, credentials: grpc.ChannelCredentials) -> grpc.aio.Channel:
-    return grpc.aio.secure_channel(host.api, credentials, options=list(tls.TLS_OPTIONS))
+    return grpc.aio.secure_channel(host.api, credentials, options=list(tls_channel.TLS_OPTIONS))
 
 
 def channel_as(host: FleetHost, credentials: Credentials) -> grpc.aio.Channel:
@@ -84,7 +84,7 @@ async def test_a_certificate_of_another_ca_gets_no_connection(host: FleetHost, t
 
 async def test_agent_rejects_host_from_another_ca(host: FleetHost, tmp_path: Path) -> None:
     other = TestAuthority(tmp_path).issue(Role.AGENT, "gpu-1").load()
-    code, details = await refused(host, channel_with(host, tls.channel_credentials(other)))
+    code, details = await refused(host, channel_with(host, tls_channel.channel_credentials(other)))
     assert code is grpc.StatusCode.UNAVAILABLE
     assert "CERTIFICATE_VERIFY_FAILED" in details
 

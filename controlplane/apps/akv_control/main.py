@@ -45,7 +45,3 @@ def main(arguments: Sequence[str] | None = None) -> None:
 async def _serve(source: ConfigSource, state: StateDir) -> None:
     await ControlProcess(source, state, stop=handle_signals(source)).run()
     get_logger("gateway").info("Stopped")
-
-
-if __name__ == "__main__":
-    main()

@@ -112,7 +112,3 @@ def _exit_with_error(message: str, code: int) -> NoReturn:
 
 def main() -> None:
     app(prog_name=PROGRAM)
-
-
-if __name__ == "__main__":
-    main()

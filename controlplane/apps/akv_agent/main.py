@@ -89,7 +89,3 @@ async def _serve(config: AgentConfig, state: AgentState) -> None:
         loop.add_signal_handler(number, agent.stop.set)
     await agent.run()
     get_logger("agent").info("Stopped")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,0 +1,1 @@
+"""`akv-agent`, the node agent."""

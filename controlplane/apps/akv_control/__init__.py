@@ -1,0 +1,1 @@
+"""`akv-control`, a gateway's control process."""

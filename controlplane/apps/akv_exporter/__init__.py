@@ -1,0 +1,1 @@
+"""`akv-exporter`, the Prometheus exporters of a cluster host."""

@@ -1,0 +1,42 @@
+"""Serve a cluster host's metrics to Prometheus. Each command is a service of its own."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from controlplane.base.version import program_version
+from controlplane.exporters import card, ping, witness
+
+PROGRAM = "akv-exporter"
+
+app = typer.Typer(
+    help=__doc__,
+    add_completion=False,
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+)
+app.command("card")(card.command)
+app.command("ping")(ping.command)
+app.command("witness")(witness.command)
+
+
+def _show_version(requested: bool) -> None:
+    if requested:
+        typer.echo(program_version(PROGRAM))
+        raise typer.Exit
+
+
+@app.callback()
+def options(
+    _version: Annotated[
+        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
+    ] = False,
+) -> None:
+    pass
+
+
+def main() -> None:
+    app(prog_name=PROGRAM)

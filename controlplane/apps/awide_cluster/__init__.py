@@ -1,0 +1,1 @@
+"""`awide-cluster`, the cluster service."""

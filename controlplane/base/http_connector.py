@@ -1,0 +1,38 @@
+"""Name resolution with a deadline for HTTP clients."""
+
+from __future__ import annotations
+
+import socket
+
+import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from controlplane.base.resolver import resolve
+
+
+class _Resolver(AbstractResolver):
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        return [
+            ResolveResult(
+                hostname=host,
+                host=address,
+                port=port,
+                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
+                proto=0,
+                flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
+            )
+            for address in await resolve(host, self._seconds)
+        ]
+
+    async def close(self) -> None:
+        pass
+
+
+def new_connector(resolve_seconds: float) -> aiohttp.TCPConnector:
+    """Return a connector that resolves names for every connection. It raises ClientConnectorDNSError."""
+    return aiohttp.TCPConnector(resolver=_Resolver(resolve_seconds), use_dns_cache=False)
