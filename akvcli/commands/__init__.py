@@ -1,1 +1,1 @@
-"""The subcommands of `akv`, one per module."""
+"""The commands of `akv`, each with its options and output, and the parts that they share."""

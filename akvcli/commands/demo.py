@@ -1,25 +1,37 @@
-"""Replay a chat trace through a local three-host cluster while cards, etcd and processes fail."""
+"""`akv demo`: a local cluster under faults, and its report."""
 
 from __future__ import annotations
 
-import argparse
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Annotated, Literal
 
+import typer
+from akv_client import ClientError
 from pydantic import BaseModel, Field
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
 from akvcli.commands.demo_checks import FAULT_CHECKS, POLL_MS, FaultChecks, Verdict
+from akvcli.commands.errors import exit_on_error
+from akvcli.commands.options import integer_option
+from akvcli.commands.trace_options import (
+    DEFAULT_BLOCK_BYTES,
+    DEFAULT_REQUESTS,
+    MAX_REQUESTS,
+    BlockBytes,
+    Trace,
+)
 from akvcli.local import LocalCluster, LocalClusterError, WaitTimeoutError
 from akvcli.replay.replayer import Prompt, Replayer, unlimited_cache_hits
 from akvcli.replay.synthetic import load_prompts
 from akvcli.replay.trace import TraceError
 from akvcli.replay.traffic import Traffic
+from controlplane.base.config.errors import ConfigError
 
 # A shorter trace may leave cards without dialogs.
 MIN_REQUESTS = 50
@@ -61,24 +73,43 @@ class Report(BaseModel):
         return all(check.passed for check in self.checks) and not self.wrong_blocks and self.failure is None
 
 
-def run(options: argparse.Namespace) -> int:
+@exit_on_error(LocalClusterError, ConfigError, ClientError)
+def demo(
+    *,
+    backend: Annotated[
+        Literal["kv-nvme", "kv-spdk"], typer.Option(help="The gateway's storage_backend.")
+    ] = "kv-nvme",
+    trace: Trace = None,
+    requests: Annotated[
+        int, integer_option(MIN_REQUESTS, MAX_REQUESTS, "Number of requests.")
+    ] = DEFAULT_REQUESTS,
+    block_bytes: BlockBytes = DEFAULT_BLOCK_BYTES,
+    report_file: Annotated[
+        Path | None,
+        typer.Option("--report", metavar="FILE", readable=False, help="Write the results as JSON."),
+    ] = None,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the directory with logs and data.")] = False,
+) -> None:
+    """Replay a chat trace through a local three-host cluster while cards, etcd and processes fail.
+
+    Exit codes: 0 all checks passed, 1 a check failed, 2 could not run, 130 interrupted.
+    """
     started = time.monotonic()
 
     def log(message: str) -> None:
         print(f"[{time.monotonic() - started:6.1f} s] {message}", flush=True)
 
-    trace = options.trace
-    prompts = load_prompts(trace, options.requests)
+    prompts = load_prompts(trace, requests)
     if len(prompts) < MIN_REQUESTS:
         raise TraceError(f"the demo needs at least {MIN_REQUESTS} requests, but {trace} has {len(prompts)}")
-    report = Report(trace=str(trace or "synthetic"), requests=len(prompts), block_bytes=options.block_bytes)
-    _write_report(report, options.report)  # Fail now, not after the run, if the path is unwritable.
+    report = Report(trace=str(trace or "synthetic"), requests=len(prompts), block_bytes=block_bytes)
+    _write_report(report, report_file)  # Fail now, not after the run, if the path is unwritable.
 
-    directory = Path(tempfile.mkdtemp(prefix="akv-")) if options.keep else None
+    directory = Path(tempfile.mkdtemp(prefix="akv-")) if keep else None
     # Any one card can hold the whole trace, so nothing is evicted.
     distinct_blocks = len({key for keys in prompts for key in keys})
-    capacity = distinct_blocks * (options.block_bytes + _BLOCK_OVERHEAD_BYTES) + _SPARE_CARD_BYTES
-    log(f"starting three storage hosts with one card each, and a {options.backend} gateway")
+    capacity = distinct_blocks * (block_bytes + _BLOCK_OVERHEAD_BYTES) + _SPARE_CARD_BYTES
+    log(f"starting three storage hosts with one card each, and a {backend} gateway")
     with (
         LocalCluster(
             directory,
@@ -86,22 +117,22 @@ def run(options: argparse.Namespace) -> int:
             capacity=capacity,
             persistent=True,
             hosts=3,
-            settings={**_GATEWAY_SETTINGS, "storage_backend": options.backend},
+            settings={**_GATEWAY_SETTINGS, "storage_backend": backend},
         ) as cluster,
         cluster.gateway.connect(timeout=_CALL_TIMEOUT) as client,
     ):
         log(f"replaying {len(prompts)} requests (trace: {report.trace}); logs are in {cluster.log_dir}")
-        replayer = Replayer(client, options.block_bytes)
+        replayer = Replayer(client, block_bytes)
         try:
             _run_checks(cluster, replayer, prompts, report, log)
         except LocalClusterError as error:
             report.failure = str(error)
     report.wrong_blocks, report.client_errors = replayer.totals.wrong_blocks, replayer.totals.client_errors
-    report.totals = replayer.totals.summary(options.block_bytes)
+    report.totals = replayer.totals.summary(block_bytes)
     report.seconds = round(time.monotonic() - started, 1)
     _print_report(report)
-    _write_report(report, options.report)
-    return 0 if report.passed else 1
+    _write_report(report, report_file)
+    sys.exit(0 if report.passed else 1)
 
 
 def _run_checks(

@@ -1,50 +1,87 @@
-"""Replay a request trace through a running gateway, verify every block, and print the totals as JSON."""
+"""`akv replay`: a trace through a running gateway."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
+from typing import Annotated
 
 import akv_client
+import typer
 
+from akvcli.commands.errors import exit_on_error
+from akvcli.commands.options import file_option, integer_option
 from akvcli.commands.progress import with_progress
+from akvcli.commands.trace_options import (
+    DEFAULT_BLOCK_BYTES,
+    DEFAULT_REQUESTS,
+    MAX_REQUESTS,
+    BlockBytes,
+    Concurrency,
+    Trace,
+)
 from akvcli.replay.replayer import Replayer, ReplayStats, unlimited_cache_hits
 from akvcli.replay.synthetic import load_workload
 from akvcli.replay.trace import block_key
+from akvcli.replay.workload import DEFAULT_CONCURRENCY
 
 _EXIT_WRONG_BLOCK, _EXIT_DEGRADED = 1, 3
 _CALL_TIMEOUT = 30.0
 
 
-def run(options: argparse.Namespace) -> int:
-    requests = load_workload(options.trace, options.requests, options.concurrency).requests
+@exit_on_error(akv_client.ClientError)
+def replay(  # noqa: PLR0913
+    *,
+    trace: Trace = None,
+    requests: Annotated[int, integer_option(1, MAX_REQUESTS, "Number of requests.")] = DEFAULT_REQUESTS,
+    block_bytes: BlockBytes = DEFAULT_BLOCK_BYTES,
+    concurrency: Concurrency = DEFAULT_CONCURRENCY,
+    socket: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PATH", help="Gateway socket. Default: $AKV_GATEWAY_SOCKET, or /run/akv/gateway.sock."
+        ),
+    ] = None,
+    host: Annotated[
+        str | None, typer.Option(metavar="IP", help="Connect to this address over TCP instead.")
+    ] = None,
+    port: Annotated[int, integer_option(1, 65535, "TCP port.")] = 5557,
+    namespace: Annotated[str, typer.Option(metavar="NAME", help="Key namespace.")] = "replay",
+    secret_file: Annotated[Path | None, file_option("The namespace's secret, in hexadecimal.")] = None,
+    loop: Annotated[bool, typer.Option("--loop", help="Repeat the trace until interrupted.")] = False,
+    allow_evictions: Annotated[
+        bool, typer.Option("--allow-evictions", help="Tolerate blocks that vanish between lookup and read.")
+    ] = False,
+) -> None:
+    """Replay a request trace through a running gateway, verify every block, and print the totals as JSON.
+
+    Exit codes: 0 success, 1 a block was wrong, 2 could not run, 3 reads or writes failed.
+    """
+    workload = load_workload(trace, requests, concurrency).requests
     with akv_client.connect(
-        options.socket,
-        namespace=options.namespace,
-        host=options.host,
-        port=options.port,
-        secret=_read_secret(options.secret_file) if options.secret_file else None,
+        socket,
+        namespace=namespace,
+        host=host,
+        port=port,
+        secret=_read_secret(secret_file) if secret_file else None,
         timeout=_CALL_TIMEOUT,
         strict=True,
     ) as client:
-        replayer = Replayer(client, options.block_bytes)
+        replayer = Replayer(client, block_bytes)
         try:
             with suppress(KeyboardInterrupt):
-                for request in cycle(requests) if options.loop else with_progress(requests, "Replaying"):
+                for request in cycle(workload) if loop else with_progress(workload, "Replaying"):
                     replayer.serve([block_key(block_id) for block_id in request.block_ids])
         except akv_client.ClientError as error:
             print(f"akv: {error}", file=sys.stderr)
             replayer.totals.client_errors += 1
-    hits = sum(unlimited_cache_hits(request.block_ids for request in requests))
-    expected = hits / sum(len(ids) for request in requests for ids in request.ranges)
-    print(
-        json.dumps(replayer.totals.summary(options.block_bytes) | {"expected_hit_ratio": expected}, indent=2)
-    )
-    return _exit_code(replayer.totals, allow_evictions=options.allow_evictions)
+    hits = sum(unlimited_cache_hits(request.block_ids for request in workload))
+    expected = hits / sum(len(ids) for request in workload for ids in request.ranges)
+    print(json.dumps(replayer.totals.summary(block_bytes) | {"expected_hit_ratio": expected}, indent=2))
+    sys.exit(_exit_code(replayer.totals, allow_evictions=allow_evictions))
 
 
 def _read_secret(path: Path) -> bytes:

@@ -1,75 +1,177 @@
-"""Run a card on each drive, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
+"""`akv serve`: its options, and the instructions that it prints."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import grp
 import json
 import os
 import pwd
+import re
 import shlex
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Annotated
 
+import typer
+
+from akvcli.commands.errors import exit_on_error
+from akvcli.commands.options import file_option, parse_decimal
 from akvcli.local.cluster import prepare_directory
-from akvcli.local.process import find_program
+from akvcli.local.process import LocalClusterError, find_program
+from akvcli.server import service
 from akvcli.server.checks import check_socket
 from akvcli.server.child import Child
 from akvcli.server.drives import choose_drives
 from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
 from akvcli.server.server import Server, ServerOptions
-from akvcli.server.service import serve
+from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
 from controlplane.base.logging import configure_logging
+from controlplane.base.nvme import DEFAULT_DWPD, MAX_DWPD, MIN_DWPD
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes
 
 
-def run(arguments: argparse.Namespace) -> int:
-    options = _server_options(arguments)
-    paths = options.paths
+def _parse_dwpd(text: str | float) -> float:
+    rating = parse_decimal(text)
+    if not MIN_DWPD <= rating <= MAX_DWPD:
+        raise typer.BadParameter(f"expected a number from {MIN_DWPD} to {MAX_DWPD}, got {text!r}")
+    return rating
+
+
+def _parse_drive(text: str) -> Path:
+    """Refuse the two spellings whose meaning `Path` would change."""
+    if not text:
+        raise typer.BadParameter("the name is empty; name a device, a file or a directory")
+    if text.endswith("/") and not Path(text).is_dir():
+        raise typer.BadParameter(f"the directory {text} does not exist; create or mount it")
+    return Path(text)
+
+
+def _parse_capacity(text: str) -> int:
+    match = re.fullmatch(r"(\d+)(?:([KMGT])(?:I?B)?)?", text.upper())
+    size = int(match[1]) << 10 * " KMGT".index(match[2] or " ") if match else 0
+    if size < 16 << 20:
+        raise typer.BadParameter(
+            f"expected a whole-number size of at least 16M, such as 512M or 4G, got {text!r}"
+        )
+    return size
+
+
+def _parse_address(text: str) -> str:
+    try:
+        return canonical_address(text)
+    except AddressError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+@exit_on_error(ServerError, LocalClusterError, ConfigError)
+def serve(  # noqa: PLR0913
+    named_drives: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            parser=_parse_drive,
+            metavar="DRIVE",
+            help="Blank block device, file or directory. Default: the drives of the last run, or a file "
+            "in DIR.",
+        ),
+    ] = None,
+    *,
+    capacity: Annotated[
+        int | None,
+        typer.Option(
+            parser=_parse_capacity,
+            metavar="SIZE",
+            help="Size of each new card, such as 512M or 4T; smaller cards among the named drives grow to "
+            "it. Default: all of a device, half of a directory's free space, and in DIR a quarter, up to "
+            "64G.",
+        ),
+    ] = None,
+    directory: Annotated[
+        Path | None,
+        typer.Option(
+            "--dir",
+            metavar="DIR",
+            readable=False,
+            help="Directory for sockets, state and the log. Default: ~/.cache/akv/server, or for root "
+            "/run/akv and /var/lib/akv.",
+        ),
+    ] = None,
+    group: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Group that may use the cache. Default: yours, also under sudo."),
+    ] = None,
+    dwpd: Annotated[
+        float,
+        typer.Option(
+            parser=_parse_dwpd,
+            metavar="N",
+            help="Drive writes per day that the drives are rated for; more raise an alarm.",
+        ),
+    ] = DEFAULT_DWPD,
+    prepare: Annotated[
+        bool, typer.Option("--prepare", help="For the installer: format and remember the drives, then exit.")
+    ] = False,
+    card_user: Annotated[
+        str | None, typer.Option(metavar="USER", help="For the installer: run the cards as this user.")
+    ] = None,
+    cluster_address: Annotated[
+        str | None,
+        typer.Option(
+            parser=_parse_address,
+            metavar="IP",
+            help="For the installer: run no gateway, and serve the cards to a cluster at this address, from "
+            "port 4420 up.",
+        ),
+    ] = None,
+    secret_file: Annotated[
+        Path | None, file_option("For the installer: the cards' DH-HMAC-CHAP secret.")
+    ] = None,
+) -> None:
+    """Run a card on each drive, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
+    if cluster_address and not secret_file:
+        raise ServerError("--cluster-address needs --secret-file, with the secret of the cluster's cards")
+    paths = _paths(directory)
+    options = ServerOptions(
+        paths,
+        group=_group(group),
+        card_user=_card_user(card_user) if card_user else None,
+        cluster_address=cluster_address,
+        secret_file=secret_file.absolute() if secret_file else None,
+        dwpd=dwpd,
+    )
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
-    if arguments.prepare:
-        if not arguments.drives:
+    if prepare:
+        if not named_drives:
             raise ServerError("--prepare needs the drives; name them")
         paths.state.mkdir(parents=True, exist_ok=True)
-        for drive in choose_drives(arguments.drives, arguments.capacity, paths.state):
+        for drive in choose_drives(named_drives, capacity, paths.state):
             print(f"Card:    {drive.label.serial}  {format_bytes(drive.label.capacity)}  {drive.path}")
-        return 0
+        return
     prepare_directory(paths.state)
     prepare_directory(paths.runtime)
     lock = try_lock(paths.state / "serve.lock")
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:
-        drives = choose_drives(arguments.drives, arguments.capacity, paths.state)
-        asyncio.run(serve(drives, options, _announce))
+        drives = choose_drives(named_drives or [], capacity, paths.state)
+        asyncio.run(service.serve(drives, options, _announce))
     finally:
         os.close(lock)
     print("Stopped. The drives keep their blocks.")
-    return 0
 
 
-def _server_options(arguments: argparse.Namespace) -> ServerOptions:
-    if arguments.cluster_address and not arguments.secret_file:
-        raise ServerError("--cluster-address needs --secret-file, with the secret of the cluster's cards")
-    paths = default_paths()
-    if arguments.dir is not None:
-        directory = arguments.dir.expanduser().absolute()
-        paths = ServerPaths(directory, directory)
-    return ServerOptions(
-        paths,
-        group=_group(arguments.group),
-        card_user=_card_user(arguments.card_user) if arguments.card_user else None,
-        cluster_address=arguments.cluster_address,
-        secret_file=arguments.secret_file.absolute() if arguments.secret_file else None,
-        dwpd=arguments.dwpd,
-    )
+def _paths(directory: Path | None) -> ServerPaths:
+    if directory is None:
+        return default_paths()
+    directory = directory.expanduser().absolute()
+    return ServerPaths(directory, directory)
 
 
 def _group(name: str | None) -> int:

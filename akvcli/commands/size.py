@@ -1,27 +1,34 @@
-"""Show the prefill that a cache saves at each capacity, with the bandwidth and drive writes that it needs."""
+"""`akv size`: its options, and its report as text, JSON or an image."""
 
 from __future__ import annotations
 
-import argparse
 import io
 import json
 import re
 from collections.abc import Iterator
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Literal
 
+import typer
 from rich.console import Console, Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
+from akvcli.commands.errors import exit_on_error
+from akvcli.commands.options import file_option, integer_option, parse_decimal
 from akvcli.commands.progress import with_progress
+from akvcli.commands.trace_options import (
+    Concurrency,
+)
 from akvcli.replay.synthetic import load_workload
 from akvcli.replay.synthetic_agents import generate_agents
-from akvcli.replay.workload import Workload, read_workload
+from akvcli.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 from akvcli.sizing.config_file import read_files
 from akvcli.sizing.drives import Drive
-from akvcli.sizing.footprint import Footprint, derive_footprint, given_footprint
-from akvcli.sizing.layout import Engine
+from akvcli.sizing.footprint import AUTO, Footprint, derive_footprint, given_footprint
+from akvcli.sizing.layout import DTYPE_BYTES, Engine
 from akvcli.sizing.report import (
     MIN_CONVERSATIONS_PER_CARD,
     SUGGESTED_SHARE,
@@ -30,43 +37,131 @@ from akvcli.sizing.report import (
     Report,
     build_report,
 )
+from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.units import format_bytes
 
 _CHAT_REQUESTS = 12_000  # About an hour.
 _MAX_WIDTH = 100
+_DTYPES = (AUTO, *DTYPE_BYTES)
 
 
-def run(options: argparse.Namespace) -> int:
-    footprint = _footprint(options)
-    drive = Drive(options.dwpd, round(options.drive_size * 1e12), options.drive_bandwidth * 1e9)
-    deployment = Deployment(options.request_rate, options.prefill_rate, options.cards, drive)
+def _rate_option(description: str, metavar: str = "N") -> Any:
+    def parse(text: str | float) -> float:
+        rate = parse_decimal(text)
+        if not 0.001 <= rate <= 10**9:
+            raise typer.BadParameter(f"expected a positive number such as 0.5 or 8000, got {text!r}")
+        return rate
+
+    return typer.Option(parser=parse, metavar=metavar, help=description)
+
+
+def _parse_dtype(text: str) -> str:
+    if text not in _DTYPES:
+        raise typer.BadParameter(f"expected one of {', '.join(_DTYPES)}, got {text!r}")
+    return text
+
+
+def _parse_output_file(text: str) -> Path:
+    """Refuse a path now that would fail only after the long work."""
+    path = Path(text)
+    if path.is_dir() or not path.parent.is_dir():
+        raise typer.BadParameter(f"expected a file in an existing folder, got {text!r}")
+    return path
+
+
+@exit_on_error()
+def size(  # noqa: PLR0913
+    model: Annotated[
+        str | None, typer.Argument(metavar="MODEL", help="Hugging Face name, model folder or config.json.")
+    ] = None,
+    *,
+    bytes_per_token: Annotated[
+        int | None,
+        integer_option(
+            1,
+            1 << 30,
+            "Size of the KV cache over all layers and GPUs, for any model; MODEL is then optional.",
+        ),
+    ] = None,
+    trace: Annotated[Path | None, file_option("Mooncake or agentic trace.")] = None,
+    workload: Annotated[
+        Literal["agent", "chat"] | None,
+        typer.Option(help="Built-in trace, instead of --trace. Default: agent."),
+    ] = None,
+    concurrency: Concurrency = DEFAULT_CONCURRENCY,
+    request_rate: Annotated[
+        float | None,
+        _rate_option("Requests per second of all engines together. Default: that of the workload."),
+    ] = None,
+    prefill_rate: Annotated[
+        float, _rate_option("Tokens per second that one engine prefills.")
+    ] = Deployment.prefill_rate,
+    cards: Annotated[
+        int, integer_option(1, MAX_CARD_LIMIT, "Least number of cards, each on its own drive.")
+    ] = Deployment.cards,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")] = False,
+    svg: Annotated[
+        Path | None,
+        typer.Option(parser=_parse_output_file, metavar="FILE", help="Also save the report as an image."),
+    ] = None,
+    dwpd: Annotated[float, _rate_option("One drive's rated writes per day.")] = Drive.dwpd,
+    drive_size: Annotated[float, _rate_option("One drive's capacity in terabytes.", "TB")] = Drive.size_bytes
+    / 1e12,
+    drive_bandwidth: Annotated[
+        float, _rate_option("One drive's sustained reads plus writes, or its link's speed if lower.", "GB/s")
+    ] = Drive.bytes_per_s / 1e9,
+    kv_cache_dtype: Annotated[
+        str,
+        typer.Option(
+            parser=_parse_dtype,
+            metavar="DTYPE",
+            help=f"vLLM's setting: {', '.join(_DTYPES)}. The default follows the checkpoint as vLLM does.",
+        ),
+    ] = AUTO,
+    tensor_parallel_size: Annotated[
+        int, integer_option(1, 1024, "vLLM's setting. Some models store a copy per GPU.")
+    ] = Engine.tensor_parallel_size,
+    block_size: Annotated[
+        int, integer_option(1, 1 << 16, "vLLM's setting, raised as in vLLM if the model needs it.", "TOKENS")
+    ] = Engine.block_size,
+    max_num_batched_tokens: Annotated[
+        int, integer_option(1, 1 << 24, "vLLM's setting. It matters only with recurrent layers.", "TOKENS")
+    ] = Engine.max_num_batched_tokens,
+    checkpoint_interval: Annotated[
+        int, integer_option(0, 1 << 24, "The connector's option, or 0 for no periodic checkpoints.", "TOKENS")
+    ] = Engine.checkpoint_interval,
+) -> None:
+    """Show the prefill that a cache saves at each capacity, and the bandwidth and drive writes it needs."""
+    if trace and workload:
+        raise typer.BadParameter("conflicts with --trace: drop one of them", param_hint="--workload")
+    workload = workload or "agent"
+    engine = Engine(
+        kv_cache_dtype, tensor_parallel_size, block_size, checkpoint_interval, max_num_batched_tokens
+    )
+    footprint = _footprint(model, bytes_per_token, engine)
+    drive = Drive(dwpd, round(drive_size * 1e12), drive_bandwidth * 1e9)
+    deployment = Deployment(request_rate, prefill_rate, cards, drive)
     progress = partial(with_progress, description="Computing the curve")
-    report = build_report(footprint, _workload(options), deployment, progress)
+    report = build_report(footprint, _workload(trace, workload, concurrency), deployment, progress)
 
-    page = Group(*_render(options, footprint, report))
-    if options.json:
+    description = f"{model}: {footprint.description}" if model else footprint.description
+    source = trace.name if trace else f"built-in {workload}"
+    page = Group(*_render(description, source, deployment, report))
+    if as_json:
         print(json.dumps(asdict(report), indent=2))
     else:
         console = Console(markup=False, highlight=False)
         console.print(page, width=min(console.width, _MAX_WIDTH))
-    if options.svg:
-        options.svg.write_text(_svg(page), encoding="utf-8")
-    return 0
+    if svg:
+        svg.write_text(_svg(page), encoding="utf-8")
 
 
-def _footprint(options: argparse.Namespace) -> Footprint:
-    files = read_files(options.model) if options.model else None
-    if options.bytes_per_token:
-        return given_footprint(options.bytes_per_token, options.block_size, files)
+def _footprint(model: str | None, bytes_per_token: int | None, engine: Engine) -> Footprint:
+    files = read_files(model) if model else None
+    if bytes_per_token:
+        return given_footprint(bytes_per_token, engine.block_size, files)
     if files is None:
         raise ValueError("name a MODEL, or pass the size of its KV cache as --bytes-per-token N")
-    engine = Engine(
-        options.kv_cache_dtype,
-        options.tensor_parallel_size,
-        options.block_size,
-        options.checkpoint_interval,
-        options.max_num_batched_tokens,
-    )
     return derive_footprint(files, engine)
 
 
@@ -77,23 +172,22 @@ def _svg(page: RenderableType) -> str:
     return re.sub(r"@font-face \{.*?\}", "", canvas.export_svg(title="akv size"), flags=re.DOTALL)
 
 
-def _workload(options: argparse.Namespace) -> Workload:
-    if options.trace:
-        return read_workload(options.trace, options.concurrency)
-    if options.workload == "chat":
+def _workload(trace: Path | None, built_in: str, concurrency: int) -> Workload:
+    if trace:
+        return read_workload(trace, concurrency)
+    if built_in == "chat":
         return load_workload(None, _CHAT_REQUESTS)
-    return Workload.from_conversations(generate_agents(), options.concurrency)
+    return Workload.from_conversations(generate_agents(), concurrency)
 
 
-def _render(options: argparse.Namespace, footprint: Footprint, report: Report) -> Iterator[RenderableType]:
+def _render(model: str, source: str, deployment: Deployment, report: Report) -> Iterator[RenderableType]:
     stored = f"{format_bytes(report.bytes_per_token)} per token"
     if report.checkpoint_bytes:
         stored += (
             f", and up to {format_bytes(report.checkpoint_bytes)} per request for its last window or state"
         )
-    source = options.trace.name if options.trace else f"built-in {options.workload}"
     yield _labelled(
-        ("Model", f"{options.model}: {footprint.description}" if options.model else footprint.description),
+        ("Model", model),
         ("Stores", stored),
         (
             "Workload",
@@ -102,12 +196,12 @@ def _render(options: argparse.Namespace, footprint: Footprint, report: Report) -
         ),
     )
     yield ""
-    yield _plot(report, options.cards)
+    yield _plot(report, deployment.cards)
     yield ""
     break_even = report.break_even_bytes_per_s / 1e9
     yield _labelled(
         ("Unlimited", f"saves {100 * report.unlimited_prefill_saved:.1f} % of the prompt tokens"),
-        *_suggestion(options, report),
+        *_suggestion(deployment, report),
         (
             "Break-even",
             f"{break_even:,.2f} GB/s ({8 * break_even:,.1f} Gbit/s) from one card to one engine; "
@@ -119,15 +213,17 @@ def _render(options: argparse.Namespace, footprint: Footprint, report: Report) -
     )
 
 
-def _suggestion(options: argparse.Namespace, report: Report) -> Iterator[tuple[str, str]]:
+def _suggestion(deployment: Deployment, report: Report) -> Iterator[tuple[str, str]]:
+    drive = deployment.drive
     needed = {limit: format_bytes(size) for limit, size in report.needed_bytes.items()}
     yield "Space", f"needs {needed[Limit.SPACE]} for {100 * SUGGESTED_SHARE:.0f} % of that"
-    yield "Endurance", f"needs {needed[Limit.ENDURANCE]} at {options.dwpd:g} DWPD"
-    speed = f"{options.drive_bandwidth:g} GB/s"
+    yield "Endurance", f"needs {needed[Limit.ENDURANCE]} at {drive.dwpd:g} DWPD"
+    speed = f"{drive.bytes_per_s / 1e9:g} GB/s"
     if report.needed_bytes[Limit.BANDWIDTH]:
-        yield "Bandwidth", f"needs {needed[Limit.BANDWIDTH]} at {speed} per {options.drive_size:g} TB drive"
+        terabytes = drive.size_bytes / 1e12
+        yield "Bandwidth", f"needs {needed[Limit.BANDWIDTH]} at {speed} per {terabytes:g} TB drive"
     else:
-        yield "Bandwidth", f"needs no more than {_drives(options.cards)} at {speed}"
+        yield "Bandwidth", f"needs no more than {_drives(deployment.cards)} at {speed}"
     capacity = format_bytes(report.suggested_bytes)
     yield "Suggested", f"{capacity} on {_drives(report.suggested_cards)}, decided by {report.decided_by}"
 

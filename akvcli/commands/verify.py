@@ -1,21 +1,25 @@
-"""Check that running vLLM servers restore prompts from the cards, correctly and faster than prefill."""
+"""`akv verify`: its options, progress and reports."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import os
 import signal
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from typing import Annotated
 
 import rich.progress
+import typer
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from akvcli.commands.errors import exit_on_error
+from akvcli.commands.options import integer_option
 from akvcli.verify.evidence import Case, Evidence, Run
 from akvcli.verify.measure import Options, Progress, measure
 from akvcli.verify.outputs import distance
@@ -29,20 +33,52 @@ _MAX_WIDTH = 110
 _STYLES = {Status.PASSED: "green", Status.FAILED: "bold red", Status.NOT_CHECKED: "yellow"}
 
 
-def run(options: argparse.Namespace) -> int:
+@exit_on_error()
+def verify(
+    addresses: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="URL",
+            help="Each replica's own address, such as http://localhost:8000. Set $VLLM_API_KEY if it needs "
+            "a key.",
+        ),
+    ],
+    *,
+    stress: Annotated[
+        bool,
+        typer.Option(
+            "--stress",
+            help="Also overflow each device cache, which slows other requests and evicts their blocks.",
+        ),
+    ] = False,
+    max_context: Annotated[
+        int | None,
+        integer_option(1, 1 << 30, "Longest context to test. Default: that of the servers.", "TOKENS"),
+    ] = None,
+    timeout: Annotated[
+        float, integer_option(1, 86_400, "Limit for one request.", "SECONDS")
+    ] = Options.timeout,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print a report without secrets or addresses.")
+    ] = False,
+) -> None:
+    """Check that running vLLM servers restore prompts from the cards, correctly and faster than prefill.
+
+    Exit codes: 0 passed, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted.
+    """
     api_key = os.environ.get(API_KEY_VARIABLE, "").strip()
-    settings = Options(options.stress, options.max_context, options.timeout, api_key)
+    settings = Options(stress, max_context, timeout, api_key)
     try:
-        urls = list(dict.fromkeys(map(base_url, options.urls)))
+        urls = list(dict.fromkeys(map(base_url, addresses)))
         with _show_progress() as progress:
             evidence = _measure_until_interrupted(urls, settings, progress)
     except (RequestError, ValueError, KeyboardInterrupt) as error:
-        if options.json:
+        if as_json:
             nothing = Evidence([], error=str(error), interrupted=isinstance(error, KeyboardInterrupt))
             print(json.dumps(_report(nothing, {}), indent=2))
         raise
     verdicts = judge(evidence)
-    if options.json:
+    if as_json:
         print(json.dumps(_report(evidence, verdicts), indent=2))
     else:
         _print(urls, evidence, verdicts)
@@ -50,8 +86,9 @@ def run(options: argparse.Namespace) -> int:
         raise KeyboardInterrupt
     statuses = {verdict.status for verdict in verdicts.values() if verdict.applies}
     if Status.FAILED in statuses:
-        return _EXIT_FAILED
-    return _EXIT_INCONCLUSIVE if Status.NOT_CHECKED in statuses else 0
+        sys.exit(_EXIT_FAILED)
+    if Status.NOT_CHECKED in statuses:
+        sys.exit(_EXIT_INCONCLUSIVE)
 
 
 def _measure_until_interrupted(urls: Sequence[str], settings: Options, progress: Progress) -> Evidence:

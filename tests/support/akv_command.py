@@ -15,7 +15,7 @@ import psutil
 import pytest
 import structlog
 
-from akvcli.commands.cli import main
+from akvcli.main import main
 from tests.support.procs import Program, python_environment, python_module
 
 START_TIMEOUT = 180.0

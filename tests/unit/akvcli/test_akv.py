@@ -25,6 +25,9 @@ from tests.support.akv_command import run_akv, write_trace
         ("serve --dir bad.jsonl", "cannot create directory"),
         ("serve --dir " + "x" * 100, "too long"),
         *((f"serve --dir a{character}41", "choose a path without") for character in "#?%,"),
+        ("serve --cluster-address nowhere", "nowhere"),
+        ("size --trace short.jsonl --workload chat", "conflicts with --trace"),
+        ("size --kv-cache-dtype int3", "expected one of auto"),
         ("demo --requests 10", "from 50 to"),
         ("demo --requests x", "got 'x'"),
         ("demo --block-bytes 1", "from 64 to"),
@@ -58,7 +61,7 @@ def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixt
     assert "drives.json is corrupt" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("command", "text"), [("--version", "akv "), ("demo --help", "exit codes")])
+@pytest.mark.parametrize(("command", "text"), [("--version", "akv "), ("demo --help", "Exit codes")])
 def test_help_and_version(capsys: pytest.CaptureFixture[str], command: str, text: str) -> None:
     assert run_akv(*command.split()) == 0
     assert text in capsys.readouterr().out

@@ -5,7 +5,7 @@ import re
 import pytest
 from pydantic import BaseModel, Field
 
-from akvcli.commands.cli import main as akv_main
+from akvcli.main import main as akv_main
 from clustercli.main import main as clustercli_main
 from tests.support.paths import REPO_ROOT
 from tools.chart_schema import SCHEMA_FILE, render_schema

@@ -1,0 +1,38 @@
+"""The exit codes and messages for errors and Ctrl-C, which all commands share."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+_EXIT_ERROR = 2
+_EXIT_INTERRUPTED = 130
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+@contextmanager
+def exit_on_error(*expected: type[Exception]) -> Iterator[None]:
+    """Decorate a command, so that a stop signal or an expected error ends it with one line on stderr.
+
+    OSError and ValueError are always expected.
+    """
+    errors: tuple[type[Exception], ...] = (OSError, ValueError, *expected)
+    for number in _STOP_SIGNALS:
+        signal.signal(number, _interrupt_once)
+    try:
+        yield
+    except KeyboardInterrupt:
+        print("akv: interrupted", file=sys.stderr)
+        sys.exit(_EXIT_INTERRUPTED)
+    except errors as error:
+        print(f"akv: {error}", file=sys.stderr)
+        sys.exit(_EXIT_ERROR)
+
+
+def _interrupt_once(*_: object) -> None:
+    """Raise KeyboardInterrupt and ignore further signals, so that they cannot cut the cleanup short."""
+    for number in _STOP_SIGNALS:
+        signal.signal(number, lambda *_: None)
+    raise KeyboardInterrupt

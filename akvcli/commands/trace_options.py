@@ -1,0 +1,17 @@
+"""Options of the commands that work through a trace."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from akvcli.commands.options import file_option, integer_option
+from akvcli.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
+
+DEFAULT_REQUESTS = 1000
+MAX_REQUESTS = 10**6
+DEFAULT_BLOCK_BYTES = 16384
+
+Trace = Annotated[Path | None, file_option("Mooncake or agentic trace. Default: generated conversations.")]
+BlockBytes = Annotated[int, integer_option(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES, "Block size.")]
+Concurrency = Annotated[int, integer_option(1, 10**6, "Agentic conversations that are open at a time.")]

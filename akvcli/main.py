@@ -1,0 +1,60 @@
+"""Run, size and check a KV cache."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Sequence
+from types import ModuleType
+from typing import Annotated
+
+import typer
+
+from controlplane.base.version import program_version
+
+# Each is a module of `akvcli.commands`. They need different libraries, so only the one that runs is imported.
+COMMANDS = {
+    "size": "Size the cache for a model.",
+    "serve": "Run the cache on this server.",
+    "verify": "Check akv on running vLLM servers.",
+    "demo": "Check the cache's behaviour under faults.",
+    "replay": "Replay a request trace through a gateway.",
+}
+
+
+def _show_version(requested: bool) -> None:
+    if requested:
+        typer.echo(program_version("akv"))
+        raise typer.Exit
+
+
+def options(
+    _version: Annotated[
+        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
+    ] = False,
+) -> None:
+    pass
+
+
+def import_command(arguments: Sequence[str]) -> ModuleType | None:
+    """Import the command that the arguments name, if any."""
+    name = next((word for word in arguments if not word.startswith("-")), None)
+    return importlib.import_module(f"akvcli.commands.{name}") if name in COMMANDS else None
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    arguments = sys.argv[1:] if arguments is None else arguments
+    app = typer.Typer(
+        help=__doc__,
+        callback=options,
+        add_completion=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,
+    )
+    module = import_command(arguments)
+    for name, summary in COMMANDS.items():
+        # The other commands only have to appear in the help.
+        app.command(name, short_help=summary)(getattr(module, name, lambda: None))
+    app(args=arguments, prog_name="akv")
