@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 import psutil
 from akv.v1 import agent_pb2
 
-from controlplane.agent.procfs import is_running
+from controlplane.agent.process_id import is_running
 from controlplane.agent.shards.shard import Shard
 
 # Report free space when it changes by this many bytes and by 1/STORAGE_STEP_DIVISOR of the total.

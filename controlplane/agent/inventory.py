@@ -24,7 +24,7 @@ from controlplane.agent.discovery.infiniband import (
     read_ports,
 )
 from controlplane.agent.discovery.subnet_managers import query_subnet_managers
-from controlplane.agent.procfs import boot_id
+from controlplane.agent.process_id import boot_id
 from controlplane.agent.settings import AgentConfig
 from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache

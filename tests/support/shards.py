@@ -15,7 +15,7 @@ from typing import Any
 
 from controlplane.agent.files import DocumentError
 from controlplane.agent.logs import MAX_LINES, read_log
-from controlplane.agent.procfs import ProcessId, is_running
+from controlplane.agent.process_id import ProcessId, is_running
 from controlplane.agent.shards.probes import ProbeConfig
 from controlplane.agent.shards.shard import Shard, find_shim, kill_by_token
 from controlplane.agent.shards.spec import ShardSpec, validate_spec

@@ -15,7 +15,7 @@ from typing import NoReturn
 from akv.v1 import agent_pb2
 
 from controlplane.agent.discovery.infiniband import ETHERNET, port_state, read_ports, roce_v2_gid
-from controlplane.agent.procfs import is_listening
+from controlplane.agent.ports import is_listening
 from controlplane.agent.tasks import StepError, run_step
 from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.bounded_command import CommandError, bounded_process, last_output
@@ -238,7 +238,7 @@ async def _run(
 async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> bool:
     """Poll for the listening socket, because the server's output is buffered. False if the server exits."""
     deadline = time.monotonic() + LISTEN_SECONDS
-    while not is_listening(port):
+    while not await asyncio.to_thread(is_listening, port):
         if process.returncode is not None:
             return False
         if time.monotonic() > deadline:

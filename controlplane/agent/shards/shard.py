@@ -16,14 +16,8 @@ from typing import Any
 from akv.v1 import agent_pb2
 
 from controlplane.agent.files import DocumentError
-from controlplane.agent.procfs import (
-    ProcessId,
-    count_connections,
-    find_by_environment,
-    identify,
-    pidfd_open,
-    send_signal,
-)
+from controlplane.agent.ports import count_connections
+from controlplane.agent.process_id import ProcessId, find_by_environment, identify, pidfd_open, send_signal
 from controlplane.agent.shards.probes import ProbeConfig, drain_by_http, wait_ready, wait_unresponsive
 from controlplane.agent.shards.spec import ShardSpec
 from controlplane.agent.shards.state import (
@@ -325,7 +319,7 @@ def find_shim(directory: ShardDir, state: ShimState | None) -> ProcessId | None:
     """Find the running shim from its state file, or failing that from its environment."""
     if state is not None and identify(state.shim.pid) == state.shim:
         return state.shim
-    return next(find_by_environment(f"{DIRECTORY_VARIABLE}={directory.path}"), None)
+    return next(find_by_environment(DIRECTORY_VARIABLE, str(directory.path)), None)
 
 
 async def wait_for_exit(process: ProcessId) -> None:
@@ -359,7 +353,7 @@ def _resolve(exited: asyncio.Future[None]) -> None:
 
 def kill_by_token(token: str) -> int:
     """Kill every process that carries the shard's token, and return their number."""
-    processes = list(find_by_environment(f"{TOKEN_VARIABLE}={token}"))
+    processes = list(find_by_environment(TOKEN_VARIABLE, token))
     for process in processes:
         with suppress(PermissionError):
             send_signal(process, signal.SIGKILL)

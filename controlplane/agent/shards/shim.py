@@ -26,7 +26,7 @@ import psutil
 
 from controlplane.agent.files import DocumentError
 from controlplane.agent.logs import RotatingLog, drain_pipe
-from controlplane.agent.procfs import ProcessId, identify
+from controlplane.agent.process_id import ProcessId, identify
 from controlplane.agent.shards.spec import ShardSpec
 from controlplane.agent.shards.state import (
     TOKEN_VARIABLE,

@@ -21,7 +21,7 @@ from controlplane.agent.files import (
     write_reserved,
 )
 from controlplane.agent.logs import read_log
-from controlplane.agent.procfs import ProcessId
+from controlplane.agent.process_id import ProcessId
 from controlplane.agent.shards.spec import ShardSpec, SpecError, validate_spec
 from controlplane.base.files import try_lock
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from controlplane.agent.files import DocumentError
-from controlplane.agent.procfs import send_signal
+from controlplane.agent.process_id import send_signal
 from controlplane.agent.shards.probes import ProbeConfig
 from controlplane.agent.shards.shard import Shard, find_shim, kill_by_token, wait_for_exit
 from controlplane.agent.shards.spec import SHARD_ID, ShardSpec

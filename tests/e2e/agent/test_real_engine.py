@@ -17,7 +17,7 @@ import pytest_asyncio
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 
-from controlplane.agent.procfs import count_connections
+from controlplane.agent.ports import count_connections
 from controlplane.fleet.inventory.nodes import FleetTimeouts
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import write_config

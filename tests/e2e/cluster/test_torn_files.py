@@ -15,7 +15,7 @@ from google.protobuf.json_format import MessageToJson
 from controlplane.agent.engines.environment import MANIFEST, DesiredEngine, Environment
 from controlplane.agent.files import DocumentError, read_document
 from controlplane.agent.launcher import WaitingStart, WaitingStartStore
-from controlplane.agent.procfs import ProcessId
+from controlplane.agent.process_id import ProcessId
 from controlplane.agent.settings import AgentConfig
 from controlplane.agent.shards.spec import ShardSpec
 from controlplane.agent.shards.state import INTENT, SPEC, STATE, Intent, ShardDir, ShimState

@@ -12,7 +12,7 @@ import pytest
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 
-from controlplane.agent.procfs import ProcessId, is_running
+from controlplane.agent.process_id import ProcessId, is_running
 from controlplane.agent.shards.state import ShardDir
 from tests.support.agents import write_config
 from tests.support.etcd import EtcdCluster

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -27,7 +28,7 @@ from controlplane.agent.discovery.infiniband import (
     roce_v2_gid,
 )
 from controlplane.agent.fabric.bandwidth import PerftestOutputError, parse_bandwidth
-from controlplane.agent.procfs import count_connections, is_listening
+from controlplane.agent.ports import count_connections, is_listening
 from controlplane.base.verbs import adapter_problems
 from tests.support.nvml import Driver, fake_gpu
 from tests.support.paths import REPO_ROOT
@@ -259,21 +260,16 @@ def test_mounts(tmp_path: Path) -> None:
     assert mount_of(Path("/etc"), mounts) == (Path("/"), "ext4")
 
 
-def test_connections_of_a_port(tmp_path: Path) -> None:
-    heading = "  sl  local_address rem_address   st tx_queue rx_queue\n"
-    write_tree(
-        tmp_path,
-        {
-            "tcp": heading
-            + "   0: 0100007F:1F90 00000000:0000 0A 0:0\n   1: 0100007F:1F90 0100007F:8888 01 0:0\n"
-            + "   2: 0100007F:8888 0100007F:1F90 01 0:0\n",
-            "tcp6": heading + "   0: 00000000000000000000000001000000:1F90 0000:0001 01 0:0\n",
-        },
-    )
-    assert count_connections(8080, tmp_path) == 2
-    assert is_listening(8080, tmp_path)
-    assert not is_listening(0x8888, tmp_path)
-    assert count_connections(8080, tmp_path / "nothing") == 0
+@pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_INET6])
+def test_connections_of_a_port(family: socket.AddressFamily) -> None:
+    address = "127.0.0.1" if family == socket.AF_INET else "::1"
+    with socket.create_server((address, 0), family=family) as server:
+        port = server.getsockname()[1]
+        assert is_listening(port)
+        assert count_connections(port) == 0
+        with socket.create_connection((address, port)) as client, server.accept()[0]:
+            assert count_connections(port) == 1
+            assert not is_listening(client.getsockname()[1])
 
 
 def test_perftest_as_recorded() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.agent.procfs import identify, is_running
+from controlplane.agent.process_id import identify, is_running
 from controlplane.agent.shards.probes import ProbeConfig
 from controlplane.agent.shards.state import SPEC, STATE, Phase
 from tests.support.addresses import LoopbackNet

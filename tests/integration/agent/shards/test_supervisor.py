@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from controlplane.agent.procfs import identify, is_running
+from controlplane.agent.process_id import identify, is_running
 from controlplane.agent.shards.state import Phase
 from controlplane.agent.shards.supervisor import StartRejectedError, Supervisor
 from tests.support.addresses import LoopbackNet

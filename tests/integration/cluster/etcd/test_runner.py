@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.agent.procfs import identify
+from controlplane.agent.process_id import identify
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, ProcessRunner, archive_data
 from controlplane.cluster.etcd.wal import has_data, read_member_ids

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.agent.procfs import ProcessId
+from controlplane.agent.process_id import ProcessId
 from controlplane.agent.settings import AgentConfig
 from controlplane.agent.shards.probes import LivenessProbe, ProbeConfig
 from controlplane.agent.shards.state import Exit, Intent, Phase, ShimState, derive_status

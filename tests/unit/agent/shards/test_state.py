@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.agent.procfs import ProcessId
+from controlplane.agent.process_id import ProcessId
 from controlplane.agent.shards.state import Exit, Intent, Phase, ShimState, derive_status
 
 PROCESS = ProcessId(100, 5, "boot")

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.agent.procfs import identify
+from controlplane.agent.process_id import identify
 from controlplane.base.card_cli import CardCli, CardCliError, parse_card_list
 from tests.support.waiting import eventually
 

@@ -1,4 +1,8 @@
-"""Process and socket lookups in /proc, and signalling that is safe against PID reuse."""
+"""A process's identity that can be stored, and signalling that is safe against PID reuse.
+
+psutil offers neither. Its start time follows the wall clock, so after a step of the clock a restarted agent
+would not recognise its engines. And it signals by PID, which may be reused between its check and the signal.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
+import psutil
 from pydantic import Field
 
 # Python builds for old glibc, such as conda's, lack these calls. x86-64 and aarch64 number them alike.
@@ -17,11 +22,8 @@ _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _libc = ctypes.CDLL(None, use_errno=True)
 
-PROC = Path("/proc")
+_PROC = Path("/proc")
 _START_TIME_FIELD = 19  # field 22 in proc(5), counted from after the command name
-
-_ESTABLISHED, _LISTEN = "01", "0A"
-NET = Path("/proc/self/net")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +36,13 @@ class ProcessId:
 
 
 def boot_id() -> str:
-    return (PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return (_PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
 def identify(pid: int) -> ProcessId | None:
     """Return the identity of a running process, or None if it is gone or a zombie."""
     try:
-        text = (PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
+        text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return None
     fields = text.rpartition(")")[2].split()  # the name may hold spaces and parentheses
@@ -88,38 +90,15 @@ def send_signal(process: ProcessId, number: signal.Signals) -> bool:
     return True
 
 
-def find_by_environment(entry: str) -> Iterator[ProcessId]:
-    """Yield the readable processes whose initial environment contains the NAME=VALUE entry."""
-    encoded = entry.encode()
-    for directory in PROC.iterdir():
-        if not directory.name.isdigit() or int(directory.name) == os.getpid():
+def find_by_environment(name: str, value: str) -> Iterator[ProcessId]:
+    """Yield the other readable processes that were started with this environment variable."""
+    for pid in psutil.pids():
+        process = identify(pid)
+        if process is None or pid == os.getpid():
             continue
-        process = identify(int(directory.name))
         try:
-            environment = (directory / "environ").read_bytes()
-        except OSError:
+            environment = psutil.Process(pid).environ()
+        except (psutil.Error, OSError):
             continue
-        if process is not None and encoded in environment.split(b"\0"):
+        if environment.get(name) == value:
             yield process
-
-
-def count_connections(port: int, net: Path = NET) -> int:
-    """Count the established TCP connections to a local port."""
-    return _count_sockets(port, _ESTABLISHED, net)
-
-
-def is_listening(port: int, net: Path = NET) -> bool:
-    return _count_sockets(port, _LISTEN, net) > 0
-
-
-def _count_sockets(port: int, state: str, net: Path) -> int:
-    suffix = f":{port:04X}"
-    rows = [line.split() for name in ("tcp", "tcp6") for line in _table_rows(net / name)]
-    return sum(1 for row in rows if len(row) > 3 and row[1].endswith(suffix) and row[3] == state)
-
-
-def _table_rows(table: Path) -> list[str]:
-    try:
-        return table.read_text(encoding="ascii").splitlines()[1:]
-    except OSError:
-        return []
