@@ -167,21 +167,32 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
 
 
 class Hub(BaseHTTPRequestHandler):
-    """Has two gated models, behind a redirect as on Hugging Face."""
+    """Has three gated models, behind a redirect as on Hugging Face."""
 
-    def do_GET(self) -> None:
+    def do_HEAD(self) -> None:
         statuses = {
             "/org/gated/resolve/main/config.json": 307,
             "/org/fp8/resolve/main/config.json": 307,
             "/org/fp8/resolve/main/hf_quant_config.json": 200,
+            "/org/huge/resolve/main/config.json": 200,
             "/cached": 200,
         }
         self.send_response(
             statuses.get(self.path, 404) if self.headers["Authorization"] == "Bearer t" else 401
         )
-        self.send_header("Location", "/cached")
+        if statuses.get(self.path) == 307:
+            self.send_header("Location", "/cached")
+        self.send_header("X-Repo-Commit", "0" * 40)
+        self.send_header("ETag", '"1"')
+        self.send_header("Content-Length", str(1 << 30 if "huge" in self.path else len(self._content())))
         self.end_headers()
-        self.wfile.write(json.dumps(MODELOPT_FILE if "quant" in self.path else LLAMA).encode())
+
+    def do_GET(self) -> None:
+        self.do_HEAD()
+        self.wfile.write(self._content())
+
+    def _content(self) -> bytes:
+        return json.dumps(MODELOPT_FILE if "quant" in self.path else LLAMA).encode()
 
     def log_message(self, *_: Any) -> None:
         pass
@@ -206,6 +217,8 @@ def test_name_is_downloaded_from_the_hub(hub: HTTPServer, monkeypatch: pytest.Mo
     assert read_files("org/fp8") == ModelFiles(LLAMA, MODELOPT_FILE)
     with pytest.raises(ValueError, match="404 for org/missing: check the name"):
         read_files("org/missing")
+    with pytest.raises(ValueError, match="org/huge is larger than"):
+        read_files("org/huge")
     hub.shutdown()
     hub.server_close()
     with pytest.raises(ValueError, match=r"cannot download org/gated .*config\.json"):
