@@ -41,7 +41,7 @@ demo-vllm: setup-run ## Restore a prompt in real vLLM after a restart, and run a
 	@tools/setup-engines
 	@$(BIN)/python -m bench.vllm.demo
 
-lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs, actionlint
+lint: setup ## ruff, mypy, import-linter, C++ includes, buf, clang-format, MkDocs, shellcheck, actionlint
 	@tools/lint
 
 docs: setup ## Regenerate the reference pages, and build the manual into build/site

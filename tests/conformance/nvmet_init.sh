@@ -1,6 +1,7 @@
 #!/bin/busybox sh
 # Guest init: exports two RAM-backed namespaces through nvmet, then runs shell commands from the second
 # serial port. Each command's output ends with the line "<rc CODE>".
+# shellcheck shell=dash disable=SC2015  # `fail` is meant to run if any step of a chain fails
 /bin/busybox mkdir -p /proc /sys /dev /sbin /usr/bin /usr/sbin
 /bin/busybox --install -s
 export PATH=/bin:/sbin:/usr/bin:/usr/sbin
@@ -21,11 +22,11 @@ ip addr add 10.0.2.15/24 dev eth0 && ip link set eth0 up && ip route add default
 target=/sys/kernel/config/nvmet
 subsystem=$target/subsystems/$(setting nqn)
 port=$target/ports/1
-mkdir "$subsystem" && echo "$(setting serial)" >"$subsystem/attr_serial" || fail subsystem
+mkdir "$subsystem" && setting serial >"$subsystem/attr_serial" || fail subsystem
 echo 1 >"$subsystem/attr_allow_any_host"
 for nsid in 1 2; do
   disk=/sys/kernel/config/nullb/lab$nsid
-  mkdir "$disk" && echo 1 >"$disk/memory_backed" && echo "$(setting megabytes)" >"$disk/size" &&
+  mkdir "$disk" && echo 1 >"$disk/memory_backed" && setting megabytes >"$disk/size" &&
     echo 512 >"$disk/blocksize" && echo 0 >"$disk/irqmode" && echo 1 >"$disk/power" || fail "disk $nsid"
   device=/dev/nullb$(cat "$disk/index")
   [ -b "$device" ] || device=/dev/lab$nsid

@@ -1,6 +1,7 @@
 #!/bin/busybox sh
 # Guest init: mounts the host's root under a RAM overlay, joins two soft-RoCE devices with a veth pair, and runs
 # /run/lab/command with its output on the second serial port.
+# shellcheck shell=dash
 /bin/busybox mkdir -p /proc /host /changes /root /sbin /usr/bin /usr/sbin
 /bin/busybox --install -s
 export PATH=/bin:/sbin:/usr/bin:/usr/sbin

@@ -350,9 +350,3 @@ def test_units_are_valid_and_hardened(unit: Path) -> None:
         check=False,
     )
     assert hardened.returncode == 0, hardened.stdout.splitlines()[-1:]
-
-
-@pytest.mark.programs("shellcheck")
-def test_shellcheck_passes() -> None:
-    result = subprocess.run(["shellcheck", SCRIPT], capture_output=True, text=True, timeout=60, check=False)
-    assert result.returncode == 0, result.stdout
