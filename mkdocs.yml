@@ -62,10 +62,10 @@ nav:
       - runbooks/recovery.md
       - troubleshoot/cluster.md
       - troubleshoot/gateway.md
-      - troubleshoot/fleet.md
   - Reference:
       - reference/settings.md
       - reference/cli.md
+      - reference/json.md
       - reference/python-api.md
       - reference/protocol.md
       - reference/nvme-conformance.md

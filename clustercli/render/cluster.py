@@ -1,4 +1,4 @@
-"""Output of the cluster, card and diagnostic commands. JSON schema: docs/operate/clustercli.md."""
+"""Output of the cluster, card and diagnostic commands. JSON schema: docs/reference/json.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`--output json` matches the schema in docs/operate/clustercli.md."""
+"""`--output json` matches the schema in docs/reference/json.md."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clustercli.render import cluster as render_cluster
 from clustercli.render.traffic import stats_document
 from tests.support.paths import REPO_ROOT
 
-PAGE = REPO_ROOT / "docs/operate/clustercli.md"
+PAGE = REPO_ROOT / "docs/reference/json.md"
 # Backticked words in the page's table that are values rather than keys.
 VALUES = frozenset(
     {
