@@ -19,11 +19,11 @@ def _last_change_ns(directory: Path, files: Collection[Path]) -> int:
 
 
 class AdapterFingerprints:
-    """Fingerprints of local adapters, computed once per path.
+    """Fingerprints of local adapters, computed once per path. Not thread-safe.
 
     Args:
         started_ns: A `time.time_ns()` from before the engine loaded any adapter.
-        logger: One that the engine prints.
+        logger: A logger whose output the engine prints.
     """
 
     def __init__(self, started_ns: int, logger: logging.Logger) -> None:
@@ -32,7 +32,7 @@ class AdapterFingerprints:
         self._known: dict[str, tuple[object, bytes]] = {}
 
     def get(self, path: str) -> bytes | None:
-        """Return an adapter's fingerprint.
+        """Return an adapter's fingerprint. The first call for a path blocks while it hashes the files.
 
         Returns:
             The hash of its files, if they are older than the engine. Newer files may have replaced those that

@@ -30,7 +30,7 @@ class ChainIndex:
         self._parents: OrderedDict[bytes, bytes] = OrderedDict()
 
     def record(self, hashes: Sequence[bytes]) -> None:
-        """Remember the order of a prompt's blocks."""
+        """Remember the order of a prompt's blocks, given consecutive block hashes."""
         with self._lock:
             for parent, child in pairwise(hashes):
                 self._parents[child] = parent
@@ -39,13 +39,21 @@ class ChainIndex:
                 self._parents.popitem(last=False)
 
     def split(self, hashes: Sequence[bytes]) -> list[Chain]:
-        """Split a batch into chains. A block with no known predecessor starts a prompt."""
-        chains, left = [], {block: index for index, block in enumerate(hashes)}
+        """Split a batch into chains. A block with no known predecessor starts a prompt.
+
+        Args:
+            hashes: The block hashes of a store, from any number of prompts.
+
+        Returns:
+            Chains that together contain each block once. A prefix that two prompts share is a member of only
+            one.
+        """
+        chains = []
+        left = {block: index for index, block in enumerate(hashes)}
         while left:
             path = self._path_to(next(reversed(left)))
-            chains.append(
-                Chain(path, {at: left.pop(block) for at, block in enumerate(path) if block in left})
-            )
+            members = {at: left.pop(block) for at, block in enumerate(path) if block in left}
+            chains.append(Chain(path, members))
         return chains
 
     def _path_to(self, block: bytes) -> list[bytes]:

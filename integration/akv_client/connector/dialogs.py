@@ -29,7 +29,7 @@ class Dialog:
     """A prompt that this process has stored to recently. Times are `time.monotonic()` values.
 
     Attributes:
-        hashes: Its longest version so far.
+        hashes: The block hashes of its longest version so far.
         anchored: The number of hashes that have a marker on `card`.
         stored_until: For each part that is not trailing, the last position of its prefix on `card`.
         hole: A position that could not be stored. Later ones are dropped until `hole_expiry`.
@@ -53,7 +53,10 @@ class Placement:
 
 
 class Dialogs:
-    """Checks a dialog's whole prefix for its first store, and only the new blocks for later ones."""
+    """Recent dialogs and their cards. Only for the tasks of the `TaskLoop`.
+
+    A dialog's first store checks its whole prefix, and later ones check only the new blocks.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -79,7 +82,16 @@ class Dialogs:
     async def place(
         self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part]
     ) -> Placement | None:
-        """Anchor `hashes` and look up the parts' blocks and their parents. Returns None if that fails."""
+        """Anchor a prompt on a card, and look up which of its values that card has.
+
+        Args:
+            dialog: The result of `find` for `hashes`. Its `card` and `anchored` are updated.
+            hashes: The prompt's block hashes, from its start to the last block to store.
+            parts: The writer's parts by name. Their blocks and the blocks' parents are looked up.
+
+        Returns:
+            The card and the stored positions, or None if the gateway gave the prompt no card.
+        """
         anchored = min(dialog.anchored, len(hashes))
         if anchored and (placement := await self._check_new_blocks(dialog, hashes, parts, anchored)):
             if anchored < len(hashes) and not await self._anchor(hashes[anchored - 1 :], extend=True):

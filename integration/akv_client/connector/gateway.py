@@ -73,7 +73,10 @@ class Gateway:
             operation: "lookup", "load" or "store", for the statistics.
             submit: A method of the client that lacks only its `timeout`.
             miss: The value if the request is not sent, or the client raises an exception.
-            deadline: A `time.monotonic()` value, if that comes before `io_timeout`.
+            deadline: A `time.monotonic()` value. The request ends then or after `io_timeout`, if sooner.
+
+        Returns:
+            The client's result, or `miss`. No exception of the client reaches the caller.
         """
         started = time.monotonic()
         timeout = min(deadline - started, self.io_timeout)

@@ -28,7 +28,7 @@ def _encode(value: object) -> object:
 
 
 def fingerprint(description: object) -> bytes:
-    """Hash JSON-like data, bytes, sets and dataclasses, regardless of dictionary order.
+    """Hash JSON-like data, bytes, sets and dataclasses to 32 bytes, regardless of dictionary order.
 
     Other objects, such as enums and dtypes, contribute their `repr`.
 
@@ -49,5 +49,13 @@ def format_parts(parts: Mapping[str, str]) -> str:
 
 
 def part_key(block_hash: bytes, part: bytes) -> bytes:
-    """Return the cache key of one part of a block, such as one rank's slice of one KV group."""
+    """Return the cache key of one part of a block, such as one rank's slice of one KV group.
+
+    Args:
+        block_hash: The engine's hash of the block, prefixed with the engine's fingerprint.
+        part: The part's name, of at most 255 bytes.
+
+    Returns:
+        32 bytes.
+    """
     return hashlib.sha256(b"%c%b%b" % (len(part), part, block_hash)).digest()

@@ -118,13 +118,21 @@ def list_weight_files(path: Path) -> dict[str, Path]:
 
 
 def file_versions(files: Mapping[str, Path]) -> dict[str, tuple[int, int, int]]:
-    """Return a value that changes when a file is written or replaced, even if its old mtime is restored."""
+    """Return each file's inode, size and ctime, which reveal a change even if the old mtime is restored.
+
+    Raises:
+        OSError: A file is missing.
+    """
     stats = {name: file.stat() for name, file in files.items()}
     return {name: (stat.st_ino, stat.st_size, stat.st_ctime_ns) for name, stat in stats.items()}
 
 
 def hash_file(path: Path) -> str:
-    """Return the SHA-256 of a whole file. Sampling would miss a fine-tune of a few rows."""
+    """Return the SHA-256 of a whole file in hex. Sampling would miss a fine-tune of a few rows.
+
+    Raises:
+        OSError: The file cannot be read.
+    """
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while data := file.read(_READ_BYTES):
@@ -133,6 +141,13 @@ def hash_file(path: Path) -> str:
 
 
 def hash_files(files: Mapping[str, Path]) -> dict[str, str]:
-    """Hash files in parallel."""
+    """Hash files on a thread pool, and block until all have been read.
+
+    Returns:
+        The result of `hash_file` under each file's name.
+
+    Raises:
+        OSError: A file cannot be read.
+    """
     with ThreadPoolExecutor() as pool:
         return dict(zip(files, pool.map(hash_file, files.values()), strict=True))

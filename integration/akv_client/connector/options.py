@@ -68,7 +68,18 @@ class ConnectorOptions:
         return cls(**values)
 
     def connect(self, arena_bytes: int) -> Client:
-        """Create a client. If the gateway is absent, the client connects in the background."""
+        """Create a client, and wait for its first attempt to connect.
+
+        Args:
+            arena_bytes: Gateway memory for copying buffers that are not registered, as in `ClientConfig`.
+
+        Returns:
+            The client. If the gateway is absent, it keeps connecting in the background.
+
+        Raises:
+            OSError: `secret_file` cannot be read.
+            ValueError: The namespace or the secret is invalid.
+        """
         secret = bytes.fromhex(Path(self.secret_file).read_text()) if self.secret_file else None
         tcp = {"host": "localhost", "port": self.port} if self.port else {}
         return connect(self.socket, namespace=self.namespace, secret=secret, arena_bytes=arena_bytes, **tcp)

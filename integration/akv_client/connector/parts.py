@@ -39,15 +39,29 @@ class Part:
         return positions[-_GATHERED_TRAILING_BLOCKS:] if self.trailing else positions
 
     def first_hole(self, stored: Set[int]) -> int | None:
-        """Return the first position that a new block needs, and that is neither stored nor offered."""
+        """Return the first position that a new block needs, and that is neither stored nor in `blocks`.
+
+        Args:
+            stored: This part's positions that are on the card.
+
+        Returns:
+            None if every new block has its parent.
+        """
         parents = {self.parent(position) for position in self.blocks.keys() - stored}
         return min(parents - stored - self.blocks.keys() - {-1}, default=None)
 
 
 def segment_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
-    """Return the ascending positions after which a store may stop, given those that it has to write.
+    """Divide a store into segments, each of which leaves the prompt restorable.
 
     A model with windows or states can resume only where all of them end, and any other one anywhere.
+
+    Args:
+        parts: All parts of the store.
+        missing: The positions that the store has to write.
+
+    Returns:
+        The last position of each segment, ascending. It is empty if nothing is missing.
     """
     if not missing:
         return []

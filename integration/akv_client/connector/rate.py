@@ -21,7 +21,7 @@ FRESH_SECONDS = 1.0
 _TARGET_DELAY = 0.125
 _GROWTH_PER_ROUND = 4
 _SAMPLES = 7
-# On a very slow link, that many would take seconds.
+# On a very slow link, collecting `_SAMPLES` would take seconds.
 _SLOW_SAMPLES = 3
 _SLOW_SECONDS = 0.75
 # A probe idles the link for two latencies, so it must be rare in terms of both.
@@ -37,14 +37,14 @@ class Rate(NamedTuple):
 
 
 class RateEstimator:
-    """One direction of one card.
+    """Bandwidth estimate and window for one direction of one card.
 
     Args:
-        timeout: The time within which a batch must finish.
+        timeout: The seconds within which a batch must finish.
 
     Attributes:
         window: The bytes to keep in flight.
-        rate: None unless the card has been the bottleneck.
+        rate: The latest measurement, or None unless the card has been the bottleneck.
         needs_probe: Send one small batch alone, to tell the card's latency from the delay of our own queue.
     """
 
@@ -86,13 +86,13 @@ class RateEstimator:
         # On a very slow link, even `MIN_WINDOW` is more than arrives within the timeout.
         window = min(window, MIN_WINDOW // 8 + int(sample * self._timeout / 2))
         self.window = min(MAX_WINDOW, window if seconds >= target else max(window, self.window))
-        if seconds >= target and now - self._probed_at > max(
-            _PROBE_SECONDS, _PROBE_LATENCIES * self._latency
-        ):
+        probe_interval = max(_PROBE_SECONDS, _PROBE_LATENCIES * self._latency)
+        if seconds >= target and now - self._probed_at > probe_interval:
             self.needs_probe = True
 
         queued = seconds >= (self._latency + target) / 2
-        if backlogged and delivered and (queued or delivered >= MAX_WINDOW / 2):
+        is_saturated = backlogged and (queued or delivered >= MAX_WINDOW / 2)
+        if is_saturated and delivered:
             self._add_sample(sample, seconds, now)
         elif delivered >= MIN_WINDOW:  # The card is at least this fast, which may refute what is known.
             if self._samples and sample > 2 * min(self._samples):

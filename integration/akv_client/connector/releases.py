@@ -27,7 +27,11 @@ def _is_tested(engine: str, version: str) -> bool:
 
 
 def may_clear_namespace(engine: str, version: str) -> bool:
-    """Return False, with a warning, for an untested release, which may ask for that without an operator."""
+    """Return True if this release of an engine may clear the namespace, and otherwise log a warning.
+
+    An untested release might call the connector's clear without an operator's request. `AKV_UNTESTED_RELEASE`
+    does not lift this.
+    """
     if _is_tested(engine, version):
         return True
     logger.warning("akv: the untested %s %s may not clear the namespace; use clustercli", engine, version)

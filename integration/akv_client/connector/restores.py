@@ -1,4 +1,4 @@
-"""Restores for engines that tell a connector neither their requests nor their prefill rate or backlog.
+"""Tracks restores for SGLang and LMCache, which hide their requests and prefill rate from a connector.
 
 There is no I/O and no clock here. Times are in seconds.
 """
@@ -19,7 +19,7 @@ _ASSUMED_PREFILL_TOKENS_PER_SECOND = 5000
 
 
 def max_load_wait(options: ConnectorOptions, tokens: int) -> float:
-    """Return the expected wait above which the engine should recompute this many tokens."""
+    """Return the expected wait above which `tokens` are recomputed, or infinity with `always_load`."""
     if options.always_load:
         return math.inf
     return 2 * options.io_timeout + tokens / _ASSUMED_PREFILL_TOKENS_PER_SECOND
@@ -31,7 +31,12 @@ def miss_reason(outcome: Outcome | None) -> LoadMiss:
 
 
 class Restore:
-    """A lookup's hit. If the engine loads it in many calls, only this object sees their common pace."""
+    """Progress of one lookup's hit, which the engine may load in many calls. Not thread-safe.
+
+    Args:
+        card: The id of the card with the hit.
+        blocks: The length of the hit.
+    """
 
     def __init__(self, card: int, blocks: int = 0) -> None:
         self.card = card
@@ -46,13 +51,27 @@ class Restore:
         self._seconds += seconds
 
     def abandon(self, blocks: int) -> int:
-        """Give up this many of its last blocks, and return how many of them were not given up before."""
+        """Give up the hit's last `blocks`.
+
+        Returns:
+            The number of blocks that no earlier call gave up, so that each miss is counted once.
+        """
         added = max(0, min(blocks, self.blocks) - self._abandoned)
         self._abandoned += added
         return added
 
     def check_pace(self, options: ConnectorOptions, tokens_left: int) -> bool:
-        """Return False if the rest is not worth waiting for. Judged once per `io_timeout` of loading."""
+        """Decide if the rest of the hit is worth waiting for, at the pace that `record` has seen.
+
+        It judges once per `io_timeout` of loading, and then starts a new measurement.
+
+        Args:
+            options: The connector's options.
+            tokens_left: The tokens of the hit that have not arrived.
+
+        Returns:
+            False if the engine should recompute them.
+        """
         if self._seconds < options.io_timeout:
             return True
         pace = self._tokens / self._seconds
@@ -71,7 +90,7 @@ class RecentHits:
         self._blocks: OrderedDict[bytes, tuple[Restore, int]] = OrderedDict()
 
     def record(self, hashes: Sequence[bytes], card: int) -> None:
-        """Remember the blocks of one hit, given in order."""
+        """Remember one hit, given its block hashes in prompt order and the id of its card."""
         restore = Restore(card, len(hashes))
         with self._lock:
             for following, block in enumerate(reversed(hashes)):
@@ -81,6 +100,10 @@ class RecentHits:
                 self._blocks.popitem(last=False)
 
     def find(self, block: bytes) -> tuple[Restore, int]:
-        """Return a block's restore and the number of blocks after it. An unknown one is alone, on card 0."""
+        """Find the latest hit that contained a block hash.
+
+        Returns:
+            The hit and the number of its blocks after this one. An unknown hash gets an empty hit on card 0.
+        """
         with self._lock:
             return self._blocks.get(block) or (Restore(0), 0)

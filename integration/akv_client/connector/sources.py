@@ -64,7 +64,7 @@ def describe_remote_code(auto_map: Mapping[str, object], source: str, revision: 
 
     Args:
         auto_map: Its values are "module.Class" or "repository--module.Class".
-        source: The model.
+        source: The model's Hub repository or path.
         revision: The revision of the code, if it has one of its own.
     """
     references = [value for value in auto_map.values() if isinstance(value, str) and "--" in value]
@@ -77,11 +77,12 @@ def describe_remote_code(auto_map: Mapping[str, object], source: str, revision: 
 class Sources:
     """Describes sources: local directories and files by their hashes, and Hub repositories by their commit.
 
-    Every method may read files, and raises `OSError` if that fails.
+    Every method returns data for `keys.fingerprint`. It may block while it reads files, and raises `OSError`
+    if that fails. Not thread-safe.
 
     Args:
         model_id: Stands for large weight files, and for sources that cannot be read, such as object stores.
-        logger: One that the engine prints.
+        logger: A logger whose output the engine prints.
     """
 
     def __init__(self, model_id: str | None, logger: logging.Logger) -> None:
@@ -91,7 +92,11 @@ class Sources:
         self._open_paths: list[Path] = []
 
     def weights(self, source: str, revision: str | None = None) -> object:
-        """Describe a model's weights.
+        """Describe a model's weights. Without a `model_id`, this reads all of a local model's weight files.
+
+        Args:
+            source: A local directory or file, or a Hub repository.
+            revision: The branch, tag or commit of a Hub repository.
 
         Raises:
             ValueError: There is no `model_id`, no local weight file and no Hub commit.

@@ -53,7 +53,7 @@ class _Entry:
 class TaskLoop:
     """The thread that runs tasks. It is the only caller of the client's `poll`.
 
-    The engine bounds their number, because each belongs to a request or to memory that it has admitted.
+    The number of tasks needs no limit here: each belongs to a request or to memory that the engine admitted.
     """
 
     def __init__(self, client: Client) -> None:
@@ -67,7 +67,13 @@ class TaskLoop:
         self._thread.start()
 
     def submit(self, task: Task[_T]) -> Future[_T]:
-        """Start a task without blocking. Tasks start in the order of these calls. Thread-safe."""
+        """Start a task without blocking. Tasks start in the order of these calls. Thread-safe.
+
+        After `close`, the task runs to its end on the caller's thread.
+
+        Returns:
+            The task's result or exception. It cannot be cancelled.
+        """
         entry = _Entry(task, Future())
         entry.future.set_running_or_notify_cancel()  # Tasks cannot be cancelled.
         if threading.current_thread() is self._thread:

@@ -60,7 +60,7 @@ class TransferRunner:
             submit: Sends a GET or PUT, given a slice of the blocks and a `timeout`.
 
         Returns:
-            The success of each block, as soon as none of them is in flight or will be sent.
+            A future with True for each block that was moved, set once none is in flight or will be sent.
         """
         piece = _Piece(buffers, submit)
         self._pieces.setdefault(transfer, []).append(piece)
@@ -95,7 +95,8 @@ class TransferRunner:
 
     def _finish_pieces(self, transfer: Transfer) -> None:
         for piece in self._pieces.pop(transfer):
-            if piece.batches_in_flight or (piece.unsent and transfer.outcome is None):
+            will_send_more = piece.unsent and transfer.outcome is None
+            if piece.batches_in_flight or will_send_more:
                 self._pieces.setdefault(transfer, []).append(piece)
             else:
                 piece.result.set_result(piece.moved)

@@ -43,7 +43,12 @@ class StoreResult(NamedTuple):
 
 @dataclass(eq=False)
 class _Store:
-    """`chained` has the positions of the blocks that later ones need, and `end` is as in `StoreResult`."""
+    """An unfinished store.
+
+    Attributes:
+        chained: The positions of the blocks that later ones need.
+        end: As in `StoreResult`.
+    """
 
     hashes: Sequence[bytes]
     parts: Mapping[bytes, Part]
@@ -77,7 +82,10 @@ class _Store:
 
 
 class Writer:
-    """Never writes behind a missing block, so under pressure a dialog loses a suffix. Not thread-safe."""
+    """Queue of a connector's stores. Only for the tasks of the `TaskLoop`.
+
+    It does not write behind a missing block, so under pressure a dialog loses a suffix.
+    """
 
     def __init__(self, gateway: Gateway, runner: TransferRunner, dialogs: Dialogs) -> None:
         self._client = gateway.client

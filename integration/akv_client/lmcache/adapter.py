@@ -40,7 +40,7 @@ logger = init_logger(__name__)
 
 _T = TypeVar("_T")
 
-# LMCache's default. It does not tell an adapter.
+# LMCache's default chunk size. An adapter cannot read the configured one.
 _CHUNK_TOKENS = 256
 # A store locks its chunks in L1. By default, LMCache's prefetches take up to 50 %, and it evicts from 80 %.
 _STORE_SHARE_OF_L1 = 1 / 4
@@ -53,7 +53,11 @@ def _bitmap(size: int, positions: Iterable[int]) -> Bitmap:
 
 
 class AkvL2Adapter(L2AdapterInterface):
-    """Moves chunks between LMCache's L1 pool and akv. No `submit_*` method waits for the gateway.
+    """Moves chunks between LMCache's L1 pool and akv.
+
+    A key names one chunk of one rank and object group, and its L1 object is one value in akv. No `submit_*`
+    method waits for the gateway: each returns a task id, and the eventfd of its kind is signalled when the
+    result is ready. Every task gets a result, in which a failure of the gateway or a card is a miss.
 
     Args:
         options: The plugin's `adapter_params`: the fields of `ConnectorOptions`; `model_id` is required.
@@ -88,7 +92,8 @@ class AkvL2Adapter(L2AdapterInterface):
         self._submit_lock = threading.Lock()
         self._totals: dict[str, float] = dict.fromkeys(COUNTERS, 0)
         self._totals |= {f"{name}_{field}": 0 for name in HISTOGRAMS for field in ("sum", "count")}
-        self._guard, self._windows = install_memory_guard(), observe_windows()
+        self._guard = install_memory_guard()
+        self._windows = observe_windows()
         install_clear_hook(AkvL2Adapter)
         logger.info(
             "akv: namespace %s, gateway %s, transfers are %s",
@@ -115,6 +120,15 @@ class AkvL2Adapter(L2AdapterInterface):
     def submit_lookup_and_lock_task(
         self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
     ) -> int:
+        """Start a lookup, which ends within `lookup_timeout`. Despite the name, it locks nothing.
+
+        Args:
+            keys: The chunks of one prompt, in order within each rank and object group.
+            group_layout_descs: The shapes and dtypes of each object group, which are part of its keys in akv.
+
+        Returns:
+            The task id for `query_lookup_and_lock_result`.
+        """
         deadline = time.monotonic() + self._options.lookup_timeout
         future = self._store.submit(self._look_up(keys, group_layout_descs, deadline))
         return self._lookups.add(future, Bitmap(len(keys)))
@@ -123,7 +137,9 @@ class AkvL2Adapter(L2AdapterInterface):
         self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc], deadline: float
     ) -> Bitmap:
         self._limit_stores()
-        cache_keys, positions, hashes = [], [], []
+        cache_keys = []
+        positions = []
+        hashes = []
         for group in group_keys(self._models, keys, (layouts[key.object_group_id] for key in keys)):
             self._chains.record(group.hashes)  # Only lookups carry a whole prompt.
             self._note_part(group)
@@ -155,6 +171,7 @@ class AkvL2Adapter(L2AdapterInterface):
         self._parts.setdefault((key.model_name, key.kv_rank), {})[group.part] = key.object_group_id
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
+        """Take a lookup's result: a bit for each key, set if it is stored. None if it runs or was taken."""
         return self._lookups.take(task_id)
 
     def submit_unlock(self, keys: list[ObjectKey]) -> None:
@@ -166,6 +183,16 @@ class AkvL2Adapter(L2AdapterInterface):
         return self._loads.event_fd
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        """Start to load chunks. They miss if their card is too busy, or transfers are suspended.
+
+        Args:
+            keys: The chunks of one hit.
+            objects: One L1 object per key, of exactly the chunk's size. If LMCache frees one while the
+                gateway may still write to it, the `MemoryGuard` postpones that.
+
+        Returns:
+            The task id for `query_load_result`.
+        """
         with self._submit_lock:
             if self._suspensions or not keys:
                 return self._loads.add_result(Bitmap(len(keys)))
@@ -201,6 +228,12 @@ class AkvL2Adapter(L2AdapterInterface):
         return _bitmap(len(buffers), list(cache_keys)[:count])
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
+        """Take a load's result.
+
+        Returns:
+            A bit for each key, set if it and all keys before it in the prompt arrived. The other objects have
+            undefined contents. None if the load is running, or its result was taken.
+        """
         return self._loads.take(task_id)
 
     # Stores
@@ -209,6 +242,15 @@ class AkvL2Adapter(L2AdapterInterface):
         return self._stores.event_fd
 
     def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        """Start to store chunks.
+
+        Args:
+            keys: Chunks of any number of prompts, which earlier lookups tell apart.
+            objects: One L1 object per key. They must not change until the task has completed.
+
+        Returns:
+            The task id under which `pop_completed_store_tasks` reports it.
+        """
         with self._submit_lock:
             if self._suspensions:
                 return self._stores.add_result(L2StoreResult(False, 0))
@@ -262,6 +304,7 @@ class AkvL2Adapter(L2AdapterInterface):
             self._store.shed_stores(excess)
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
+        """Take the results of finished stores, by task id. Success means that the cards have all chunks."""
         return self._stores.take_all()
 
     # Ownership of L1 memory
@@ -294,7 +337,10 @@ class AkvL2Adapter(L2AdapterInterface):
 
     @contextmanager
     def suspend_transfers(self) -> Iterator[None]:
-        """Cancel the loads, give the stores `io_timeout` to finish, and refuse new ones until the exit."""
+        """End the running transfers, and fail new ones until the context exits.
+
+        Entering blocks while the loads are cancelled and the stores get `io_timeout` to finish.
+        """
         with self._submit_lock:
             self._suspensions += 1
         try:
@@ -314,14 +360,21 @@ class AkvL2Adapter(L2AdapterInterface):
         logger.info("akv: after a reset, this server shares no chunks until /cache/clear or a restart")
 
     def clear(self) -> None:
-        """Clear the namespace, and share chunks with other servers again."""
+        """Clear the namespace, and share chunks with other servers again. It blocks like `BlockStore.clear`.
+
+        With an untested LMCache release, it only logs a warning.
+        """
         if not may_clear_namespace("LMCache", lmcache.__version__):
             return
         self._store.clear()
         self._models = ModelFingerprints(str(self._options.model_id))
 
     def delete(self, keys: list[ObjectKey]) -> None:
-        """Refuse, because the inherited method would report success. A key alone lacks the chunk's layout."""
+        """Refuse, because the inherited method would report success.
+
+        Raises:
+            NotImplementedError: Always. A key alone lacks the chunk's layout, which its key in akv covers.
+        """
         raise NotImplementedError("akv cannot delete single LMCache chunks; clear the cache instead")
 
     def get_memory_tags(self) -> MemoryTags:
@@ -347,6 +400,7 @@ class AkvL2Adapter(L2AdapterInterface):
             self._totals[f"{name}_count"] += len(samples[name])
 
     def close(self) -> None:
+        """End the transfers as `suspend_transfers` does, disconnect, and close the eventfds."""
         with self.suspend_transfers():
             self._store.close()
         for results in (self._lookups, self._loads, self._stores):

@@ -26,7 +26,7 @@ class MemoryGuard:
 
     LMCache frees an object when its load has failed, when its lock has expired, and in a forced clear,
     whatever its reference count. A late read would then overwrite another chunk, and a late write would
-    store another chunk's bytes.
+    store another chunk's bytes. Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -36,6 +36,7 @@ class MemoryGuard:
         self._postponed: dict[int, Callable[[], object]] = {}
 
     def hold(self, objects: Sequence[MemoryObj]) -> None:
+        """Keep objects from being freed until `release`. Holds nest, and the caller must keep a reference."""
         with self._lock:
             self._holds.update(map(id, objects))
 
@@ -48,6 +49,15 @@ class MemoryGuard:
             free()
 
     def free(self, objects: Sequence[MemoryObj], free_now: Callable[[list[MemoryObj]], object]) -> object:
+        """Free the objects that are not held now, and each of the others in its last `release`.
+
+        Args:
+            objects: The objects that LMCache frees.
+            free_now: LMCache's own method. It may be called later, on the thread that calls `release`.
+
+        Returns:
+            The result of `free_now` for the objects that are not held.
+        """
         with self._lock:
             self._postponed |= {
                 id(obj): partial(free_now, [obj]) for obj in objects if id(obj) in self._holds
@@ -62,7 +72,8 @@ def install_memory_guard() -> MemoryGuard:
 
     This covers DRAM and Device-DAX. LMCache never gives an adapter the objects of a GDS L1.
     """
-    guard, original = MemoryGuard(), L1MemoryManager.free
+    guard = MemoryGuard()
+    original = L1MemoryManager.free
 
     def free(manager: L1MemoryManager, mem_objs: list[MemoryObj]) -> object:
         return guard.free(mem_objs, partial(original, manager))
@@ -73,7 +84,11 @@ def install_memory_guard() -> MemoryGuard:
 
 @cache
 def observe_windows() -> set[tuple[str, int]]:
-    """Return a set that collects the models' object groups of which a hit needs only the last chunks."""
+    """Watch LMCache's prefetches for sliding windows, of which a hit needs only the last chunks.
+
+    Returns:
+        This process's set of (model name, object group id) pairs, which grows as such groups are seen.
+    """
     windows: set[tuple[str, int]] = set()
     original = StorageManager.submit_prefetch_task
 
@@ -107,7 +122,8 @@ def install_clear_hook(adapter_type: type[Any]) -> None:
     LMCache spares locked chunks, and a transfer locks its chunks. L1 is therefore cleared again within
     the adapters' `suspend_transfers`, once the locks are gone.
     """
-    clear_l1, clear_server = StorageManager.clear, MPCacheServer.clear
+    clear_l1 = StorageManager.clear
+    clear_server = MPCacheServer.clear
 
     def adapters_of(manager: StorageManager) -> list[Any]:
         return [adapter for _, adapter in manager.l2_adapters() if isinstance(adapter, adapter_type)]
@@ -125,4 +141,5 @@ def install_clear_hook(adapter_type: type[Any]) -> None:
         for adapter in adapters_of(server.context.storage_manager):
             adapter.clear()
 
-    StorageManager.clear, MPCacheServer.clear = reset, clear
+    StorageManager.clear = reset
+    MPCacheServer.clear = clear

@@ -29,6 +29,7 @@ class ModelFingerprints:
         self._parts: dict[str, dict[str, str]] = {}
 
     def get(self, name: str) -> bytes:
+        """Return a model's fingerprint. The first call for a local model reads its small files."""
         if name not in self._fingerprints:
             description = {
                 "weights": self._model_id,
@@ -59,9 +60,9 @@ class KeyGroup:
 
     Attributes:
         first: The first of them.
-        part: Covers the rank, the object group and the layout.
+        part: The fingerprint of their rank, object group and layout.
         positions: Their positions in the batch.
-        hashes: Cover the model, the salt and the tokens, so all ranks and object groups have the same.
+        hashes: Per key, a hash of the model, the salt and the tokens. All ranks and object groups share it.
     """
 
     first: ObjectKey
@@ -76,11 +77,21 @@ class KeyGroup:
 def group_keys(
     models: ModelFingerprints, keys: Sequence[ObjectKey], layouts: Iterable[MemoryLayoutDesc]
 ) -> list[KeyGroup]:
-    """Group a batch by model, rank, object group, salt and layout, given one layout per key."""
+    """Group a batch by model, rank, object group, salt and layout.
+
+    Args:
+        models: The source of the models' fingerprints.
+        keys: The batch. Each group keeps its order.
+        layouts: One layout per key.
+
+    Raises:
+        ValueError: `keys` and `layouts` differ in length.
+    """
     groups: dict[object, tuple[bytes, KeyGroup]] = {}
     for position, (key, layout) in enumerate(zip(keys, layouts, strict=True)):
         part = (key.kv_rank, key.object_group_id, tuple(map(tuple, layout.shapes)), tuple(layout.dtypes))
-        if (common := (key.model_name, key.cache_salt, part)) not in groups:
+        common = (key.model_name, key.cache_salt, part)
+        if common not in groups:
             root = fingerprint([models.get(key.model_name), key.cache_salt])
             groups[common] = root, KeyGroup(key, fingerprint(part))
         root, group = groups[common]

@@ -21,7 +21,15 @@ class TaskResults(Generic[_T]):
         self._results: dict[int, _T] = {}
 
     def add(self, future: Future[_T], on_error: _T) -> int:
-        """Return a new task id for `future`, whose result becomes `on_error` if it fails."""
+        """Track a task. When it ends, its result is kept and `event_fd` is signalled.
+
+        Args:
+            future: The task.
+            on_error: Its result if it raises.
+
+        Returns:
+            A new task id.
+        """
         task_id = next(self._ids)
 
         def publish(_: object) -> None:
@@ -40,12 +48,15 @@ class TaskResults(Generic[_T]):
         return self.add(future, result)
 
     def take(self, task_id: int) -> _T | None:
+        """Remove and return a task's result, or return None if it is running or was taken."""
         with self._lock:
             return self._results.pop(task_id, None)
 
     def take_all(self) -> dict[int, _T]:
+        """Remove and return the results of all finished tasks, by id."""
         with self._lock:
-            results, self._results = self._results, {}
+            results = self._results
+            self._results = {}
         return results
 
     def close(self) -> None:

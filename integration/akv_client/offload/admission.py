@@ -33,8 +33,8 @@ class DeviceAdmission:
         """Return True if any one request could still run after this restore.
 
         Args:
-            tokens: The length of the request to restore.
-            restored: The lengths of the requests that hold blocks for a restore, and do not run yet.
+            tokens: The tokens of the request to restore.
+            restored: The tokens of each request that holds blocks for a restore, and does not run yet.
         """
         if not restored:
             return True
@@ -67,13 +67,17 @@ class PoolAdmission:
         return self._held.keys()
 
     def shortfall(self, request: str, chunks: int, available: int, *, early: bool) -> int | None:
-        """Return the chunks that stores must give up for a restore, or None if it waits for other restores.
+        """Check if a restore fits the pool. Within a step, call it for the oldest request first.
 
         Args:
             request: The request to restore.
             chunks: The room that it needs.
             available: The chunks that are free or can be evicted.
             early: The engine could not admit the request yet.
+
+        Returns:
+            0 if it may start, the number of chunks that stores must give up first, or None if it has to wait
+            for other restores.
         """
         held = sum(self._held.values()) - self._held.get(request, 0)
         if chunks * OVERTAKE_RATIO > self._first_refused:
@@ -87,7 +91,7 @@ class PoolAdmission:
         return chunks - available if held + chunks <= self._chunks else None
 
     def blocked_seconds(self, request: str, now: float) -> float:
-        """Return the time for which a request has been refused while no restore gave room back."""
+        """Return how long a request has been refused while no restore gave room back, starting at 0."""
         return now - self._blocked_since.setdefault(request, now)
 
     def hold(self, request: str, chunks: int) -> None:
@@ -102,5 +106,5 @@ class PoolAdmission:
             self._blocked_since.clear()
 
     def end_step(self) -> None:
-        """Start again with the oldest request."""
+        """Forget this step's refusals, which keep later restores from overtaking a refused one."""
         self._first_refused = math.inf

@@ -72,11 +72,16 @@ def _next_multiple(position: int, distance: int) -> int:
 
 
 def storable_tokens(prompt_tokens: int, tokens: int, interval: int) -> int:
-    """Return how many of a running request's `tokens` to store by now.
+    """Return the number of leading tokens of a running request that should be stored by now.
 
-    Each store names the whole prefix, so a reply is stored in pieces that grow with it. What is held back,
-    at most 1/32 of the tokens, is lost if the engine reuses its blocks as soon as the request ends. A
-    checkpoint is never held back, because the engine frees its blocks.
+    Each store names the whole prefix, so a reply is stored in pieces that grow with it. What is held back, at
+    most 1/32 of the tokens, is lost if the engine reuses its blocks as soon as the request ends. A checkpoint
+    is never held back, because the engine frees its blocks.
+
+    Args:
+        prompt_tokens: The length of the prompt, which is never held back.
+        tokens: The length of the prompt and the reply so far.
+        interval: Tokens between periodic checkpoints, or 0 for none.
     """
     piece = 1 << (tokens // (2 * _STORES_PER_DOUBLING)).bit_length()
     last_checkpoint = tokens - tokens % interval if interval else 0

@@ -63,7 +63,7 @@ class Geometry:
         return self.groups[group].trailing_chunks is not None
 
     def chunks_to_restore(self, tokens: int) -> int:
-        """Count the chunks that the restore of a prompt loads, at most."""
+        """Return the most chunks, over all groups, that the restore of `tokens` loads."""
         total = 0
         for group in self.groups.values():
             count = math.ceil(tokens / group.chunk_tokens)
@@ -79,7 +79,12 @@ class Geometry:
         return max((counts[group] * self.groups[group].chunk_tokens for group in prefixes), default=0)
 
     def longest_restore(self, chunks: int, max_tokens: int) -> int:
-        """Return the most tokens that `chunks` can restore, up to `max_tokens` in whole chunks."""
+        """Return the most tokens that a restore can cover, as a multiple of `alignment`.
+
+        Args:
+            chunks: The room for the restore, over all groups.
+            max_tokens: An upper limit, which is rounded up to `alignment`.
+        """
         lengths = range(self.alignment, max_tokens + self.alignment, self.alignment)
         return bisect_right(lengths, chunks, key=self.chunks_to_restore) * self.alignment
 
@@ -123,7 +128,12 @@ class ChunkList:
         return self.block_hashes[position] if position < len(self.block_hashes) else None
 
     def keys_of(self, chunks: Iterable[tuple[int, int]], slices: Sequence[int]) -> list[bytes]:
-        """Return the keys of any of the prompt's chunks, ordered by chunk and then by slice."""
+        """Return the keys of any of the prompt's chunks, ordered by chunk and then by slice.
+
+        Args:
+            chunks: Pairs of a group and an end in tokens, which `block_hashes` must reach.
+            slices: The indices of the slices to name of each chunk.
+        """
         parts = {group: [_part(index, group) for index in slices] for group in self.geometry.groups}
         return [
             part_key(self.root + self.block_hashes[self._position(end)], part)
@@ -134,22 +144,32 @@ class ChunkList:
     async def load(
         self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview], transfer: Transfer
     ) -> int:
-        """Read the chunks.
+        """Read the chunks into host memory. This is a task for `store.submit`.
 
         Args:
             store: The connection to the gateway.
-            slices: The slices to read of each chunk.
-            buffers: One buffer per chunk, which these slices fill exactly.
-            transfer: The restore that they are part of.
+            slices: The indices of the slices to read of each chunk.
+            buffers: One flat byte buffer per chunk, which these slices fill exactly and in order.
+            transfer: The restore that they are part of, from `store.create_load`.
 
         Returns:
-            The number of leading chunks that arrived whole.
+            The number of leading chunks that arrived whole. The other buffers have undefined contents, and
+            must not be reused while `store.is_busy`.
         """
         values = await store.load(transfer, self.keys_of(self.chunks, slices), _split(buffers, len(slices)))
         return values // len(slices)
 
     async def store(self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview]) -> int:
-        """Write the chunks from buffers like those of `load`. Returns the number of leading ones stored."""
+        """Write the chunks from host memory. This is a task for `store.submit`.
+
+        Args:
+            store: The connection to the gateway.
+            slices: The indices of the slices to write of each chunk.
+            buffers: As for `load`. They must not change until the task ends, nor then while `store.is_busy`.
+
+        Returns:
+            The number of leading chunks that are on the card, including those that were there before.
+        """
         blocks: dict[tuple[int, int], dict[int, memoryview]] = {
             pair: {} for pair in product(self.geometry.groups, slices)
         }

@@ -59,7 +59,12 @@ class EngineFingerprint:
         self._check_wanted = True
 
     def take_check(self) -> int | None:
-        """Return the number of resets if the workers should checksum their weights now."""
+        """Hand out a requested weight check, once per reset.
+
+        Returns:
+            The number of resets, which the workers quote in their `WeightChecksum`, or None if no check is
+            due.
+        """
         if self._check_sent or not self._check_wanted:
             return None
         self._check_sent = True

@@ -34,6 +34,9 @@ def plan_flush(stores: Mapping[int, StoreSource | None], reused: Set[int], writt
         stores: Their sources by job id. None stands for a job from before a reset, whose blocks are unknown.
         reused: The device blocks that the step may write.
         written_early: Those of them that the model runner writes before it waits for the stores.
+
+    Returns:
+        The jobs to discard, and the blocks that the other jobs must copy in this step or drop.
     """
     flush = Flush()
     for job_id, source in stores.items():

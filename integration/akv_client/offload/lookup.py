@@ -23,7 +23,7 @@ class Found:
     """The result of a lookup.
 
     Attributes:
-        chunks: For each chunk that it settled, True if all its slices are stored.
+        chunks: For each chunk with a known answer, True if all its slices are stored.
         card: The card of the hit.
         matches: For each prefix match, the ends of the chunks asked for, and the number of slices found.
     """
@@ -41,8 +41,8 @@ class Lookup:
 
     Args:
         store: The connection to the gateway.
-        prompt: Names the keys. Its own chunks are ignored.
-        slices: The slices of each chunk.
+        prompt: The source of the keys. Its `chunks` are ignored.
+        slices: The indices of the slices that must all be stored for a chunk to be a hit.
     """
 
     def __init__(self, store: BlockStore, prompt: ChunkList, slices: Sequence[int]) -> None:
@@ -52,12 +52,15 @@ class Lookup:
         self._found = Found()
 
     def start(self, prefixes: Mapping[int, range], others: Mapping[int, Sequence[int]]) -> Future[Found]:
-        """Look up chunks, given their ascending ends by group.
+        """Start to look up chunks, given their ascending ends in tokens by group. It does not block.
 
         Args:
             prefixes: Consecutive full-attention chunks. The caller's thread derives their keys, so that its
                 limit on work per step covers that.
             others: Windows, states and partial chunks.
+
+        Returns:
+            A future of the result. Chunks for which the gateway gave no answer in time are misses.
         """
         keys = {group: self._keys(group, ends) for group, ends in prefixes.items()}
         return self._store.submit(self._run(prefixes, keys, others))

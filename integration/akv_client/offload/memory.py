@@ -28,7 +28,11 @@ def _read_table(path: Path) -> dict[str, int]:
 
 
 def host_memory(cgroup_root: Path = Path("/sys/fs/cgroup")) -> tuple[int, int]:
-    """Return this process's memory limit and the free part of it in bytes. The page cache counts as free."""
+    """Read the memory that the host and this process's cgroups allow.
+
+    Returns:
+        The limit and the free part of it, in bytes. The page cache counts as free.
+    """
     kibibytes = _read_table(Path("/proc/meminfo"))
     limit = kibibytes["MemTotal"] << 10
     free = kibibytes["MemAvailable"] << 10
@@ -74,7 +78,7 @@ class MemoryBudget:
         return (self.requested or self.limit // 4) >= self._needed_chunks * chunk_bytes
 
     def pool_chunks(self, chunk_bytes: int) -> int:
-        """Return the capacity of a pool that all workers share."""
+        """Return the capacity in chunks, at least 1, of a pool that all workers share."""
         if self.requested:
             return max(1, self.requested // chunk_bytes)
         # Twice the device's cache leaves room for as many waiting stores as restores.
@@ -83,7 +87,7 @@ class MemoryBudget:
         return max(1, min(wanted, self._automatic_bytes // chunk_bytes))
 
     def staging_slices(self, slice_bytes: int, workers: int) -> int:
-        """Return the capacity of the staging buffer of each of the node's `workers`."""
+        """Return the slices, at least 3, in the staging buffer of each of the node's `workers`."""
         if self.requested:
             slices = self.requested // workers // slice_bytes
         else:
@@ -117,12 +121,21 @@ class HostBuffer:
 
     @classmethod
     def create(cls, rows: int, row_bytes: int) -> HostBuffer:
-        """Allocate a buffer for the rest of this process's life."""
+        """Allocate a buffer for the rest of this process's life.
+
+        Raises:
+            OSError: The memfd cannot be created.
+        """
         padding = -row_bytes % mmap.PAGESIZE
         stride = row_bytes + padding
         fd = create_sealed("akv-pool", rows * stride)
         return cls(f"/proc/{os.getpid()}/fd/{fd}", rows, row_bytes, stride)
 
     def views(self, memory: memoryview, rows: Iterable[int]) -> list[memoryview]:
-        """Return the given rows of `memory`, which is a mapping of this buffer as bytes."""
+        """Return a view of `row_bytes` for each row, without copying.
+
+        Args:
+            memory: A mapping of this buffer as flat bytes.
+            rows: Row indices.
+        """
         return [memory[row * self.stride :][: self.row_bytes] for row in rows]

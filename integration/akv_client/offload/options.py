@@ -30,6 +30,9 @@ class OffloadOptions:
 def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorOptions]:
     """Validate a `kv_connector_extra_config`.
 
+    Returns:
+        The options that only vLLM has, and those that all connectors share.
+
     Raises:
         ValueError: An option is unknown or has an invalid value.
     """

@@ -45,7 +45,7 @@ class PrefillRate:
         return bool(self._steps)
 
     def record(self, tokens: int, seconds: float) -> None:
-        """Note a step that computed this many prompt tokens."""
+        """Note a step that computed `tokens` of prompts in `seconds`. Steps of few tokens are ignored."""
         if tokens < _MIN_MEASURED_TOKENS or seconds <= 0:
             return
         self._steps.append((tokens / seconds, tokens))
@@ -61,9 +61,9 @@ class Restore:
 
     Attributes:
         size: The bytes that one process reads.
-        tokens: The prefill that they save.
+        tokens: The tokens of prefill that they save.
         end: The position in the prompt at which it ends, in tokens.
-        host_chunks: The room that it takes in a pool.
+        host_chunks: The chunks that it takes in a pool.
         keeps_prefix: If it is declined halfway, the request can use what has arrived.
         is_forced: It is loaded even if recomputing would be faster, so that it can be timed.
         remaining: The bytes that have not arrived.
@@ -154,7 +154,7 @@ class RestorePlanner:
         self.prefill = PrefillRate()
 
     def set_rates(self, rates: Mapping[int, Rate]) -> None:
-        """Take the current read rates. A card that has none counts as fast."""
+        """Replace the read rates, by card id. A card that has none counts as fast."""
         self._cards = {
             card: self._cards.get(card) or _CardHistory(rate, rate) for card, rate in rates.items()
         }
@@ -162,7 +162,17 @@ class RestorePlanner:
             self._cards[card].update(rate)
 
     def is_worth_loading(self, request: str, now: float) -> bool:
-        """Return False if the request's restore should be declined. Call it in every step, oldest first."""
+        """Decide if a restore goes on. Call it in every step, for the oldest request first.
+
+        It updates the restore's `deadline` and `is_partial`.
+
+        Args:
+            request: A key of both `restores` and `prompts`.
+            now: The time, on the clock of the rates' `measured_at`.
+
+        Returns:
+            False if the caller should `decline` it.
+        """
         restore = self.restores[request]
         if self._always_load or restore.is_forced:
             return True
@@ -170,7 +180,8 @@ class RestorePlanner:
             return True
         wait = self._transfer_seconds(restore) + restore.blocked_seconds
         short_wait = _SHORT_WAIT if self.prefill.is_measured else _SHORT_WAIT_UNMEASURED
-        if wait <= short_wait or (restore.deadline is not None and now + wait <= restore.deadline):
+        is_on_schedule = restore.deadline is not None and now + wait <= restore.deadline
+        if wait <= short_wait or is_on_schedule:
             return True
         if restore.is_partial:
             own_seconds = restore.tokens_at_stake / self.prefill.tokens_per_second
@@ -220,11 +231,9 @@ class RestorePlanner:
 
     def _likely_rate(self, restore: Restore) -> float:
         card = self._cards.get(restore.card)
-        return (
-            card.latest.bytes_per_second
-            if card
-            else _ASSUMED_TOKENS_PER_SECOND * restore.size / restore.tokens
-        )
+        if card:
+            return card.latest.bytes_per_second
+        return _ASSUMED_TOKENS_PER_SECOND * restore.size / restore.tokens
 
     def _bytes_until_done(self, restore: Restore) -> int:
         if restore.declined:

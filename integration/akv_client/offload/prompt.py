@@ -1,4 +1,4 @@
-"""A request's knowledge of which of its chunks are on the cards."""
+"""Per-request record of which chunks are on the cards."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from akv_client.values import LoadMiss
 
 
 class Prompt:
-    """The chunks of one request. Its methods are for the scheduler, and block only if given a timeout.
+    """The chunks of one request. For the scheduler's thread; only `finish_lookup` can block.
+
+    The scheduler calls `query` for the chunks that it wants. If `needs_lookup` is then True, it calls
+    `start_lookup`, polls `finish_lookup`, and queries again.
 
     Args:
         store: The connection to the gateway.
@@ -59,10 +62,12 @@ class Prompt:
         return ChunkList(self._geometry, self._root, hashes, chunks)
 
     def query(self, chunk: Chunk) -> bool | None:
-        """Return whether the chunk can be loaded. If that is unknown, `needs_lookup` becomes True.
+        """Check if a chunk can be loaded, without any I/O. If that is unknown, `needs_lookup` becomes True.
 
-        The result is then None, or False for a chunk of a prefix: its lookup covers the rest of the prompt,
-        so the caller need not ask for that.
+        Returns:
+            True or False if the answer is known, and False while the gateway is unavailable. Otherwise None,
+            or a provisional False for a whole chunk of full attention: its lookup covers the rest of the
+            prompt, so the caller can stop asking.
         """
         if chunk.end > self._load_limit:
             return False
@@ -74,7 +79,12 @@ class Prompt:
         return False if self._is_in_prefix(chunk) else None
 
     def stop_loading(self, arrived_tokens: int = 0) -> None:
-        """Load no more, except once for a checkpoint within the tokens that have arrived."""
+        """Make `query` miss from now on, so that the engine recomputes the rest.
+
+        Args:
+            arrived_tokens: After the first call, chunks that end within these can still hit. This lets a
+                hybrid model load a checkpoint for the prefix that has arrived.
+        """
         self._load_limit = 0 if self.declines else arrived_tokens
         self.declines += 1
 
@@ -92,7 +102,11 @@ class Prompt:
         self.miss_reason = LoadMiss.FAILED
 
     def count_unused_hits(self, cached_tokens: int) -> None:
-        """Tell the gateway, once, of the hits after `cached_tokens`, where the engine starts to compute."""
+        """Report to the gateway, once, the hits that the engine computes anyway, with `miss_reason`.
+
+        Args:
+            cached_tokens: The position at which the engine starts to compute.
+        """
         while self._matches:
             ends, found = self._matches.pop()
             used = bisect_right(ends, cached_tokens) * len(self._slices)
@@ -104,7 +118,11 @@ class Prompt:
         return bool(self._unknown)
 
     def start_lookup(self, computed_tokens: int) -> None:
-        """Start to look up what `query` did not know. The device has the first `computed_tokens`."""
+        """Start to look up the chunks that `query` did not know, without blocking.
+
+        Args:
+            computed_tokens: The leading tokens that are on the device already.
+        """
         hashes = self._block_hashes()[:]
         tokens = len(hashes) * self._geometry.hash_tokens
         prefixes: dict[int, range] = {}
@@ -128,7 +146,14 @@ class Prompt:
         self._lookup = Lookup(self._store, prompt, self._slices).start(prefixes, others)
 
     def finish_lookup(self, timeout: float = 0) -> bool:
-        """Take over the results of any lookup. Returns False if it still runs after `timeout` seconds."""
+        """Apply the result of the running lookup, if there is one. If it raised, its chunks are misses.
+
+        Args:
+            timeout: Seconds to block for it.
+
+        Returns:
+            False if it is still running.
+        """
         if self._lookup is None:
             return True
         if timeout > 0:

@@ -71,6 +71,9 @@ class AkvStorage(hicache.HiCacheStorage):
     stores. It lets only one of several ranks with identical KV store a page. It uses the v1 methods for the
     KV pool, and the v2 methods for the others, such as those of sliding windows, Mamba states and indexers.
 
+    A key is SGLang's hash of one page, which holds the pool's `page_size` tokens. Lookups and transfers block
+    their thread, and report a failure of the gateway or a card as a miss.
+
     Args:
         config: Its `extra_config` takes the fields of `ConnectorOptions`.
 
@@ -98,11 +101,17 @@ class AkvStorage(hicache.HiCacheStorage):
         self._warned_about_prefix = False
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
+        """Register the KV pool. It must come before all other pools. See `register_mem_host_pool_v2`."""
         super().register_mem_pool_host(mem_pool_host)
         self._weight_updates = WeightUpdates(mem_pool_host, self._model["weights"])
         self.register_mem_host_pool_v2(mem_pool_host, _KV)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
+        """Register a host pool, and share it with the gateway if its allocator and layout allow that.
+
+        Raises:
+            ValueError: The pool is not supported, or has no free pages for the `PageGuard`.
+        """
         if (name := str(host_pool_name)) in self._pools:  # SGLang registers the KV pool in both ways.
             return
         # The KV pool's tag describes how the model's layers are divided among all pools.
@@ -137,7 +146,7 @@ class AkvStorage(hicache.HiCacheStorage):
         parts = fingerprint_parts(self._model | {"update": update, "layout": layout})
         self._metrics.set_fingerprint(parts)
         config = self._config
-        # One rank speaks for the engine, because each has a `layout` of its own.
+        # Only the first rank announces, because each has a `layout` of its own.
         if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
             self._store.client.announce({config.model_name or "": parts})
         logger.info("akv: fingerprint parts: %s", format_parts(parts))
@@ -146,43 +155,85 @@ class AkvStorage(hicache.HiCacheStorage):
         return self.batch_exists([key]) == 1
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
+        """Return the number of leading pages that the KV pool can restore."""
         return int(self.batch_exists_v2(keys).kv_hit_pages)
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Sequence[PoolTransfer] = (), extra_info: Any = None
     ) -> PoolTransferResult:
-        """Find the prefixes of `keys` that the KV pool and all the other pools can restore. Pins nothing."""
+        """Find the prefixes of `keys` that the KV pool and all the other pools can restore.
+
+        It blocks for at most `lookup_timeout`. It pins nothing, so a page that was found can still fail to
+        load.
+
+        Args:
+            keys: The hashes of consecutive pages.
+            pool_transfers: The other pools that a restore needs, each with its hit policy.
+            extra_info: Unused.
+
+        Returns:
+            Lengths in pages: the longest prefix that all pools can restore, the longest for each pool, and
+            all prefixes that all pools can restore.
+        """
         deadline = time.monotonic() + self._options.lookup_timeout
         hashes = self._hashes(keys)
         found = self._store.run(self._store.match_prefix(self._cache_keys(_KV, hashes), deadline))
         hashes = hashes[: found.value // len(self._pools[_KV].parts)]
-        longest, restorable = {_KV: len(hashes)}, set(range(1, len(hashes) + 1))
-        for transfer in (hashes and pool_transfers) or ():
-            values = self._store.run(
-                self._store.exists(self._cache_keys(transfer.name, hashes), deadline)
-            ).value
+        longest = {_KV: len(hashes)}
+        restorable = set(range(1, len(hashes) + 1))
+        other_pools = pool_transfers if hashes and pool_transfers else ()
+        for transfer in other_pools:
+            lookup = self._store.exists(self._cache_keys(transfer.name, hashes), deadline)
+            values = self._store.run(lookup).value
             count = len(self._pools[transfer.name].parts)
             stored = [all(values[start : start + count]) for start in range(0, len(values), count)]
             lengths = _restorable_lengths(transfer, stored)
             longest[transfer.name] = max(lengths, default=0)
             restorable &= lengths
+        hit = max(restorable, default=0)
         self._store.stats.record("lookup_blocks", len(keys))
-        self._store.stats.record("hit_blocks", hit := max(restorable, default=0))
+        self._store.stats.record("hit_blocks", hit)
         self._store.client.count_misses(LoadMiss.UNUSABLE, found.value - hit * len(self._pools[_KV].parts))
         self._hits.record(hashes[:hit], found.card)
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
 
     def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
+        """Load pages of the KV pool, as `batch_get_v2` does."""
         return self.batch_get_v2([PoolTransfer(_KV, host_indices, keys=keys)])[_KV]
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
+        """Store pages of the KV pool, as `batch_set_v2` does."""
         return self.batch_set_v2([PoolTransfer(_KV, host_indices, keys=keys)], extra_info)[_KV]
 
     def batch_get_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
+        """Load pages into the host pools, and block until they have arrived or are given up.
+
+        Args:
+            transfers: Each has a pool's name, page hashes in prompt order, and `host_indices`: a tensor of
+                `len(keys) * page_size` token slots, page by page.
+            extra_info: Unused.
+
+        Returns:
+            By pool, True for each page that arrived. Within a transfer, all pages after a miss are False.
+            SGLang may free those at once, because the `PageGuard` withholds any that are still busy.
+        """
         return self._transfer_all("load", transfers, ())
 
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
+        """Store pages from the host pools, and block until the card has them or they are dropped.
+
+        After a weight update, nothing is stored until SGLang has flushed its cache.
+
+        Args:
+            transfers: As for `batch_get_v2`.
+            extra_info: Its `prefix_keys` are the hashes of the prompt's earlier pages, which keep it on one
+                card.
+
+        Returns:
+            By pool, True for each page that is on the card. Within a transfer, all pages after a failure are
+            False.
+        """
         prefix = extra_info.prefix_keys if extra_info else None
         if prefix is None and not self._warned_about_prefix:
             self._warned_about_prefix = True
@@ -247,7 +298,8 @@ class AkvStorage(hicache.HiCacheStorage):
         self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float
     ) -> tuple[int, Outcome]:
         """Move the pages of one pool in batches. The count is that of the leading ones that succeeded."""
-        pages, guard = self._pools[transfer.name], self._guards.get(transfer.name)
+        pages = self._pools[transfer.name]
+        guard = self._guards.get(transfer.name)
         # With BLOCK_GROUPS, some of the keys are also in the prefix.
         positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
         # Derived before the check, so that an update in between cannot give old pages the new keys.

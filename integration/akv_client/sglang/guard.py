@@ -30,7 +30,7 @@ class PageGuard:
 
     Args:
         pool: SGLang's host pool.
-        batch_slots: Upper limit for the slots of a batch.
+        batch_slots: The most token slots in a batch.
         store: Tells which values the gateway may still access.
 
     Attributes:
@@ -46,17 +46,30 @@ class PageGuard:
         self._store = store
         # A page is identified by its first token slot.
         self._held: dict[Direction, dict[int, list[Block]]] = {"load": {}, "store": {}}
-        self._original_alloc, self._original_clear = pool.alloc, pool.clear
+        self._original_alloc = pool.alloc
+        self._original_clear = pool.clear
         self._spares = self._reserve_spares()
-        pool.alloc, pool.clear = self._alloc, self._clear
+        pool.alloc = self._alloc
+        pool.clear = self._clear
 
     def hold(self, direction: Direction, pages: Mapping[int, list[Block]]) -> None:
-        """Keep the pages of a failed transfer out of allocations for as long as their values are busy."""
+        """Keep the pages of a failed transfer out of allocations for as long as their values are busy.
+
+        It takes the pool's lock. Call it before the backend returns to SGLang.
+
+        Args:
+            direction: The direction of the transfer.
+            pages: At most `batch_pages` pages, as `HostPages.values_by_page` returns them.
+        """
         with self._pool.lock:
             self._held[direction].update(pages)
 
     def wait_for_spares(self, direction: Direction) -> bool:
-        """Wait up to `io_timeout` for the release of the last failed batch. If False, start no transfer."""
+        """Block for up to `io_timeout`, until the last failed batch of this direction is released.
+
+        Returns:
+            False if it is still busy. The spares then cannot cover another failure, so no transfer may start.
+        """
         deadline = time.monotonic() + self._store.options.io_timeout
         while self._busy_pages(direction):
             if not self._store.available or time.monotonic() > deadline:

@@ -38,6 +38,8 @@ def _fingerprint_gauge() -> Gauge:
 
 
 class MetricsExporter:
+    """Copies one rank's statistics and fingerprint into the process's Prometheus metrics."""
+
     def __init__(self, store: BlockStore) -> None:
         self._store = store
         self._recorders = _recorders()
@@ -59,7 +61,8 @@ class MetricsExporter:
         """Move the statistics recorded since the previous call into the metrics. Thread-safe."""
         samples = self._store.stats.drain()
         with self._lock:
-            previous, self._exported = self._exported, self._store.client.counters
+            previous = self._exported
+            self._exported = self._store.client.counters
             samples |= {name: [self._exported[name] - previous[name]] for name in _CLIENT_COUNTERS}
         for name, values in samples.items():
             for value in values:

@@ -62,11 +62,11 @@ class _Checkpoint(threading.Thread):
 
 
 class WeightUpdates:
-    """Tells how the weights differ from those at startup. Thread-safe.
+    """Tracks changes of the weights since startup. Thread-safe.
 
     Args:
         pool: The host pool. Its `clear` is wrapped to observe cache flushes.
-        initial_weights: What `Sources.weights` returned at startup.
+        initial_weights: The result of `Sources.weights` at startup.
     """
 
     def __init__(self, pool: HostKVCache, initial_weights: object) -> None:
@@ -79,7 +79,12 @@ class WeightUpdates:
         pool.clear = self._clear
 
     def describe(self) -> list[object]:
-        """Return the weights, or None if they are the initial ones, and their `weight_version`."""
+        """Describe the current weights for `fingerprint`. A new checkpoint is hashed in the background.
+
+        Returns:
+            The weights, or None if they are the initial ones, and their `weight_version`. The weights are a
+            random value until they are hashed, so that no other engine shares their pages.
+        """
         checkpoint = self._current_checkpoint()
         weights = checkpoint.weights if checkpoint else self._initial_weights
         return [

@@ -44,6 +44,8 @@ class _Progress:
 class Checkpointer:
     """Steers requests through their checkpoints, and ends each store of a prefill at one.
 
+    For the scheduler's thread only.
+
     Args:
         interval: Tokens between periodic checkpoints, or 0 for none.
     """
@@ -73,7 +75,10 @@ class Checkpointer:
             )
 
     def framework_config(self, config: VllmConfig) -> VllmConfig:
-        """Return a copy that makes the framework store periodic windows, but not the device's cache."""
+        """Return the configuration for the offloading framework, which makes it store periodic windows.
+
+        `config` is not modified, so the device's own cache keeps its retention interval.
+        """
         if config.cache_config.prefix_cache_retention_interval != 0 or self._has_states:
             return config
         config = copy.copy(config)
@@ -82,7 +87,13 @@ class Checkpointer:
         return config
 
     def plan(self, request: Request, computed_tokens: int, can_store: bool) -> None:
-        """Choose the checkpoints of a prefill that starts at `computed_tokens`."""
+        """Choose the checkpoints of a prefill. For recurrent states, this moves the request's junction.
+
+        Args:
+            request: A request that is about to be scheduled.
+            computed_tokens: The position at which its prefill starts, after any restore.
+            can_store: Its chunks can be stored. Otherwise no step is cut short for a recurrent state.
+        """
         if not self._is_periodic or (self._has_states and not can_store):
             self._progress.pop(request.request_id, None)
             return

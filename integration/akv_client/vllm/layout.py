@@ -31,6 +31,7 @@ class Sharding:
 
     Attributes:
         slices: Slices per chunk. Each is one value in akv.
+        slice_bytes: The size of that value.
         ranks_per_slice: The number of consecutive ranks that use one slice.
         canonical: True if the only slice has all KV heads, in an order that no parallel size changes.
     """
@@ -88,6 +89,10 @@ def canonical_sharding(
     """Return the sharding that engines of all tensor parallel sizes have in common, if the model has one.
 
     A rank that holds all KV heads has the same bytes in this sharding as in its own.
+
+    Returns:
+        A sharding with one slice per chunk. None if the cache's layout is not LBHNC, or a layer's pages are
+        padded or depend on the parallel size.
     """
     if not offloading.parallel.is_parallelism_agnostic or offloading.kv_cache_layout != "LBHNC":
         return None
@@ -108,7 +113,11 @@ def canonical_sharding(
 def describe_worker(
     config: VllmConfig, kv_config: KVCacheConfig, kv_caches: dict[str, torch.Tensor], sharding: Sharding
 ) -> dict[str, bytes]:
-    """Return the hashes of the fingerprint's parts that only a worker knows."""
+    """Hash the parts of the fingerprint that only a worker knows, such as its hardware and KV layout.
+
+    Returns:
+        32 bytes for each part, by name.
+    """
     hardware: list[object] = [current_platform.device_name]
     if current_platform.is_cpu():
         hardware += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]

@@ -21,6 +21,7 @@ class StepMetadata(OffloadingConnectorMetadata):
     """The scheduler's instructions for a step.
 
     Attributes:
+        flush: The stores that this step voids, and the device blocks that it takes from the others.
         weight_check: If set, the workers checksum their weights and quote this number of resets.
         cancelled_loads: The requests whose loads from the cards must stop.
     """

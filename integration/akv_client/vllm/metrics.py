@@ -86,7 +86,11 @@ def build_prom_metrics(
     label_names: list[str],
     labels_by_engine: dict[int, list[object]],
 ) -> OffloadPromMetrics:
-    """Create the series. The framework's are renamed, because an `OffloadingConnector` may export its own."""
+    """Create the series in the API server's process.
+
+    The framework's are renamed from `vllm:kv_offload_*` to `vllm:akv_offload_*`, because an
+    `OffloadingConnector` in the same engine may export its own.
+    """
     config = copy.copy(config)
     assert config.kv_transfer_config is not None
     config.kv_transfer_config = replace(

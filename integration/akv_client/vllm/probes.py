@@ -41,7 +41,12 @@ class ProbeReporter:
         )
 
     def record_hit(self, state: RequestOffloadState, external: Mapping[CacheHitSource, int]) -> None:
-        """Note an allocation of device blocks. vLLM makes a second one after a load, which adds nothing."""
+        """Note an allocation of device blocks. vLLM makes a second one after a load, which adds nothing.
+
+        Args:
+            state: The probe's request.
+            external: The tokens that the connector supplies, by source.
+        """
         sources = self._sources.setdefault(
             state.req.request_id, TokenSources(device=state.num_locally_computed_tokens)
         )

@@ -110,9 +110,18 @@ class RequestIdentifier:
         self._media: OrderedDict[str, _Media] = OrderedDict()
 
     def identify(self, engine_root: bytes, request: Request) -> RequestKeys | None:
-        """Return a request's keys, or None if it must bypass the cache.
+        """Derive a request's keys, on the scheduler's thread.
 
-        Call it for every request before that is scheduled. It hashes adapters and media that are new to it.
+        Call it for every request before that is scheduled. It blocks while it hashes adapters and media that
+        are new to it.
+
+        Args:
+            engine_root: The engine's fingerprint.
+            request: The request, which is not modified.
+
+        Returns:
+            None if the request must bypass the cache: its input is streamed, or its adapter's files are not
+            local or have changed.
         """
         media = [self._identify_media(feature) for feature in request.mm_features]
         if request.resumable:  # Streaming input rewrites the end of the prompt.

@@ -74,7 +74,11 @@ class _Waiting:
 
 
 class RestoreScheduler(OffloadingConnectorScheduler, ABC):
-    """vLLM's offloading scheduler, with the planner deciding which hits on the cards are loaded, and when."""
+    """vLLM's offloading scheduler, with the planner deciding which hits on the cards are loaded, and when.
+
+    It runs on the scheduler's thread. A step waits for lookups for at most `_LOOKUP_WAIT_PER_STEP`,
+    and never for a load or a store.
+    """
 
     manager: PathManager
 
@@ -89,13 +93,11 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._device_cache = cache
         groups = kv_config.kv_cache_groups
         limits = [(group.block_size, group.max_allocated_blocks_per_request(config)) for group in groups]
-        self._device = DeviceAdmission(
-            path.geometry, kv_config.num_blocks - 1, limits
-        )  # One is a null block.
+        usable_blocks = kv_config.num_blocks - 1  # One is a null block.
+        self._device = DeviceAdmission(path.geometry, usable_blocks, limits)
         self._step_tokens = config.scheduler_config.max_num_batched_tokens
-        if (
-            not self.manager.loads_into_host
-        ):  # The manager decides when a load waits for one that it overlaps.
+        if not self.manager.loads_into_host:
+            # The manager decides when a load waits for one that it overlaps.
             self._chunks_being_loaded = None
         self._waiting: dict[str, _Waiting] = {}
         self._reached: set[str] = set()  # The requests that vLLM has asked about in this step.
@@ -120,6 +122,13 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
     def get_num_new_matched_tokens(
         self, request: Request, num_computed_tokens: int, max_num_new_tokens: int | None = None
     ) -> tuple[int | None, bool]:
+        """Find the tokens after `num_computed_tokens` that the request can load.
+
+        Returns:
+            The number of tokens, and True if there are any, because loads are asynchronous. None in place of
+            the number makes vLLM ask again in a later step: a lookup or a restore into the pool is running,
+            or the request has to wait its turn.
+        """
         self._begin_step()
         self._reached.add(request.request_id)
         prompt = self._prompt_of(request)
@@ -143,8 +152,11 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         state = self._req_status[request.request_id]
         if tokens is None or not self.manager.admit(state, tokens, self._req_status.values()):
             return None, False
-        may_start = self._device_admits(request) if tokens else not self._holds_prefill(request, waiting)
-        return (tokens, tokens > 0) if may_start else (None, False)
+        if tokens and not self._device_admits(request):
+            return None, False
+        if not tokens and self._holds_prefill(request, waiting):
+            return None, False
+        return tokens, tokens > 0
 
     @override
     def update_state_after_alloc(
@@ -177,6 +189,7 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
 
     @override
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
+        """End a step: forget finished requests, start lookups for queued ones, and list the new jobs."""
         self._begin_step()
         for request_id in scheduler_output.finished_req_ids:
             self._withdraw(request_id)
@@ -205,11 +218,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         """Let lookups, and loads into a pool, run while the GPU is busy with older requests."""
         for request_id, waiting in self._waiting.items():
             request = self._req_status[request_id].req
-            if (
-                request_id in self._reached
-                or waiting.is_prepared
-                or request.status is not RequestStatus.WAITING
-            ):
+            is_unreached = request.status is RequestStatus.WAITING and request_id not in self._reached
+            if waiting.is_prepared or not is_unreached:
                 continue
             if time.monotonic() > self._search_deadline:
                 return

@@ -1,4 +1,4 @@
-"""The vLLM configurations that akv supports, and what it may assume of them."""
+"""Checks that akv supports a vLLM configuration."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ class UnsupportedError(ValueError):
 
 
 def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
-    """Raise `UnsupportedError` for a configuration in which a restored block could be wrong."""
+    """Refuse a configuration in which a restored block could be wrong.
+
+    Raises:
+        UnsupportedError: The message names the feature and the fix.
+    """
     model = config.model_config
     no_connector = "run this model without a connector"
     if not get_device_runtime().capabilities.cpu_offload:

@@ -45,9 +45,12 @@ def _checksum(tensors: list[torch.Tensor]) -> bytes:
 
 
 def checksum_weights() -> bytes:
-    """Checksum this process's parameters on their device. The result is random if it cannot cover them all.
+    """Checksum this worker's parameters on their device, and block until the device has read them all.
 
     A connector is not given the model, so the layers come from vLLM's record for reloading weights.
+
+    Returns:
+        32 bytes, which are random if some weights cannot be read.
     """
     layers = torch.nn.ModuleList(LAYERWISE_INFO)
     with suppress(RuntimeError):  # A tensor has no plain storage, or the device is out of memory.

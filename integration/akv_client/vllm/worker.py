@@ -37,7 +37,7 @@ class Handshake(KVConnectorHandshakeMetadata):
 
 
 class AkvWorker(OffloadingConnectorWorker):
-    """Passes each step on to the path, and answers the scheduler's weight checks."""
+    """Passes each step on to the path, and answers the scheduler's weight checks. For the model's thread."""
 
     worker: PathWorker
 
@@ -54,6 +54,7 @@ class AkvWorker(OffloadingConnectorWorker):
 
     @override
     def start_kv_transfers(self, metadata: OffloadingConnectorMetadata) -> None:
+        """Submit the step's jobs. If the scheduler asks for a weight check, block until it is computed."""
         assert isinstance(metadata, StepMetadata)
         super().start_kv_transfers(metadata)
         if metadata.weight_check is not None:
@@ -62,6 +63,7 @@ class AkvWorker(OffloadingConnectorWorker):
 
     @override
     def build_connector_worker_meta(self) -> WorkerReport | None:
+        """Return the finished jobs, checksums and progress of loads, or None if there are none."""
         jobs = super().build_connector_worker_meta()
         loads = self.worker.report_loads()
         if jobs is None and not self._checksums and not loads:

@@ -24,9 +24,19 @@ class _Load(Job):
     def remaining(self) -> int:
         return len(self.queued)
 
+    @property
+    def is_finished(self) -> bool:
+        has_work_left = self.queued or self.rows
+        return not self.running_copies and (self.abandoned or not has_work_left)
+
 
 class LoadPipeline(Pipeline[_Load]):
-    """A load succeeds or fails as a whole."""
+    """Reads chunks into the staging buffer and copies them to the device. A load fails as a whole.
+
+    Args:
+        staging: The worker's resources.
+        rows: The rows of the buffer that loads may use.
+    """
 
     def __init__(self, staging: Staging, rows: range) -> None:
         super().__init__(staging)
@@ -35,15 +45,18 @@ class LoadPipeline(Pipeline[_Load]):
         self._served_at: dict[int, float] = {}
 
     def add(self, job_id: int, chunks: ChunkList, transfer: Transfer, device: DeviceCopies) -> None:
-        """Queue a load for `advance`."""
+        """Queue a load, which starts in the next `advance`.
+
+        Args:
+            job_id: The id under which `take_finished` reports it.
+            chunks: The chunks to load.
+            transfer: The result of `BlockStore.create_load` for one slice of each chunk.
+            device: The copies into the job's device blocks.
+        """
         self._jobs[job_id] = _Load(chunks=chunks, transfer=transfer, device=device)
 
     def take_finished(self) -> dict[int, bool]:
-        finished = {
-            job_id: not job.abandoned
-            for job_id, job in self._jobs.items()
-            if not job.running_copies and (job.abandoned or not (job.queued or job.rows))
-        }
+        finished = {job_id: not job.abandoned for job_id, job in self._jobs.items() if job.is_finished}
         for job_id in finished:
             del self._jobs[job_id]
         return finished
@@ -72,7 +85,8 @@ class LoadPipeline(Pipeline[_Load]):
         active_cards = {job.transfer.card for job in self._jobs.values() if job.rows}
         for job in self._jobs.values():
             card = job.transfer.card
-            if card in active_cards or (active_cards and not self._has_its_share(card)):
+            waits_for_other_cards = active_cards and not self._has_its_share(card)
+            if card in active_cards or waits_for_other_cards:
                 self._served_at[card] = now
             waited = now - max(self._served_at.get(card, 0), job.transfer.queued_at)
             if job.queued and (waited > self._store.options.io_timeout or not self._store.available):

@@ -21,10 +21,18 @@ class DeviceCopies(Protocol):
     """The asynchronous copies of one job between its device blocks and the staging buffer."""
 
     def start(self, chunks: list[int], rows: list[int]) -> int:
-        """Start to copy the job's chunks of these ascending indices to or from `rows`. Returns a copy id."""
+        """Start a copy without blocking. Its direction is that of the job.
+
+        Args:
+            chunks: Ascending indices into the job's chunks.
+            rows: For each of them, a row of the staging buffer.
+
+        Returns:
+            The id for `take_result`.
+        """
 
     def take_result(self, copy_id: int) -> bool | None:
-        """Return None while a copy runs, and then once whether it succeeded."""
+        """Return None while a copy runs, and then True if it succeeded. A result is returned only once."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +68,11 @@ class Rows:
         return min(len(self._free), self.capacity - self._taken)
 
     def take(self, queued: list[int]) -> tuple[list[int], list[int]]:
-        """Remove the next batch from a job's `queued` chunks. Returns their sorted indices and their rows."""
+        """Remove the next batch from the front of a job's `queued` chunk indices, and reserve a row for each.
+
+        Returns:
+            The batch's indices in ascending order, and their rows, which the caller must `release`.
+        """
         count = min(len(queued), self.available, math.ceil(self.capacity / _BATCHES))
         chunks = sorted(queued[:count])
         del queued[:count]
@@ -135,7 +147,12 @@ class Pipeline(ABC, Generic[_Job]):
 
     @abstractmethod
     def take_finished(self) -> dict[int, bool]:
-        """Return the jobs that no longer access the device, each with True if it moved all its chunks."""
+        """Remove the jobs that have ended and no longer access the device.
+
+        Returns:
+            By job id, True if it moved all its chunks. The device blocks of a failed load have undefined
+            contents.
+        """
 
     @abstractmethod
     def _new_batches(self) -> Iterator[Iterator[bool]]: ...

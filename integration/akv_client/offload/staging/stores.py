@@ -71,6 +71,11 @@ class StorePipeline(Pipeline[_Store]):
 
     Windows and states are copied at once, into rows that full attention leaves free, because vLLM reuses
     their blocks as soon as the request moves on.
+
+    Args:
+        staging: The worker's resources.
+        rows: The rows of the buffer that stores may use.
+        geometry: The division of prompts into chunks.
     """
 
     def __init__(self, staging: Staging, rows: range, geometry: Geometry) -> None:
@@ -82,7 +87,7 @@ class StorePipeline(Pipeline[_Store]):
         self._trailing_rows = Rows(free, len(rows) * 7 // 8)
 
     def add(self, job_id: int, chunks: ChunkList) -> None:
-        """Give a store its place in the order. It copies nothing before `attach`."""
+        """Queue a store of at least one chunk. Add stores in order; none copies before `attach`."""
         after = [
             job
             for job in self._jobs.values()
@@ -95,7 +100,12 @@ class StorePipeline(Pipeline[_Store]):
         self._jobs[job_id].device = device
 
     def drop(self, job_id: int, lost: Collection[int]) -> None:
-        """Skip the `lost` chunks of a job that have no rows yet, and everything that depends on them."""
+        """Skip chunks whose device blocks are about to be reused, and everything that depends on them.
+
+        Args:
+            job_id: An unfinished store.
+            lost: Indices into its chunks. Those that have a row already are still stored.
+        """
         job = self._jobs[job_id]
         first = next((index for index in job.queued if index in lost), None)
         if first is not None:

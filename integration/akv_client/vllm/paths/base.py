@@ -62,28 +62,48 @@ class PathManager(OffloadingManager):
 
     @abstractmethod
     def plan_reads(self, keys: Sequence[OffloadKey], context: ReqContext) -> Reads | None:
-        """Return what a hit needs, or None if it should wait for another load of the same chunks."""
+        """Work out which chunks of a hit must be read from the cards. It starts and reserves nothing.
+
+        Args:
+            keys: The chunks that the hit needs on the device.
+            context: The request.
+
+        Returns:
+            The reads, or None if the request should wait for another load of the same chunks.
+        """
 
     def may_start(self, request_id: str, restore: Restore, *, early: bool) -> bool:
-        """Return True if `commit_hits` may follow. With `early`, vLLM has not reached the request yet."""
+        """Return True if a restore may start now, with `commit_hits`. Otherwise it is asked again later.
+
+        Args:
+            request_id: The request to restore.
+            restore: Its entry in the planner, whose `blocked_seconds` this may update.
+            early: vLLM has not reached the request yet, so the restore would run ahead of it.
+        """
         return True
 
     def admit(self, state: RequestOffloadState, tokens: int, requests: Iterable[RequestOffloadState]) -> bool:
-        """Return False to skip a request in this step, although it could load `tokens`, which may be 0."""
+        """Return False to skip a request in this step, although its search has finished.
+
+        Args:
+            state: The request.
+            tokens: The tokens that it could load, which may be 0.
+            requests: All requests that the connector knows.
+        """
         return True
 
     def update_restores(self) -> None:
         """Bring the planner's restores and rates up to date, at the start of a step."""
 
     def receive(self, reports: Sequence[LoadReport]) -> None:
-        """Do the same from the results of the workers' `report_loads`, oldest first."""
+        """Update the planner's restores and rates from the workers' `report_loads`, oldest first."""
 
     @abstractmethod
     def cancel_load(self, request_id: str) -> None:
         """Stop a restore that has started. The request recomputes what has not arrived."""
 
     def take_cancelled_loads(self) -> set[str]:
-        """Return the requests whose loads the workers must stop."""
+        """Return and forget the ids of the requests whose loads the workers must stop."""
         return set()
 
 
@@ -91,7 +111,12 @@ class PathWorker(OffloadingWorker):
     """A worker's half of a path. Its methods run on the model's thread and never wait for the gateway."""
 
     def begin_step(self, step: StepMetadata, *, is_writer: bool) -> None:
-        """Receive a step's instructions, before vLLM submits or flushes any job for it."""
+        """Receive a step's instructions, before vLLM submits or flushes any job for it.
+
+        Args:
+            step: The scheduler's message.
+            is_writer: vLLM will submit the step's store jobs to this worker.
+        """
 
     def report_loads(self) -> list[LoadReport]:
         """Return the progress of this worker's reads from the cards, if there is any."""
@@ -143,7 +168,7 @@ class IOPath(OffloadingSpec):
     def map_buffer(
         self, slot: int | None, prefault_share: tuple[int, int] | None = None
     ) -> SharedOffloadRegion:
-        """Map the host memory.
+        """Map the host memory into this process, as `buffer.rows` rows of `buffer.stride` bytes.
 
         Args:
             slot: The slice of each row that this worker copies, or None in the scheduler.

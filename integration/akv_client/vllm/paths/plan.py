@@ -48,6 +48,16 @@ def plan_path(
 
     All workers of the engine must call this together.
 
+    Args:
+        config: The engine's configuration.
+        offloading: The result of `offloading_config`.
+        kv_config: The KV cache groups and the device's number of blocks.
+        kv_caches: This worker's KV tensors by layer name.
+        requested_bytes: Host memory for the engine's workers on one node, or 0 for an automatic size.
+
+    Returns:
+        The plan, with its memory allocated: the pool that all workers share, or this worker's own buffer.
+
     Raises:
         UnsupportedError: The engine needs staging buffers, and vLLM would fail a request whose load fails.
     """
