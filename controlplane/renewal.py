@@ -24,7 +24,8 @@ from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credenti
 
 CALL_SECONDS = 5.0
 # Checks get more frequent as the expiry approaches, within these bounds.
-MIN_CHECK_SECONDS, MAX_CHECK_SECONDS = 1.0, 600.0
+MIN_CHECK_SECONDS = 1.0
+MAX_CHECK_SECONDS = 600.0
 CHECKS_BEFORE_EXPIRY = 10
 INVALID_CHECK_SECONDS = 5.0
 FILE_POLL_SECONDS = 5.0
@@ -38,7 +39,12 @@ class RenewalError(Exception):
 
 
 class CertificateRenewer:
-    """Renews a certificate in the last third of its lifetime, through any of the cluster's `hosts`."""
+    """Renews a certificate in the last third of its lifetime. File I/O runs off the event loop.
+
+    Args:
+        files: The credentials. Only the certificate is replaced, and the key stays.
+        hosts: API addresses of the cluster's hosts, which are tried in order for `CALL_SECONDS` each.
+    """
 
     def __init__(self, files: CredentialFiles, hosts: Sequence[HostPort]) -> None:
         self._files = files
@@ -55,14 +61,19 @@ class CertificateRenewer:
                     await self._wait_replaced()
 
     async def check(self) -> float:
-        """Renew if due, and return the seconds until the next check. A lasting problem is logged once."""
+        """Renew the certificate if it is due. A lasting problem is logged once, and not raised.
+
+        Returns:
+            The seconds until the next check.
+        """
         try:
             current = await asyncio.to_thread(self._files.load)
         except CredentialsError as error:
             if self._is_new(error):
                 log.error("Certificate unusable", reason=str(error))  # noqa: TRY400 - no traceback
             return INVALID_CHECK_SECONDS
-        now, expiry = pki.utc_now(), current.certificate.not_valid_after_utc
+        now = pki.utc_now()
+        expiry = current.certificate.not_valid_after_utc
         self._known_expiry = expiry.timestamp()
         try:
             if current.renewal_due(now):
@@ -106,9 +117,8 @@ class CertificateRenewer:
             async with grpc.aio.secure_channel(str(host), channel_credentials(current), _OPTIONS) as channel:
                 stub: pki_pb2_grpc.PkiServiceAsyncStub = pki_pb2_grpc.PkiServiceStub(channel)
                 try:
-                    return (
-                        await stub.RenewCertificate(request, timeout=CALL_SECONDS)
-                    ).certificate_pem.encode()
+                    reply = await stub.RenewCertificate(request, timeout=CALL_SECONDS)
+                    return reply.certificate_pem.encode()
                 except grpc.aio.AioRpcError as error:
                     # The details of an outage vary between attempts, which would defeat the deduplication.
                     outage = error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
@@ -116,5 +126,6 @@ class CertificateRenewer:
         raise RenewalError(f"no host renewed {self._files.certificate}: {'; '.join(failures)}")
 
     def _is_new(self, error: Exception) -> bool:
-        previous, self._last_problem = self._last_problem, str(error)
+        previous = self._last_problem
+        self._last_problem = str(error)
         return previous != self._last_problem

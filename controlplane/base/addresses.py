@@ -34,7 +34,11 @@ class HostPort:
 
 
 def canonical_address(text: str) -> str:
-    """Normalise an IP address, with or without brackets."""
+    """Normalise an IP address, with or without brackets.
+
+    Raises:
+        AddressError: It is not an IP address.
+    """
     bare = _without_brackets(text)
     try:
         address = ipaddress.ip_address(bare)
@@ -45,7 +49,11 @@ def canonical_address(text: str) -> str:
 
 
 def canonical_host(text: str) -> str:
-    """Normalise an IP address or host name."""
+    """Normalise an IP address or host name.
+
+    Raises:
+        AddressError: It is neither, or it is a name that resolvers would take for an IPv4 address.
+    """
     bare = _without_brackets(text)
     try:
         return canonical_address(bare)
@@ -65,6 +73,9 @@ def parse_host_port(text: str, default_port: int | None = None) -> HostPort:
     Args:
         text: The address.
         default_port: If given, the port may be omitted, and so may the brackets of an IPv6 address.
+
+    Raises:
+        AddressError: The host or port is malformed, or the port is missing and has no default.
     """
     stripped = text.strip()
     host, port = _split(stripped)
@@ -76,7 +87,15 @@ def parse_host_port(text: str, default_port: int | None = None) -> HostPort:
 
 
 def parse_port(port: str, context: str | None = None) -> int:
-    """Parse a listening port from 0 to 65535. `context` is the surrounding text, for error messages."""
+    """Parse a listening port from 0 to 65535.
+
+    Args:
+        port: Decimal digits.
+        context: The surrounding text, for the error message.
+
+    Raises:
+        AddressError: It is not such a number.
+    """
     if not _DECIMAL_PORT.fullmatch(port) or int(port) > 65535:
         raise AddressError(f"port {port!r} in {context or port!r} is not a number from 0 to 65535")
     return int(port)

@@ -50,6 +50,12 @@ class Attempts:
     """Async iterator over `range(count)` that backs off between iterations.
 
     Use it for compare-and-swap loops: `async for _ in Attempts(4)`.
+
+    Args:
+        count: The number of attempts.
+        first: Upper bound of the first delay, in seconds.
+        cap: Upper bound of any delay, in seconds.
+        uniform: Source of random numbers in [0, 1).
     """
 
     def __init__(
@@ -72,7 +78,7 @@ class Attempts:
 
 
 class Deadline:
-    """A time budget shared by all steps of an operation."""
+    """A time budget of `seconds` from now, shared by all steps of an operation."""
 
     def __init__(self, seconds: float, clock: Clock = time.monotonic) -> None:
         self._clock = clock

@@ -1,4 +1,7 @@
-"""The file that `clustercli backup` writes: a ZIP archive of a manifest, an etcd snapshot and the CA."""
+"""The file that `clustercli backup` writes: a ZIP archive of a manifest, an etcd snapshot and the CA.
+
+All functions block on file I/O, for as long as it takes to read or write a whole etcd database.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,8 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-MANIFEST_FILE, SNAPSHOT_FILE = "manifest.json", "etcd.snapshot"
+MANIFEST_FILE = "manifest.json"
+SNAPSHOT_FILE = "etcd.snapshot"
 CHUNK_BYTES = 1 << 20
 # The largest etcd quota is 8 GiB.
 MAX_ARCHIVE_BYTES = 9 << 30
@@ -34,7 +38,17 @@ class Manifest(BaseModel):
 
 
 def write_archive(path: Path, manifest: Manifest, snapshot: Path, small_files: Mapping[str, bytes]) -> None:
-    """Create an archive. Raises OSError."""
+    """Create an archive.
+
+    Args:
+        path: The new file.
+        manifest: The description of the backup.
+        snapshot: The etcd snapshot to include.
+        small_files: Further contents by name, each of at most 1 MiB.
+
+    Raises:
+        OSError: `path` exists or cannot be written, or the snapshot cannot be read.
+    """
     with zipfile.ZipFile(path, "x", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr(MANIFEST_FILE, manifest.model_dump_json(indent=1))
         archive.write(snapshot, SNAPSHOT_FILE)
@@ -43,7 +57,12 @@ def write_archive(path: Path, manifest: Manifest, snapshot: Path, small_files: M
 
 
 def verify_archive(path: Path) -> Manifest:
-    """Verify every file's checksum and return the manifest. Raises ArchiveError or OSError."""
+    """Verify every file's checksum and return the manifest.
+
+    Raises:
+        ArchiveError: The archive is damaged, is too large or has no valid manifest.
+        OSError: It cannot be read.
+    """
     with _open(path) as archive:
         if sum(entry.file_size for entry in archive.infolist()) > MAX_ARCHIVE_BYTES:
             raise zipfile.BadZipFile("larger than any etcd database")
@@ -53,18 +72,29 @@ def verify_archive(path: Path) -> Manifest:
 
 
 def read_small_file(path: Path, name: str) -> bytes:
-    """Return one file of the archive. Raises ArchiveError or OSError."""
+    """Return the first MiB of one file of the archive.
+
+    Raises:
+        ArchiveError: The archive is damaged or lacks the file.
+        OSError: It cannot be read.
+    """
     with _open(path) as archive, archive.open(name) as file:
         return file.read(_MAX_SMALL_FILE_BYTES)
 
 
 def extract_snapshot(path: Path, directory: Path) -> Path:
-    """Extract the etcd snapshot and return its path. Raises ArchiveError or OSError."""
+    """Extract the etcd snapshot into `directory`, and return its path.
+
+    Raises:
+        ArchiveError: The archive is damaged or lacks the snapshot.
+        OSError: It cannot be read, or the snapshot cannot be written.
+    """
     with _open(path) as archive:
         return Path(archive.extract(SNAPSHOT_FILE, directory))
 
 
 def read_chunks(path: Path) -> Iterator[bytes]:
+    """Yield a file's content in pieces of at most `CHUNK_BYTES`."""
     with path.open("rb") as file:
         while chunk := file.read(CHUNK_BYTES):
             yield chunk

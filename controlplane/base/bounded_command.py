@@ -91,7 +91,7 @@ async def run_bounded(command: Sequence[str], seconds: float, max_bytes: int) ->
 
 
 async def last_output(process: asyncio.subprocess.Process, max_bytes: int) -> bytes:
-    """Read stdout until EOF and return the last `max_bytes`."""
+    """Read the stdout of a `bounded_process` until EOF, and return its last `max_bytes`."""
     assert process.stdout is not None
     output = bytearray()
     while data := await process.stdout.read(_READ_BYTES):
@@ -103,7 +103,16 @@ async def last_output(process: asyncio.subprocess.Process, max_bytes: int) -> by
 async def last_lines(
     process: asyncio.subprocess.Process, count: int, progress: Callable[[str], None]
 ) -> list[str]:
-    """Pass each non-empty stdout line to `progress`, and return the last `count` lines at EOF."""
+    """Read the stdout of a `bounded_process` until EOF.
+
+    Args:
+        process: The running command.
+        count: The number of lines to return.
+        progress: Called with each non-empty line, stripped and cut to `MAX_REPORTED_CHARS`.
+
+    Returns:
+        The last lines that `progress` received.
+    """
     assert process.stdout is not None
     lines: deque[str] = deque(maxlen=count)
     while True:

@@ -62,7 +62,8 @@ def _string_field(record: dict[str, Any], key: str, limit: int = 256) -> str:
 def _parse_path(record: Any) -> CardPath:
     if not isinstance(record, dict):
         raise CardCliError("a card's address is not an object")
-    transport, port = _string_field(record, "transport"), str(record.get("trsvcid"))
+    transport = _string_field(record, "transport")
+    port = str(record.get("trsvcid"))
     if transport not in {"tcp", "rdma"}:
         raise CardCliError(f"a card's transport is {transport!r}, not tcp or rdma")
     try:
@@ -82,11 +83,9 @@ def _parse_path(record: Any) -> CardPath:
 def _parse_card(record: Any) -> ListedCard:
     if not isinstance(record, dict):
         raise CardCliError("a card of the list is not an object")
-    device, serial, nqn = (
-        _string_field(record, "id"),
-        _string_field(record, "serial").strip(),
-        _string_field(record, "nqn", 223),
-    )
+    device = _string_field(record, "id")
+    serial = _string_field(record, "serial").strip()
+    nqn = _string_field(record, "nqn", 223)
     if not _DEVICE.fullmatch(device):
         raise CardCliError(f"a card's id is {device!r}, not a device name")
     if not is_serial(serial) or "/" in serial:

@@ -10,7 +10,14 @@ _NO_MEMORY_LIMIT = 1 << 62
 
 
 def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int | None:
-    """Return the lowest limit of the cgroup and its ancestors, or None if there is none."""
+    """Return the lowest limit of the cgroup and its ancestors, or None if there is none.
+
+    Args:
+        root: The directory that holds /sys and /proc.
+        controller: The version 1 controller, such as "memory".
+        v2_file: The limit's file in version 2, such as "memory.max".
+        v1_file: Its file in version 1. The result has the unit of these files.
+    """
     texts = [_read(directory / v2_file) for directory in _directories(root, "")]
     texts += [_read(directory / v1_file) for directory in _directories(root, controller)]
     return min((int(text) for text in texts if text.isdecimal()), default=None)

@@ -1,4 +1,4 @@
-"""Bounded reads, atomic writes and file locks."""
+"""Bounded reads, atomic writes and file locks. All block on file I/O, and a sync can take seconds."""
 
 from __future__ import annotations
 
@@ -85,14 +85,22 @@ def write_atomically(
 
 
 def replace_durably(source: Path, destination: Path) -> None:
-    """Rename a finished file so that its content and its new name survive a power cut, or raise OSError."""
+    """Rename a finished file, and block until its content and its new name would survive a power cut.
+
+    Raises:
+        OSError: A sync or the rename failed, for example across file systems.
+    """
     sync_path(source)
     os.replace(source, destination)
     sync_path(destination.parent)
 
 
 def sync_path(path: Path) -> None:
-    """Flush a file's content or a directory's entries to the drive, or raise OSError."""
+    """Flush a file's content or a directory's entries to the drive.
+
+    Raises:
+        OSError: It cannot be opened or synced. A file system that does not support syncing is not an error.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -37,7 +37,7 @@ class Secret:
 
 
 class KubernetesApi:
-    """Calls the API server. All methods raise `KubernetesError`.
+    """Calls the API server. Each call takes at most `CALL_SECONDS`, and is not retried.
 
     Args:
         environment: Holds the API server's address, which the kubelet sets in every container.
@@ -51,7 +51,11 @@ class KubernetesApi:
         self._directory = directory
 
     async def read_secret(self, name: str, namespace: str | None = None) -> Secret:
-        """Return a Secret of the chart. The default namespace is the pod's."""
+        """Return a Secret of the chart. The default namespace is the pod's.
+
+        Raises:
+            KubernetesError: The Secret is missing, or the call failed.
+        """
         try:
             document = await self._call("GET", "api/v1", f"secrets/{name}", namespace)
         except KubernetesError as error:
@@ -66,7 +70,19 @@ class KubernetesApi:
         return Secret(data, document["metadata"]["resourceVersion"])
 
     async def write_secret(self, name: str, data: Mapping[str, str], previous: Secret) -> bool:
-        """Update `previous`. Return False if another writer was first."""
+        """Update a Secret in the pod's namespace, unless it has changed since it was read.
+
+        Args:
+            name: The Secret.
+            data: The values to set. Other keys keep theirs.
+            previous: The result of `read_secret`.
+
+        Returns:
+            False if another writer was first.
+
+        Raises:
+            KubernetesError: The call failed. After a timeout, the write may have happened.
+        """
         values = {key: base64.b64encode(value.encode()).decode() for key, value in data.items()}
         body = {"metadata": {"resourceVersion": previous.version}, "data": values}
         try:
@@ -78,10 +94,19 @@ class KubernetesApi:
         return True
 
     async def read_config_map(self, name: str) -> Mapping[str, str]:
+        """Return the data of a ConfigMap in the pod's namespace.
+
+        Raises:
+            KubernetesError: It is missing, or the call failed.
+        """
         return dict((await self._call("GET", "api/v1", f"configmaps/{name}")).get("data", {}))
 
     async def read_replicas(self, statefulset: str) -> int:
-        """Return the desired number of a StatefulSet's pods."""
+        """Return the desired number of a StatefulSet's pods.
+
+        Raises:
+            KubernetesError: It is not in the pod's namespace, or the call failed.
+        """
         scale = await self._call("GET", "apis/apps/v1", f"statefulsets/{statefulset}/scale")
         return int(scale["spec"].get("replicas", 0))
 

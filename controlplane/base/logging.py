@@ -101,7 +101,11 @@ class LogRateLimiter:
         self._windows: dict[Hashable, _LogWindow] = {}
 
     def admit(self, key: Hashable) -> int | None:
-        """Return None to suppress this entry, or else the number suppressed since the last one."""
+        """Count an entry of the kind `key`. Not thread-safe.
+
+        Returns:
+            None to suppress it. Otherwise the number suppressed since the last one, for `repeat_field`.
+        """
         now = self._clock()
         key = self._bounded_key(key, now)
         window = self._windows.get(key)

@@ -6,11 +6,16 @@ MAX_PLAN_BYTES = 64 << 20
 
 
 def is_namespace_name(name: str) -> bool:
+    """Return True for 1 to `MAX_NAME_BYTES` bytes of UTF-8 without NUL."""
     return 1 <= len(name.encode()) <= MAX_NAME_BYTES and "\0" not in name
 
 
 def check_namespace_name(name: str) -> str:
-    """Return `name`, or raise ValueError if a client could not use it."""
+    """Return `name` unchanged, as a pydantic validator.
+
+    Raises:
+        ValueError: A client could not use it.
+    """
     if not is_namespace_name(name):
         raise ValueError(f"is not a namespace; write 1 to {MAX_NAME_BYTES} bytes without NUL")
     return name

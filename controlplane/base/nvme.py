@@ -18,7 +18,8 @@ _SERIAL = re.compile(r"[!-~]{1,20}")
 _NQN = re.compile(r"nqn\.[!-~]{1,219}")
 
 # Cards per cluster: the default and lowest limit, and the highest, which is `kSlots` of the native code.
-DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT = 8, 64
+DEFAULT_CARD_LIMIT = 8
+MAX_CARD_LIMIT = 64
 # A drive's rated endurance, in drive writes per day. akv-softcard has the same default and limits.
 DEFAULT_DWPD = 3.0
 MIN_DWPD = 0.01

@@ -39,7 +39,7 @@ class Watchdog:
         self._deadlines[task] = self._clock() + seconds
 
     def problem(self) -> str | None:
-        """Name the stalled tasks, or return None."""
+        """Return a message that names the stalled tasks, or None if there are none."""
         stalled = [task for task, deadline in self._deadlines.items() if deadline < self._clock()]
         return f"stalled: {', '.join(stalled)}" if stalled else None
 

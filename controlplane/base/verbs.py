@@ -28,7 +28,15 @@ def load_pyverbs() -> Verbs | None:
 
 
 def adapter_problems(verbs: Verbs | None, hcas: Iterable[str]) -> list[str]:
-    """Report adapters that cannot be opened, for example in a container without their device nodes."""
+    """Try to open RDMA adapters, which fails for example in a container without their device nodes.
+
+    Args:
+        verbs: The result of `load_pyverbs`. With None, nothing is checked.
+        hcas: Device names, such as "mlx5_0".
+
+    Returns:
+        One message per adapter that cannot be opened.
+    """
     if verbs is None:
         return []
     problems = []

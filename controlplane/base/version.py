@@ -13,6 +13,7 @@ CLUSTER_PROTOCOL = 1
 
 @cache
 def package_version() -> str:
+    """Return the installed release, or a placeholder text if akv is not installed."""
     try:
         return version(DISTRIBUTION)
     except PackageNotFoundError:

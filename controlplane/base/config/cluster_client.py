@@ -68,14 +68,22 @@ class ClusterClientSettings(Settings):
 
     def cluster_credentials(self) -> CredentialFiles | None:
         """Return the mTLS files, or None if there is no cluster, mTLS is off or a file is not configured."""
-        if self.cluster_security != "mtls" or not (
-            self.cluster_hostname and self.cluster_ca and self.cluster_cert and self.cluster_key
-        ):
+        if self.cluster_security != "mtls" or not self.cluster_hostname:
+            return None
+        if not (self.cluster_ca and self.cluster_cert and self.cluster_key):
             return None
         return CredentialFiles(Path(self.cluster_ca), Path(self.cluster_cert), Path(self.cluster_key))
 
     def security_problems(self, role: Role, is_loopback: Callable[[str], bool]) -> Iterator[str]:
-        """Yield the keys that contradict `cluster_security`. `is_loopback` admits hosts for plaintext."""
+        """Check the `cluster_*` keys against `cluster_security`.
+
+        Args:
+            role: The role of the certificate that the fix tells the user to issue.
+            is_loopback: Returns True for a host to which plaintext is allowed.
+
+        Yields:
+            One `key: cause; fix` per problem.
+        """
         paths = {key: getattr(self, key) for key in _TLS_KEYS}
         unset = [key for key, path in paths.items() if path == type(self).model_fields[key].default]
         if self.cluster_security == "mtls":

@@ -35,7 +35,15 @@ _REASONS = {
 
 
 class ConfigError(Exception):
-    """Invalid configuration. `problems` has one line per problem, prefixed with the file name."""
+    """Invalid configuration.
+
+    Args:
+        origin: The file or variable at fault.
+        problems: Each as `key: cause; fix`.
+
+    Attributes:
+        problems: One line per problem, prefixed with `origin`.
+    """
 
     def __init__(self, origin: str, problems: Collection[str]) -> None:
         self.problems = tuple(f"{origin}: {' '.join(problem.split())}" for problem in problems)
@@ -45,7 +53,8 @@ class ConfigError(Exception):
 def explain(error: ValidationError, schema: type[BaseModel]) -> Iterator[str]:
     """Describe each validation error of `schema` in one line."""
     for detail in error.errors(include_url=False):
-        key, kind = _format_location(detail["loc"]), detail["type"]
+        key = _format_location(detail["loc"])
+        kind = detail["type"]
         if kind == "extra_forbidden":
             sections = schema.model_json_schema()["$defs"].values()
             yield f"{key}: {_suggest(str(detail['loc'][-1]), [k for s in sections for k in s['properties']])}"
@@ -66,9 +75,11 @@ def _format_location(loc: tuple[int | str, ...]) -> str:
     """Format a pydantic location, such as `storage_devices[1].traddr`."""
     text = ""
     for part in loc:
-        text += (
-            f"[{part}]" if isinstance(part, int) else f".{_format_key(part)}" if text else _format_key(part)
-        )
+        if isinstance(part, int):
+            text += f"[{part}]"
+        else:
+            separator = "." if text else ""
+            text += separator + _format_key(part)
     return text
 
 
@@ -93,7 +104,8 @@ def _suggest(name: str, known: Iterable[str]) -> str:
 
 
 def _reason(detail: ErrorDetails, key: str) -> str:
-    kind, context = detail["type"], detail.get("ctx", {})
+    kind = detail["type"]
+    context = detail.get("ctx", {})
     if kind == "value_error":
         return str(context["error"])
     if kind in _NOT_A_NUMBER:

@@ -15,6 +15,11 @@ _UNIX_PATH_BYTES = 107
 
 
 def ip_address(text: str) -> str:
+    """Return the canonical form of an IP address.
+
+    Raises:
+        ValueError: It is not one.
+    """
     try:
         return canonical_address(text)
     except ValueError:
@@ -29,6 +34,11 @@ def _address_or_name(text: str) -> str:
 
 
 def absolute_path(text: str) -> str:
+    """Return `text` unchanged. The path need not exist.
+
+    Raises:
+        ValueError: It is relative or has unprintable characters.
+    """
     if not text.isprintable():
         raise ValueError("has unprintable characters; remove them")
     if not text.startswith("/"):
@@ -37,6 +47,11 @@ def absolute_path(text: str) -> str:
 
 
 def socket_path(text: str) -> str:
+    """Return `text` unchanged.
+
+    Raises:
+        ValueError: It is not an `absolute_path`, or exceeds the 107 bytes of a Unix socket's address.
+    """
     length = len(absolute_path(text).encode())
     if length > _UNIX_PATH_BYTES:
         raise ValueError(

@@ -339,7 +339,7 @@ class GatewayConfig(ClusterClientSettings):
         return grp.getgrnam(group).gr_gid if isinstance(group, str) else group
 
     def cores(self) -> tuple[int, ...]:
-        """Return the cores of `core_list`, or an empty tuple if pinning is off."""
+        """Return the CPU numbers of `core_list`: one per worker, then Python's. Empty if pinning is off."""
         if self.core_list == "auto":
             # A cpuset of another size is likely the node's shared pool, where every pod would pick the same
             # cores.
@@ -349,7 +349,11 @@ class GatewayConfig(ClusterClientSettings):
 
 
 def load_gateway_config(path: Path) -> GatewayConfig:
-    """Load `gateway.yaml` with this process's `AKV_CONFIG_*` variables. Raises ConfigError."""
+    """Load `gateway.yaml` with this process's `AKV_CONFIG_*` variables.
+
+    Raises:
+        ConfigError: The file is unreadable, or a key or value is invalid.
+    """
     return GatewayConfig.load_yaml(path, os.environ)
 
 
@@ -383,7 +387,8 @@ def _device_problems(devices: list[StorageDevice]) -> list[str]:
 
 def _size_problems(config: GatewayConfig) -> list[str]:
     problems = []
-    cores, needed = config.cores(), config.thread_pool_size + 1
+    cores = config.cores()
+    needed = config.thread_pool_size + 1
     if cores and len(cores) != needed:
         problems.append(
             f"core_list: {config.core_list!r} has {len(cores)} cores, but thread_pool_size "
@@ -440,7 +445,8 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
         match = _CPU_RANGE.fullmatch(part.strip())
         if match is None:
             raise ValueError(f'has the invalid entry {part.strip()!r}; write cores as "4-7" or "0,2,5-6"')
-        first, last = int(match[1]), int(match[2] or match[1])
+        first = int(match[1])
+        last = int(match[2] or match[1])
         if last < first:
             raise ValueError(f"has the range {part.strip()} backwards; write {last}-{first}")
         if last > MAX_CPU:

@@ -34,6 +34,16 @@ def start_program(
 ) -> ConfigSource:
     """Parse the command line, load the configuration, run `checks` on it and configure logging.
 
+    Call it on the main thread. It ignores SIGHUP until `handle_signals`.
+
+    Args:
+        program: The name in the help and the log.
+        description: The text before the options in `--help`.
+        exit_codes: The text after them.
+        checks: This process's checks of the machine. `--validate-config` adds all others.
+        arguments: The command line, or None for `sys.argv`.
+        version_suffix: Text to append to the output of `--version`.
+
     Raises:
         SystemExit: The configuration is invalid, or an option such as `--print-config` has done its work.
     """
@@ -61,8 +71,13 @@ def start_program(
 
 
 def handle_signals(source: ConfigSource) -> asyncio.Event:
-    """Make SIGHUP request a reload, and return an event that SIGTERM and SIGINT set."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    """Make SIGHUP request a reload. Call it on the main thread's running event loop.
+
+    Returns:
+        An event that SIGTERM and SIGINT set.
+    """
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
     loop.add_signal_handler(signal.SIGHUP, source.request_reload)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
@@ -70,5 +85,6 @@ def handle_signals(source: ConfigSource) -> asyncio.Event:
 
 
 def exit_with(message: str, code: int = EXIT_CONFIG) -> NoReturn:
+    """Print `message` to stderr and exit, by default with the code of a configuration error."""
     sys.stderr.write(f"{message}\n")
     sys.exit(code)

@@ -52,14 +52,23 @@ class ConfigSource:
         )
 
     def request_reload(self) -> None:
+        """Make `watch` reload now, even if no file has changed. Call it on the event loop."""
         self._requested.set()
 
     async def watch(self, apply: Apply) -> None:
-        """Reload until cancelled. An invalid file is logged and changes nothing."""
+        """Reload until cancelled, on request or within `WATCH_SECONDS` of a change to a file.
+
+        Only the `RELOADABLE` settings change. An invalid file is logged and changes nothing.
+
+        Args:
+            apply: Puts the new configuration into effect, before `config` changes. If it raises ConfigError,
+                the reload is rejected and retried.
+        """
         while True:
             requested = await take_event(self._requested, WATCH_SECONDS)
             versions = {path: file_version(path) for path in self._versions}
-            triggered, self._versions = requested or versions != self._versions, versions
+            triggered = requested or versions != self._versions
+            self._versions = versions
             # A failure is retried because it may be temporary, as with a certificate that is not valid yet.
             if not triggered and not self.reload_failed:
                 continue
@@ -81,7 +90,8 @@ class ConfigSource:
             applied.discard("storage_devices")  # a change of mode
         config = self.config.model_copy(update={key: getattr(loaded, key) for key in applied})
         await apply(config)
-        self.config, self.reload_failed = config, False
+        self.config = config
+        self.reload_failed = False
         if applied & _LOG_SETTINGS:  # Reconfiguring forgets which lines are being rate-limited.
             self.configure_logging()
         if changed != applied:

@@ -75,7 +75,11 @@ class Settings(BaseSettings):
 
     @classmethod
     def load_yaml(cls, path: Path, environment: Mapping[str, str]) -> Self:
-        """Read a YAML file and `load` it."""
+        """Read a YAML file and `load` it.
+
+        Raises:
+            ConfigError: The file is unreadable or invalid.
+        """
         try:
             document = load_mapping(path)
         except YamlError as error:

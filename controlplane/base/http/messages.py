@@ -54,6 +54,7 @@ class Response:
 
     @classmethod
     def error(cls, status: HTTPStatus, reason: str | None = None) -> Response:
+        """Return a plain-text response with `reason`, or else the status's standard phrase."""
         return cls(f"{reason or status.phrase}\n".encode(), status)
 
     def head(self, *, keep_alive: bool) -> bytes:
@@ -71,7 +72,14 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 def route(handlers: Mapping[tuple[str, str], Handler]) -> Handler:
-    """Return a handler that dispatches by method and path. HEAD goes to the handler of GET."""
+    """Combine handlers into one. HEAD goes to the handler of GET.
+
+    Args:
+        handlers: By method and exact path, such as `("GET", "/metrics")`.
+
+    Returns:
+        A handler that answers 404 for an unknown path, and 405 for a known path with another method.
+    """
 
     async def dispatch(request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method

@@ -30,7 +30,9 @@ from controlplane.base.security.pki import (
     utc_now,
 )
 
-CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
+CA_FILE = "ca.pem"
+CERTIFICATE_FILE = "cert.pem"
+KEY_FILE = "key.pem"
 # The cards' DH-HMAC-CHAP key, in a Kubernetes Secret with the files above.
 CARD_KEY_FILE = "dhchap.key"
 MAX_BYTES = 1 << 16
@@ -130,13 +132,28 @@ def read_private(path: Path) -> bytes:
 
 
 def write_file(path: Path, data: bytes, *, private: bool) -> None:
-    """Replace a file atomically, with mode 0600 if `private` and 0644 otherwise."""
+    """Replace a file atomically and durably, creating its directory with mode 0700 if needed.
+
+    Args:
+        path: Destination.
+        data: New content.
+        private: Use mode 0600 instead of 0644.
+
+    Raises:
+        OSError: The write failed.
+    """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     write_atomically(path, data, 0o600 if private else 0o644)
 
 
 def write_credentials(files: CredentialFiles, ca_pem: bytes, certificate_pem: bytes, key: bytes) -> None:
-    """Write all three files. The certificate goes last, so its presence implies a complete set."""
+    """Write all three files. The certificate goes last, so its presence implies a complete set.
+
+    All contents are PEM.
+
+    Raises:
+        OSError: A write failed. The files written before it stay.
+    """
     write_file(files.ca, ca_pem, private=False)
     write_file(files.key, key, private=True)
     write_file(files.certificate, certificate_pem, private=False)

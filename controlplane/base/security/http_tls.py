@@ -11,9 +11,12 @@ _FileVersions = tuple[tuple[int, int], ...]
 
 
 class HttpTls:
-    """A client or server SSL context that is rebuilt when its credential files change.
+    """An SSL context for mutual TLS 1.3 that is rebuilt when its credential files change.
 
-    It verifies peers against `peer_ca`, which defaults to the issuer of its own certificate.
+    Args:
+        files: This side's credentials. They are first read by `context`.
+        server: Build a server's context instead of a client's.
+        peer_ca: The CA that verifies peers. Defaults to the issuer of this side's certificate.
     """
 
     def __init__(self, files: CredentialFiles, *, server: bool, peer_ca: Path | None = None) -> None:
@@ -33,7 +36,8 @@ class HttpTls:
         if self._context is None or state != self._state:
             try:
                 self.files.load()
-                self._context, self._state = self._build_context(), state
+                self._context = self._build_context()
+                self._state = state
             except (CredentialsError, OSError, ValueError) as error:
                 if self._context is None:
                     raise CredentialsError(str(error)) from error

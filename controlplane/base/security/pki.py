@@ -93,7 +93,11 @@ class Authority:
 
 
 def checked_name(name: str) -> str:
-    """Validate a certificate name and return it."""
+    """Validate a certificate name and return it.
+
+    Raises:
+        PkiError: It is reserved, or is not 1 to 64 letters and digits with only `.`, `-` or `_` between them.
+    """
     if not _NAME.fullmatch(name) or name in RESERVED_NAMES:
         raise PkiError(
             f"{name[:80]!r} can't be the name in a certificate: use 1 to 64 letters, digits, '.', '-' and "
@@ -118,7 +122,11 @@ def to_pem(certificate: x509.Certificate) -> bytes:
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """Parse an unencrypted EC private key."""
+    """Parse an unencrypted EC private key.
+
+    Raises:
+        PkiError: The data is not such a key in PEM.
+    """
     try:
         key = serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError) as error:
@@ -129,7 +137,13 @@ def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def load_certificate(pem: bytes) -> x509.Certificate:
-    """Parse PEM data that holds exactly one certificate."""
+    """Parse PEM data that holds exactly one certificate.
+
+    It verifies neither the issuer nor the validity.
+
+    Raises:
+        PkiError: The data is malformed or holds several certificates.
+    """
     try:
         certificates = x509.load_pem_x509_certificates(pem)
     except ValueError as error:
@@ -143,6 +157,10 @@ def load_authority_certificate(pem: bytes, now: datetime) -> x509.Certificate:
     """Parse a self-signed CA certificate that is valid at `now`.
 
     TLS libraries would accept a leaf certificate as trust root, and then trust only that one peer.
+
+    Raises:
+        CertificateValidityError: It has expired or is not yet valid.
+        PkiError: It is malformed or not a CA certificate.
     """
     certificate = load_certificate(pem)
     if not _is_authority(certificate):
@@ -170,7 +188,8 @@ def _is_authority(certificate: x509.Certificate) -> bool:
 
 def check_validity(certificate: x509.Certificate, now: datetime) -> None:
     """Raise `CertificateValidityError` unless the certificate is valid at `now`."""
-    end, begin = certificate.not_valid_after_utc, certificate.not_valid_before_utc
+    begin = certificate.not_valid_before_utc
+    end = certificate.not_valid_after_utc
     if now > end:
         raise CertificateValidityError(
             f"expired at {end:%Y-%m-%d %H:%M:%SZ}: as an admin, run clustercli pki renew --dir DIR"
@@ -242,7 +261,13 @@ def _self_signed(subject: x509.Name, key: PrivateKey, now: datetime, end: dateti
 
 
 def cluster_uuid_of(certificate: x509.Certificate) -> str:
-    """Return the UUID of the cluster whose CA signed a certificate, or the CA's own certificate."""
+    """Return the UUID of the cluster whose CA signed a certificate, or the CA's own certificate.
+
+    It reads the issuer's name, and verifies no signature.
+
+    Raises:
+        PkiError: The issuer's name has no UUID.
+    """
     names = certificate.issuer.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     if len(names) != 1:
         raise PkiError("the certificate was not signed by the CA of a cluster")
@@ -250,7 +275,12 @@ def cluster_uuid_of(certificate: x509.Certificate) -> str:
 
 
 def load_authority(certificate: bytes, key: bytes, now: datetime) -> Authority:
-    """Parse a CA certificate and key, and check that they match."""
+    """Parse a CA's certificate and key from PEM.
+
+    Raises:
+        CertificateValidityError: The certificate is not valid at `now`.
+        PkiError: One of them is malformed, or they do not match.
+    """
     authority = Authority(load_authority_certificate(certificate, now), load_key(key))
     if authority.certificate.public_key() != authority.key.public_key():
         raise PkiError("the CA's key does not belong to the CA's certificate")
@@ -264,7 +294,11 @@ def make_request(key: ec.EllipticCurvePrivateKey, identity: Identity) -> bytes:
 
 
 def requested_key(request_pem: bytes) -> ec.EllipticCurvePublicKey:
-    """Verify a signing request's signature and return its public key. Its subject is ignored."""
+    """Verify a signing request's signature and return its public key. Its subject is ignored.
+
+    Raises:
+        PkiError: The request is malformed, has a wrong signature, or does not use an EC P-256 key.
+    """
     try:
         request = x509.load_pem_x509_csr(request_pem)
         signature_valid = request.is_signature_valid
@@ -295,6 +329,10 @@ def issue(
         now: Time of issue.
         days: Lifetime of up to `MAX_DAYS`, cut off at the CA's expiry.
         addresses: IP addresses or DNS names, which peers verify. Allowed only for hosts.
+
+    Raises:
+        CertificateValidityError: The CA is not valid at `now`.
+        PkiError: The name, the lifetime or the addresses are not allowed.
     """
     checked_name(identity.name)
     if not 0 < days <= MAX_DAYS:
@@ -354,7 +392,11 @@ def server_name(address: str) -> str:
 
 @lru_cache(maxsize=1024)
 def identity_of(pem: bytes) -> Identity:
-    """Extract the identity from a certificate. The caller must already have verified its issuer."""
+    """Extract the identity from a certificate. The caller must already have verified its issuer.
+
+    Raises:
+        PkiError: The certificate is malformed, or does not carry exactly one valid identity.
+    """
     certificate = load_certificate(pem)
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

@@ -149,7 +149,11 @@ def caller_name(context: ServerContext) -> str:
 
 
 def peer_certificate_pem(context: ServerContext) -> bytes:
-    """Return the caller's verified certificate. Raises NoPeerError if it has none."""
+    """Return the caller's verified certificate.
+
+    Raises:
+        NoPeerError: The connection does not use TLS with a client certificate.
+    """
     properties = context.auth_context()
     chain = properties.get("x509_pem_cert", ())
     if b"".join(properties.get("transport_security_type", ())) != b"ssl" or len(chain) != 1:
