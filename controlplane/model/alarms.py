@@ -12,7 +12,9 @@ IDENTITY_CONFLICT = "identity-conflict"
 # Begins the reason of a card that is sick because of its drive.
 DRIVE_FAILED = "drive failed"
 # Faults that a gateway reports even while it still uses the card.
-SATURATED, SLOW, CONNECTION_LIMIT = "saturated", "slow", "connection-limit"
+SATURATED = "saturated"
+SLOW = "slow"
+CONNECTION_LIMIT = "connection-limit"
 # Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32
@@ -36,6 +38,7 @@ class RejectedIdentities:
         self._latest: dict[str, tuple[float, Alarm]] = {}
 
     def record(self, subject: str, text: str, remedy: str, now: float) -> None:
+        """Note a rejection, replacing the subject's earlier one. The latest `MAX_REJECTIONS` are kept."""
         self._latest.pop(subject, None)
         self._latest[subject] = now, Alarm("critical", IDENTITY_CONFLICT, subject, text, remedy)
         if len(self._latest) > MAX_REJECTIONS:

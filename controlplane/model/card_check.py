@@ -50,6 +50,10 @@ def verify_serial(record: CardRecord, results: Mapping[CardPath, IdentifyResult]
     """Compare a card's serial with the Identify results that have arrived so far.
 
     If any path reports another serial, only paths that confirmed the expected one remain usable.
+
+    Args:
+        record: The card as the card CLI listed it.
+        results: By path. A path without a result, or with an error, proves nothing.
     """
     other = {path: result for path, result in results.items() if result.serial not in {"", record.xdp_serial}}
     usable = tuple(path for path in record.paths if path not in other)

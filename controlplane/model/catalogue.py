@@ -123,7 +123,11 @@ class NodeRecord:
 
 
 def check_node_name(name: str) -> str:
-    """Return `name` if it is a valid node name, and raise `CatalogueError` otherwise."""
+    """Return `name` unchanged.
+
+    Raises:
+        CatalogueError: It is not a valid node name.
+    """
     if not _NODE.fullmatch(name):
         raise CatalogueError(
             f"{name[:80]!r} is not a node name: letters, digits, '.', '-' and '_', at most 253"
@@ -132,7 +136,11 @@ def check_node_name(name: str) -> str:
 
 
 def check_model(spec: ModelSpec) -> ModelSpec:
-    """Return `spec` if it is valid, and raise `CatalogueError` otherwise."""
+    """Return `spec` unchanged.
+
+    Raises:
+        CatalogueError: The model or one of its profiles is invalid, or its strings exceed `MAX_MODEL_BYTES`.
+    """
     _check_name(spec.name, "name")
     _check_range(spec.replicas, 0, MAX_REPLICAS, "replicas")
     _check_range(len(spec.profiles), 1, MAX_PROFILES, "the number of profiles")
@@ -153,7 +161,11 @@ def check_model(spec: ModelSpec) -> ModelSpec:
 
 
 def check_profile(profile: Profile) -> None:
-    """Raise CatalogueError if the profile is invalid."""
+    """Validate one profile.
+
+    Raises:
+        CatalogueError: A field is out of range or conflicts with another.
+    """
     context = f"profile {profile.name[:80]!r}"
     _check_name(profile.name, "the name of a profile")
     _check_name(profile.engine, f"{context}: engine")

@@ -65,7 +65,16 @@ class GenerationTable:
 
 
 def next_generation(previous: str, nonce: str) -> str:
-    """Return the generation after a clear. No choice of `nonce` leads to an earlier one."""
+    """Derive the generation after a clear.
+
+    Args:
+        previous: The namespace's generation, which is empty before its first clear.
+        nonce: Identifies the clear, so that all who know it derive the same result. No choice of it leads to
+            an earlier generation.
+
+    Returns:
+        32 hex digits.
+    """
     message = len(previous).to_bytes(4, "little") + previous.encode() + nonce.encode()
     return blake2b(message, digest_size=16).hexdigest()
 

@@ -56,6 +56,11 @@ class SnapshotIndex:
 
         The choice among several matching records depends only on the snapshot, so all gateways agree on it
         whatever they have seen before.
+
+        Args:
+            entry: The card in the registry.
+            in_use: The record that the caller uses now. If the card has no record, this tells whether it is
+                absent, or unknown because its record may be unreadable.
         """
         records = self._by_serial.get(entry.serial, [])
         matching = [record for record in records if record.nqn == entry.nqn]

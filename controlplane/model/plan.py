@@ -67,7 +67,12 @@ class GatewayPlan:
 
 
 def fixed_plan(devices: Iterable[tuple[RegistryEntry, tuple[CardPath, ...]]], num_dbs: int) -> GatewayPlan:
-    """Build a plan from a fixed list of at most 64 cards. Those without a path are absent."""
+    """Build the plan for `storage_devices`. The order of the cards does not affect their slots.
+
+    Args:
+        devices: At most 64 cards with their resolved paths. One without a path is absent.
+        num_dbs: Partitions of a card's key space.
+    """
     known = {entry.serial: (entry, paths) for entry, paths in devices}
     slots = match_slots(sorted(known))
     cards = []

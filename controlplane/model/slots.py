@@ -46,9 +46,17 @@ class SlotPlan:
 
 
 def match_slots(serials: Iterable[str]) -> dict[int, str]:
-    """Match up to 64 distinct serials, in join order, to slots. Ties go to the lower slot, then serial."""
+    """Match cards to slots. Ties go to the lower slot, then serial.
+
+    Args:
+        serials: Up to 64 distinct serials, in join order.
+
+    Returns:
+        Serial by slot, in slot order.
+    """
     ordered = list(serials)
-    first, later = ordered[:DEFAULT_CARD_LIMIT], ordered[DEFAULT_CARD_LIMIT:]
+    first = ordered[:DEFAULT_CARD_LIMIT]
+    later = ordered[DEFAULT_CARD_LIMIT:]
     ranked = sorted(
         (-slot_weight(serial, slot), slot, serial) for serial in first for slot in range(DEFAULT_CARD_LIMIT)
     )

@@ -59,7 +59,11 @@ class GatewayVersions:
 
 
 def host_version_alarms(hosts: Mapping[str, Version]) -> Iterator[Alarm]:
-    """Name the hosts whose protocol differs from that of most hosts, or in a tie from the newest."""
+    """Name the hosts whose protocol differs from that of most hosts, or in a tie from the newest.
+
+    Args:
+        hosts: The version of each host, by name.
+    """
     if not hosts:
         return
     counts = Counter(version.protocol for version in hosts.values())

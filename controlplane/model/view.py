@@ -83,7 +83,20 @@ class _TrackedCard:
 
 
 class GatewayView:
-    """The cluster as one gateway sees it. All times are monotonic seconds."""
+    """The cluster as one gateway sees it. Not thread-safe. All times are monotonic seconds.
+
+    Args:
+        limits: The poll interval, and the polls that a card must be sick or absent to leave service.
+        num_dbs: Partitions of a card's key space, for the plan.
+        pinned_uuid: The only cluster to accept. With None, the first valid snapshot pins its own.
+
+    Attributes:
+        plan: The current plan, or None until one is adopted or read.
+        stale: The reason that the latest read was discarded, or None.
+        slots_moved: The number of times that a card has changed its slot.
+        problems: Messages about the latest snapshot's invalid or conflicting records.
+        surplus: Serials of the cards beyond the limit, which have no slot.
+    """
 
     def __init__(self, limits: PollLimits, num_dbs: int, pinned_uuid: str | None = None) -> None:
         self.plan: GatewayPlan | None = None
@@ -131,14 +144,18 @@ class GatewayView:
         }
 
     def failed(self, reason: str, now: float) -> Decision:
-        """Record a failed read. The plan stays unchanged."""
+        """Record a failed read. The plan stays unchanged.
+
+        Returns:
+            A stale decision. Only the first of consecutive failures has an event to log.
+        """
         if self.stale is not None:
             self.stale = reason
             return Decision(stale=reason)
-        self.stale, self._stale_since = reason, now
-        return Decision(
-            (self._with_fingerprint(Event("Cluster stale", "warning", {"why": reason})),), stale=reason
-        )
+        self.stale = reason
+        self._stale_since = now
+        event = self._with_fingerprint(Event("Cluster stale", "warning", {"why": reason}))
+        return Decision((event,), stale=reason)
 
     def observe(self, snapshot: ClusterSnapshot, now: float, is_poll: bool) -> Decision:
         """Apply a snapshot.
@@ -147,6 +164,10 @@ class GatewayView:
             snapshot: Validated records from `store.snapshot`.
             now: Start time of the read.
             is_poll: False for an early read triggered by a watch event.
+
+        Returns:
+            The events to log, and whether `plan` changed. A snapshot of another cluster, or of an older
+            revision, counts as a failed read.
         """
         refusal = self._identity.admit(snapshot)
         if refusal is not None:
@@ -193,9 +214,8 @@ class GatewayView:
             _planned(slot, by_serial[serial], cards[serial]) for slot, serial in slots.slots.items()
         )
         generations = self._next_generations(snapshot)
-        return GatewayPlan(
-            self._identity.uuid or "", self._num_dbs, planned, generations=generations
-        ), problems
+        plan = GatewayPlan(self._identity.uuid or "", self._num_dbs, planned, generations=generations)
+        return plan, problems
 
     def _next_generations(self, snapshot: ClusterSnapshot) -> GenerationTable:
         table = snapshot.generations
@@ -225,7 +245,8 @@ class GatewayView:
 
     def _problem_events(self, problems: tuple[str, ...]) -> list[Event]:
         """Log each problem once when it appears and once when it clears."""
-        before, self.problems = self.problems, tuple(dict.fromkeys(problems))
+        before = self.problems
+        self.problems = tuple(dict.fromkeys(problems))
         new = [Event("Cluster problem", "error", {"problem": p}) for p in self.problems if p not in before]
         return new + [
             Event("Cluster problem solved", fields={"problem": p}) for p in before if p not in self.problems

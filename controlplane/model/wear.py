@@ -13,7 +13,14 @@ SUSTAINED_SECONDS = 3600.0
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A card's counters. A software card starts them at 0, and only it has the last two."""
+    """A card's counters. A software card starts them at 0.
+
+    Attributes:
+        rated_dwpd: The drive's rated endurance, in drive writes per day.
+        written_bytes: Bytes written to the drive.
+        stored_bytes: Bytes that gateways have stored. Only a software card reports it.
+        uptime_seconds: The age of the counters. Only a software card reports it.
+    """
 
     capacity_bytes: int
     used_bytes: int
@@ -78,11 +85,16 @@ class WearHistory:
         return [sample for sample in self.samples if now - DAY_SECONDS <= sample.time <= now]
 
     def wear(self, now: float) -> Wear:
-        """Return the means over the last day, or over the part of it that was observed."""
+        """Return the means over the last day, or over the part of it that was observed.
+
+        Returns:
+            Only the rating, with `dwpd` None, until two samples of different times exist.
+        """
         samples = self.window(now)
         if not samples or samples[0].time == samples[-1].time:
             return Wear(self.latest.rated_dwpd)
-        first, last = samples[0], samples[-1]
+        first = samples[0]
+        last = samples[-1]
         written = last.written - first.written
         stored = last.stored - first.stored
         return Wear(

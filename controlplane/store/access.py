@@ -27,7 +27,11 @@ _MAX_ATTEMPTS = 4
 
 
 async def enable_access_control(client: EtcdClient, host: str) -> None:
-    """Hide the leases, create the roles, make `host` an administrator and enable authentication."""
+    """Hide the leases, create the roles, make `host` an administrator and enable authentication.
+
+    Raises:
+        StoreError: A step failed or stayed unconfirmed. Calling it again completes the change.
+    """
     await _write_idempotent(client, lambda e: e.lease.LeaseGrant, _GUARD_LEASE, Refusal.LEASE_EXISTS)
     await _write_idempotent(client, lambda e: e.kv.Put, pb.PutRequest(key=GUARD_KEY, lease=_GUARD_LEASE.id))
     await _add_role(client, GATEWAY_ROLE)
@@ -42,7 +46,13 @@ async def enable_access_control(client: EtcdClient, host: str) -> None:
 
 
 async def add_user(client: EtcdClient, name: str, role: str) -> None:
-    """Grant `role` to certificates with the common name `name`."""
+    """Grant `role` to certificates with the common name `name`.
+
+    Args:
+        client: A client with the root role.
+        name: The user, which is created if needed.
+        role: `ROOT_ROLE` or `GATEWAY_ROLE`.
+    """
     request = pb.UserAddRequest(name=name, options=pb.UserAddOptions(no_password=True))
     await _write_idempotent(client, lambda e: e.auth.UserAdd, request, Refusal.NAME_EXISTS)
     await _write_idempotent(

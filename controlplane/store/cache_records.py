@@ -18,14 +18,23 @@ from controlplane.store.client import EtcdClient
 
 
 def random_generation() -> str:
-    """Return a generation that no namespace has had."""
+    """Return a generation that no namespace has had, as 32 hex digits."""
     return secrets.token_hex(16)
 
 
 async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], revision: int) -> int:
-    """Store generations that were derived from those at `revision`, and return the revision of the write.
+    """Store the generations of cleared namespaces in one transaction.
 
-    If one of those has changed since, random generations are stored instead, so a clear never has to retry.
+    If a generation has changed since `revision`, random ones are stored instead, so a clear never has to
+    retry.
+
+    Args:
+        client: The etcd client.
+        records: At most `MAX_NAMES_PER_WRITE` namespaces.
+        revision: The revision of the generations from which theirs were derived.
+
+    Returns:
+        The revision of the write.
     """
     keys = [schema.GENERATIONS_KEY, *(schema.namespace_key(record.name) for record in records)]
     response = await client.txn(
@@ -37,7 +46,7 @@ async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], r
 
 
 async def write_clear(client: EtcdClient, record: NamespaceRecord) -> None:
-    """Store a random generation, whatever the previous one was."""
+    """Store a record whatever the previous one was. Its generation must be a `random_generation`."""
     await client.txn([], [_put(record)])
 
 
@@ -66,9 +75,15 @@ def _put(record: NamespaceRecord) -> pb.RequestOp:
 
 
 async def write_drains(client: EtcdClient, entries: Sequence[RegistryEntry], revision: int) -> bool:
-    """Store entries with new drain marks. Return False if the registry has changed since `revision`.
+    """Store registry entries with new drain marks, unless the registry was written after `revision`.
 
     The condition keeps concurrent calls from draining every card, or from undoing an operator's drain.
+
+    Returns:
+        False if nothing was written, because of that condition or because an entry no longer exists.
+
+    Raises:
+        OutcomeUnknown: The response was lost. Read the registry to learn the result.
     """
     values = {schema.registry_key(entry.serial): codec.REGISTRY.encode(entry) for entry in entries}
     compare = [*map(kv.present, values), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]

@@ -201,7 +201,22 @@ class EtcdClient:
         *,
         seconds: float | None = None,
     ) -> pb.TxnResponse:
-        """Run a transaction, with the retry rules of `read` if it is read-only and of `write` otherwise."""
+        """Run a transaction, with the retry rules of `read` if it is read-only and of `write` otherwise.
+
+        Args:
+            compare: Conditions, from `controlplane.store.kv`.
+            success: The operations if all of them hold.
+            failure: The operations otherwise.
+            seconds: Overrides the default deadline.
+
+        Returns:
+            etcd's response, whose `succeeded` tells which operations ran.
+
+        Raises:
+            StoreUnavailable: Nothing was applied.
+            OutcomeUnknown: A transaction that writes may have been applied.
+            RequestRefused: etcd rejected it.
+        """
         request = pb.TxnRequest(compare=compare, success=success, failure=failure)
         if all(op.WhichOneof("request") == "request_range" for op in (*success, *failure)):
             return await self.read(lambda e: e.kv.Txn, request, seconds)

@@ -192,7 +192,10 @@ async def read_checks(client: EtcdClient, *, seconds: float | None = None) -> tu
 
 
 async def write_checks(client: EtcdClient, host: str, checks: Iterable[CardCheck]) -> tuple[CardCheck, ...]:
-    """Replace a host's serial check results and return those that changed."""
+    """Replace a host's serial check results and return those that changed.
+
+    The keys are written one by one, so a failure can leave some of them changed.
+    """
     desired = {_check_key(host, check.device): check for check in checks}
     prefix = CHECKS_PREFIX + quote(host, safe="").encode("ascii") + b"/"
     for pair in (await client.range(prefix, kv.prefix_end(prefix))).kvs:

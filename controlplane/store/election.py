@@ -77,7 +77,16 @@ class ElectionState:
 
 
 async def campaign(client: EtcdClient, lease: Lease, name: str) -> Leadership | None:
-    """Try to become leader under `name`. Returns None unless this lease now holds the key."""
+    """Try once to become leader, without waiting for the current one to leave.
+
+    Args:
+        client: The etcd client.
+        lease: The leadership ends with it.
+        name: The name that `read_leader` reports.
+
+    Returns:
+        The fence for the leader's writes, also if `lease` held the key already. None if another holds it.
+    """
     value = name.encode()
     try:
         response = await client.txn(

@@ -267,5 +267,9 @@ class EndpointPool:
 
 
 def canonical_endpoint(address: str) -> str:
-    """Normalise an address or client URL to `host:port`."""
+    """Normalise an address or client URL to `host:port`.
+
+    Raises:
+        AddressError: It is malformed or has no port.
+    """
     return str(parse_host_port(address.strip().removeprefix("http://").removeprefix("https://").rstrip("/")))

@@ -124,7 +124,19 @@ class FleetRecords:
 
 
 class FleetStore:
-    """Fleet records for one leadership term. Methods raise LeadershipLost or StoreError."""
+    """Fleet records for one leadership term. Call `load` before anything else.
+
+    A method that writes returns once etcd has the change, and only then updates `records`. One that takes
+    many records writes them in several transactions, so a failure can leave some of them written.
+
+    Args:
+        client: The etcd client.
+        fence: The leadership without which no write commits.
+
+    Raises:
+        LeadershipLost: From a write, if this process is no longer the leader.
+        StoreError: From any `async` method, if etcd is unavailable.
+    """
 
     def __init__(self, client: EtcdClient, fence: Leadership) -> None:
         self._client = client

@@ -46,6 +46,7 @@ _REPORT = codec.Codec(HostReport)
 
 
 async def write_report(client: EtcdClient, report: HostReport) -> None:
+    """Store a host's report, unless it is unchanged."""
     await put_if_changed(
         client, REPORTS_PREFIX + quote(report.host, safe="").encode(), _REPORT.encode(report)
     )

@@ -144,7 +144,11 @@ class Lease:
 
 
 async def revoke_other_leases(client: EtcdClient, keys: Sequence[bytes]) -> None:
-    """Revoke every lease that holds none of `keys`. Raises StoreError."""
+    """Revoke every lease that holds none of `keys`.
+
+    Raises:
+        StoreError: A call failed, or took more than `BULK_CALL_SECONDS`. Some leases may be revoked already.
+    """
     listed = await client.read(lambda e: e.lease.LeaseLeases, pb.LeaseLeasesRequest(), BULK_CALL_SECONDS)
     own = {pair.lease for key in keys if (pair := await client.get(key)) is not None}
     foreign = (pb.LeaseRevokeRequest(id=lease.id) for lease in listed.leases if lease.id not in own)

@@ -82,7 +82,11 @@ async def list_members(client: EtcdClient, *, linearizable: bool = True) -> list
 async def read_members(
     client: EtcdClient, *, linearizable: bool = True, seconds: float | None = None
 ) -> tuple[int, list[Member]]:
-    """Like `list_members`, but first return the ID of the etcd cluster that responded."""
+    """List the members, like `list_members`.
+
+    Returns:
+        The ID of the etcd cluster that responded, and its members.
+    """
     request = pb.MemberListRequest(linearizable=linearizable)
     response = await client.read(lambda e: e.cluster.MemberList, request, seconds)
     return response.header.cluster_id, _members(response.members)
@@ -97,8 +101,8 @@ async def add_learner(
         The new member and the full member list.
 
     Raises:
-        StoreUnavailable: Includes "unhealthy cluster" shortly after a member connects. Retry for at least 10
-            s.
+        StoreUnavailable: Includes "unhealthy cluster" shortly after a member connects. Retry for at least
+            10 s.
         RequestRefused: TOO_MANY_LEARNERS, PEER_URL_EXISTS or NOT_ENOUGH_STARTED.
     """
     request = pb.MemberAddRequest(peer_urls=[peer_url], is_learner=True)
@@ -182,6 +186,7 @@ async def member_status(client: EtcdClient, endpoint: str, *, seconds: float = 0
 
 
 async def list_alarms(client: EtcdClient) -> list[Alarm]:
+    """Return the cluster's raised alarms. Unlike `MemberStatus.alarms`, this costs a Raft entry."""
     request = pb.AlarmRequest(action=pb.AlarmRequest.GET)
     response = await client.read(lambda e: e.maintenance.Alarm, request)
     return [Alarm(alarm.member_id, pb.AlarmType.Name(alarm.alarm)) for alarm in response.alarms]
@@ -205,7 +210,10 @@ async def compact(client: EtcdClient, revision: int, *, seconds: float = MEMBER_
 
 
 async def defragment(client: EtcdClient, endpoint: str) -> None:
-    """Release a member's free database space. The member serves no requests meanwhile."""
+    """Release a member's free database space. The member serves no requests meanwhile.
+
+    It waits for up to `DEFRAGMENT_SECONDS`.
+    """
     await client.call_member(
         endpoint, lambda e: e.maintenance.Defragment, pb.DefragmentRequest(), DEFRAGMENT_SECONDS
     )

@@ -56,9 +56,15 @@ async def read_joins(client: EtcdClient, *, seconds: float | None = None) -> tup
 
 
 async def write_join(client: EtcdClient, record: JoinRecord, fence: Leadership | None = None) -> bool:
-    """Create or update a join request. Returns True if it changed.
+    """Create or update a join request. Resubmitting a refused one moves it to the back of the queue.
 
-    Resubmitting a refused request moves it to the back of the queue.
+    Args:
+        client: The etcd client.
+        record: The request.
+        fence: If given, write only while this leadership lasts.
+
+    Returns:
+        True if the record changed.
     """
     pair = await client.get(_join_key(record.host))
     if pair is not None and not record.refused and _decode_join(pair.key, pair.value).refused:

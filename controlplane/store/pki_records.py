@@ -72,11 +72,13 @@ def hash_of(secret: bytes) -> str:
 
 
 async def read_names(client: EtcdClient, *, seconds: float | None = None) -> tuple[NameRecord, ...]:
+    """Return the record of every name that was ever issued, including the revoked ones."""
     response = await client.range(NAMES_PREFIX, kv.prefix_end(NAMES_PREFIX), seconds=seconds)
     return tuple(_decode_name(pair) for pair in response.kvs)
 
 
 async def read_name(client: EtcdClient, name: str) -> NameRecord | None:
+    """Return a name's record, or None if it was never issued."""
     pair = await client.get(_name_key(name))
     return None if pair is None else _decode_name(pair)
 
@@ -103,7 +105,11 @@ async def claim_name(client: EtcdClient, record: NameRecord) -> NameRecord:
 
 
 async def revoke_name(client: EtcdClient, name: str) -> NameRecord | None:
-    """Revoke a name permanently. Returns None if it was never issued."""
+    """Revoke a name permanently. This changes only the record, and not the name's access to etcd.
+
+    Returns:
+        The revoked record, or None if the name was never issued.
+    """
     existing = await read_name(client, name)
     if existing is None:
         return None

@@ -69,7 +69,7 @@ class _Records:
 
 
 class SnapshotPoller:
-    """Returns what `read_snapshot` would, but reads the records only if they have changed.
+    """Repeats `read_snapshot` cheaply: it reads the records only if they have changed.
 
     Every call to etcd is linearizable, so a member without a quorum cannot confirm a snapshot.
     """

@@ -23,7 +23,19 @@ _MAX_ATTEMPTS = 4
 
 
 async def create_cluster(client: EtcdClient, config: ClusterConfig, generation: str = "") -> ClusterConfig:
-    """Store the cluster's identity and default `generation` unless it has one, and return the identity."""
+    """Store the cluster's configuration, unless it has one.
+
+    Args:
+        client: The etcd client.
+        config: The new cluster's identity.
+        generation: The default generation of its namespaces.
+
+    Returns:
+        The configuration in etcd, which is not `config` if another host was first.
+
+    Raises:
+        OutcomeUnknown: No attempt was confirmed. Calling it again is safe.
+    """
     value = codec.CONFIG.encode(config)
     generations = DefaultGenerations((await client.range(schema.CONFIG_KEY)).header.cluster_id, generation)
     async for _ in Attempts(_MAX_ATTEMPTS):
