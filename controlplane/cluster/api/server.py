@@ -124,8 +124,9 @@ class Listeners:
         self._make_server = make_server
         self._enrollment = enrollment
         self._servers: list[ClusterServer] = []
-        self._serves_api = self._serves_enrollment = False
-        self._generation = 0
+        self._serves_api = False
+        self._serves_enrollment = False
+        self._certificates_seen = 0
         self._log_dedup = ChangeDetector()
 
     async def start(self) -> None:
@@ -155,10 +156,10 @@ class Listeners:
         if not self._credentials.secure:
             return
         self._credentials.renew_when_due()
-        if self._generation != self._credentials.generation or (
-            self._credentials.ready and not self._serves_enrollment
-        ):
-            self._generation = self._credentials.generation
+        has_new_certificate = self._certificates_seen != self._credentials.certificates_written
+        needs_listeners = self._credentials.ready and not self._serves_enrollment
+        if has_new_certificate or needs_listeners:
+            self._certificates_seen = self._credentials.certificates_written
             await self._reload_certificate()
 
     async def stop(self) -> None:

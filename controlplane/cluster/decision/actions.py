@@ -153,7 +153,7 @@ class ArchiveData(MemberAction):
 
 @dataclass(frozen=True, slots=True)
 class DeleteData(MemberAction):
-    """Delete the data, keeping the archived generation."""
+    """Delete the data, keeping the archive of earlier data."""
 
 
 @dataclass(frozen=True, slots=True)

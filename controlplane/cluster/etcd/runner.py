@@ -157,7 +157,7 @@ def prepare_directories(config: EtcdConfig) -> None:
 def archive_data(data_dir: Path) -> None:
     """Rename `member` to `member.previous` so that etcd starts empty. Raises OSError.
 
-    One generation is kept, or none if the new member needs the disk space.
+    One archive is kept, or none if the new member needs the disk space.
     """
     current, previous = data_dir / "member", data_dir / "member.previous"
     if not current.exists():

@@ -55,19 +55,19 @@ class HostCredentials:
     Attributes:
         secure: True under mTLS, False in insecure-loopback mode.
         changed: Set whenever a new certificate is written.
-        generation: Incremented whenever a new certificate is written.
+        certificates_written: The number of new certificates that this process has written.
     """
 
     def __init__(self, settings: ClusterSettings, now: Callable[[], datetime] = pki.utc_now) -> None:
         self.secure = settings.security == MTLS
         self.files = CredentialFiles.in_directory(settings.pki_dir)
         self.changed = asyncio.Event()
-        self.generation = 0
+        self.certificates_written = 0
         self._host = settings.host
         self._address = settings.address
         self._ca_key = settings.pki_dir / CA_KEY_FILE
         self._exporter_dir = settings.exporter_tls_dir
-        self._exported_generation: int | None = None
+        self._last_exported: int | None = None
         self._export_log_dedup = ChangeDetector()
         self._days = settings.certificate_days
         self._now = now
@@ -209,14 +209,14 @@ class HostCredentials:
         return moved or now < certificate.not_valid_before_utc or current.renewal_due(now)
 
     def _notify(self) -> None:
-        self.generation += 1
+        self.certificates_written += 1
         self.changed.set()
         self._update_exporters()
 
     def _update_exporters(self) -> None:
         """Make the exporters' certificate follow the host's. The next cycle retries after a failure."""
         present = CredentialFiles.in_directory(self._exporter_dir).exist()
-        if present and self._exported_generation == self.generation:
+        if present and self._last_exported == self.certificates_written:
             return
         try:
             write_exporter_credentials(self.load_authority(), self.files, self._exporter_dir)
@@ -224,7 +224,7 @@ class HostCredentials:
             if self._export_log_dedup.changed(str(error)):
                 log.warning("cannot write the certificate in AWC_EXPORTER_TLS_DIR", reason=str(error))
             return
-        self._exported_generation = self.generation
+        self._last_exported = self.certificates_written
         self._export_log_dedup.reset()
 
 

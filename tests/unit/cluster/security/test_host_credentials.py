@@ -53,7 +53,7 @@ async def test_missing_certificate_error_names_the_fix(
 async def test_first_host_creates_the_ca(host_credentials: HostCredentials) -> None:
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     assert host_credentials.ready
-    assert host_credentials.generation == 1
+    assert host_credentials.certificates_written == 1
     assert host_credentials.load().identity == Identity(Role.HOST, "storage-1")
     assert host_credentials.load_authority().certificate_pem == host_credentials.load().ca_pem
     private = [host_credentials.files.key, host_credentials.files.key.with_name(CA_KEY_FILE)]
@@ -74,7 +74,7 @@ async def test_certificate_is_renewed_in_its_last_third(
     renewed = host_credentials.load()
     assert renewed.certificate.not_valid_after_utc > first.certificate.not_valid_after_utc
     assert (renewed.identity, renewed.key_pem) == (first.identity, first.key_pem)
-    assert host_credentials.generation == 2
+    assert host_credentials.certificates_written == 2
 
 
 async def test_certificate_is_renewed_after_an_address_change(
@@ -87,9 +87,9 @@ async def test_certificate_is_renewed_after_an_address_change(
     moved.renew_when_due()
     assert pki.addresses_of(moved.load().certificate) == {"2001:db8::9"}
     assert moved.load().identity == host_credentials.load().identity
-    assert moved.generation == 1
+    assert moved.certificates_written == 1
     moved.renew_when_due()
-    assert moved.generation == 1, "no second renewal"
+    assert moved.certificates_written == 1, "no second renewal"
 
 
 async def test_certificate_is_kept_if_the_ca_key_is_missing(
@@ -127,9 +127,9 @@ async def test_not_yet_valid_certificate_is_renewed(host_credentials: HostCreden
         host_credentials.load()
     host_credentials.renew_when_due()
     assert host_credentials.load().certificate.not_valid_before_utc < clock.now
-    generation = host_credentials.generation
+    written = host_credentials.certificates_written
     host_credentials.renew_when_due()
-    assert host_credentials.generation == generation
+    assert host_credentials.certificates_written == written
 
 
 async def test_renewal_failure_is_logged_once(
