@@ -139,7 +139,11 @@ class LocalCluster:
     ) -> LocalCard:
         """Start a card on the next host, round-robin. Call `wait_active` to wait until it is in use.
 
-        `persistent` backs this card with a file even if the others have none. `options` go to `LocalCard`.
+        Args:
+            capacity: Bytes. Defaults to the cluster's `capacity`.
+            serial: Defaults to `L<host>P<position>`, both counted from 0.
+            persistent: Back this card with a file, even if the others have none.
+            options: Passed on to `LocalCard`.
         """
         position, host_index = divmod(self._cards_added, max(self._host_count, 1))
         self._cards_added += 1
@@ -213,7 +217,12 @@ class LocalCluster:
     def wait_until(
         self, condition: Callable[[], object], description: str, timeout: float = DEFAULT_TIMEOUT
     ) -> float:
-        """Poll `condition`, failing early if a process of the cluster crashes. Returns elapsed seconds."""
+        """Poll `condition` for up to `timeout` seconds, and return the seconds that it took.
+
+        Raises:
+            WaitTimeoutError: The deadline passed. The message quotes `description`.
+            LocalClusterError: A process of the cluster has crashed.
+        """
         started = time.monotonic()
         wait_until(condition, description, timeout, self.processes)
         return time.monotonic() - started
@@ -285,7 +294,12 @@ class LocalCluster:
 
 
 def prepare_directory(directory: Path) -> None:
-    """Create a cluster directory. Raises LocalClusterError if its path is unusable."""
+    """Create a cluster's directory, unless it exists.
+
+    Raises:
+        LocalClusterError: It cannot be created, or its path is too long for Unix sockets or has a character
+            that etcd cannot handle.
+    """
     if len(os.fsencode(directory)) > _MAX_DIRECTORY_BYTES:
         raise LocalClusterError(
             f"{directory} is too long for Unix sockets; use a path of at most {_MAX_DIRECTORY_BYTES} bytes"

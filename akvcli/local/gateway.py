@@ -22,7 +22,10 @@ _DEFAULT_PORT = 5557
 
 
 class GatewayMonitor:
-    """Reads the dataplane status and the status file of the gateway that runs in `directory`."""
+    """Reads the dataplane status and the status file of the gateway that runs in `directory`.
+
+    Each query of the dataplane blocks for up to 10 s.
+    """
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -75,6 +78,7 @@ class GatewayMonitor:
         return {card.serial for card in self.status().cards if card.active}
 
     def puts_by_card(self) -> dict[str, int]:
+        """Return each card's `puts_total` by serial, or nothing if the dataplane is unreachable."""
         return {card.serial: card.metrics["puts_total"] for card in self.status().cards}
 
     def metrics(self) -> dict[tuple[str, str], float]:

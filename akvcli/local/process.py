@@ -38,6 +38,11 @@ class Process:
 
     The kernel kills the child when the thread that started it exits, so a crashed parent leaves nothing
     behind. Call `start` from a long-lived thread. As a context manager, it starts and stops the child.
+
+    Args:
+        name: Name in error messages.
+        command: Program and arguments, each converted with `str`.
+        log_file: Receives both stdout and stderr.
     """
 
     # Seconds between SIGTERM and SIGKILL.
@@ -76,12 +81,16 @@ class Process:
         return self._child is not None and self.returncode is None
 
     def start(self) -> None:
-        """Start the process unless it is running. Its output is appended to the log file."""
+        """Start the process unless it is running, without waiting for it. Output is appended to the log."""
         if not self.running:
             self._child, self._killed = self._spawn(), False
 
     def stop(self) -> int | None:
-        """Send SIGTERM, and SIGKILL after `stop_timeout`. Returns the exit code."""
+        """Send SIGTERM, and SIGKILL after `stop_timeout`, and block until the process has exited.
+
+        Returns:
+            The exit code, which is negative after a signal, or None if it was never started.
+        """
         if self._child is not None and self.running:
             self.resume()
             self._child.terminate()
@@ -110,7 +119,12 @@ class Process:
             os.killpg(self.pid, number)
 
     def check(self) -> None:
-        """Raise LocalClusterError if the process exited without `stop` or `kill` being called."""
+        """Detect a crash.
+
+        Raises:
+            LocalClusterError: The process exited without `stop` or `kill`. The message has the end of its
+                log.
+        """
         if self.returncode is not None and not self._killed:
             tail = "\n    ".join(self.read_log().splitlines()[-_TAIL_LINES:])
             raise LocalClusterError(
@@ -196,7 +210,7 @@ def python_module(module: str, *arguments: object) -> list[str]:
 
 
 def free_port(address: str, preferred: int = 0) -> int:
-    """Return `preferred` if it is free on `address`, otherwise any free TCP port."""
+    """Return `preferred` if it is free on `address`, otherwise any free TCP port. It is not reserved."""
     try:
         listener = socket.create_server((address, preferred))
     except OSError:

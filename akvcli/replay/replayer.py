@@ -27,7 +27,11 @@ def block_value(key: bytes, size: int) -> bytes:
 
 
 def unlimited_cache_hits(prompts: Iterable[Sequence[Hashable]]) -> list[int]:
-    """Return the number of leading blocks of each prompt that a single unlimited cache would hit."""
+    """Return the number of leading blocks of each prompt that a single unlimited cache would hit.
+
+    Args:
+        prompts: The block keys of each prompt, in arrival order.
+    """
     stored: set[Hashable] = set()
     hits = []
     for keys in prompts:
@@ -83,7 +87,12 @@ class ReplayStats:
 
 
 class Replayer:
-    """Serves one prompt at a time through a client, and accumulates the results in `totals`."""
+    """Serves one prompt at a time, and accumulates the results in `totals`. Not thread-safe.
+
+    Args:
+        client: The connection, which the caller closes.
+        block_bytes: The size of every value, from `MIN_BLOCK_BYTES` to `MAX_BLOCK_BYTES`.
+    """
 
     def __init__(self, client: Client, block_bytes: int) -> None:
         self.client = client
@@ -91,7 +100,15 @@ class Replayer:
         self.totals = ReplayStats()
 
     def serve(self, keys: Prompt, *, store: bool = True) -> ReplayStats:
-        """Look up the longest prefix, load it, and (with `store`) put the blocks that follow it."""
+        """Look up a prompt's longest prefix, load and verify it, and store the rest. Each step blocks.
+
+        Args:
+            keys: The prompt's block keys in order.
+            store: False skips the last step.
+
+        Returns:
+            The counts of this request, which are also added to `totals`.
+        """
         errors_before = self._client_errors()
         stats = ReplayStats(requests=1, blocks=len(keys), matched_blocks=self.client.match_prefix(keys))
         loaded = self._load(keys[: stats.matched_blocks], stats)

@@ -159,6 +159,11 @@ def load_workload(trace: Path | None, requests: int, concurrency: int = DEFAULT_
 
 
 def load_prompts(trace: Path | None, requests: int) -> list[list[bytes]]:
-    """Return the keys of the prompts of `load_workload`."""
+    """Return the 32-byte block keys of each prompt of `load_workload`, in arrival order.
+
+    Raises:
+        TraceError: The file is malformed or empty.
+        OSError: The file cannot be read.
+    """
     shared_key = cache(block_key)
     return [list(map(shared_key, request.block_ids)) for request in load_workload(trace, requests).requests]

@@ -26,6 +26,7 @@ SUMMARY_CHANCE = 0.01
 
 
 def generate_agents(seed: int = 1) -> Iterator[Conversation]:
+    """Yield `CONVERSATIONS` conversations, which depend only on `seed`."""
     rng = random.Random(seed)
     for _ in range(CONVERSATIONS):
         yield Conversation(requests=tuple(_turns(rng)))

@@ -83,7 +83,12 @@ class Traffic:
 
     @contextmanager
     def observe(self) -> Iterator[Observation]:
-        """Record the requests served inside the block and during one full pass after it."""
+        """Record the requests served inside the block and during one full pass after it.
+
+        Yields:
+            The observation, which is complete once the block has exited. Entering and exiting wait for
+            requests.
+        """
         self.wait_requests(1)  # Exclude the request that is already in flight.
         observation = Observation()
         with self._lock:
@@ -96,7 +101,11 @@ class Traffic:
                 self._observations.remove(observation)
 
     def wait_pass(self) -> None:
-        """Wait until every dialog has been requested once from now on."""
+        """Wait until every dialog has been requested once from now on.
+
+        Raises:
+            WaitTimeoutError: The requests have stalled.
+        """
         self.wait_requests(len(self.dialogs) + 1)
 
     def wait_requests(self, count: int) -> None:

@@ -59,7 +59,7 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
 
 
 def check_socket(path: Path) -> Finding:
-    """Tell who can connect to the gateway's socket."""
+    """Report who can connect to the gateway's socket. It fails only if `path` cannot be found."""
     try:
         gid = path.stat().st_gid
     except OSError as error:

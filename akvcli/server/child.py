@@ -33,7 +33,11 @@ Output = Callable[[str], None]
 
 
 class Child(ABC):
-    """Subclasses say how to run the process once. `output` receives the lines that it prints.
+    """A supervised process. Subclasses implement one run of it, and its liveness probe.
+
+    Args:
+        name: Name in logs and alarms.
+        output: Called on the event loop with each line that the process prints, prefixed with `name`.
 
     Attributes:
         running: True while the process exists.

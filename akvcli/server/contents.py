@@ -1,4 +1,4 @@
-"""Tells a card from a blank drive and from somebody else's data. Nothing here writes to a drive."""
+"""Classifies a drive as a card, as blank, or as holding other data. Nothing here writes to a drive."""
 
 from __future__ import annotations
 

@@ -55,7 +55,17 @@ class ServerOptions:
 
 
 class Server:
-    """Writes the configuration and starts nothing. The caller must hold the state directory's lock."""
+    """The cards and the gateway of one server. Constructing it writes the configuration and starts nothing.
+
+    Args:
+        drives: One card is made of each.
+        options: The caller must hold the lock of their state directory.
+        output: Called with each line that a child process prints.
+
+    Raises:
+        ConfigError: The gateway's settings are invalid, for example because of an `AKV_CONFIG_*` variable.
+        OSError: A file cannot be written.
+    """
 
     def __init__(self, drives: Sequence[Drive], options: ServerOptions, output: Output) -> None:
         self.options = options

@@ -66,7 +66,13 @@ def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
 
 
 def given_footprint(bytes_per_token: int, block_tokens: int, files: ModelFiles | None) -> Footprint:
-    """Size any model as one with full attention. Its files only tell whether the connector accepts it."""
+    """Size any model as one with full attention.
+
+    Args:
+        bytes_per_token: The KV of one token, over all layers and GPUs.
+        block_tokens: Tokens per block.
+        files: The model's files, if known. They only add warnings if the connector would refuse the model.
+    """
     assumption = (
         f"Each token takes {bytes_per_token:,} bytes over all layers and GPUs (--bytes-per-token), whatever "
         f"the dtype and the parallel size. A prompt can resume after any block of {block_tokens} tokens; "

@@ -1,4 +1,4 @@
-"""Tells wrong KV from an engine's own variation. All distances are differences of log probabilities."""
+"""Distinguishes wrong KV from an engine's own variation. Distances are differences of log probabilities."""
 
 from __future__ import annotations
 

@@ -63,7 +63,12 @@ class Verdict:
 
 
 def judge(evidence: Evidence) -> dict[str, Verdict]:
-    """Return the verdict of each check, by its name."""
+    """Return the verdict of each check, by its name.
+
+    Returns:
+        "connection", "fingerprints", "source", "outputs", "sharing", "speed" and "stress", in that order.
+        After a failed request or an interruption, none of the last five is PASSED.
+    """
     measured = {
         "source": _check_source(evidence.cases),
         "outputs": _check_outputs(evidence.cases, Comparison(evidence.cases)),

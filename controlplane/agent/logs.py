@@ -28,9 +28,17 @@ _CHECKED_BYTES = 64
 
 
 class RotatingLog:
-    """Appends to `path`, rotating at `limit` bytes and keeping `files` files in total.
+    """An append-only log file with rotation. Not thread-safe.
 
-    Write errors never raise, so a full disk cannot stop an engine. `lost` counts the dropped bytes.
+    Write errors never raise, so a full disk cannot stop an engine.
+
+    Args:
+        path: The current file. Older ones get the suffixes `.1`, `.2` and so on.
+        limit: The bytes beyond which a file is rotated. One write is never split.
+        files: The number of files to keep, including the current one.
+
+    Attributes:
+        lost: The bytes that could not be written.
     """
 
     def __init__(self, path: Path, limit: int, files: int) -> None:

@@ -96,7 +96,12 @@ class Fleet:
         return FLEET_SERVICE
 
     async def run(self, election: Callable[[], ElectionState], record_event: RecordEvent) -> None:
-        """Follow the election until cancelled."""
+        """Serve as the fleet's leader whenever this host leads the cluster, until cancelled.
+
+        Args:
+            election: Returns the current state of the election. It is called every `poll_seconds`.
+            record_event: Adds an entry to the cluster's event log.
+        """
         try:
             while True:
                 self._election = election()

@@ -115,7 +115,10 @@ class ServedPlan:
 
 
 class DataplaneClient:
-    """Client of DataplaneService. Every RPC has a deadline and raises `DataplaneError` on failure."""
+    """Client of DataplaneService on the Unix socket at `socket_path`. Create it inside the event loop.
+
+    It connects on first use, and reconnects by itself. Unless stated otherwise, an RPC has `CALL_SECONDS`.
+    """
 
     def __init__(self, socket_path: str) -> None:
         self._channel = grpc.aio.insecure_channel(unix_target(socket_path), options=_OPTIONS)
@@ -127,7 +130,11 @@ class DataplaneClient:
         await self._channel.close()
 
     async def get_plan(self, seconds: float = CALL_SECONDS) -> ServedPlan:
-        """Return the current plan, waiting up to `seconds` for the dataplane to come up."""
+        """Return the current plan, waiting up to `seconds` for the dataplane to come up.
+
+        Raises:
+            DataplaneError: It did not answer in time, or this version cannot represent its plan.
+        """
         try:
             response = await self._stub.GetPlan(
                 dataplane_pb2.GetPlanRequest(), timeout=seconds, wait_for_ready=True
@@ -142,7 +149,17 @@ class DataplaneClient:
             raise DataplaneError(str(error), refused=True) from error
 
     async def apply_plan(self, plan: GatewayPlan, sequence: int, allow_cluster_change: bool) -> None:
-        """Send a plan and return once it is in effect."""
+        """Send a plan and return once every worker uses it.
+
+        Args:
+            plan: The plan.
+            sequence: Orders the plans of one cluster. An older one than the dataplane's is refused.
+            allow_cluster_change: Let it replace the plan of another cluster.
+
+        Raises:
+            DataplaneError: Unless it is `refused`, the plan may be in effect anyway. Sending it again is
+                safe.
+        """
         request = dataplane_pb2.ApplyPlanRequest(
             plan=plan_to_message(plan, sequence), allow_cluster_change=allow_cluster_change
         )
@@ -152,14 +169,24 @@ class DataplaneClient:
             raise _failure("ApplyPlan", error) from error
 
     async def get_status(self) -> dataplane_pb2.GetStatusResponse:
-        """Return card states and data path counters."""
+        """Return card states and data path counters.
+
+        Raises:
+            DataplaneError: The dataplane is not running or did not answer in time.
+        """
         try:
             return await self._stub.GetStatus(dataplane_pb2.GetStatusRequest(), timeout=CALL_SECONDS)
         except grpc.aio.AioRpcError as error:
             raise _failure("GetStatus", error) from error
 
     async def sync_clears(self, request: dataplane_pb2.SyncClearsRequest) -> dict[str, str]:
-        """Return the nonces of the clears that the cluster has not recorded, by namespace."""
+        """Return the nonces of the clears that the cluster has not recorded, by namespace.
+
+        It waits for up to `request.wait_seconds` for a new one.
+
+        Raises:
+            DataplaneError: The dataplane is not running or did not answer in time.
+        """
         try:
             response = await self._stub.SyncClears(request, timeout=request.wait_seconds + CALL_SECONDS)
         except grpc.aio.AioRpcError as error:

@@ -74,6 +74,12 @@ class GatewayReporter:
         self._changed = asyncio.Event()
 
     def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | None) -> None:
+        """Build the next report from a status that the dataplane has just returned.
+
+        Args:
+            status: It is ignored while a compatible dataplane has no settled plan, unless `plan` is None.
+            plan: The plan that should be in effect. Only faults of its routable cards are reported.
+        """
         # A compatible dataplane is only between two plans, whereas another may never accept one.
         compatible = status.cluster_protocol in {0, CLUSTER_PROTOCOL}
         if plan is not None and not status.plan_sequence and compatible:
@@ -85,7 +91,7 @@ class GatewayReporter:
             self._changed.set()
 
     async def run(self, hosts: MemberSource) -> None:
-        """Send reports until cancelled."""
+        """Send reports through `hosts` until cancelled. Failures are logged and retried with a backoff."""
         backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
         failing = False
         while True:
@@ -105,7 +111,10 @@ class GatewayReporter:
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     def next_report(self) -> cache_pb2.ReportGatewayRequest:
-        """Return the report for the latest `update`. Its traffic sample repeats until `acknowledge`."""
+        """Return the report for the latest `update`, of which one must have been accepted.
+
+        Its traffic sample repeats until `acknowledge`.
+        """
         reading, now = self._reading, time.monotonic()
         assert reading is not None, "the first report waits for the first status"
         report = cache_pb2.ReportGatewayRequest(
@@ -118,6 +127,7 @@ class GatewayReporter:
         return report
 
     def acknowledge(self) -> None:
+        """Note that the last `next_report` was delivered, so that the next one has a new traffic sample."""
         self._sampler.acknowledge()
 
     async def _send(self, channel: grpc.aio.Channel) -> None:

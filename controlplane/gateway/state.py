@@ -23,7 +23,11 @@ class StateError(Exception):
 
 
 class StateDir:
-    """Context manager that holds the lock on the state directory. Failures raise `StateError`."""
+    """The lock on the state directory, which is taken on construction and released when the context exits.
+
+    Raises:
+        StateError: The directory cannot be created or opened, or another process holds the lock.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -97,7 +97,7 @@ class _CertificateReports:
 
 
 class ReportTable:
-    """The reports of one term, which started at `started_at`."""
+    """The reports of one term, which started at `started_at`. Not thread-safe."""
 
     def __init__(self, started_at: float) -> None:
         self._certificates: defaultdict[str, _CertificateReports] = defaultdict(_CertificateReports)
@@ -120,7 +120,12 @@ class ReportTable:
             self._history.add(certificate, sample, now)
 
     def traffic(self, now: float, revoked: Container[str] = ()) -> pb.GetTrafficResponse:
-        """Return the recent traffic, gateways and engines, and drop the reports of `revoked` names."""
+        """Return the recent traffic, and the gateways and engines whose reports have not expired.
+
+        Args:
+            now: The current time.
+            revoked: Certificate names whose reports are deleted first.
+        """
         self._expire(now, revoked)
         response = self._history.summary(now)
         response.over_quota.extend(self._over_quota(now))
@@ -155,7 +160,16 @@ class ReportTable:
     def summary(
         self, now: float, revoked: Container[str] = (), *, cards_only: bool = False
     ) -> pb.ReportSummary:
-        """Sum up the reports that have not expired, and drop those of `revoked` names."""
+        """Sum up the reports that have not expired.
+
+        Args:
+            now: The current time.
+            revoked: Certificate names whose reports are deleted first.
+            cards_only: Leave out the namespaces, which are most of the work.
+
+        Returns:
+            The sums. They are not `complete` until every gateway has had time to report in this term.
+        """
         self._expire(now, revoked)
         reports: list[GatewayReport] = []
         users: Counter[tuple[str, str]] = Counter()

@@ -57,9 +57,19 @@ class CardUsageReader:
 async def read_usage(
     identifier: CardIdentifier, wear: WearMonitor, serial: str, nqn: str, paths: Sequence[CardPath]
 ) -> pb.CardUsage:
-    """Read a card, and record its writes in `wear`. A failure is reported in the `error` field.
+    """Read a card's fill, eviction age and wear with NVMe Identify.
 
     Reads of one card must not overlap, because counters that arrive out of order look like a restart.
+
+    Args:
+        identifier: Sends the commands, each with its own timeout.
+        wear: Receives the reading of the card's writes.
+        serial: An answer with another serial is an error.
+        nqn: The card's subsystem.
+        paths: All are tried at once, and the first in this order that answers counts.
+
+    Returns:
+        The usage. A failure is not raised, but reported in its `error` field.
     """
     errors = {}
 

@@ -64,14 +64,18 @@ class WearMonitor:
         return pb.CardWear(**asdict(wear))
 
     def alarms(self, serials: Iterable[str], now: float) -> Iterator[Alarm]:
-        """Yield an alarm for each of these cards whose writes stay above its rating."""
+        """Yield an alarm for each of these cards whose writes exceed its rating at the Unix time `now`."""
         for serial in self._histories.keys() & serials:
             wear = self._histories[serial].wear(now)
             if wear.above_rating:
                 yield _alarm(serial, wear)
 
     async def run(self, read_cards: Callable[[], Awaitable[object]]) -> None:
-        """Until cancelled, call `read_cards`, which must lead to `record`, and save the histories."""
+        """Sample the cards and save the histories every `SAMPLE_SECONDS`, until cancelled.
+
+        Args:
+            read_cards: Reads every card and passes it to `record`. A RequestError skips the sample.
+        """
         try:
             while True:
                 await asyncio.sleep(SAMPLE_SECONDS)

@@ -181,6 +181,7 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
 
 
 def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
+    """Yield the warnings about gateways and clients of an incompatible version."""
     for alarm in summary.version_alarms:
         yield Alarm("warning", alarm.name, alarm.subject, alarm.text, alarm.remedy)
 

@@ -1,4 +1,4 @@
-"""Tells each probe of `akv verify` where its tokens came from. See `akv_client.offload.probe`."""
+"""Reports the sources of a probe's tokens to `akv verify`. See `akv_client.offload.probe`."""
 
 from __future__ import annotations
 
