@@ -155,7 +155,8 @@ class GenerationStore:
         self._unreported.set()
 
     async def _update_table(self) -> None:
-        state, included = self._state, {}
+        state = self._state
+        included = {}
         for name in [name for name, clear in self._recorded.items() if clear.revision <= state.revision]:
             clear = self._recorded.pop(name)
             if state.shared_generation(name) == clear.replaces:  # A restore has lost the clear.

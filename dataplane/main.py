@@ -33,7 +33,8 @@ exit codes:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the program; exits with the codes of `--help`."""
-    checks, backends = (*DATAPLANE_CHECKS, check_resources), f" (backends: {', '.join(BACKENDS)})"
+    checks = (*DATAPLANE_CHECKS, check_resources)
+    backends = f" (backends: {', '.join(BACKENDS)})"
     source = start_program(PROGRAM, _DESCRIPTION, _EXIT_CODES, checks, arguments, backends)
     try:
         _run(source)

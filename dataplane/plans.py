@@ -102,7 +102,8 @@ def check_order(plan: plan_pb2.Plan, served: plan_pb2.Plan | None, *, allow_clus
 
 def change_between(served: plan_pb2.Plan | None, plan: plan_pb2.Plan) -> Change:
     """Compare the cards of two plans."""
-    before, after = _routable_by_serial(served), _routable_by_serial(plan)
+    before = _routable_by_serial(served)
+    after = _routable_by_serial(plan)
     return Change(
         added=sorted(after.keys() - before.keys()),
         removed=sorted(before.keys() - after.keys()),

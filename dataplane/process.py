@@ -99,7 +99,8 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
         HostSetupError: The control socket cannot be bound.
         ProbeAddressError: The `dataplane_probes` address cannot be bound.
     """
-    config, loop = source.config, asyncio.get_running_loop()
+    config = source.config
+    loop = asyncio.get_running_loop()
     stop = handle_signals(source)
     generations = GenerationStore(dataplane.namespaces, Path(config.state_dir))
     limit = raise_descriptor_limit()

@@ -33,7 +33,8 @@ _CAP_IPC_LOCK = 14
 _LOCKED_BASE_BYTES = 64 * _MIB
 _LOCKED_BYTES_PER_QUEUE = 2 * _MIB
 # A memory limit must leave this much besides the arenas: for the process itself, and for inline values.
-_PROCESS_BYTES, _MIN_INLINE_BYTES = 128 * _MIB, 128 * _MIB
+_PROCESS_BYTES = 128 * _MIB
+_MIN_INLINE_BYTES = 128 * _MIB
 _INLINE_BYTES = 1024 * _MIB
 _SMALLEST_BUDGET = 16 * _MIB
 # Parts of _PROCESS_BYTES. Sockets and page tables also share what the other budgets leave of a limit.
@@ -104,7 +105,8 @@ def _memory_limit(config: GatewayConfig, root: Path) -> int | None:
 
 def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
     """Fit the budgets into the memory limit, and warn if that lowers `shared_memory_size`."""
-    shared, inline = config.shared_memory_size, max(_INLINE_BYTES, 4 * config.max_value_size)
+    shared = config.shared_memory_size
+    inline = max(_INLINE_BYTES, 4 * config.max_value_size)
     limit = _memory_limit(config, root)
     if limit is None:
         return MemoryBudgets(shared, inline)

@@ -162,7 +162,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             task.exception()
 
     async def _apply(self, plan: plan_pb2.Plan, *, allow_cluster_change: bool) -> bool:
-        before, settled = self._plan, self._settled
+        before = self._plan
+        settled = self._settled
         try:
             check_plan(plan)
             if not check_order(plan, before, allow_cluster_change=allow_cluster_change) and settled:
@@ -172,7 +173,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             if before is None:
                 name = BACKEND_NAMES[self._backend]
                 log.info(f"Initializing {name} with {len(plan.slots)} storage devices")
-            self._plan, self._settled = plan, False
+            self._plan = plan
+            self._settled = False
             # First, so that a starting gateway never reads a card with an old generation.
             if plan.HasField("generations"):
                 await self._generations.apply(plan.cluster_uuid, plan.generations)
@@ -185,7 +187,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 slots=slots,
             )
         except ValueError as error:
-            self._plan, self._settled = before, settled
+            self._plan = before
+            self._settled = settled
             log.warning("Plan refused", error=str(error), sequence=plan.sequence)
             raise
         except Exception as error:

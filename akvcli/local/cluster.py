@@ -244,7 +244,8 @@ class LocalCluster:
 
     def _start_hosts(self) -> None:
         for number in range(1, self._host_count + 1):
-            directory, ports = self.directory / f"storage-{number}", self._network.ports
+            directory = self.directory / f"storage-{number}"
+            ports = self._network.ports
             host = LocalHost(directory, self._address(number), ports, self._card_dir(number), self.log_dir)
             self.hosts.append(host)
             host.start()

@@ -83,7 +83,8 @@ class Process:
     def start(self) -> None:
         """Start the process unless it is running, without waiting for it. Output is appended to the log."""
         if not self.running:
-            self._child, self._killed = self._spawn(), False
+            self._child = self._spawn()
+            self._killed = False
 
     def stop(self) -> int | None:
         """Send SIGTERM, and SIGKILL after `stop_timeout`, and block until the process has exited.

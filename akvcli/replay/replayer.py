@@ -117,7 +117,8 @@ class Replayer:
             started = time.perf_counter()
             statuses = self.client.put(keys[loaded:], values, prefix=keys[:loaded])
             stats.put_seconds = time.perf_counter() - started
-            stats.put_blocks, stats.stored_blocks = len(statuses), statuses.count(Status.OK)
+            stats.put_blocks = len(statuses)
+            stats.stored_blocks = statuses.count(Status.OK)
         stats.client_errors = self._client_errors() - errors_before
         self.totals.add(stats)
         return stats

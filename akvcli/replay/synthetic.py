@@ -106,7 +106,8 @@ class TraceGenerator:
     def _extend(self, head: list[int], length: int) -> list[int]:
         """Append new block ids to `head` until it covers `length` tokens."""
         new = -(-length // BLOCK_TOKENS) - len(head)
-        first, self._next_block = self._next_block, self._next_block + new
+        first = self._next_block
+        self._next_block += new
         return [*head, *range(first, first + new)]
 
     def _turn(self, now: int, conversation: _Conversation) -> TraceRow:
@@ -139,7 +140,9 @@ class TraceGenerator:
         return min(max(round(self._random.lognormvariate(math.log(median), sigma)), low), high)
 
     def _poisson(self, mean: float) -> int:
-        limit, product, count = math.exp(-mean), self._random.random(), 0
+        limit = math.exp(-mean)
+        product = self._random.random()
+        count = 0
         while product > limit:
             product *= self._random.random()
             count += 1

@@ -37,11 +37,15 @@ def _turns(rng: random.Random) -> Iterator[Turn]:
         return math.ceil(rng.lognormvariate(math.log(median), sigma))
 
     system_blocks = SYSTEM_PROMPT // CONVERSATION_BLOCK_TOKENS
-    now, history, first_id, next_id = 0, 0, system_blocks, system_blocks
+    now = 0
+    history = 0
+    first_id = system_blocks
+    next_id = system_blocks
     for _ in range(draw(*TURNS)):
         history += draw(*GROWTH)
         if not now or SYSTEM_PROMPT + history > MAX_INPUT or rng.random() < SUMMARY_CHANCE:
-            history, first_id = min(draw(*FIRST_INPUT), MAX_INPUT - SYSTEM_PROMPT), next_id
+            history = min(draw(*FIRST_INPUT), MAX_INPUT - SYSTEM_PROMPT)
+            first_id = next_id
         next_id = first_id + history // CONVERSATION_BLOCK_TOKENS
         ranges = ((0, system_blocks), (first_id, next_id))
         yield Turn(t=now, input_length=SYSTEM_PROMPT + history, hash_ranges=ranges)

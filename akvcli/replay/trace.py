@@ -85,7 +85,8 @@ class Conversation(BaseModel, strict=True, frozen=True):
 
 def _check_blocks(field: str, count: int, tokens: int, block_tokens: int) -> None:
     """Require an id for each block. That of a partial last block is optional."""
-    fewest, most = tokens // block_tokens, -(-tokens // block_tokens)
+    fewest = tokens // block_tokens
+    most = -(-tokens // block_tokens)
     if count > most:
         raise ValueError(f"{field} has {count} blocks but input_length fills only {most}")
     if count < fewest:

@@ -123,7 +123,8 @@ class Traffic:
         """Find the card of a new prompt among those that were just written."""
         # Another card may have received a copy of a popular prefix. The last block goes only to its own.
         while len(written) > 1:
-            before, client = gateway.puts_by_card(), self.replayer.client
+            before = gateway.puts_by_card()
+            client = self.replayer.client
             client.delete(keys[-1:])
             client.put(keys[-1:], [block_value(keys[-1], self.replayer.block_bytes)], prefix=keys[:-1])
             written = self._written_cards(before, gateway)

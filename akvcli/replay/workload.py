@@ -68,7 +68,8 @@ class Workload:
         ends: list[float] = []
         count = 0
         for count, conversation in enumerate(conversations, start=1):
-            began, base = heapq.heappop(ends) if len(ends) == concurrency else 0.0, count * LOCAL_IDS
+            began = heapq.heappop(ends) if len(ends) == concurrency else 0.0
+            base = count * LOCAL_IDS
             for turn in conversation.requests:
                 ranges = tuple(range(base + start, base + stop) for start, stop in turn.hash_ranges)
                 requests.append(Request(turn.input_length, ranges, began + turn.t))

@@ -107,7 +107,9 @@ class _Cache:
     """One capacity. A request's checkpoints are evicted together, and before its full-attention blocks."""
 
     def __init__(self, layout: Layout, capacity: int, chains: LruStack) -> None:
-        self._layout, self._capacity, self._chains = layout, capacity, chains
+        self._layout = layout
+        self._capacity = capacity
+        self._chains = chains
         self._trailing = LruStack()
         # The addresses at which a checkpoint may end. They shorten the search.
         self._checkpoint_ends: set[int] = set()

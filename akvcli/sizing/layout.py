@@ -173,7 +173,8 @@ def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dic
 
 def _state_bytes(state: State, engine: Engine) -> int:
     """Return the size of one layer's state over all ranks. An FP8 KV cache leaves it at 16 bits."""
-    ranks, element_bytes = engine.tensor_parallel_size, max(2, DTYPE_BYTES[engine.kv_cache_dtype])
+    ranks = engine.tensor_parallel_size
+    element_bytes = max(2, DTYPE_BYTES[engine.kv_cache_dtype])
     if state.value_heads % ranks:
         raise ValueError(f"the tensor parallel size must divide the {state.value_heads} heads of a state")
     values = state.value_heads * state.value_dim

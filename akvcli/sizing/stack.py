@@ -21,8 +21,10 @@ class LruStack:
 
     def runs(self, blocks: range) -> list[tuple[int, int]]:
         """Split a range that is not empty into runs, each a number of blocks and their last use."""
-        first, end = bisect_right(self._starts, blocks.start), bisect_left(self._starts, blocks.stop)
-        runs, start = [], blocks.start
+        first = bisect_right(self._starts, blocks.start)
+        end = bisect_left(self._starts, blocks.stop)
+        runs = []
+        start = blocks.start
         for index in range(first, end):
             runs.append((self._starts[index] - start, self._last_uses[index - 1]))
             start = self._starts[index]
@@ -39,7 +41,8 @@ class LruStack:
             self._buckets[last_use // _BUCKET] -= count
         self._blocks[request] += len(blocks)
         self._buckets[request // _BUCKET] += len(blocks)
-        first, end = bisect_left(self._starts, blocks.start), bisect_right(self._starts, blocks.stop)
+        first = bisect_left(self._starts, blocks.start)
+        end = bisect_right(self._starts, blocks.stop)
         self._last_uses[first:end] = request, self._last_uses[end - 1]
         self._starts[first:end] = blocks.start, blocks.stop
 

@@ -112,7 +112,8 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
         names = [
             entry["uuid"] or entry["nguid"] or f"nsid {entry['nsid']}" for entry in document["namespaces"]
         ]
-        serial, nqn = _text(document, "serial").strip(), _text(document, "nqn")
+        serial = _text(document, "serial").strip()
+        nqn = _text(document, "nqn")
         if not all(text.isprintable() for text in (serial, nqn, *map(str, names))):
             raise IdentifyError("the card's serial or name has unprintable characters")
         return SubsystemIdentity(

@@ -370,7 +370,8 @@ def _port_problems(settings: ClusterSettings) -> Iterator[str]:
         names.append("enroll_port")
     users: dict[int, str] = {}
     for name in names:
-        key, port = f"AWC_{name.upper()}", getattr(settings, name)
+        key = f"AWC_{name.upper()}"
+        port = getattr(settings, name)
         if users.setdefault(port, key) != key:
             yield f"{key}: {port} is also used as {users[port]}; give each its own port"
 

@@ -15,7 +15,8 @@ from controlplane.base.tasks import take_event
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
 # Intervals for the names of cards that are not connected, and for all names.
-RETRY_SECONDS, REFRESH_SECONDS = 1.0, 30.0
+RETRY_SECONDS = 1.0
+REFRESH_SECONDS = 30.0
 # Long enough for the resolver to fall back to its third name server.
 RESOLVE_SECONDS = 15.0
 MAX_PATHS = 16

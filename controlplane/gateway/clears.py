@@ -26,7 +26,8 @@ MAX_RETRY_SECONDS = 5.0
 
 async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
     """Run until cancelled. Only the dataplane keeps state, so either process may restart at any time."""
-    backoff, limiter = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS), LogRateLimiter()
+    backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
+    limiter = LogRateLimiter()
     request = dataplane_pb2.SyncClearsRequest()
     while True:
         try:

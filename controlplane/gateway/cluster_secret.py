@@ -24,7 +24,8 @@ from controlplane.base.security.credentials import (
 )
 from controlplane.base.tasks import take_event
 
-MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 10.0
+MIN_RETRY_SECONDS = 1.0
+MAX_RETRY_SECONDS = 10.0
 # Between reads while the credentials work.
 REFRESH_SECONDS = 60.0
 

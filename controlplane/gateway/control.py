@@ -234,7 +234,8 @@ class ControlProcess:
         except StateError as error:
             self._report_pin_error(str(error))
             return
-        self._pinned, self._pin_error = uuid, None
+        self._pinned = uuid
+        self._pin_error = None
         log.info("Cluster pinned", cluster_uuid=uuid)
 
     def _report_pin_error(self, error: str) -> None:

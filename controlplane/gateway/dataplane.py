@@ -67,7 +67,8 @@ def plan_from_message(message: plan_pb2.Plan) -> GatewayPlan:
         PlanError: A path has an unknown transport.
     """
     cards = tuple(_slot_from_message(slot) for slot in message.slots)
-    generations, table = None, message.generations
+    generations = None
+    table = message.generations
     if message.HasField("generations"):
         generations = GenerationTable(table.default_generation, dict(table.namespaces), table.revision)
     return GatewayPlan(message.cluster_uuid, message.num_dbs, cards, message.layout_version, generations)

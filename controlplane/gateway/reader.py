@@ -80,7 +80,8 @@ class EtcdSession:
             self._watch = Watch(
                 self._client.pool.candidates()[0], PREFIXES, snapshot.revision, self._wake.set
             )
-        before, self._accepted = self._accepted, snapshot
+        before = self._accepted
+        self._accepted = snapshot
         if before is not None and replace(before, revision=snapshot.revision) != snapshot:
             self._expected_revision = before.revision + 1
 
@@ -101,7 +102,8 @@ class EtcdSession:
         return watch.error
 
     async def _stop_watch(self) -> None:
-        watch, self._watch = self._watch, None
+        watch = self._watch
+        self._watch = None
         if watch is not None:
             await watch.close()
 

@@ -50,9 +50,11 @@ class ReportBuilder:
             if card.serial in routable and card.fault and lasting:
                 report.card_faults[card.serial] = card.fault
         report.namespaces.update({state.name: state.generation for state in status.namespace_states})
-        moved, failed = status.counters["drained_blocks"], status.counters["drain_failures"]
+        moved = status.counters["drained_blocks"]
+        failed = status.counters["drain_failures"]
         if not status.draining_serials:
-            self._moved_before, self._failed_before = moved, failed
+            self._moved_before = moved
+            self._failed_before = failed
             return report
         if moved < self._moved_before or failed < self._failed_before:  # The dataplane restarted.
             self._moved_before = self._failed_before = 0
@@ -84,7 +86,8 @@ class GatewayReporter:
         compatible = status.cluster_protocol in {0, CLUSTER_PROTOCOL}
         if plan is not None and not status.plan_sequence and compatible:
             return
-        previous, self._report = self._report, self._builder.build(status, plan)
+        previous = self._report
+        self._report = self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())
         self._report.idle = self._idle.is_idle(self._reading)
         if self._report != previous:
@@ -115,7 +118,8 @@ class GatewayReporter:
 
         Its traffic sample repeats until `acknowledge`.
         """
-        reading, now = self._reading, time.monotonic()
+        reading = self._reading
+        now = time.monotonic()
         assert reading is not None, "the first report waits for the first status"
         report = cache_pb2.ReportGatewayRequest(
             hostname=socket.gethostname(),

@@ -73,7 +73,8 @@ class TrafficSampler:
         if now - self._sampled.time > MAX_AGE_SECONDS:
             self._pending = None
         if self._pending is None and latest.time > self._sampled.time:
-            self._pending, self._sampled = _sample_between(self._sampled, latest), latest
+            self._pending = _sample_between(self._sampled, latest)
+            self._sampled = latest
         if self._pending is not None:
             self._pending.age_seconds = now - self._sampled.time
         return self._pending

@@ -167,7 +167,8 @@ class ClusterSnapshot:
     @property
     def generations(self) -> GenerationTable:
         """The generation of every namespace."""
-        defaults, cleared = self.default_generations, {r.name: r.generation for r in self.namespaces}
+        defaults = self.default_generations
+        cleared = {r.name: r.generation for r in self.namespaces}
         return GenerationTable(defaults.default, defaults.kept | cleared, self.revision)
 
     @property

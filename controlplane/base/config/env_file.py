@@ -35,7 +35,8 @@ def read_env_file(path: Path) -> dict[str, str]:
     for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
         if not line or line[0] in "#;":
             continue
-        location, assignment = f"{path}:{number}", _ASSIGNMENT.fullmatch(line)
+        location = f"{path}:{number}"
+        assignment = _ASSIGNMENT.fullmatch(line)
         if assignment is None:
             raise ConfigError(location, ["is not a KEY=VALUE line; correct or remove it"])
         key, value = assignment.groups()

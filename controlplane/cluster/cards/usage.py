@@ -47,7 +47,8 @@ class CardUsageReader:
                 except StoreError as error:
                     raise Unavailable(f"cannot read cards from etcd: {error}") from error
                 cards = await asyncio.gather(*map(self._read_card, snapshot.enabled_cards))
-                self._cached, self._fresh = pb.GetCardUsageResponse(cards=cards), Deadline(MAX_AGE_SECONDS)
+                self._cached = pb.GetCardUsageResponse(cards=cards)
+                self._fresh = Deadline(MAX_AGE_SECONDS)
             return self._cached
 
     async def _read_card(self, card: CardRecord) -> pb.CardUsage:

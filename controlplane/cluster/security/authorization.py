@@ -44,8 +44,10 @@ _EVERYONE = frozenset(Role)
 _ADMIN = frozenset({Role.ADMIN})
 _HOSTS = frozenset({Role.ADMIN, Role.HOST})
 _READERS = frozenset({Role.ADMIN, Role.HOST, Role.GATEWAY})
-_CLUSTER, _OPERATOR = "/akv.v1.ClusterService/", "/akv.v1.OperatorService/"
-_FLEET, _PKI = "/akv.v1.FleetService/", "/akv.v1.PkiService/"
+_CLUSTER = "/akv.v1.ClusterService/"
+_OPERATOR = "/akv.v1.OperatorService/"
+_FLEET = "/akv.v1.FleetService/"
+_PKI = "/akv.v1.PkiService/"
 _CACHE = "/akv.v1.CacheService/"
 JOIN = f"{_CLUSTER}JoinCluster"
 _RENEW = f"{_PKI}RenewCertificate"
@@ -76,7 +78,8 @@ _SERVICES: dict[str, frozenset[Role]] = {
     "/grpc.health.v1.Health/": _EVERYONE,
 }
 # Calls per second. A status call reads all of etcd's records, and a renewal writes to etcd and the audit log.
-_DEFAULT_RATE, _STATUS_RATE = 100.0, 5.0
+_DEFAULT_RATE = 100.0
+_STATUS_RATE = 5.0
 _RATES = {
     f"{_CLUSTER}GetMembers": 1000.0,
     f"{_CACHE}ReportGateway": 1000.0,
@@ -306,7 +309,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
         if reason := denial_reason(call.method, call.identity, call.request):
             raise PermissionDenied(reason)
         if (quota := self._quotas.get(call.identity)) is not None:
-            rate, left = calls_per_second(call.method, call.request), call.context.time_remaining()
+            rate = calls_per_second(call.method, call.request)
+            left = call.context.time_remaining()
             await quota.pace(call.method, rate, call.request_bytes, math.inf if left is None else left)
         # Otherwise a revoked administrator could issue itself another name before this host notices.
         if is_audited(call.method) and call.identity != LOCAL_ADMIN:
@@ -325,7 +329,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
 
     async def _run(self, call: _Call, handler: Any) -> Any:
         """Run the handler and audit its result."""
-        audited, context = is_audited(call.method), call.context
+        audited = is_audited(call.method)
+        context = call.context
         inner = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         if audited and handler.response_streaming:
             self._audit(call, "STARTED")

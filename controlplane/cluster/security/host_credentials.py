@@ -193,7 +193,8 @@ class HostCredentials:
                 self._log_dedup.reset()
                 self._update_exporters()
                 return
-            authority, key = self.load_authority(), pki.load_key(current.key_pem)
+            authority = self.load_authority()
+            key = pki.load_key(current.key_pem)
             fresh = self.sign_host(authority, key.public_key(), self._host, self._address)
             write_file(self.files.certificate, pki.to_pem(fresh), private=False)
         except (CredentialsError, RequestError, pki.PkiError, OSError) as error:
@@ -204,7 +205,8 @@ class HostCredentials:
         log.info("certificate renewed", expires=f"{fresh.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
 
     def _is_due(self, current: Credentials) -> bool:
-        now, certificate = self._now(), current.certificate
+        now = self._now()
+        certificate = current.certificate
         moved = self._address not in pki.addresses_of(certificate)
         return moved or now < certificate.not_valid_before_utc or current.renewal_due(now)
 

@@ -65,7 +65,8 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
     hosts = state.hosts_by_peer_url
     with_member = set()
     for member in state.members:
-        url, result = member.peer_urls[0], state.probes[member.id].state
+        url = member.peer_urls[0]
+        result = state.probes[member.id].state
         host = hosts.get(url, member.name or url)
         with_member.add(host)
         if result is MemberState.FOREIGN:
@@ -143,7 +144,8 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             continue
         verdict = health.get((card.host, card.device, entry.serial))
         if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
-            name, remedy = f"card-{verdict.health_xdp.name.lower()}", f"run clustercli doctor on {card.host}"
+            name = f"card-{verdict.health_xdp.name.lower()}"
+            remedy = f"run clustercli doctor on {card.host}"
             if verdict.reason.startswith(DRIVE_FAILED):
                 remedy = f"repair or replace that drive of {card.host}"
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
@@ -163,10 +165,8 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
             remedy = "check the rate of its link and drive, or add cards"
             yield Alarm("warning", "card-saturated", serial, text, remedy)
         if slow := counts.pop(SLOW, 0):
-            text, remedy = (
-                f"gateways that find it slow: {slow}",
-                "check the load on the card, its drive and link",
-            )
+            text = f"gateways that find it slow: {slow}"
+            remedy = "check the load on the card, its drive and link"
             yield Alarm("warning", "card-slow", serial, text, remedy)
         if counts:
             listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))

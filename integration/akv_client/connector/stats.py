@@ -42,5 +42,6 @@ class Stats:
     def drain(self) -> dict[str, list[float]]:
         """Return and forget everything recorded since the previous call."""
         with self._lock:
-            samples, self._samples = self._samples, {}
+            samples = self._samples
+            self._samples = {}
         return samples
