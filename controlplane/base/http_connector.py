@@ -34,5 +34,10 @@ class _Resolver(AbstractResolver):
 
 
 def new_connector(resolve_seconds: float) -> aiohttp.TCPConnector:
-    """Return a connector that resolves names for every connection. It raises ClientConnectorDNSError."""
+    """Return an aiohttp connector that resolves names for every connection. It needs a running event loop.
+
+    Args:
+        resolve_seconds: Timeout of one resolution. A request whose resolution fails raises
+            ClientConnectorDNSError.
+    """
     return aiohttp.TCPConnector(resolver=_Resolver(resolve_seconds), use_dns_cache=False)
