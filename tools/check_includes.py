@@ -19,6 +19,8 @@ STACKS = (
     "base nvme softcard/common softcard/store softcard/target softcard/cli",
     "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )
+# The only header of the client that the gateway shares, and the only folder that may include it.
+WIRE_FORMAT = ("integration/core/wire_format.hpp", "gateway/protocol")
 INCLUDE = re.compile(r'\s*#\s*include\s*([<"])([^">]+)[">]')
 SUFFIXES = {".hpp", ".cpp", ".h", ".cc", ".ipp"}
 
@@ -57,7 +59,7 @@ def violations(repository: Path) -> Iterator[str]:
             yield f"{path}: add {folder}/ to STACKS in tools/check_includes.py"
             continue
         for number, header in project_includes(path.read_text(encoding="utf-8")):
-            if str(header.parent) not in allowed:
+            if str(header.parent) not in allowed and (str(header), folder) != WIRE_FORMAT:
                 choices = ", ".join(sorted(allowed))
                 yield f'{path}:{number}: {folder}/ includes "{header}", but may include only {choices}'
 

@@ -1,9 +1,8 @@
-// The frames of docs/reference/protocol.md, and a non-blocking socket that carries them.
+// A non-blocking socket that carries the frames of wire_format.hpp.
 #pragma once
 
 #include <sys/socket.h>
 
-#include <bit>
 #include <cerrno>
 #include <cstring>
 #include <deque>
@@ -11,76 +10,34 @@
 #include <system_error>
 
 #include "diagnostics.hpp"
+#include "wire_format.hpp"
 
 namespace akv::client {
 
-static_assert(std::endian::native == std::endian::little, "structures are sent as they are in memory");
+using wire::EntryStatus;
+using wire::MissReason;
+using wire::Opcode;
 
-namespace wire {
-
-enum Opcode : uint16_t {
-  cancel = 2,
-  report,
-  put,
-  get,
-  exists,
-  remove,
-  stats,
-  add_region,
-  clear = 12,
-  anchor,
-  announce
-};
-enum Status : uint8_t { ok, miss, not_stored, too_large, bad_buffer, too_small, late };
-// The reasons that the transport itself reports. The gateway and the caller have more.
-enum MissReason : uint16_t { lookup_unavailable = 1, lookup_timeout, lookup_declined };
-
-inline constexpr uint16_t reply_bit = 0x8000, released = 0x800B, error = 0xFFFF;
-inline constexpr uint16_t busy = 1;
-inline constexpr uint16_t prefix_only = 1;
-inline constexpr uint16_t arena_region = 0, inline_region = 0xFFFF;
-inline constexpr uint16_t entry_has_headroom = 1;
-inline constexpr uint32_t magic = 0x31564B41;  // "AKV1"
-inline constexpr size_t key_bytes = 32, headroom_bytes = 64, max_prefix_keys = 65536;
-
-struct Header {
-  uint32_t magic = wire::magic, length = 0;
-  uint16_t opcode = 0, status = 0;
-  uint32_t count = 0;
-  uint64_t request_id = 0;
-  uint32_t timeout_ms = 0, prefix_count = 0;
-};
-
-// Follows the key in a PUT or GET entry.
-struct Buffer {
-  uint64_t offset;
-  uint32_t length;
-  uint16_t region, flags;
-};
-
-struct Report {
-  uint64_t hits_discarded = 0, puts_too_large = 0;
-  uint32_t misses = 0, miss_reason = 0;
-};
-
-template <typename T>
-T load(std::string_view bytes, size_t index = 0) {
-  T value;
-  std::memcpy(&value, bytes.data() + index * sizeof(T), sizeof(T));
-  return value;
+// The number that stands for an enumerator on the wire.
+template <typename Enum>
+constexpr auto code(Enum value) {
+  return static_cast<std::underlying_type_t<Enum>>(value);
 }
 
-template <typename T>
-char* store(char* out, const T& value) {
-  std::memcpy(out, &value, sizeof(T));
-  return out + sizeof(T);
-}
-
-struct Reply : Header {
+// A frame from the gateway. `body` is valid only while the frame is being handled.
+struct Reply : wire::Header {
   std::string_view body;
 
+  bool answers(Opcode request) const { return opcode == (code(request) | wire::kReply); }
   std::string message() const { return std::string(body.substr(0, 1024)); }
 
+  // Reads element `index` of the body, taken as an array of T. The caller has checked the length.
+  template <typename T>
+  T at(size_t index) const {
+    return wire::load<T>(body.data() + index * sizeof(T));
+  }
+
+  // Throws a protocol error unless the body has `expected` bytes.
   void check_length(size_t expected) const {
     if (body.size() != expected) {
       protocol_error("reply body has " + std::to_string(body.size()) + " bytes instead of " +
@@ -88,24 +45,38 @@ struct Reply : Header {
     }
   }
 
-  // Returns the gateway's refusal, if any. Throws for a reply that does not match the request.
+  // Returns the gateway's refusal, if any. Throws a protocol error for a reply that does not match the
+  // request.
   std::optional<Error> refusal(Opcode request) const {
-    constexpr std::array<const char*, 9> names{nullptr,     "BUSY",        nullptr,
-                                               nullptr,     "BAD_REQUEST", "UNSUPPORTED",
-                                               "NO_MEMORY", nullptr,       "SHUTTING_DOWN"};
-    const bool matches = opcode == (request | reply_bit);
-    if (matches && status == 0) {
+    if (answers(request) && status == code(wire::FrameStatus::ok)) {
       return std::nullopt;
     }
-    if ((matches || opcode == error) && status < names.size() && names.at(status) != nullptr) {
-      return Error{ErrorKind::refused, std::string("gateway replied ") + names.at(status) + ": " + message()};
+    const char* name = refusal_name();
+    if (name != nullptr && (answers(request) || opcode == wire::kErrorOpcode)) {
+      return Error{ErrorKind::refused, std::string("gateway replied ") + name + ": " + message()};
     }
-    protocol_error("opcode " + std::to_string(request) + " got reply " + std::to_string(opcode) +
+    protocol_error("opcode " + std::to_string(code(request)) + " got reply " + std::to_string(opcode) +
                    " with status " + std::to_string(status));
   }
-};
 
-}  // namespace wire
+  // Returns null if the status is not one with which the gateway refuses a request.
+  const char* refusal_name() const {
+    switch (static_cast<wire::FrameStatus>(status)) {
+      case wire::FrameStatus::busy:
+        return "BUSY";
+      case wire::FrameStatus::bad_request:
+        return "BAD_REQUEST";
+      case wire::FrameStatus::unsupported:
+        return "UNSUPPORTED";
+      case wire::FrameStatus::no_memory:
+        return "NO_MEMORY";
+      case wire::FrameStatus::shutting_down:
+        return "SHUTTING_DOWN";
+      default:
+        return nullptr;
+    }
+  }
+};
 
 // Does not own the socket. Methods throw std::system_error if the connection fails.
 class Connection {
@@ -117,7 +88,7 @@ class Connection {
 
   // Queues a frame, with `fd` attached if given. The caller fills in the returned body before `flush`.
   char* queue(const wire::Header& header, int fd = -1) {
-    outbox_.push_back({Bytes(sizeof header + header.length), 0, fd});
+    outbox_.push_back({Bytes(sizeof header + header.body_len), 0, fd});
     return wire::store(outbox_.back().bytes.data.get(), header);
   }
 
@@ -157,16 +128,16 @@ class Connection {
     std::string_view rest(inbox_.data.get(), filled_ + transferred(received));
     size_t needed = initial_inbox_bytes;
     while (rest.size() >= sizeof(wire::Header)) {
-      const auto header = wire::load<wire::Header>(rest);
-      if (header.magic != wire::magic || header.length > max_body_) {
-        protocol_error("invalid frame header, with a body of " + std::to_string(header.length) + " bytes");
+      const auto header = wire::load<wire::Header>(rest.data());
+      if (header.magic != wire::kMagic || header.body_len > max_body_) {
+        protocol_error("invalid frame header, with a body of " + std::to_string(header.body_len) + " bytes");
       }
-      const size_t size = sizeof header + header.length;
+      const size_t size = sizeof header + header.body_len;
       if (size > rest.size()) {
         needed = std::max(needed, size);
         break;
       }
-      handle(wire::Reply{header, rest.substr(sizeof header, header.length)});
+      handle(Reply{header, rest.substr(sizeof header, header.body_len)});
       rest.remove_prefix(size);
     }
     filled_ = rest.size();

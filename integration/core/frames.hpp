@@ -19,8 +19,8 @@ struct Frame {
   bool is_inline() const { return !direct && !staging; }
   // Keys that the gateway holds for a PUT or ANCHOR in addition to `count`.
   size_t prefix_keys() const {
-    const bool has_prefix = operation->opcode == wire::put || operation->opcode == wire::anchor;
-    return has_prefix ? std::min<size_t>(operation->prefix_count + start, wire::max_prefix_keys) : 0;
+    const bool has_prefix = operation->opcode == Opcode::put || operation->opcode == Opcode::anchor;
+    return has_prefix ? std::min<size_t>(operation->prefix_count + start, wire::kMaxPrefix) : 0;
   }
 
   OperationPtr operation;
@@ -50,26 +50,26 @@ class FrameCodec {
       return std::nullopt;
     }
     const size_t start = std::exchange(op.cursor, std::min(op.cursor + max_keys, op.count));
-    return Frame{operation, start, op.opcode == wire::stats ? 0 : op.cursor - start};
+    return Frame{operation, start, op.opcode == Opcode::stats ? 0 : op.cursor - start};
   }
 
   // Queues the request and copies the values of a PUT. Sending from a copy lets the call return while the
   // frame is only partly written.
   void encode(const Frame& frame, uint64_t request_id, Connection& connection) const {
     const Operation& op = *frame.operation;
-    const size_t first = op.prefix_count + frame.start, anchors = op.anchor.size() / wire::key_bytes;
-    const bool lookup = op.opcode == wire::exists;
-    const size_t prefix_end = op.opcode == wire::put || lookup ? first : op.prefix_count;
-    const size_t max_prefix = (lookup ? 1 : wire::max_prefix_keys) - anchors;
+    const size_t first = op.prefix_count + frame.start, anchors = op.anchor.size() / wire::kKeyBytes;
+    const bool lookup = op.opcode == Opcode::exists;
+    const size_t prefix_end = op.opcode == Opcode::put || lookup ? first : op.prefix_count;
+    const size_t max_prefix = (lookup ? 1 : wire::kMaxPrefix) - anchors;
     const size_t prefix_count = std::min(prefix_end, max_prefix);
-    size_t length = (frame.count + prefix_count + anchors) * wire::key_bytes;
+    size_t length = (frame.count + prefix_count + anchors) * wire::kKeyBytes;
     for (const wire::Buffer& buffer : frame.buffers) {
-      length += sizeof buffer + (op.opcode == wire::put && frame.is_inline() ? buffer.length : 0);
+      length += sizeof buffer + (op.opcode == Opcode::put && frame.is_inline() ? buffer.length : 0);
     }
     const double timeout_ms =
         std::clamp(std::ceil((op.gateway_deadline - now()) * 1000), 1.0, 1.0 * UINT32_MAX);
-    char* out = connection.queue({.length = static_cast<uint32_t>(length),
-                                  .opcode = op.opcode,
+    char* out = connection.queue({.body_len = static_cast<uint32_t>(length),
+                                  .opcode = code(op.opcode),
                                   .status = op.flags,
                                   .count = static_cast<uint32_t>(frame.count),
                                   .request_id = request_id,
@@ -81,7 +81,7 @@ class FrameCodec {
     }
     out = std::ranges::copy(op.chain_range(prefix_end - prefix_count, prefix_end), out).out;
     out = std::ranges::copy(op.anchor, out).out;
-    for (size_t i = 0; op.opcode == wire::put && !frame.direct && i < frame.count; ++i) {
+    for (size_t i = 0; op.opcode == Opcode::put && !frame.direct && i < frame.count; ++i) {
       const wire::Buffer& buffer = frame.buffers[i];
       op.values[frame.start + i].gather(frame.staging ? arena.at(buffer.offset)
                                                       : std::exchange(out, out + buffer.length));
@@ -89,17 +89,17 @@ class FrameCodec {
   }
 
   // Validates a reply and, unless the operation is done, adds it to the results.
-  void decode(Frame& frame, const wire::Reply& reply) {
+  void decode(Frame& frame, const Reply& reply) {
     Operation& op = *frame.operation;
-    if (op.opcode == wire::get) {
+    if (op.opcode == Opcode::get) {
       decode_get(frame, reply);
-    } else if (op.opcode == wire::exists) {
+    } else if (op.opcode == Opcode::exists) {
       decode_exists(frame, reply);
-    } else if (op.opcode == wire::stats) {
+    } else if (op.opcode == Opcode::stats) {
       if (!op.done()) {
         op.text = reply.body;
       }
-    } else if (op.opcode == wire::clear) {
+    } else if (op.opcode == Opcode::clear) {
       reply.check_length(0);
       op.confirmed = true;
       if (!op.done()) {
@@ -145,7 +145,7 @@ class FrameCodec {
     size_t bytes = 0;
     for (size_t i = op.cursor; i < std::min(op.cursor + max_keys, op.count); ++i) {
       const wire::Buffer buffer = locate(op.values[i]);
-      const bool direct = buffer.region != wire::inline_region;
+      const bool direct = buffer.region != wire::kRegionInline;
       if (i > op.cursor &&
           (direct != frame.direct || (!direct && bytes + buffer.length > budget) || !is_sendable(op, i))) {
         break;
@@ -165,7 +165,7 @@ class FrameCodec {
   }
 
   bool is_too_large(const Operation& op, size_t index) const {
-    return op.opcode == wire::put && op.values[index].size() > limits.max_value;
+    return op.opcode == Opcode::put && op.values[index].size() > limits.max_value;
   }
 
   bool is_sendable(const Operation& op, size_t index) const {
@@ -174,7 +174,7 @@ class FrameCodec {
 
   void reject(Operation& op, size_t index) {
     if (is_too_large(op, index)) {
-      op.results[index] = wire::too_large;
+      op.results[index] = code(EntryStatus::too_large);
       ++puts_too_large;
       shared_.diagnostics.count_and_log_once(
           Counter::too_large_values, 1,
@@ -197,21 +197,21 @@ class FrameCodec {
         return {address - region.address + region.padding, length, id, 0};
       }
     }
-    return {0, length, wire::inline_region, 0};
+    return {0, length, wire::kRegionInline, 0};
   }
 
   // Moves the frame to the arena if possible. Returns false if it should wait for a reply to free space.
   bool choose_copy_path(Frame& frame, size_t bytes) {
     Diagnostics& diagnostics = shared_.diagnostics;
     // The gateway puts the envelope in the headroom, so that RDMA can use one buffer.
-    const bool has_headroom = bytes + frame.count * wire::headroom_bytes <= arena.size();
-    const size_t headroom = has_headroom ? wire::headroom_bytes : 0;
+    const bool has_headroom = bytes + frame.count * wire::kHeadroomBytes <= arena.size();
+    const size_t headroom = has_headroom ? wire::kHeadroomBytes : 0;
     frame.staging = arena.allocate(bytes + frame.count * headroom);
     if (frame.staging) {
       size_t offset = *frame.staging;
       for (wire::Buffer& buffer : frame.buffers) {
-        buffer = {offset + headroom, buffer.length, wire::arena_region,
-                  has_headroom ? wire::entry_has_headroom : uint16_t{0}};
+        buffer = {offset + headroom, buffer.length, wire::kRegionArena,
+                  has_headroom ? wire::kEntryHeadroom : uint16_t{0}};
         offset += headroom + buffer.length;
       }
       diagnostics.count_and_log_once(Counter::staged_values, frame.count,
@@ -241,18 +241,19 @@ class FrameCodec {
   }
 
   // PUT, DELETE and ANCHOR.
-  static void decode_statuses(Frame& frame, const wire::Reply& reply) {
+  static void decode_statuses(Frame& frame, const Reply& reply) {
     Operation& op = *frame.operation;
-    reply.check_length(frame.count * sizeof(uint32_t));
-    std::vector<uint64_t> results(frame.count, wire::not_stored);
+    reply.check_length(frame.count * sizeof(EntryStatus));
+    std::vector<uint64_t> results(frame.count, code(EntryStatus::not_stored));
     for (size_t i = 0; i < frame.count; ++i) {
-      const auto status = wire::load<uint32_t>(reply.body, i);
-      if (status == wire::ok || status == wire::too_large) {
-        results[i] = status;
-      } else if (op.opcode == wire::put && status == wire::late) {
+      const auto status = reply.at<EntryStatus>(i);
+      if (status == EntryStatus::ok || status == EntryStatus::too_large) {
+        results[i] = code(status);
+      } else if (op.opcode == Opcode::put && status == EntryStatus::late) {
         mark_late(frame, i);
-      } else if (op.opcode == wire::put && status != wire::not_stored && status != wire::bad_buffer) {
-        protocol_error("invalid PUT status " + std::to_string(status));
+      } else if (op.opcode == Opcode::put && status != EntryStatus::not_stored &&
+                 status != EntryStatus::bad_buffer) {
+        protocol_error("invalid PUT status " + std::to_string(code(status)));
       }
     }
     if (!op.done()) {
@@ -260,13 +261,12 @@ class FrameCodec {
     }
   }
 
-  void decode_exists(const Frame& frame, const wire::Reply& reply) {
-    constexpr size_t bitmap_offset = 8;
+  void decode_exists(const Frame& frame, const Reply& reply) {
     Operation& op = *frame.operation;
-    reply.check_length(bitmap_offset + (frame.count + 7) / 8);
-    const auto prefix = wire::load<uint16_t>(reply.body);
+    reply.check_length(wire::kExistsReplyBytes + (frame.count + 7) / 8);
+    const auto [prefix, miss_reason, card] = reply.at<wire::ExistsReply>(0);
     const auto bits_from = [&](size_t i) {
-      return wire::load<uint8_t>(reply.body, bitmap_offset + i / 8) >> i % 8;
+      return reply.at<uint8_t>(wire::kExistsReplyBytes + i / 8) >> i % 8;
     };
     if (prefix > frame.count || bits_from(frame.count - 1) > 1) {
       protocol_error("EXISTS reply covers more than the " + std::to_string(frame.count) + " keys requested");
@@ -274,15 +274,14 @@ class FrameCodec {
     if (op.done()) {
       return;
     }
-    if (const auto card = wire::load<uint32_t>(reply.body, 1);
-        card != 0 && frame.start >= op.card_frame_start) {
+    if (card != 0 && frame.start >= op.card_frame_start) {
       op.card = card;
       op.card_frame_start = frame.start;
     }
     if (op.matches_prefix()) {
       op.results[0] += prefix;
       if (prefix < frame.count) {
-        count_unsent(op, wire::load<uint16_t>(reply.body, 1));
+        count_unsent(op, miss_reason);
       }
       return;
     }
@@ -291,26 +290,23 @@ class FrameCodec {
     }
   }
 
-  void decode_get(Frame& frame, const wire::Reply& reply) {
-    struct Entry {
-      uint32_t status, length;
-    };
+  void decode_get(Frame& frame, const Reply& reply) {
     Operation& op = *frame.operation;
-    const size_t table_bytes = frame.count * sizeof(Entry);
+    const size_t table_bytes = frame.count * wire::kGetReplyEntryBytes;
     if (reply.body.size() < table_bytes) {
       reply.check_length(table_bytes);
     }
     size_t hits = 0, hit_bytes = 0;
     for (size_t i = 0; i < frame.count; ++i) {
-      const auto [status, length] = wire::load<Entry>(reply.body, i);
-      if (status == wire::ok && length > 0 && length <= frame.buffers[i].length) {
+      const auto [status, length] = reply.at<wire::GetReplyEntry>(i);
+      if (status == EntryStatus::ok && length > 0 && length <= frame.buffers[i].length) {
         ++hits;
         hit_bytes += length;
-      } else if (status == wire::late) {
+      } else if (status == EntryStatus::late) {
         mark_late(frame, i);
-      } else if (status != wire::miss && status != wire::too_large && status != wire::bad_buffer &&
-                 (status != wire::too_small || length == 0)) {
-        protocol_error("invalid GET status " + std::to_string(status) + " with length " +
+      } else if (status != EntryStatus::miss && status != EntryStatus::too_large &&
+                 status != EntryStatus::bad_buffer && (status != EntryStatus::too_small || length == 0)) {
+        protocol_error("invalid GET status " + std::to_string(code(status)) + " with length " +
                        std::to_string(length));
       }
     }
@@ -321,14 +317,14 @@ class FrameCodec {
     }
     const char* inline_value = reply.body.data() + table_bytes;
     for (size_t i = 0; i < frame.count; ++i) {
-      const auto [status, length] = wire::load<Entry>(reply.body, i);
-      if (status == wire::ok && !frame.direct) {
+      const auto [status, length] = reply.at<wire::GetReplyEntry>(i);
+      if (status == EntryStatus::ok && !frame.direct) {
         op.values[frame.start + i].scatter(frame.staging ? arena.at(frame.buffers[i].offset)
                                                          : std::exchange(inline_value, inline_value + length),
                                            length);
       }
-      if (status == wire::ok || status == wire::too_small) {
-        op.results[frame.start + i] = uint64_t{length} << 32 | status;
+      if (status == EntryStatus::ok || status == EntryStatus::too_small) {
+        op.results[frame.start + i] = uint64_t{length} << 32 | code(status);
       }
     }
   }

@@ -70,11 +70,12 @@ struct Call {
     Seconds timeout = 0, reply_margin = 0;
     check(PyArg_ParseTuple(args, "HHSSSO!Odd", &opcode, &op.flags, &keys, &prefix, &anchor, &PyTuple_Type,
                            &values, &pin, &timeout, &reply_margin));
-    op.opcode = static_cast<wire::Opcode>(opcode);
+    op.opcode = static_cast<Opcode>(opcode);
     op.chain.append(to_view(prefix)).append(to_view(keys));
     op.anchor = to_view(anchor);
-    op.prefix_count = to_view(prefix).size() / wire::key_bytes;
-    op.count = op.opcode == wire::stats ? 1 : to_view(keys).size() / wire::key_bytes;  // STATS has one frame.
+    op.prefix_count = to_view(prefix).size() / wire::kKeyBytes;
+    op.count =
+        op.opcode == Opcode::stats ? 1 : to_view(keys).size() / wire::kKeyBytes;  // STATS has one frame.
     op.deadline = now() + timeout;
     op.gateway_deadline = op.deadline - reply_margin;
     op.fail_all_results();
@@ -109,7 +110,7 @@ struct Call {
   }
 
   Span pin_buffer(PyObject* buffer, PyObject* pin) const {
-    const bool writable = operation->opcode == wire::get;
+    const bool writable = operation->opcode == Opcode::get;
     PyObject* view = PyMemoryView_FromObject(buffer);
     if (view != nullptr || PyErr_ExceptionMatches(PyExc_TypeError) == 0) {
       return memory_of(keep(view), writable);

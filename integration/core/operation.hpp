@@ -34,20 +34,22 @@ struct Operation {
 
   bool done() const { return state != State::pending; }
   bool released() const { return state == State::released; }
-  bool is_lookup() const { return opcode == wire::exists || opcode == wire::stats; }
-  bool moves_values() const { return opcode == wire::put || opcode == wire::get; }
-  bool matches_prefix() const { return opcode == wire::exists && flags == wire::prefix_only; }
+  bool is_lookup() const { return opcode == Opcode::exists || opcode == Opcode::stats; }
+  bool moves_values() const { return opcode == Opcode::put || opcode == Opcode::get; }
+  bool matches_prefix() const { return opcode == Opcode::exists && flags == wire::kPrefixOnly; }
 
   // Keys `start` to `stop`, counted from the beginning of the prefix.
   std::string_view chain_range(size_t start, size_t stop) const {
-    return std::string_view(chain).substr(start * wire::key_bytes, (stop - start) * wire::key_bytes);
+    return std::string_view(chain).substr(start * wire::kKeyBytes, (stop - start) * wire::kKeyBytes);
   }
 
   void fail_all_results() {
-    if (matches_prefix() || opcode == wire::clear) {
+    if (matches_prefix() || opcode == Opcode::clear) {
       results.assign(1, 0);
+    } else if (is_lookup()) {
+      results.assign(count, 0);
     } else {
-      results.assign(count, opcode == wire::get ? wire::miss : is_lookup() ? wire::ok : wire::not_stored);
+      results.assign(count, code(opcode == Opcode::get ? EntryStatus::miss : EntryStatus::not_stored));
     }
   }
 
@@ -58,7 +60,7 @@ struct Operation {
   }
 
   // The request.
-  wire::Opcode opcode{};
+  Opcode opcode{};
   uint16_t flags = 0;
   std::string chain;  // `prefix_count` keys of the prefix, then the call's own keys.
   std::string anchor;

@@ -50,7 +50,7 @@ class Session {
     matches_prefixes_ = matches_prefixes_ || operation->matches_prefix();
     operations_[operation->sequence] = operation;
     next_deadline_ = std::min(next_deadline_, operation->deadline);
-    if (operation->opcode != wire::clear) {
+    if (operation->opcode != Opcode::clear) {
       unsent(*operation)[operation->sequence] = operation;
       return;
     }
@@ -68,10 +68,10 @@ class Session {
       std::vector<size_t> all(frame.count);
       std::iota(all.begin(), all.end(), frame.start);
       quarantine(frame, all);
-      connection_->queue({.opcode = wire::cancel, .request_id = request_id});
+      connection_->queue({.opcode = code(Opcode::cancel), .request_id = request_id});
     }
     if (is_prompt_lookup(*operation)) {
-      codec_.count_unsent(*operation, wire::lookup_timeout);
+      codec_.count_unsent(*operation, code(MissReason::lookup_timeout));
     }
     operations_.erase(operation->sequence);
     unsent(*operation).erase(operation->sequence);
@@ -95,7 +95,8 @@ class Session {
   void count_misses(uint16_t reason, uint64_t blocks) { codec_.misses[reason] += blocks; }
 
   void announce(const std::string& text) {
-    const wire::Header header{.length = static_cast<uint32_t>(text.size()), .opcode = wire::announce};
+    const wire::Header header{.body_len = static_cast<uint32_t>(text.size()),
+                              .opcode = code(Opcode::announce)};
     std::ranges::copy(text, connection_->queue(header));
   }
 
@@ -134,7 +135,7 @@ class Session {
 
   void receive() {
     shared_.overdue_since = never;
-    connection_->receive([this](const wire::Reply& reply) { handle(reply); });
+    connection_->receive([this](const Reply& reply) { handle(reply); });
   }
 
   // Fails all operations. Memory that the gateway may still access stays quarantined until `try_release`.
@@ -168,7 +169,7 @@ class Session {
 
   // The gateway's rule for the lookups that count towards the hit ratio.
   bool is_prompt_lookup(const Operation& op) const {
-    return op.matches_prefix() || (op.opcode == wire::exists && op.flags == 0 && !matches_prefixes_);
+    return op.matches_prefix() || (op.opcode == Opcode::exists && op.flags == 0 && !matches_prefixes_);
   }
 
   // True if frames are outstanding and all were cancelled, so that their replies are due.
@@ -179,14 +180,14 @@ class Session {
 
   void queue_report() {
     while (codec_.has_report()) {
-      wire::Report body{.hits_discarded = std::exchange(codec_.hits_discarded, 0),
-                        .puts_too_large = std::exchange(codec_.puts_too_large, 0)};
+      wire::ReportBody body{.hits_discarded = std::exchange(codec_.hits_discarded, 0),
+                            .puts_too_large = std::exchange(codec_.puts_too_large, 0)};
       if (const auto first = codec_.misses.begin(); first != codec_.misses.end()) {
         body.miss_reason = first->first;
         body.misses = static_cast<uint32_t>(std::min<uint64_t>(first->second, UINT32_MAX));
         codec_.misses.erase(first);
       }
-      wire::store(connection_->queue({.length = sizeof body, .opcode = wire::report}), body);
+      wire::store(connection_->queue({.body_len = sizeof body, .opcode = code(Opcode::report)}), body);
       shared_.diagnostics.count(Counter::hits_discarded, body.hits_discarded);
     }
   }
@@ -233,21 +234,21 @@ class Session {
     connection_->flush();
   }
 
-  void handle(const wire::Reply& reply) {
+  void handle(const Reply& reply) {
     if (in_flight_.contains(reply.request_id)) {
       complete_frame(reply);
-    } else if (reply.opcode == wire::released && awaiting_release_.contains(reply.request_id)) {
+    } else if (reply.answers(Opcode::released) && awaiting_release_.contains(reply.request_id)) {
       release(awaiting_release_.extract(reply.request_id).mapped());
     } else if (registering_ == reply.request_id) {
       complete_registration(reply);
-    } else if (reply.opcode == wire::error) {
+    } else if (reply.opcode == wire::kErrorOpcode) {
       throw Error{ErrorKind::unavailable, "session closed by the gateway: " + reply.message()};
     } else {
       protocol_error("reply has unknown request id " + std::to_string(reply.request_id));
     }
   }
 
-  void complete_frame(const wire::Reply& reply) {
+  void complete_frame(const Reply& reply) {
     // Validate first: after a malformed reply the frame must still count as owned by the gateway.
     Frame& frame = in_flight_.at(reply.request_id);
     const OperationPtr operation = frame.operation;
@@ -258,8 +259,9 @@ class Session {
         operation->error = refusal;
       }
       if (operation->matches_prefix()) {
+        const bool busy = reply.status == code(wire::FrameStatus::busy);
         codec_.count_unsent(*operation,
-                            reply.status == wire::busy ? wire::lookup_declined : wire::lookup_unavailable);
+                            code(busy ? MissReason::lookup_declined : MissReason::lookup_unavailable));
       }
     } else if (reply.count != frame.count) {
       protocol_error("reply has " + std::to_string(reply.count) + " entries instead of " +
@@ -320,22 +322,24 @@ class Session {
         refuse_region("the gateway sent no release socket; upgrade it or raise its RLIMIT_NOFILE");
       } else {
         registering_ = next_id_++;
-        const std::array body{region.file_offset, region.padding + region.size};
-        const wire::Header header{
-            .length = sizeof body, .opcode = wire::add_region, .count = 1, .request_id = *registering_};
+        const wire::RegisterBody body{.offset = region.file_offset, .length = region.padding + region.size};
+        const wire::Header header{.body_len = sizeof body,
+                                  .opcode = code(Opcode::register_region),
+                                  .count = 1,
+                                  .request_id = *registering_};
         wire::store(connection_->queue(header, region.fd), body);
       }
     }
   }
 
-  void complete_registration(const wire::Reply& reply) {
-    if (const auto refusal = reply.refusal(wire::add_region)) {
+  void complete_registration(const Reply& reply) {
+    if (const auto refusal = reply.refusal(Opcode::register_region)) {
       shared_.diagnostics.record_error(*refusal);
       refuse_region(refusal->message);
     } else {
-      reply.check_length(sizeof(uint64_t));
-      const auto id = wire::load<uint16_t>(reply.body);
-      if (id == wire::arena_region || id == wire::inline_region ||
+      reply.check_length(sizeof(wire::RegisterReply));
+      const uint16_t id = reply.at<wire::RegisterReply>(0).region;
+      if (id == wire::kRegionArena || id == wire::kRegionInline ||
           !codec_.regions.emplace(id, regions_[regions_tried_ - 1]).second) {
         protocol_error("REGISTER returned region id " + std::to_string(id) + ", which is reserved or in use");
       }

@@ -49,9 +49,10 @@ class Transport : public Shared {
 
   // Turns the hits of a GET that is done into misses, because the caller will not see them.
   void discard_hits(Operation& operation) {
-    if (operation.opcode == wire::get) {
-      const auto hits = static_cast<uint64_t>(std::ranges::count_if(
-          operation.results, [](uint64_t result) { return static_cast<uint32_t>(result) == wire::ok; }));
+    if (operation.opcode == Opcode::get) {
+      const auto hits = static_cast<uint64_t>(std::ranges::count_if(operation.results, [](uint64_t result) {
+        return static_cast<uint32_t>(result) == code(EntryStatus::ok);
+      }));
       operation.fail_all_results();
       post([this, hits] {
         if (session_) {
@@ -169,7 +170,7 @@ class Transport : public Shared {
     }
     if (last_clear_ && !last_clear_->confirmed) {
       const auto clear = std::make_shared<Operation>();
-      clear->opcode = wire::clear;
+      clear->opcode = Opcode::clear;
       clear->deadline = clear->gateway_deadline = now() + timeout_;
       clear->fail_all_results();
       guard([&] { start(clear); });
@@ -318,7 +319,7 @@ class Transport : public Shared {
 
   // Leaves the operation either done or in the session.
   void start(const OperationPtr& operation) {
-    if (operation->opcode == wire::clear) {
+    if (operation->opcode == Opcode::clear) {
       last_clear_ = operation;
       if (session_) {
         session_->start(operation);

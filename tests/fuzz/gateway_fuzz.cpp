@@ -16,7 +16,6 @@ namespace akv::fuzz {
 namespace {
 
 using namespace gateway::test;
-namespace wire = gateway::wire;
 
 // tools/make_fuzz_corpus.py mirrors these two enums.
 enum class Option : std::uint8_t {
@@ -139,7 +138,7 @@ class Scenario {
       case Opcode::remove:
         return keys_frame(opcode, keys, id, static_cast<std::uint16_t>(variant % 2));
       default:
-        return frame(opcode, Bytes(opcode == Opcode::report ? wire::kReportBytes : 0), 0, id);
+        return frame(opcode, Bytes(opcode == Opcode::report ? sizeof(wire::ReportBody) : 0), 0, id);
     }
   }
 

@@ -11,6 +11,8 @@ add_library(akv_gateway STATIC
             card_eraser.cpp dataplane.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena
                       PRIVATE PkgConfig::SODIUM)
+# For integration/core/wire_format.hpp.
+target_include_directories(akv_gateway PUBLIC ${CMAKE_SOURCE_DIR})
 if(TARGET akv_spdk)
   target_link_libraries(akv_gateway PRIVATE akv_spdk)
   target_compile_definitions(akv_gateway PRIVATE AKV_WITH_SPDK)

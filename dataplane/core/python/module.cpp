@@ -272,7 +272,7 @@ void bind_metrics(nb::module_& module) {
 }
 
 void bind_dataplane(nb::module_& module) {
-  module.attr("WIRE_VERSION") = gateway::wire::kVersion;
+  module.attr("WIRE_VERSION") = wire::kVersion;
   nb::class_<gateway::IncompatibleClient>(module, "IncompatibleClient")
       .def_ro("namespace", &gateway::IncompatibleClient::namespace_name)
       .def_ro("version", &gateway::IncompatibleClient::version);

@@ -11,15 +11,15 @@ namespace {
 // Answers every one-key EXISTS with a hit, until the client disconnects.
 void serve_hits(int socket) {
   for (wire::Header header; recv(socket, &header, sizeof header, MSG_WAITALL) == sizeof header;) {
-    if (header.opcode == wire::exists) {
-      std::array<char, sizeof header + wire::key_bytes> frame{};
-      recv(socket, frame.data(), wire::key_bytes, MSG_WAITALL);
-      header.opcode |= wire::reply_bit;
-      header.length = 9;
-      wire::store(wire::store(wire::store(frame.data(), header), uint64_t{1}), uint8_t{1});
-      send(socket, frame.data(), sizeof header + header.length, MSG_NOSIGNAL);
-    } else if (header.opcode == wire::report) {  // Of a lookup that was cancelled before it was sent.
-      wire::Report ignored;
+    if (header.is(Opcode::exists)) {
+      std::array<char, sizeof header + wire::kKeyBytes> frame{};
+      recv(socket, frame.data(), wire::kKeyBytes, MSG_WAITALL);
+      header.opcode |= wire::kReply;
+      header.body_len = wire::kExistsReplyBytes + 1;
+      wire::store(wire::store(wire::store(frame.data(), header), wire::ExistsReply{.prefix = 1}), uint8_t{1});
+      send(socket, frame.data(), sizeof header + header.body_len, MSG_NOSIGNAL);
+    } else if (header.is(Opcode::report)) {  // Of a lookup that was cancelled before it was sent.
+      wire::ReportBody ignored;
       recv(socket, &ignored, sizeof ignored, MSG_WAITALL);
     }
   }
@@ -27,8 +27,8 @@ void serve_hits(int socket) {
 
 OperationPtr make_exists(bool polled) {
   auto operation = std::make_shared<Operation>();
-  operation->opcode = wire::exists;
-  operation->chain.assign(wire::key_bytes, 'k');
+  operation->opcode = Opcode::exists;
+  operation->chain.assign(wire::kKeyBytes, 'k');
   operation->count = 1;
   operation->deadline = operation->gateway_deadline = never;
   operation->polled = polled;

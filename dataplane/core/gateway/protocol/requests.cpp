@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <string>
 
-#include "base/bytes.hpp"
-
 namespace akv::gateway {
 namespace {
 
@@ -39,19 +37,19 @@ void check_header(const wire::Header& header) {
   }
 }
 
-void check_entry(const wire::TransferEntry& entry, std::size_t index, bool is_inline, bool regions_granted) {
+void check_buffer(const wire::Buffer& buffer, std::size_t index, bool is_inline, bool regions_granted) {
   const auto invalid = [index](const char* problem) {
     return wire::BadBody{"entry " + std::to_string(index) + ": " + problem};
   };
-  if (!regions_granted && entry.region != wire::kRegionArena && entry.region != wire::kRegionInline) {
+  if (!regions_granted && buffer.region != wire::kRegionArena && buffer.region != wire::kRegionInline) {
     throw invalid("HELLO granted no regions");
   }
-  if ((entry.region == wire::kRegionInline) != is_inline)
+  if ((buffer.region == wire::kRegionInline) != is_inline)
     throw invalid("inline and shared entries in one frame");
-  if (entry.flags > wire::kEntryHeadroom) throw invalid("unknown flags");
-  if (entry.flags == wire::kEntryHeadroom && (is_inline || entry.offset < wire::kHeadroomBytes))
+  if (buffer.flags > wire::kEntryHeadroom) throw invalid("unknown flags");
+  if (buffer.flags == wire::kEntryHeadroom && (is_inline || buffer.offset < wire::kHeadroomBytes))
     throw invalid("the buffer has no headroom");
-  if (entry.length == 0) throw invalid("length is 0");
+  if (buffer.length == 0) throw invalid("length is 0");
 }
 
 std::vector<kv::EngineKey> read_keys(std::span<const std::byte> bytes) {
@@ -73,10 +71,10 @@ TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool reg
 
   body.entries.reserve(frame.header.count);
   for (std::size_t offset = 0; offset < table_bytes; offset += wire::kTransferEntryBytes) {
-    const auto entry = wire::decode_transfer(frame.body.subspan(offset).first<wire::kTransferEntryBytes>());
-    if (body.entries.empty()) body.is_inline = entry.region == wire::kRegionInline;
-    check_entry(entry, body.entries.size(), body.is_inline, regions_granted);
-    body.total_bytes += entry.length;
+    const auto entry = wire::load<wire::TransferEntry>(frame.body.data() + offset);
+    if (body.entries.empty()) body.is_inline = entry.buffer.region == wire::kRegionInline;
+    check_buffer(entry.buffer, body.entries.size(), body.is_inline, regions_granted);
+    body.total_bytes += entry.buffer.length;
     body.entries.push_back(entry);
   }
   body.prefix = read_keys(frame.body.subspan(table_bytes, prefix_bytes));
@@ -98,23 +96,19 @@ std::vector<kv::EngineKey> decode_keys(const Frame& frame) {
   return read_keys(frame.body);
 }
 
-RegisterBody decode_register(const Frame& frame) {
+wire::RegisterBody decode_register(const Frame& frame) {
   if (frame.header.count != 1) throw wire::BadBody{"REGISTER count must be 1"};
   check_header(frame.header);
-  check_body_size(frame, wire::kRegisterBytes);
-  const RegisterBody body{.offset = load_le<std::uint64_t>(frame.body.data()),
-                          .length = load_le<std::uint64_t>(frame.body.data() + 8)};
+  check_body_size(frame, sizeof(wire::RegisterBody));
+  const auto body = wire::load<wire::RegisterBody>(frame.body.data());
   if (body.length == 0) throw wire::BadBody{"region length is 0"};
   return body;
 }
 
-ReportBody decode_report(const Frame& frame) {
+wire::ReportBody decode_report(const Frame& frame) {
   check_header(frame.header);
-  check_body_size(frame, wire::kReportBytes);
-  return {.hits_discarded = load_le<std::uint64_t>(frame.body.data()),
-          .puts_too_large = load_le<std::uint64_t>(frame.body.data() + 8),
-          .misses = load_le<std::uint32_t>(frame.body.data() + 16),
-          .miss_reason = load_le<std::uint32_t>(frame.body.data() + 20)};
+  check_body_size(frame, sizeof(wire::ReportBody));
+  return wire::load<wire::ReportBody>(frame.body.data());
 }
 
 }  // namespace akv::gateway

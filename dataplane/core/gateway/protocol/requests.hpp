@@ -21,23 +21,10 @@ struct TransferBody {
   std::size_t values_offset{0};  // start of an inline PUT's values in the body
 };
 
-// The byte range to register, within the file whose descriptor came with the frame.
-struct RegisterBody {
-  std::uint64_t offset{0};
-  std::uint64_t length{0};
-};
-
-struct ReportBody {
-  std::uint64_t hits_discarded{0};
-  std::uint64_t puts_too_large{0};
-  std::uint32_t misses{0};
-  std::uint32_t miss_reason{0};  // a MissReason, unless the client knows more of them
-};
-
 [[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);
 // Body of an EXISTS, DELETE or ANCHOR: the entries' keys, followed by the prefix.
 [[nodiscard]] std::vector<kv::EngineKey> decode_keys(const Frame& frame);
-[[nodiscard]] RegisterBody decode_register(const Frame& frame);
-[[nodiscard]] ReportBody decode_report(const Frame& frame);
+[[nodiscard]] wire::RegisterBody decode_register(const Frame& frame);
+[[nodiscard]] wire::ReportBody decode_report(const Frame& frame);
 
 }  // namespace akv::gateway

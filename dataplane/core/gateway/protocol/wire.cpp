@@ -4,7 +4,7 @@
 
 #include "base/bytes.hpp"
 
-namespace akv::gateway::wire {
+namespace akv::wire {
 namespace {
 
 constexpr std::size_t kHelloFixedBytes = 82;
@@ -36,25 +36,13 @@ bool valid_text(std::string_view text) {
 }  // namespace
 
 void encode_header(const Header& header, std::span<std::byte, kHeaderBytes> to) noexcept {
-  store_le(to.data(), kMagic);
-  store_le(to.data() + 4, header.body_len);
-  store_le(to.data() + 8, header.opcode);
-  store_le(to.data() + 10, header.status);
-  store_le(to.data() + 12, header.count);
-  store_le(to.data() + 16, header.request_id);
-  store_le(to.data() + 24, header.timeout_ms);
-  store_le(to.data() + 28, header.prefix_count);
+  store(to.data(), header);
 }
 
 std::optional<Header> decode_header(std::span<const std::byte, kHeaderBytes> from) noexcept {
-  if (load_le<std::uint32_t>(from.data()) != kMagic) return std::nullopt;
-  return Header{.body_len = load_le<std::uint32_t>(from.data() + 4),
-                .opcode = load_le<std::uint16_t>(from.data() + 8),
-                .status = load_le<std::uint16_t>(from.data() + 10),
-                .count = load_le<std::uint32_t>(from.data() + 12),
-                .request_id = load_le<std::uint64_t>(from.data() + 16),
-                .timeout_ms = load_le<std::uint32_t>(from.data() + 24),
-                .prefix_count = load_le<std::uint32_t>(from.data() + 28)};
+  const auto header = load<Header>(from.data());
+  if (header.magic != kMagic) return std::nullopt;
+  return header;
 }
 
 Hello decode_hello(std::span<const std::byte> body) {
@@ -97,12 +85,4 @@ void encode_welcome(const Welcome& welcome, std::span<std::byte, kWelcomeBytes> 
   std::ranges::copy(welcome.server_mac, to.data() + 48);
 }
 
-TransferEntry decode_transfer(std::span<const std::byte, kTransferEntryBytes> from) noexcept {
-  return {.key = from.data(),
-          .offset = load_le<std::uint64_t>(from.data() + 32),
-          .length = load_le<std::uint32_t>(from.data() + 40),
-          .region = load_le<std::uint16_t>(from.data() + 44),
-          .flags = load_le<std::uint16_t>(from.data() + 46)};
-}
-
-}  // namespace akv::gateway::wire
+}  // namespace akv::wire

@@ -245,9 +245,9 @@ void Session::handle_transfer(const Frame& frame, Op op) {
   // The request may have waited in the socket for longer than its client lived.
   const bool client_gone = !body.is_inline && lease_ != nullptr && !lease_->confirm();
   for (std::size_t i = 0; i < body.entries.size(); ++i) {
-    const wire::TransferEntry& location = body.entries[i];
+    const wire::Buffer& location = body.entries[i].buffer;
     Entry& entry = request->entries[i];
-    std::memcpy(entry.key.data(), location.key, entry.key.size());
+    std::memcpy(entry.key.data(), body.entries[i].key.data(), entry.key.size());
     if (body.is_inline) {
       entry.buffer = values.first(location.length);
       values = values.subspan(location.length);
@@ -311,7 +311,7 @@ void Session::handle_cancel(const Frame& frame) {
 }
 
 void Session::handle_report(const Frame& frame) {
-  const ReportBody report = decode_report(frame);
+  const wire::ReportBody report = decode_report(frame);
   // A report may not move a counter further than requests could, or it could wrap it around.
   const std::uint64_t most = limits().max_session_entries;
   context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
@@ -378,7 +378,7 @@ void Session::reject_descriptor() {
 
 // Replies to REGISTER. Returns false if a limit was reached. Throws BadBody.
 bool Session::add_region(const Frame& frame) {
-  const RegisterBody body = decode_register(frame);
+  const wire::RegisterBody body = decode_register(frame);
   const auto out_of_resources = [&](std::string_view message) {
     context_.counters.add(Counter::regions_refused);
     refuse(frame.header, FrameStatus::no_memory, message);
@@ -405,7 +405,8 @@ bool Session::add_region(const Frame& frame) {
     throw wire::BadBody{error.text};
   }
   context_.counters.add(Counter::regions_registered);
-  store_le(reply(frame.header, wire::kRegionBytes).data(), *number);
+  wire::store(reply(frame.header, sizeof(wire::RegisterReply)).data(),
+              wire::RegisterReply{.region = *number});
   return true;
 }
 

@@ -26,7 +26,7 @@ void RegionTable::add(std::shared_ptr<arena::Region> region) {
   regions_[number] = std::move(region);
 }
 
-void RegionTable::bind(Request& request, Entry& entry, const wire::TransferEntry& location) {
+void RegionTable::bind(Request& request, Entry& entry, const wire::Buffer& location) {
   arena::Region* const region = location.region < regions_.size() ? regions_[location.region].get() : nullptr;
   const auto buffer = region != nullptr ? region->find(location.offset, location.length) : std::nullopt;
   if (!buffer) {

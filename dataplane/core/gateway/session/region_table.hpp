@@ -20,7 +20,7 @@ class RegionTable {
   void add(std::shared_ptr<arena::Region> region);
 
   // Points the entry at its buffer, which the request then keeps mapped, or resolves it if that is unusable.
-  void bind(Request& request, Entry& entry, const wire::TransferEntry& location);
+  void bind(Request& request, Entry& entry, const wire::Buffer& location);
   // Keeps new entries away from the late buffers of a finished request.
   void quarantine(const Request& request);
   // Undoes quarantine(). Returns true if the request had late buffers.

@@ -2,8 +2,6 @@
 
 #include <algorithm>
 
-#include "base/bytes.hpp"
-
 namespace akv::gateway {
 namespace {
 
@@ -23,11 +21,10 @@ std::span<std::byte> append_frame(const wire::Header& header, std::size_t body_b
 }
 
 void append_statuses(const Request& request, SendQueue& output) {
-  std::byte* cursor = append_reply(request.header, 4 * request.entries.size(), output).data();
-  for (const Entry& entry : request.entries) {
-    store_le(cursor, static_cast<std::uint32_t>(status_of(request.op, entry)));
-    cursor += 4;
-  }
+  const std::size_t body_bytes = sizeof(wire::EntryStatus) * request.entries.size();
+  std::byte* cursor = append_reply(request.header, body_bytes, output).data();
+  for (const Entry& entry : request.entries)
+    cursor = wire::store(cursor, status_of(request.op, entry));
 }
 
 void append_get_result(const Request& request, SendQueue& output) {
@@ -42,10 +39,9 @@ void append_get_result(const Request& request, SendQueue& output) {
   const std::size_t table_bytes = wire::kGetReplyEntryBytes * request.entries.size();
   std::byte* cursor = append_reply(request.header, table_bytes, output, value_bytes).data();
   for (const Entry& entry : request.entries) {
-    store_le(cursor, static_cast<std::uint32_t>(status_of(Op::get, entry)));
-    if (entry.outcome == Outcome::ok || entry.outcome == Outcome::too_small)
-      store_le(cursor + 4, entry.value_length);
-    cursor += wire::kGetReplyEntryBytes;
+    const bool has_length = entry.outcome == Outcome::ok || entry.outcome == Outcome::too_small;
+    cursor = wire::store(cursor, wire::GetReplyEntry{.status = status_of(Op::get, entry),
+                                                     .length = has_length ? entry.value_length : 0});
   }
   if (value_bytes == 0) return;
   for (const Entry& entry : request.entries)
@@ -62,9 +58,9 @@ void append_exists_result(const Request& request, SendQueue& output) {
     if (prefix == i) ++prefix;
     body[wire::kExistsReplyBytes + i / 8] |= std::byte{1} << (i % 8);
   }
-  store_le(body.data(), prefix);
-  store_le(body.data() + 2, static_cast<std::uint16_t>(request.miss_reason));
-  store_le(body.data() + 4, request.card_id);
+  wire::store(body.data(), wire::ExistsReply{.prefix = prefix,
+                                             .miss_reason = static_cast<std::uint16_t>(request.miss_reason),
+                                             .card = request.card_id});
 }
 
 }  // namespace
