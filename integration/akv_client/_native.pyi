@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-MAX_OPERATIONS: int
+MAX_CALLS: int
 
 _Error: TypeAlias = tuple[int, str]  # An index into ERROR_TYPES, and the message.
 
@@ -11,7 +11,7 @@ def view_address(view: memoryview, writable: bool, /) -> int:
     """Raises ValueError if the view is not contiguous, or is read-only although `writable` is set."""
 
 class Call:
-    """One operation. It pins `values` until they are released. `pin` resolves tensors."""
+    """One call. It pins `values` until they are released. `pin` resolves tensors."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Transport:
     """See core/transport.hpp."""
 
     def __init__(self, address: bytes, timeout: float, unresponsive_timeout: float, /) -> None: ...
-    def call(self, call: Call, /) -> _Error | None:
+    def execute(self, call: Call, /) -> _Error | None:
         """Submit and block. If a signal handler raises, the call is abandoned."""
     def submit(self, call: Call, request: object, /) -> None: ...
     def poll(self) -> list[tuple[Any, bool]]: ...

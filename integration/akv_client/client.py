@@ -4,25 +4,15 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from akv_client._memory.buffers import pin_buffer
 from akv_client._memory.regions import Region, allocate_region, wrap_region
-from akv_client._protocol.wire import encode_announcement
+from akv_client._native import Call
+from akv_client._protocol import wire
+from akv_client._transport import calls
 from akv_client._transport.io_thread import IoThread
-from akv_client._transport.operations import (
-    Anchor,
-    ClearNamespace,
-    Delete,
-    Exists,
-    Get,
-    MatchPrefix,
-    Operation,
-    Put,
-    Stats,
-    to_exception,
-)
 from akv_client.config import ClientConfig, check_timeout
 from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 from akv_client.request import Completion, Request
@@ -69,7 +59,7 @@ class Client:
     def last_error(self) -> ClientError | None:
         """The most recent gateway failure. Recovery does not clear it."""
         error = self._transport.last_error()
-        return to_exception(error) if error else None
+        return calls.to_exception(error) if error else None
 
     def allocate(self, size: int) -> Region:
         """Create `size` bytes of zeroed shared memory and register it. See `register`."""
@@ -101,25 +91,29 @@ class Client:
 
     def submit_match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Request[int]:
         """Start `match_prefix` without blocking."""
-        return self._submit(MatchPrefix(keys, self._timeout(timeout)))
+        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), flags=wire.PREFIX_ONLY)
+        return self._submit(call, calls.match_prefix_result)
 
     def submit_exists(
         self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
     ) -> Request[list[bool]]:
         """Start `exists` without blocking."""
-        return self._submit(Exists(keys, self._timeout(timeout), anchor=anchor))
+        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), anchor=anchor)
+        return self._submit(call, calls.exists_result)
 
     def submit_anchor(
         self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None
     ) -> Request[bool]:
         """Start `anchor` without blocking."""
-        return self._submit(Anchor(hashes, self._timeout(timeout), extend=extend))
+        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend)
+        return self._submit(call, calls.anchor_result)
 
     def submit_get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
     ) -> Request[list[GetResult]]:
         """Start `get` without blocking. Do not reuse the buffers until the request is released."""
-        return self._submit(Get(keys, self._timeout(timeout), buffers))
+        call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers)
+        return self._submit(call, calls.get_result)
 
     def submit_put(
         self,
@@ -132,9 +126,11 @@ class Client:
         timeout: float | None = None,
     ) -> Request[list[Status]]:
         """Start `put` without blocking. Do not modify the buffers until the request is released."""
-        return self._submit(
-            Put(keys, buffers, prefix, self._timeout(timeout), anchor=anchor, trailing=trailing)
+        flags = wire.TRAILING if trailing else 0
+        call = calls.make_call(
+            wire.PUT, keys, self._timeout(timeout), buffers, prefix=prefix, anchor=anchor, flags=flags
         )
+        return self._submit(call, calls.put_result)
 
     def fileno(self) -> int:
         """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""
@@ -157,13 +153,15 @@ class Client:
 
     def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
         """Return the number of leading keys that are stored, given a prompt's block hashes in order."""
-        return self._call(MatchPrefix(keys, self._timeout(timeout)))
+        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), flags=wire.PREFIX_ONLY)
+        return self._execute(call, calls.match_prefix_result)
 
     def exists(
         self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
     ) -> list[bool]:
         """Return, per key, True if it is stored. With `anchor`, stored keys are copied to its card."""
-        return self._call(Exists(keys, self._timeout(timeout), anchor=anchor))
+        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), anchor=anchor)
+        return self._execute(call, calls.exists_result)
 
     def anchor(self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None) -> bool:
         """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success.
@@ -171,7 +169,8 @@ class Client:
         With `extend`, `hashes[0]` is already anchored, and the hashes that follow it join it on its card. The
         cost is then independent of the prompt's length.
         """
-        return self._call(Anchor(hashes, self._timeout(timeout), extend=extend))
+        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend)
+        return self._execute(call, calls.anchor_result)
 
     def get(
         self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
@@ -191,7 +190,8 @@ class Client:
             ValueError: The sequences differ in length, or a buffer is empty, read-only or not contiguous.
             TypeError: A key or buffer has an unsupported type.
         """
-        return self._call(Get(keys, self._timeout(timeout), buffers))
+        call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers)
+        return self._execute(call, calls.get_result)
 
     def put(
         self,
@@ -220,13 +220,16 @@ class Client:
             ValueError: `keys` and `buffers` differ in length, or a buffer is empty or not contiguous.
             TypeError: A key or buffer has an unsupported type.
         """
-        return self._call(
-            Put(keys, buffers, prefix, self._timeout(timeout), anchor=anchor, trailing=trailing)
+        flags = wire.TRAILING if trailing else 0
+        call = calls.make_call(
+            wire.PUT, keys, self._timeout(timeout), buffers, prefix=prefix, anchor=anchor, flags=flags
         )
+        return self._execute(call, calls.put_result)
 
     def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
         """Delete blocks and return, per key, True if every card confirmed that it is gone."""
-        return self._call(Delete(keys, self._timeout(timeout)))
+        call = calls.make_call(wire.DELETE, keys, self._timeout(timeout))
+        return self._execute(call, calls.delete_result)
 
     def clear_namespace(self, *, timeout: float | None = None) -> bool:
         """Make every block of the namespace unreachable, for example after a weight update.
@@ -237,14 +240,16 @@ class Client:
         Returns:
             True if the gateway confirmed it. Otherwise it takes effect before this client's next request.
         """
-        return self._call(ClearNamespace((), self._timeout(timeout)))
+        call = calls.make_call(wire.CLEAR, (), self._timeout(timeout))
+        return self._execute(call, calls.clear_result)
 
     def stats(self, *, timeout: float | None = None) -> dict[str, int]:
         """Return the gateway's counters over all clients, or an empty dict if it is unavailable.
 
         A gateway with secrets for several namespaces returns only the counters of this client's namespace.
         """
-        counters = self._call(Stats((), self._timeout(timeout)))
+        call = calls.make_call(wire.STATS, (), self._timeout(timeout))
+        counters = self._execute(call, calls.stats_result)
         if counters is None:
             error = ProtocolError("STATS reply is not a JSON object of integers")
             self._thread.report(error)
@@ -264,18 +269,21 @@ class Client:
             fingerprints: By model name, up to 24 inputs of the model's keys. Each has a name of up to 24
                 lowercase letters, digits or underscores, and a digest of 8 hexadecimal digits.
         """
-        self._transport.announce(encode_announcement(fingerprints))
+        self._transport.announce(wire.encode_announcement(fingerprints))
 
     def _timeout(self, timeout: float | None) -> float:
         return self.config.timeout if timeout is None else check_timeout(timeout)
 
-    def _submit(self, operation: Operation[_T]) -> Request[_T]:
-        request = Request(operation, self.config.strict)
-        self._transport.submit(operation.call, request)
+    def _submit(self, call: Call, decode: Callable[[Call], _T]) -> Request[_T]:
+        request = Request(call, decode, self.config.strict)
+        self._transport.submit(call, request)
         return request
 
-    def _call(self, operation: Operation[_T]) -> _T:
-        return operation.result(self._transport.call(operation.call), self.config.strict)
+    def _execute(self, call: Call, decode: Callable[[Call], _T]) -> _T:
+        error = self._transport.execute(call)
+        if error and self.config.strict:
+            calls.raise_error(call, error)
+        return decode(call)
 
 
 def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **options: Any) -> Client:

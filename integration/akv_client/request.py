@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from akv_client._transport.operations import Operation
+from akv_client._native import Call
+from akv_client._transport.calls import raise_error
 
 _T = TypeVar("_T")
 
-_DONE, _RELEASED = 1, 2  # Operation::State in core/operation.hpp.
+# Call::State in core/call.hpp.
+_DONE = 1
+_RELEASED = 2
 
 
 class Request(Generic[_T]):
     """A call started by a `submit_*` method. It makes progress and times out without being polled."""
 
-    def __init__(self, operation: Operation[_T], strict: bool) -> None:
-        self._operation = operation
+    def __init__(self, call: Call, decode: Callable[[Call], _T], strict: bool) -> None:
+        self._call = call
+        self._decode = decode
         self._strict = strict
 
     @property
     def done(self) -> bool:
         """True once `result` returns without blocking."""
-        return self._operation.call.state() >= _DONE
+        return self._call.state() >= _DONE
 
     @property
     def released(self) -> bool:
         """True once all buffers may be reused. It lags `done` only for failed transfers in a region."""
-        return self._operation.call.state() == _RELEASED
+        return self._call.state() == _RELEASED
 
     @property
     def card(self) -> int:
@@ -34,7 +39,7 @@ class Request(Generic[_T]):
 
         A card has the same id on all gateways. It is 0 if there is no such card, or the request is not done.
         """
-        return self._operation.call.card()
+        return self._call.card()
 
     def result(self) -> _T:
         """Wait until the request is done, at most for its timeout, and return the blocking call's result.
@@ -42,12 +47,15 @@ class Request(Generic[_T]):
         Raises:
             ClientError: The client is strict and the gateway failed.
         """
-        return self._operation.result(self._operation.call.wait(), self._strict)
+        error = self._call.wait()
+        if error and self._strict:
+            raise_error(self._call, error)
+        return self._decode(self._call)
 
     def cancel(self) -> None:
         """Cancel the request, keeping the results received so far. Buffers stay in use until `released`."""
         if not self.done:
-            self._operation.call.cancel()
+            self._call.cancel()
 
 
 class Completion(NamedTuple):

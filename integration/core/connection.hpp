@@ -78,7 +78,8 @@ struct Reply : wire::Header {
   }
 };
 
-// Does not own the socket. Methods throw std::system_error if the connection fails.
+// Does not own the socket, never blocks and is not thread-safe. Methods throw std::system_error if the
+// connection fails.
 class Connection {
  public:
   Connection(int socket, size_t max_body) : socket_(socket), max_body_(max_body) {}
@@ -118,7 +119,7 @@ class Connection {
     }
   }
 
-  // Reads once and passes each complete frame to `handle`.
+  // Reads once and passes each complete Reply to `handle`. Throws a protocol error for an invalid header.
   template <typename Handler>
   void receive(Handler handle) {
     const ssize_t received = recv(socket_, inbox_.data.get() + filled_, inbox_.size - filled_, MSG_DONTWAIT);
@@ -151,7 +152,8 @@ class Connection {
   }
 
  private:
-  static constexpr size_t initial_inbox_bytes = 64 << 10, retained_inbox_bytes = 16 << 20;
+  static constexpr size_t initial_inbox_bytes = 64 << 10;
+  static constexpr size_t retained_inbox_bytes = 16 << 20;
 
   // Unlike a vector, this is not zeroed.
   struct Bytes {

@@ -14,7 +14,7 @@
 
 namespace akv::client {
 
-// In the order of ERROR_TYPES in operations.py.
+// In the order of ERROR_TYPES in calls.py.
 enum class ErrorKind : uint8_t { unavailable, deadline, protocol, refused, authentication };
 
 // Throwing one while driving the transport ends the session.

@@ -1,8 +1,8 @@
-// Splits operations into frames and decodes the replies. Each PUT or GET frame takes one of three paths:
+// Splits calls into frames and decodes the replies. Each PUT or GET frame takes one of three paths:
 // direct (a region), staged (the arena) or inline (the socket).
 #pragma once
 
-#include "operation.hpp"
+#include "shared.hpp"
 
 namespace akv::client {
 
@@ -11,99 +11,106 @@ inline constexpr size_t pipeline_depth = 8;
 
 // Granted by the gateway's HELLO reply.
 struct Limits {
-  uint32_t max_batch, credits, max_frame, max_value, max_entries;
+  uint32_t max_batch;    // Keys per frame.
+  uint32_t credits;      // Frames that may await a reply.
+  uint32_t max_frame;    // Bytes in the body of a frame.
+  uint32_t max_value;    // Bytes.
+  uint32_t max_entries;  // Keys in all frames that await a reply.
 };
 
-// One wire request, covering `count` keys of an operation from `start`.
+// One wire request, covering `count` keys of a call from `start`.
 struct Frame {
   bool is_inline() const { return !direct && !staging; }
   // Keys that the gateway holds for a PUT or ANCHOR in addition to `count`.
   size_t prefix_keys() const {
-    const bool has_prefix = operation->opcode == Opcode::put || operation->opcode == Opcode::anchor;
-    return has_prefix ? std::min<size_t>(operation->prefix_count + start, wire::kMaxPrefix) : 0;
+    const bool has_prefix = call->opcode == Opcode::put || call->opcode == Opcode::anchor;
+    return has_prefix ? std::min<size_t>(call->prefix_count + start, wire::kMaxPrefix) : 0;
   }
 
-  OperationPtr operation;
-  size_t start = 0, count = 0;
-  std::vector<wire::Buffer> buffers{};
-  bool direct = false;
-  std::optional<size_t> staging{};  // Offset of its allocation in the arena.
-  std::vector<size_t> late{};       // Indices of the values that the gateway keeps until RELEASED.
+  CallPtr call;
+  size_t start = 0;
+  size_t count = 0;
+  std::vector<wire::Buffer> buffers{};  // PUT and GET: one per key.
+  bool direct = false;                  // Its values lie in regions.
+  std::optional<size_t> staging{};      // Offset of its allocation in the arena.
+  std::vector<size_t> late{};           // Indices of the values that the gateway keeps until RELEASED.
 };
 
+// Encodes and decodes the frames of one session. Only the driver uses it.
 class FrameCodec {
  public:
   FrameCodec(Shared& shared, const Limits& session_limits, Span arena_memory)
       : limits(session_limits), arena(arena_memory), shared_(shared) {}
 
-  // Chooses the next frame and advances the operation's cursor. Returns nothing if none can be sent now.
-  std::optional<Frame> next_frame(const OperationPtr& operation, size_t max_keys) {
-    Operation& op = *operation;
-    if (op.moves_values()) {
-      return next_transfer(operation, max_keys);
+  // Chooses the next frame and advances the call's cursor. Returns nothing if none can be sent now.
+  std::optional<Frame> next_frame(const CallPtr& call, size_t max_keys) {
+    if (call->moves_values()) {
+      return next_transfer(call, max_keys);
     }
-    if (op.matches_prefix() && !op.request_ids.empty()) {
+    if (call->matches_prefix() && !call->request_ids.empty()) {
       return std::nullopt;
     }
-    if (op.matches_prefix() && op.results[0] < op.cursor) {  // The previous frame found a gap.
-      op.cursor = op.count;
+    if (call->matches_prefix() && call->results[0] < call->cursor) {  // The previous frame found a gap.
+      call->cursor = call->count;
       return std::nullopt;
     }
-    const size_t start = std::exchange(op.cursor, std::min(op.cursor + max_keys, op.count));
-    return Frame{operation, start, op.opcode == Opcode::stats ? 0 : op.cursor - start};
+    const size_t start = std::exchange(call->cursor, std::min(call->cursor + max_keys, call->count));
+    return Frame{call, start, call->opcode == Opcode::stats ? 0 : call->cursor - start};
   }
 
   // Queues the request and copies the values of a PUT. Sending from a copy lets the call return while the
   // frame is only partly written.
   void encode(const Frame& frame, uint64_t request_id, Connection& connection) const {
-    const Operation& op = *frame.operation;
-    const size_t first = op.prefix_count + frame.start, anchors = op.anchor.size() / wire::kKeyBytes;
-    const bool lookup = op.opcode == Opcode::exists;
-    const size_t prefix_end = op.opcode == Opcode::put || lookup ? first : op.prefix_count;
+    const Call& call = *frame.call;
+    const size_t first = call.prefix_count + frame.start;
+    const size_t anchors = call.anchor.size() / wire::kKeyBytes;
+    const bool lookup = call.opcode == Opcode::exists;
+    const size_t prefix_end = call.opcode == Opcode::put || lookup ? first : call.prefix_count;
     const size_t max_prefix = (lookup ? 1 : wire::kMaxPrefix) - anchors;
     const size_t prefix_count = std::min(prefix_end, max_prefix);
     size_t length = (frame.count + prefix_count + anchors) * wire::kKeyBytes;
     for (const wire::Buffer& buffer : frame.buffers) {
-      length += sizeof buffer + (op.opcode == Opcode::put && frame.is_inline() ? buffer.length : 0);
+      length += sizeof buffer + (call.opcode == Opcode::put && frame.is_inline() ? buffer.length : 0);
     }
     const double timeout_ms =
-        std::clamp(std::ceil((op.gateway_deadline - now()) * 1000), 1.0, 1.0 * UINT32_MAX);
+        std::clamp(std::ceil((call.gateway_deadline - now()) * 1000), 1.0, 1.0 * UINT32_MAX);
     char* out = connection.queue({.body_len = static_cast<uint32_t>(length),
-                                  .opcode = code(op.opcode),
-                                  .status = op.flags,
+                                  .opcode = code(call.opcode),
+                                  .status = call.flags,
                                   .count = static_cast<uint32_t>(frame.count),
                                   .request_id = request_id,
                                   .timeout_ms = frame.count > 0 ? static_cast<uint32_t>(timeout_ms) : 0,
                                   .prefix_count = static_cast<uint32_t>(prefix_count + anchors)});
     for (size_t i = 0; i < frame.count; ++i) {
-      out = std::ranges::copy(op.chain_range(first + i, first + i + 1), out).out;
-      out = op.moves_values() ? wire::store(out, frame.buffers[i]) : out;
+      out = std::ranges::copy(call.chain_range(first + i, first + i + 1), out).out;
+      out = call.moves_values() ? wire::store(out, frame.buffers[i]) : out;
     }
-    out = std::ranges::copy(op.chain_range(prefix_end - prefix_count, prefix_end), out).out;
-    out = std::ranges::copy(op.anchor, out).out;
-    for (size_t i = 0; op.opcode == Opcode::put && !frame.direct && i < frame.count; ++i) {
+    out = std::ranges::copy(call.chain_range(prefix_end - prefix_count, prefix_end), out).out;
+    out = std::ranges::copy(call.anchor, out).out;
+    for (size_t i = 0; call.opcode == Opcode::put && !frame.direct && i < frame.count; ++i) {
       const wire::Buffer& buffer = frame.buffers[i];
-      op.values[frame.start + i].gather(frame.staging ? arena.at(buffer.offset)
-                                                      : std::exchange(out, out + buffer.length));
+      call.values[frame.start + i].gather(frame.staging ? arena.at(buffer.offset)
+                                                        : std::exchange(out, out + buffer.length));
     }
   }
 
-  // Validates a reply and, unless the operation is done, adds it to the results.
+  // Validates a reply and, unless the call is done, adds it to the results. Throws a protocol error if it is
+  // malformed.
   void decode(Frame& frame, const Reply& reply) {
-    Operation& op = *frame.operation;
-    if (op.opcode == Opcode::get) {
+    Call& call = *frame.call;
+    if (call.opcode == Opcode::get) {
       decode_get(frame, reply);
-    } else if (op.opcode == Opcode::exists) {
+    } else if (call.opcode == Opcode::exists) {
       decode_exists(frame, reply);
-    } else if (op.opcode == Opcode::stats) {
-      if (!op.done()) {
-        op.text = reply.body;
+    } else if (call.opcode == Opcode::stats) {
+      if (!call.done()) {
+        call.text = reply.body;
       }
-    } else if (op.opcode == Opcode::clear) {
+    } else if (call.opcode == Opcode::clear) {
       reply.check_length(0);
-      op.confirmed = true;
-      if (!op.done()) {
-        op.results[0] = 1;
+      call.confirmed = true;
+      if (!call.done()) {
+        call.results[0] = 1;
       }
     } else {
       decode_statuses(frame, reply);
@@ -111,9 +118,9 @@ class FrameCodec {
   }
 
   // Reports the rest of a lookup that ends early, so that the gateway counts the whole prompt.
-  void count_unsent(Operation& op, uint16_t reason) {
-    if (op.keys_counted < op.count) {
-      misses[reason] += op.count - std::exchange(op.keys_counted, op.count);
+  void count_unsent(Call& call, uint16_t reason) {
+    if (call.keys_counted < call.count) {
+      misses[reason] += call.count - std::exchange(call.keys_counted, call.count);
     }
   }
 
@@ -121,33 +128,36 @@ class FrameCodec {
 
   Limits limits;
   Arena arena;
-  std::map<uint16_t, Region> regions;               // Registered ones, by id.
-  size_t staged_in_flight = 0;                      // Staged frames that await a reply.
-  uint64_t hits_discarded = 0, puts_too_large = 0;  // Increments for the next REPORT.
-  std::map<uint16_t, uint64_t> misses;              // Likewise: blocks by reason.
+  std::map<uint16_t, Region> regions;  // Registered ones, by id.
+  size_t staged_in_flight = 0;         // Staged frames that await a reply.
+
+  // Increments for the next REPORT.
+  uint64_t hits_discarded = 0;
+  uint64_t puts_too_large = 0;
+  std::map<uint16_t, uint64_t> misses;  // Blocks by MissReason.
 
  private:
-  static constexpr size_t min_frame_bytes = 1 << 20, max_frame_bytes = 8 << 20;
+  static constexpr size_t min_frame_bytes = 1 << 20;
+  static constexpr size_t max_frame_bytes = 8 << 20;
 
   // Takes consecutive values that use the same path.
-  std::optional<Frame> next_transfer(const OperationPtr& operation, size_t max_keys) {
-    Operation& op = *operation;
-    while (op.cursor < op.count && !is_sendable(op, op.cursor)) {
-      reject(op, op.cursor++);
+  std::optional<Frame> next_transfer(const CallPtr& call, size_t max_keys) {
+    while (call->cursor < call->count && !is_sendable(*call, call->cursor)) {
+      reject(*call, call->cursor++);
     }
-    if (op.cursor == op.count) {
+    if (call->cursor == call->count) {
       return std::nullopt;
     }
     const size_t budget =
-        std::min({std::clamp(op.total_bytes / pipeline_depth, min_frame_bytes, max_frame_bytes),
+        std::min({std::clamp(call->total_bytes / pipeline_depth, min_frame_bytes, max_frame_bytes),
                   arena.size() > 0 ? arena.size() / 2 : SIZE_MAX, size_t{limits.max_value}});
-    Frame frame{operation, op.cursor};
+    Frame frame{call, call->cursor};
     size_t bytes = 0;
-    for (size_t i = op.cursor; i < std::min(op.cursor + max_keys, op.count); ++i) {
-      const wire::Buffer buffer = locate(op.values[i]);
+    for (size_t i = call->cursor; i < std::min(call->cursor + max_keys, call->count); ++i) {
+      const wire::Buffer buffer = locate(call->values[i]);
       const bool direct = buffer.region != wire::kRegionInline;
-      if (i > op.cursor &&
-          (direct != frame.direct || (!direct && bytes + buffer.length > budget) || !is_sendable(op, i))) {
+      if (i > call->cursor &&
+          (direct != frame.direct || (!direct && bytes + buffer.length > budget) || !is_sendable(*call, i))) {
         break;
       }
       frame.direct = direct;
@@ -160,26 +170,26 @@ class FrameCodec {
     } else if (!choose_copy_path(frame, bytes)) {
       return std::nullopt;
     }
-    op.cursor += frame.count;
+    call->cursor += frame.count;
     return frame;
   }
 
-  bool is_too_large(const Operation& op, size_t index) const {
-    return op.opcode == Opcode::put && op.values[index].size() > limits.max_value;
+  bool is_too_large(const Call& call, size_t index) const {
+    return call.opcode == Opcode::put && call.values[index].size() > limits.max_value;
   }
 
-  bool is_sendable(const Operation& op, size_t index) const {
-    return !is_too_large(op, index) && !shared_.quarantine.overlaps(op.values[index]);
+  bool is_sendable(const Call& call, size_t index) const {
+    return !is_too_large(call, index) && !shared_.quarantine.overlaps(call.values[index]);
   }
 
-  void reject(Operation& op, size_t index) {
-    if (is_too_large(op, index)) {
-      op.results[index] = code(EntryStatus::too_large);
+  void reject(Call& call, size_t index) {
+    if (is_too_large(call, index)) {
+      call.results[index] = code(EntryStatus::too_large);
       ++puts_too_large;
       shared_.diagnostics.count_and_log_once(
           Counter::too_large_values, 1,
           "Not storing a value; raise the gateway's max_value_size to at least ",
-          std::to_string(op.values[index].size()));
+          std::to_string(call.values[index].size()));
     } else {
       shared_.diagnostics.count_and_log_once(
           Counter::busy_values, 1,
@@ -242,27 +252,27 @@ class FrameCodec {
 
   // PUT, DELETE and ANCHOR.
   static void decode_statuses(Frame& frame, const Reply& reply) {
-    Operation& op = *frame.operation;
+    Call& call = *frame.call;
     reply.check_length(frame.count * sizeof(EntryStatus));
     std::vector<uint64_t> results(frame.count, code(EntryStatus::not_stored));
     for (size_t i = 0; i < frame.count; ++i) {
       const auto status = reply.at<EntryStatus>(i);
       if (status == EntryStatus::ok || status == EntryStatus::too_large) {
         results[i] = code(status);
-      } else if (op.opcode == Opcode::put && status == EntryStatus::late) {
+      } else if (call.opcode == Opcode::put && status == EntryStatus::late) {
         mark_late(frame, i);
-      } else if (op.opcode == Opcode::put && status != EntryStatus::not_stored &&
+      } else if (call.opcode == Opcode::put && status != EntryStatus::not_stored &&
                  status != EntryStatus::bad_buffer) {
         protocol_error("invalid PUT status " + std::to_string(code(status)));
       }
     }
-    if (!op.done()) {
-      std::ranges::copy(results, op.results.data() + frame.start);
+    if (!call.done()) {
+      std::ranges::copy(results, call.results.data() + frame.start);
     }
   }
 
   void decode_exists(const Frame& frame, const Reply& reply) {
-    Operation& op = *frame.operation;
+    Call& call = *frame.call;
     reply.check_length(wire::kExistsReplyBytes + (frame.count + 7) / 8);
     const auto [prefix, miss_reason, card] = reply.at<wire::ExistsReply>(0);
     const auto bits_from = [&](size_t i) {
@@ -271,32 +281,33 @@ class FrameCodec {
     if (prefix > frame.count || bits_from(frame.count - 1) > 1) {
       protocol_error("EXISTS reply covers more than the " + std::to_string(frame.count) + " keys requested");
     }
-    if (op.done()) {
+    if (call.done()) {
       return;
     }
-    if (card != 0 && frame.start >= op.card_frame_start) {
-      op.card = card;
-      op.card_frame_start = frame.start;
+    if (card != 0 && frame.start >= call.card_frame_start) {
+      call.card = card;
+      call.card_frame_start = frame.start;
     }
-    if (op.matches_prefix()) {
-      op.results[0] += prefix;
+    if (call.matches_prefix()) {
+      call.results[0] += prefix;
       if (prefix < frame.count) {
-        count_unsent(op, miss_reason);
+        count_unsent(call, miss_reason);
       }
       return;
     }
     for (size_t i = 0; i < frame.count; ++i) {
-      op.results[frame.start + i] = bits_from(i) % 2 != 0;
+      call.results[frame.start + i] = bits_from(i) % 2 != 0;
     }
   }
 
   void decode_get(Frame& frame, const Reply& reply) {
-    Operation& op = *frame.operation;
+    Call& call = *frame.call;
     const size_t table_bytes = frame.count * wire::kGetReplyEntryBytes;
     if (reply.body.size() < table_bytes) {
       reply.check_length(table_bytes);
     }
-    size_t hits = 0, hit_bytes = 0;
+    size_t hits = 0;
+    size_t hit_bytes = 0;
     for (size_t i = 0; i < frame.count; ++i) {
       const auto [status, length] = reply.at<wire::GetReplyEntry>(i);
       if (status == EntryStatus::ok && length > 0 && length <= frame.buffers[i].length) {
@@ -311,7 +322,7 @@ class FrameCodec {
       }
     }
     reply.check_length(table_bytes + (frame.is_inline() ? hit_bytes : 0));
-    if (op.done()) {
+    if (call.done()) {
       hits_discarded += hits;
       return;
     }
@@ -319,12 +330,13 @@ class FrameCodec {
     for (size_t i = 0; i < frame.count; ++i) {
       const auto [status, length] = reply.at<wire::GetReplyEntry>(i);
       if (status == EntryStatus::ok && !frame.direct) {
-        op.values[frame.start + i].scatter(frame.staging ? arena.at(frame.buffers[i].offset)
-                                                         : std::exchange(inline_value, inline_value + length),
-                                           length);
+        call.values[frame.start + i].scatter(frame.staging
+                                                 ? arena.at(frame.buffers[i].offset)
+                                                 : std::exchange(inline_value, inline_value + length),
+                                             length);
       }
       if (status == EntryStatus::ok || status == EntryStatus::too_small) {
-        op.results[frame.start + i] = uint64_t{length} << 32 | code(status);
+        call.results[frame.start + i] = uint64_t{length} << 32 | code(status);
       }
     }
   }

@@ -34,6 +34,7 @@ class Value {
   size_t size() const { return size_; }
   const std::vector<Span>& parts() const { return parts_; }
 
+  // Copies all `size()` bytes to `destination`.
   void gather(char* destination) const {
     for (const Span part : parts_) {
       destination = std::copy(part.begin(), part.end(), destination);
@@ -57,11 +58,14 @@ class Value {
 
 // Client memory that cards access directly. The file range starts `padding` bytes before `address`.
 struct Region {
-  int fd;
-  uint64_t file_offset, padding, address, size;
+  int fd;                // Borrowed.
+  uint64_t file_offset;  // A multiple of the file's page size.
+  uint64_t padding;
+  uint64_t address;
+  uint64_t size;  // Bytes from `address`.
 };
 
-// Allocates a session's staging memory. First fit keeps the set of touched pages small.
+// Allocates a session's staging memory. First fit keeps the set of touched pages small. Not thread-safe.
 class Arena {
  public:
   explicit Arena(Span memory) : memory_(memory) {}
@@ -69,7 +73,7 @@ class Arena {
   size_t size() const { return memory_.size(); }
   char* at(size_t offset) const { return memory_.data() + offset; }
 
-  // Returns the offset, or nothing if no gap is large enough.
+  // Returns the offset in bytes, or nothing if no gap is large enough.
   std::optional<size_t> allocate(size_t bytes) {
     constexpr size_t cache_line = 64;
     size_t candidate = 0;
@@ -93,7 +97,7 @@ class Arena {
   std::map<size_t, size_t> allocated_;
 };
 
-// Region memory that a card may still access although its request has failed. Thread-safe.
+// Region memory that a card may still access although its call has failed. Thread-safe.
 class Quarantine {
  public:
   // Replaces the memory held by `owner`.

@@ -22,7 +22,7 @@ PyAPI_FUNC(int) PyObject_AsWriteBuffer(PyObject*, void**, Py_ssize_t*);
 namespace akv::client {
 namespace {
 
-constexpr size_t max_completions = 2 * max_operations;
+constexpr size_t max_completions = 2 * max_calls;
 constexpr Seconds signal_check_interval = 1;
 
 // An enumerator and a message, which may quote arbitrary bytes from the gateway.
@@ -61,56 +61,61 @@ PyObject* view_address(PyObject* /*module*/, PyObject* args) {
 
 // ---- Call ------------------------------------------------------------------------------------------
 
-struct Call {
+// The Python half of a Call. It is separate because the driver shares the Call and has no GIL, so the Call
+// cannot own the Python objects that keep its buffers in place.
+struct CallBinding {
   void init(PyObject* args) {
-    operation = std::make_shared<Operation>();
-    Operation& op = *operation;
-    PyObject *keys = nullptr, *prefix = nullptr, *anchor = nullptr, *values = nullptr, *pin = nullptr;
+    call = std::make_shared<Call>();
     uint16_t opcode = 0;
-    Seconds timeout = 0, reply_margin = 0;
-    check(PyArg_ParseTuple(args, "HHSSSO!Odd", &opcode, &op.flags, &keys, &prefix, &anchor, &PyTuple_Type,
+    PyObject* keys = nullptr;
+    PyObject* prefix = nullptr;
+    PyObject* anchor = nullptr;
+    PyObject* values = nullptr;
+    PyObject* pin = nullptr;
+    Seconds timeout = 0;
+    Seconds reply_margin = 0;
+    check(PyArg_ParseTuple(args, "HHSSSO!Odd", &opcode, &call->flags, &keys, &prefix, &anchor, &PyTuple_Type,
                            &values, &pin, &timeout, &reply_margin));
-    op.opcode = static_cast<Opcode>(opcode);
-    op.chain.append(to_view(prefix)).append(to_view(keys));
-    op.anchor = to_view(anchor);
-    op.prefix_count = to_view(prefix).size() / wire::kKeyBytes;
-    op.count =
-        op.opcode == Opcode::stats ? 1 : to_view(keys).size() / wire::kKeyBytes;  // STATS has one frame.
-    op.deadline = now() + timeout;
-    op.gateway_deadline = op.deadline - reply_margin;
-    op.fail_all_results();
-    if (op.moves_values()) {
+    call->opcode = static_cast<Opcode>(opcode);
+    call->chain.append(to_view(prefix)).append(to_view(keys));
+    call->anchor = to_view(anchor);
+    call->prefix_count = to_view(prefix).size() / wire::kKeyBytes;
+    call->count = call->opcode == Opcode::stats ? 1 : to_view(keys).size() / wire::kKeyBytes;
+    call->deadline = now() + timeout;
+    call->gateway_deadline = call->deadline - reply_margin;
+    call->fail_all_results();
+    if (call->moves_values()) {
       add_values(values, pin);
     }
   }
 
   void add_values(PyObject* values, PyObject* pin) {
-    Operation& op = *operation;
-    if (const auto count = static_cast<size_t>(PyTuple_Size(values)); count != op.count) {
+    if (const auto count = static_cast<size_t>(PyTuple_Size(values)); count != call->count) {
       raise(PyExc_ValueError,
-            "got " + std::to_string(op.count) + " keys but " + std::to_string(count) + " buffers");
+            "got " + std::to_string(call->count) + " keys but " + std::to_string(count) + " buffers");
     }
     owners = check(PyList_New(0));
-    op.values.resize(op.count);
-    for (size_t i = 0; i < op.count; ++i) {
+    call->values.resize(call->count);
+    for (size_t i = 0; i < call->count; ++i) {
       PyObject* value = PyTuple_GetItem(values, static_cast<Py_ssize_t>(i));
       if (PyList_Check(value) || PyTuple_Check(value)) {
         PyObject* parts = keep(PySequence_Tuple(value));
         for (Py_ssize_t part = 0; part < PyTuple_Size(parts); ++part) {
-          op.values[i].append(pin_buffer(PyTuple_GetItem(parts, part), pin));
+          call->values[i].append(pin_buffer(PyTuple_GetItem(parts, part), pin));
         }
       } else {
-        op.values[i].append(pin_buffer(value, pin));
+        call->values[i].append(pin_buffer(value, pin));
       }
-      if (op.values[i].size() == 0) {
+      if (call->values[i].size() == 0) {
         raise(PyExc_ValueError, "buffer " + std::to_string(i) + " is empty");
       }
-      op.total_bytes += op.values[i].size();
+      call->total_bytes += call->values[i].size();
     }
   }
 
+  // Keeps a buffer in place and returns its memory. The Python function `pin` resolves tensors.
   Span pin_buffer(PyObject* buffer, PyObject* pin) const {
-    const bool writable = operation->opcode == Opcode::get;
+    const bool writable = call->opcode == Opcode::get;
     PyObject* view = PyMemoryView_FromObject(buffer);
     if (view != nullptr || PyErr_ExceptionMatches(PyExc_TypeError) == 0) {
       return memory_of(keep(view), writable);
@@ -135,16 +140,16 @@ struct Call {
   void clear() { Py_CLEAR(owners); }
 
   // Unpins the buffers before the caller learns that it may resize or unmap them.
-  Operation::State observe() {
-    if (transport && transport->inherited() && operation->state == Operation::State::pending) {
-      std::construct_at(&operation->error, closed_error());  // The parent's driver may have been writing it.
-      operation->state = Operation::State::done;
+  Call::State observe() {
+    if (transport && transport->inherited() && call->state == Call::State::pending) {
+      std::construct_at(&call->error, closed_error());  // The parent's driver may have been writing it.
+      call->state = Call::State::done;
     }
-    if (transport && operation->state == Operation::State::done) {
+    if (transport && call->state == Call::State::done) {
       transport->release_after_shutdown();
     }
-    const Operation::State state = operation->state;
-    if (state == Operation::State::released) {
+    const Call::State state = call->state;
+    if (state == Call::State::released) {
       clear();
     }
     return state;
@@ -160,10 +165,10 @@ struct Call {
   // Returns false if a signal handler raised. Handlers run only in the main thread, which therefore looks up
   // now and then: a signal that arrives outside a system call, or in another thread, interrupts nothing.
   bool wait(bool interruptible) {
-    Transport& core = submitted_to();
-    while (observe() == Operation::State::pending) {
+    Transport& target = submitted_to();
+    while (observe() == Call::State::pending) {
       const bool checks_signals = interruptible && syscall(SYS_gettid) == getpid();
-      without_gil([&] { core.wait(*operation, checks_signals ? now() + signal_check_interval : never); });
+      without_gil([&] { target.wait(*call, checks_signals ? now() + signal_check_interval : never); });
       if (interruptible && PyErr_CheckSignals() < 0) {
         return false;
       }
@@ -173,64 +178,66 @@ struct Call {
 
   // Cancels a call whose caller gets an exception, and waits for any copy in progress.
   void abandon() {
-    submitted_to().cancel(operation);
+    submitted_to().cancel(call);
     wait(false);
-    transport->discard_hits(*operation);
+    transport->discard_hits(*call);
   }
 
-  OperationPtr operation;
-  std::shared_ptr<Transport> transport;
-  PyObject* owners = nullptr;  // A list of the objects that keep the buffers in place.
+  CallPtr call;
+  std::shared_ptr<Transport> transport;  // Null until the call is submitted.
+  PyObject* owners = nullptr;            // A list of the objects that keep the buffers in place.
 };
 
-PyObject* call_state(Call& call, PyObject* /*args*/) {
-  return PyLong_FromLong(static_cast<long>(call.observe()));
+PyObject* call_state(CallBinding& self, PyObject* /*args*/) {
+  return PyLong_FromLong(static_cast<long>(self.observe()));
 }
 
-PyObject* call_wait(Call& call, PyObject* /*args*/) {
-  check(call.wait(true));
-  return to_python(call.operation->error);
+PyObject* call_wait(CallBinding& self, PyObject* /*args*/) {
+  check(self.wait(true));
+  return to_python(self.call->error);
 }
 
-PyObject* call_cancel(Call& call, PyObject* /*args*/) {
-  call.submitted_to().cancel(call.operation);
+PyObject* call_cancel(CallBinding& self, PyObject* /*args*/) {
+  self.submitted_to().cancel(self.call);
   return none();
 }
 
-PyObject* call_abandon(Call& call, PyObject* /*args*/) {
-  call.abandon();
+PyObject* call_abandon(CallBinding& self, PyObject* /*args*/) {
+  self.abandon();
   return none();
 }
 
-PyObject* call_results(Call& call, PyObject* /*args*/) {
-  const auto& results = call.operation->results;
+PyObject* call_results(CallBinding& self, PyObject* /*args*/) {
+  const auto& results = self.call->results;
   return make_list(results.size(), [&](size_t i) { return PyLong_FromUnsignedLongLong(results[i]); });
 }
 
-PyObject* call_card(Call& call, PyObject* /*args*/) {
-  return PyLong_FromUnsignedLong(call.operation->done() ? call.operation->card : 0);
+PyObject* call_card(CallBinding& self, PyObject* /*args*/) {
+  return PyLong_FromUnsignedLong(self.call->done() ? self.call->card : 0);
 }
 
-PyObject* call_text(Call& call, PyObject* /*args*/) {
-  return PyBytes_FromStringAndSize(call.operation->text.data(), std::ssize(call.operation->text));
+PyObject* call_text(CallBinding& self, PyObject* /*args*/) {
+  return PyBytes_FromStringAndSize(self.call->text.data(), std::ssize(self.call->text));
 }
 
 PyObject* call_type = nullptr;
 
 // ---- Transport -------------------------------------------------------------------------------------
 
-// Owns the Python objects of a transport's calls. The driver has no GIL, so later calls collect them.
-struct Handle {
+// The Python half of a Transport. It keeps the Python objects of each call alive until the call is released.
+// The driver has no GIL and cannot drop them, so most methods end with `collect`.
+struct TransportBinding {
   struct Pending {
-    PyObject* call;
-    PyObject* request;  // Null for a blocking call.
+    PyObject* binding;  // The _native.Call.
+    PyObject* request;  // The akv_client.Request that `poll` returns. Null for a blocking call.
   };
 
   void init(PyObject* args) {
     PyObject* address = nullptr;
-    Seconds timeout = 0, unresponsive_timeout = 0;
+    Seconds timeout = 0;
+    Seconds unresponsive_timeout = 0;
     check(PyArg_ParseTuple(args, "Sdd", &address, &timeout, &unresponsive_timeout));
-    core = std::make_shared<Transport>(std::string(to_view(address)), timeout, unresponsive_timeout);
+    transport = std::make_shared<Transport>(std::string(to_view(address)), timeout, unresponsive_timeout);
   }
 
   void clear() {
@@ -241,45 +248,46 @@ struct Handle {
   }
 
   void drop_pending() {
-    for (const auto& [operation, objects] : std::exchange(pending, {})) {
-      Object<Call>::of(objects.call).clear();
-      Py_DECREF(objects.call);
+    for (const auto& [call, objects] : std::exchange(pending, {})) {
+      Object<CallBinding>::of(objects.binding).clear();
+      Py_DECREF(objects.binding);
       Py_XDECREF(objects.request);
     }
   }
 
-  Call& submit(PyObject* object, PyObject* request) {
+  CallBinding& submit(PyObject* object, PyObject* request) {
     if (PyObject_TypeCheck(object, reinterpret_cast<PyTypeObject*>(call_type)) == 0 ||
-        Object<Call>::of(object).transport) {
+        Object<CallBinding>::of(object).transport) {
       raise(PyExc_TypeError, "expected a Call that has not been submitted");
     }
-    Call& call = Object<Call>::of(object);
-    pending[call.operation.get()] = {Py_NewRef(object), Py_XNewRef(request)};
-    call.transport = core;
-    call.operation->polled = request != nullptr;
-    core->submit(call.operation);
-    return call;
+    CallBinding& binding = Object<CallBinding>::of(object);
+    pending[binding.call.get()] = {Py_NewRef(object), Py_XNewRef(request)};
+    binding.transport = transport;
+    binding.call->polled = request != nullptr;
+    transport->submit(binding.call);
+    return binding;
   }
 
   // Queues the new completions for `poll`, and unpins released buffers.
   void collect(bool reset_signal = false) {
     std::vector<PyObject*> garbage;  // Dropping a reference can run any Python code, so that comes last.
-    for (const auto& [operation, released] : core->completions.take(reset_signal)) {
-      const auto found = pending.find(operation.get());
+    for (const auto& [call, released] : transport->completions.take(reset_signal)) {
+      const auto found = pending.find(call.get());
       if (found == pending.end()) {
         continue;
       }
-      const auto [call, request] = found->second;
+      const auto [binding, request] = found->second;
       if (request != nullptr) {
         completions.emplace_back(Py_NewRef(request), released);
       }
       if (completions.size() > max_completions) {
-        core->diagnostics.count(Counter::completions_dropped);
+        transport->diagnostics.count(Counter::completions_dropped);
         garbage.push_back(completions.front().first);
         completions.pop_front();
       }
       if (released) {
-        garbage.insert(garbage.end(), {std::exchange(Object<Call>::of(call).owners, nullptr), call, request});
+        garbage.insert(garbage.end(),
+                       {std::exchange(Object<CallBinding>::of(binding).owners, nullptr), binding, request});
         pending.erase(found);
       }
     }
@@ -288,32 +296,32 @@ struct Handle {
     }
   }
 
-  std::shared_ptr<Transport> core;
-  std::unordered_map<const Operation*, Pending> pending;  // Calls that are not released.
-  std::list<std::pair<PyObject*, bool>> completions;
+  std::shared_ptr<Transport> transport;
+  std::unordered_map<const Call*, Pending> pending;   // Calls that are not released.
+  std::list<std::pair<PyObject*, bool>> completions;  // For `poll`: each Request, and if it is released.
 };
 
-PyObject* transport_call(Handle& handle, PyObject* object) {
-  Call& call = handle.submit(object, nullptr);
-  if (!call.wait(true)) {
-    call.abandon();
+PyObject* transport_execute(TransportBinding& self, PyObject* object) {
+  CallBinding& binding = self.submit(object, nullptr);
+  if (!binding.wait(true)) {
+    binding.abandon();
     return nullptr;
   }
-  handle.collect();
-  return to_python(call.operation->error);
+  self.collect();
+  return to_python(binding.call->error);
 }
 
-PyObject* transport_submit(Handle& handle, PyObject* args) {
+PyObject* transport_submit(TransportBinding& self, PyObject* args) {
   PyObject *call = nullptr, *request = nullptr;
   check(PyArg_ParseTuple(args, "OO", &call, &request));
-  handle.submit(call, request);
-  handle.collect();
+  self.submit(call, request);
+  self.collect();
   return none();
 }
 
-PyObject* transport_poll(Handle& handle, PyObject* /*args*/) {
-  handle.collect(true);
-  auto taken = std::exchange(handle.completions, {});
+PyObject* transport_poll(TransportBinding& self, PyObject* /*args*/) {
+  self.collect(true);
+  auto taken = std::exchange(self.completions, {});
   return make_list(taken.size(), [&](size_t) {
     const auto [request, released] = taken.front();
     taken.pop_front();
@@ -321,48 +329,48 @@ PyObject* transport_poll(Handle& handle, PyObject* /*args*/) {
   });
 }
 
-PyObject* transport_is_busy(Handle& handle, PyObject* args) {
+PyObject* transport_is_busy(TransportBinding& self, PyObject* args) {
   PyObject* address = nullptr;
   Py_ssize_t size = 0;
   check(PyArg_ParseTuple(args, "O!n", &PyLong_Type, &address, &size));
   Value value;
   value.append({static_cast<char*>(PyLong_AsVoidPtr(address)), static_cast<size_t>(size)});
-  handle.core->release_after_shutdown();
-  return PyBool_FromLong(handle.core->quarantine.overlaps(value));
+  self.transport->release_after_shutdown();
+  return PyBool_FromLong(self.transport->quarantine.overlaps(value));
 }
 
-PyObject* transport_add_region(Handle& handle, PyObject* args) {
+PyObject* transport_add_region(TransportBinding& self, PyObject* args) {
   Region region{};
   check(PyArg_ParseTuple(args, "iKKKK", &region.fd, &region.file_offset, &region.padding, &region.address,
                          &region.size));
-  handle.core->add_region(region);
+  self.transport->add_region(region);
   return none();
 }
 
-PyObject* transport_report(Handle& handle, PyObject* args) {
+PyObject* transport_report(TransportBinding& self, PyObject* args) {
   uint8_t kind = 0;
   PyObject* message = nullptr;
   check(PyArg_ParseTuple(args, "bS", &kind, &message));
-  handle.core->report({static_cast<ErrorKind>(kind), std::string(to_view(message))});
+  self.transport->report({static_cast<ErrorKind>(kind), std::string(to_view(message))});
   return none();
 }
 
-PyObject* transport_count_misses(Handle& handle, PyObject* args) {
+PyObject* transport_count_misses(TransportBinding& self, PyObject* args) {
   uint16_t reason = 0;
   uint64_t blocks = 0;
   check(PyArg_ParseTuple(args, "HK", &reason, &blocks));
-  handle.core->count_misses(reason, blocks);
+  self.transport->count_misses(reason, blocks);
   return none();
 }
 
-PyObject* transport_announce(Handle& handle, PyObject* args) {
+PyObject* transport_announce(TransportBinding& self, PyObject* args) {
   PyObject* text = nullptr;
   check(PyArg_ParseTuple(args, "S", &text));
-  handle.core->announce(std::string(to_view(text)));
+  self.transport->announce(std::string(to_view(text)));
   return none();
 }
 
-PyObject* transport_attach(Handle& handle, PyObject* args) {
+PyObject* transport_attach(TransportBinding& self, PyObject* args) {
   Grant grant{};
   Limits& limits = grant.limits;
   int allows_regions = 0;
@@ -373,74 +381,74 @@ PyObject* transport_attach(Handle& handle, PyObject* args) {
                          &limits.max_frame, &limits.max_value, &limits.max_entries));
   grant.allows_regions = allows_regions != 0;
   grant.arena = memory_of(arena, false);
-  without_gil([&] { handle.core->attach(grant, requested); });
+  without_gil([&] { self.transport->attach(grant, requested); });
   return none();
 }
 
-PyObject* transport_run(Handle& handle, PyObject* args) {
+PyObject* transport_run(TransportBinding& self, PyObject* args) {
   Seconds timeout = 0;
   pollfd watched{};
   check(PyArg_ParseTuple(args, "dih", &timeout, &watched.fd, &watched.events));
   bool ready = false;
-  without_gil([&] { ready = handle.core->run(now() + timeout, watched); });
-  handle.collect();
+  without_gil([&] { ready = self.transport->run(now() + timeout, watched); });
+  self.collect();
   return PyBool_FromLong(ready);
 }
 
-PyObject* transport_take_log(Handle& handle, PyObject* /*args*/) {
-  const std::vector<LogRecord> log = handle.core->diagnostics.take_log();
+PyObject* transport_take_log(TransportBinding& self, PyObject* /*args*/) {
+  const std::vector<LogRecord> log = self.transport->diagnostics.take_log();
   return make_list(log.size(), [&](size_t i) { return to_pair(log[i].level, log[i].message); });
 }
 
-PyObject* transport_counters(Handle& handle, PyObject* /*args*/) {
-  handle.collect();
+PyObject* transport_counters(TransportBinding& self, PyObject* /*args*/) {
+  self.collect();
   return make_list(counter_names.size(), [&](size_t i) {
-    return Py_BuildValue("sK", counter_names.at(i), handle.core->diagnostics.counter(i));
+    return Py_BuildValue("sK", counter_names.at(i), self.transport->diagnostics.counter(i));
   });
 }
 
-PyObject* transport_last_error(Handle& handle, PyObject* /*args*/) {
-  return to_python(handle.core->diagnostics.last_error());
+PyObject* transport_last_error(TransportBinding& self, PyObject* /*args*/) {
+  return to_python(self.transport->diagnostics.last_error());
 }
 
-PyObject* transport_fileno(Handle& handle, PyObject* /*args*/) {
-  return PyLong_FromLong(handle.core->completions.fd());
+PyObject* transport_fileno(TransportBinding& self, PyObject* /*args*/) {
+  return PyLong_FromLong(self.transport->completions.fd());
 }
 
 template <bool (Transport::*test)() const>
-PyObject* transport_flag(Handle& handle, PyObject* /*args*/) {
-  return PyBool_FromLong((*handle.core.*test)());
+PyObject* transport_flag(TransportBinding& self, PyObject* /*args*/) {
+  return PyBool_FromLong((*self.transport.*test)());
 }
 
-PyObject* transport_stop(Handle& handle, PyObject* /*args*/) {
-  handle.core->stop();
+PyObject* transport_stop(TransportBinding& self, PyObject* /*args*/) {
+  self.transport->stop();
   return none();
 }
 
-PyObject* transport_shut_down(Handle& handle, PyObject* /*args*/) {
-  without_gil([&] { handle.core->shut_down(); });
-  handle.core->completions.close();
-  handle.collect();
-  handle.drop_pending();
+PyObject* transport_shut_down(TransportBinding& self, PyObject* /*args*/) {
+  without_gil([&] { self.transport->shut_down(); });
+  self.transport->completions.close();
+  self.collect();
+  self.drop_pending();
   return none();
 }
 
-PyObject* transport_close_after_fork(Handle& handle, PyObject* /*args*/) {
+PyObject* transport_close_after_fork(TransportBinding& self, PyObject* /*args*/) {
   static auto& inherited = *new std::list<std::shared_ptr<Transport>>;  // The child must not destroy them.
-  inherited.push_back(handle.core);
-  handle.core->close_after_fork();
-  handle.clear();
+  inherited.push_back(self.transport);
+  self.transport->close_after_fork();
+  self.clear();
   return none();
 }
 
-template <PyObject* (*function)(Call&, PyObject*)>
+template <PyObject* (*function)(CallBinding&, PyObject*)>
 constexpr PyMethodDef call_method(const char* name) {
-  return {name, Object<Call>::method<function>, METH_NOARGS, nullptr};
+  return {name, Object<CallBinding>::method<function>, METH_NOARGS, nullptr};
 }
 
-template <PyObject* (*function)(Handle&, PyObject*)>
+template <PyObject* (*function)(TransportBinding&, PyObject*)>
 constexpr PyMethodDef transport_method(const char* name, int flags = METH_NOARGS) {
-  return {name, Object<Handle>::method<function>, flags, nullptr};
+  return {name, Object<TransportBinding>::method<function>, flags, nullptr};
 }
 
 std::array call_methods{
@@ -451,7 +459,7 @@ std::array call_methods{
 };
 
 std::array transport_methods{
-    transport_method<transport_call>("call", METH_O),
+    transport_method<transport_execute>("execute", METH_O),
     transport_method<transport_submit>("submit", METH_VARARGS),
     transport_method<transport_poll>("poll"),
     transport_method<transport_is_busy>("is_busy", METH_VARARGS),
@@ -492,12 +500,12 @@ PyModuleDef definition{PyModuleDef_HEAD_INIT,
 PyMODINIT_FUNC PyInit__native() {  // NOLINT(bugprone-reserved-identifier): Python prescribes the name
   using namespace akv::client;
   PyObject* module = PyModule_Create(&definition);
-  call_type = Object<Call>::make_type("akv_client._native.Call", call_methods.data());
+  call_type = Object<CallBinding>::make_type("akv_client._native.Call", call_methods.data());
   PyObject* transport_type =
-      Object<Handle>::make_type("akv_client._native.Transport", transport_methods.data());
+      Object<TransportBinding>::make_type("akv_client._native.Transport", transport_methods.data());
   if (module != nullptr && (PyModule_AddObjectRef(module, "Call", call_type) < 0 ||
                             PyModule_AddObjectRef(module, "Transport", transport_type) < 0 ||
-                            PyModule_AddIntConstant(module, "MAX_OPERATIONS", max_operations) < 0)) {
+                            PyModule_AddIntConstant(module, "MAX_CALLS", max_calls) < 0)) {
     Py_CLEAR(module);
   }
   Py_XDECREF(transport_type);

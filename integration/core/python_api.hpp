@@ -14,6 +14,7 @@ namespace akv::client {
 
 struct PythonError {};  // The Python exception is already set.
 
+// Passes on the result of a C API function, or throws if it is null or zero.
 template <typename T>
 T check(T result) {
   if (!result) {
@@ -27,6 +28,7 @@ T check(T result) {
   throw PythonError{};
 }
 
+// Returns the result of `body`, or null with a Python exception set.
 template <typename Body>
 PyObject* translate_exceptions(Body body) {
   try {
@@ -61,6 +63,7 @@ inline std::string_view to_view(PyObject* bytes) {
   return {PyBytes_AsString(bytes), static_cast<size_t>(PyBytes_Size(bytes))};
 }
 
+// Returns a new list, or null if `make(index)`, which returns a new reference, fails.
 template <typename Make>
 PyObject* make_list(size_t size, Make make) {
   PyObject* list = check(PyList_New(static_cast<Py_ssize_t>(size)));

@@ -14,10 +14,12 @@ struct Grant {
   int pidfd;           // Readable once the gateway has exited, or -1. The session closes it.
   int release_socket;  // See ReleaseWatch, or -1. The session closes it.
   bool allows_regions;
-  Span arena;
+  Span arena;  // Empty if none was granted.
   Limits limits;
 };
 
+// Only the driver uses a session. `receive` throws Error for a malformed reply, and every method that uses
+// the socket throws std::system_error if the connection fails. The transport then closes the session.
 class Session {
  public:
   // `regions` may grow during the session.
@@ -34,59 +36,61 @@ class Session {
   int socket() const { return grant_.socket; }
   const ReleaseWatch& release_watch() const { return release_watch_; }
   bool has_unsent() const { return connection_->has_unsent(); }
-  size_t pending() const { return operations_.size(); }
-  Seconds next_deadline() const { return next_deadline_; }  // No operation expires earlier.
+  size_t pending() const { return calls_.size(); }          // Calls that are not done.
+  Seconds next_deadline() const { return next_deadline_; }  // No call expires earlier.
   bool holds_caller_memory() const { return direct_frames_ > 0; }
+  // True if closing the session loses no reply and no report, and leaves no buffer in use.
   bool is_drained() const { return in_flight_.empty() && !codec_.has_report() && direct_frames_ == 0; }
 
   // True if there is nothing to send, to receive or to time.
   bool is_idle() const {
-    return is_drained() && operations_.empty() && awaiting_release_.empty() && !registering_ &&
-           !has_unsent() && shared_.overdue_since == never;
+    return is_drained() && calls_.empty() && awaiting_release_.empty() && !registering_ && !has_unsent() &&
+           shared_.overdue_since == never;
   }
 
-  void start(const OperationPtr& operation) {
-    operation->sequence = next_id_++;
-    matches_prefixes_ = matches_prefixes_ || operation->matches_prefix();
-    operations_[operation->sequence] = operation;
-    next_deadline_ = std::min(next_deadline_, operation->deadline);
-    if (operation->opcode != Opcode::clear) {
-      unsent(*operation)[operation->sequence] = operation;
+  // Queues a call for `send`.
+  void start(const CallPtr& call) {
+    call->sequence = next_id_++;
+    matches_prefixes_ = matches_prefixes_ || call->matches_prefix();
+    calls_[call->sequence] = call;
+    next_deadline_ = std::min(next_deadline_, call->deadline);
+    if (call->opcode != Opcode::clear) {
+      unsent(*call)[call->sequence] = call;
       return;
     }
     // Blocks that were computed before the clear must not be stored after it.
-    for (const auto& [sequence, transfer] : Operations(unsent_transfers_)) {
+    for (const auto& [sequence, transfer] : Calls(unsent_transfers_)) {
       finish(transfer);
     }
-    send_frame({operation});  // Ahead of every later request, regardless of flow control.
+    send_frame({call});  // Ahead of every later request, regardless of flow control.
   }
 
-  // Completes an operation with the results that it has, and cancels its outstanding frames.
-  void finish(const OperationPtr& operation, const Error* error = nullptr) {
-    for (const uint64_t request_id : operation->request_ids) {
+  // Completes a call with the results that it has, and cancels its outstanding frames.
+  void finish(const CallPtr& call, const Error* error = nullptr) {
+    for (const uint64_t request_id : call->request_ids) {
       const Frame& frame = in_flight_.at(request_id);
       std::vector<size_t> all(frame.count);
       std::iota(all.begin(), all.end(), frame.start);
       quarantine(frame, all);
       connection_->queue({.opcode = code(Opcode::cancel), .request_id = request_id});
     }
-    if (is_prompt_lookup(*operation)) {
-      codec_.count_unsent(*operation, code(MissReason::lookup_timeout));
+    if (is_prompt_lookup(*call)) {
+      codec_.count_unsent(*call, code(MissReason::lookup_timeout));
     }
-    operations_.erase(operation->sequence);
-    unsent(*operation).erase(operation->sequence);
-    if (now() >= operation->gateway_deadline) {
+    calls_.erase(call->sequence);
+    unsent(*call).erase(call->sequence);
+    if (now() >= call->gateway_deadline) {
       shared_.diagnostics.count(Counter::deadlines);
     }
-    shared_.finish(operation, error);
+    shared_.finish(call, error);
   }
 
-  // Fails the pending operations. With `keep_sent`, those that await a reply run until their deadline.
+  // Fails the pending calls. With `keep_sent`, those that await a reply run until their deadline.
   void fail(const Error& error, bool keep_sent) {
-    for (const auto& [sequence, operation] : Operations(operations_)) {
-      if (!keep_sent || operation->request_ids.empty()) {
+    for (const auto& [sequence, call] : Calls(calls_)) {
+      if (!keep_sent || call->request_ids.empty()) {
         shared_.diagnostics.count(Counter::unavailable);
-        finish(operation, &error);
+        finish(call, &error);
       }
     }
   }
@@ -100,25 +104,25 @@ class Session {
     std::ranges::copy(text, connection_->queue(header));
   }
 
-  // Finishes the operations whose deadline has passed.
+  // Finishes the calls whose deadline has passed.
   void expire(Seconds time) {
     next_deadline_ = never;
-    for (const auto& [sequence, operation] : Operations(operations_)) {
-      if (operation->deadline > time) {
-        next_deadline_ = std::min(next_deadline_, operation->deadline);
-      } else if (!operation->request_ids.empty() || registering_ || shared_.overdue_since <= time ||
+    for (const auto& [sequence, call] : Calls(calls_)) {
+      if (call->deadline > time) {
+        next_deadline_ = std::min(next_deadline_, call->deadline);
+      } else if (!call->request_ids.empty() || registering_ || shared_.overdue_since <= time ||
                  all_cancelled()) {
         const Error error{ErrorKind::deadline, "gateway did not reply before the timeout"};
         shared_.overdue_since = std::min(shared_.overdue_since.load(), time);
         shared_.diagnostics.record_error(error);
-        finish(operation, &error);
+        finish(call, &error);
       } else {
-        finish(operation);
+        finish(call);
       }
     }
   }
 
-  // Sends at most one frame per operation. Returns true if another call may send more.
+  // Sends at most one frame per call. Returns true if calling it again may send more.
   bool send() {
     queue_report();
     queue_registration();
@@ -126,19 +130,21 @@ class Session {
     if (registering_ || shared_.overdue_since < never) {
       return false;
     }
-    const size_t credits = grant_.limits.credits, entries = grant_.limits.max_entries;
+    const size_t credits = grant_.limits.credits;
+    const size_t entries = grant_.limits.max_entries;
     const bool more_lookups = send_from(unsent_lookups_, credits, entries);
     // The reserve keeps lookups working while transfers wait for a slow card.
     const bool more_transfers = send_from(unsent_transfers_, credits - credits / 4, entries - entries / 4);
     return more_lookups || more_transfers || codec_.has_report();
   }
 
+  // Reads the socket once, and finishes the calls whose last reply has arrived.
   void receive() {
     shared_.overdue_since = never;
     connection_->receive([this](const Reply& reply) { handle(reply); });
   }
 
-  // Fails all operations. Memory that the gateway may still access stays quarantined until `try_release`.
+  // Fails all calls. Memory that the gateway may still access stays quarantined until `try_release`.
   void close(const Error& error) {
     fail(error, false);
     connection_.reset();
@@ -162,20 +168,20 @@ class Session {
   // Prefixes count against a budget that all of the gateway's sessions share.
   static constexpr size_t max_prefix_keys_in_flight = 1 << 18;
 
-  using Operations = std::map<uint64_t, OperationPtr>;  // By sequence, so in order of arrival.
-  using Frames = std::map<uint64_t, Frame>;  // By request id. A frame's address identifies it in quarantine.
+  using Calls = std::map<uint64_t, CallPtr>;  // By sequence, so in order of arrival.
+  using Frames = std::map<uint64_t, Frame>;   // By request id. A frame's address identifies it in quarantine.
 
-  Operations& unsent(const Operation& op) { return op.is_lookup() ? unsent_lookups_ : unsent_transfers_; }
+  Calls& unsent(const Call& call) { return call.is_lookup() ? unsent_lookups_ : unsent_transfers_; }
 
   // The gateway's rule for the lookups that count towards the hit ratio.
-  bool is_prompt_lookup(const Operation& op) const {
-    return op.matches_prefix() || (op.opcode == Opcode::exists && op.flags == 0 && !matches_prefixes_);
+  bool is_prompt_lookup(const Call& call) const {
+    return call.matches_prefix() || (call.opcode == Opcode::exists && call.flags == 0 && !matches_prefixes_);
   }
 
   // True if frames are outstanding and all were cancelled, so that their replies are due.
   bool all_cancelled() const {
     return !in_flight_.empty() &&
-           std::ranges::all_of(in_flight_, [](const auto& item) { return item.second.operation->done(); });
+           std::ranges::all_of(in_flight_, [](const auto& item) { return item.second.call->done(); });
   }
 
   void queue_report() {
@@ -192,28 +198,27 @@ class Session {
     }
   }
 
-  bool send_from(Operations& unsent, size_t credits, size_t entries) {
+  bool send_from(Calls& unsent, size_t credits, size_t entries) {
     bool progress = false;
     for (auto next = unsent.begin(); next != unsent.end();) {
       if (has_unsent() || in_flight_.size() >= credits || entries_in_flight_ >= entries) {
         break;
       }
-      const OperationPtr operation = (next++)->second;
+      const CallPtr call = (next++)->second;
       const size_t max_keys = std::min<size_t>(grant_.limits.max_batch, entries - entries_in_flight_);
-      const bool prefix_fits =
-          operation->prefix_count <= 1 || prefix_keys_in_flight_ < max_prefix_keys_in_flight;
-      if (now() >= operation->gateway_deadline) {
-        operation->cursor = operation->count;
-      } else if (operation->request_ids.size() < pipeline_depth && prefix_fits) {
-        if (auto frame = codec_.next_frame(operation, max_keys)) {
+      const bool prefix_fits = call->prefix_count <= 1 || prefix_keys_in_flight_ < max_prefix_keys_in_flight;
+      if (now() >= call->gateway_deadline) {
+        call->cursor = call->count;
+      } else if (call->request_ids.size() < pipeline_depth && prefix_fits) {
+        if (auto frame = codec_.next_frame(call, max_keys)) {
           send_frame(std::move(*frame));
           progress = true;
         }
       }
-      if (operation->cursor == operation->count) {
-        unsent.erase(operation->sequence);
-        if (operation->request_ids.empty()) {
-          finish(operation);
+      if (call->cursor == call->count) {
+        unsent.erase(call->sequence);
+        if (call->request_ids.empty()) {
+          finish(call);
         }
       }
     }
@@ -223,9 +228,9 @@ class Session {
   void send_frame(Frame unsent_frame) {
     const uint64_t request_id = next_id_++;
     const Frame& frame = in_flight_[request_id] = std::move(unsent_frame);
-    frame.operation->request_ids.push_back(request_id);
-    frame.operation->direct_frames += frame.direct;
-    frame.operation->keys_counted += frame.count;
+    frame.call->request_ids.push_back(request_id);
+    frame.call->direct_frames += frame.direct;
+    frame.call->keys_counted += frame.count;
     direct_frames_ += frame.direct;
     codec_.staged_in_flight += frame.staging.has_value();
     entries_in_flight_ += frame.count;
@@ -251,17 +256,16 @@ class Session {
   void complete_frame(const Reply& reply) {
     // Validate first: after a malformed reply the frame must still count as owned by the gateway.
     Frame& frame = in_flight_.at(reply.request_id);
-    const OperationPtr operation = frame.operation;
-    if (const auto refusal = reply.refusal(operation->opcode)) {
+    const CallPtr call = frame.call;
+    if (const auto refusal = reply.refusal(call->opcode)) {
       shared_.diagnostics.record_error(*refusal);
       shared_.diagnostics.count_and_log_once(Counter::refused, 1, "Request failed: ", refusal->message);
-      if (!operation->done()) {
-        operation->error = refusal;
+      if (!call->done()) {
+        call->error = refusal;
       }
-      if (operation->matches_prefix()) {
+      if (call->matches_prefix()) {
         const bool busy = reply.status == code(wire::FrameStatus::busy);
-        codec_.count_unsent(*operation,
-                            code(busy ? MissReason::lookup_declined : MissReason::lookup_unavailable));
+        codec_.count_unsent(*call, code(busy ? MissReason::lookup_declined : MissReason::lookup_unavailable));
       }
     } else if (reply.count != frame.count) {
       protocol_error("reply has " + std::to_string(reply.count) + " entries instead of " +
@@ -273,15 +277,15 @@ class Session {
     codec_.staged_in_flight -= frame.staging.has_value();
     entries_in_flight_ -= frame.count;
     prefix_keys_in_flight_ -= frame.prefix_keys();
-    std::erase(operation->request_ids, reply.request_id);
+    std::erase(call->request_ids, reply.request_id);
     if (frame.late.empty()) {
       release(frame);
     } else {
       awaiting_release_.insert(std::move(node));
       quarantine(frame, frame.late);
     }
-    if (operation->cursor == operation->count && operation->request_ids.empty() && !operation->done()) {
-      finish(operation);
+    if (call->cursor == call->count && call->request_ids.empty() && !call->done()) {
+      finish(call);
     }
   }
 
@@ -290,7 +294,7 @@ class Session {
       std::vector<Span> spans;
       spans.reserve(indices.size());
       for (const size_t index : indices) {
-        spans.push_back(frame.operation->values[index].parts().front());
+        spans.push_back(frame.call->values[index].parts().front());
       }
       shared_.quarantine.hold(&frame, std::move(spans));
     }
@@ -303,8 +307,8 @@ class Session {
     } else if (frame.direct) {
       --direct_frames_;
       shared_.quarantine.release(&frame);
-      if (--frame.operation->direct_frames == 0 && frame.operation->done()) {
-        shared_.publish(frame.operation);
+      if (--frame.call->direct_frames == 0 && frame.call->done()) {
+        shared_.publish(frame.call);
       }
     }
   }
@@ -358,12 +362,18 @@ class Session {
   const std::vector<Region>& regions_;
   std::optional<Connection> connection_;  // Empty after `close`.
   FrameCodec codec_;
-  Operations operations_, unsent_lookups_, unsent_transfers_;
-  Frames in_flight_, awaiting_release_;
+  Calls calls_;              // All that are not done.
+  Calls unsent_lookups_;     // Those with keys left to send: EXISTS and STATS,
+  Calls unsent_transfers_;   // and the others.
+  Frames in_flight_;         // Awaiting their reply.
+  Frames awaiting_release_;  // Answered with LATE entries.
   Seconds next_deadline_ = never;
-  bool matches_prefixes_ = false;
-  uint64_t next_id_ = 1;
-  size_t entries_in_flight_ = 0, prefix_keys_in_flight_ = 0, direct_frames_ = 0, regions_tried_ = 0;
+  bool matches_prefixes_ = false;  // A prefix match was started in this session.
+  uint64_t next_id_ = 1;           // For both request ids and the sequence of calls.
+  size_t entries_in_flight_ = 0;
+  size_t prefix_keys_in_flight_ = 0;
+  size_t direct_frames_ = 0;             // Frames through which the gateway may access the caller's memory.
+  size_t regions_tried_ = 0;             // Leading elements of `regions_` that were sent or refused.
   std::optional<uint64_t> registering_;  // The request id of the outstanding REGISTER.
 };
 

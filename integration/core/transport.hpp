@@ -1,7 +1,11 @@
-// Runs the operations of one client over successive sessions. Nothing here uses Python.
+// Runs the calls of one client over successive sessions. Nothing here uses Python.
+//
+// A call takes this path: `submit` posts it, the driver's `advance` starts it in the Session, `Session::send`
+// splits it into Frames and writes them to the Connection, `Session::receive` decodes the replies into its
+// results, and `Shared::finish` wakes its caller.
 //
 // One thread at a time is the driver: it holds `driver_mutex_`, and alone touches the session. A blocking
-// call that finds the transport idle drives it until its own operation is done, which saves two thread
+// call that finds the transport idle drives it until its own call is done, which saves two thread
 // switches. Otherwise the I/O thread drives. Other threads only post commands, so they never wait for a copy.
 #pragma once
 
@@ -14,7 +18,7 @@
 
 namespace akv::client {
 
-inline constexpr size_t max_operations = 4096;
+inline constexpr size_t max_calls = 4096;  // Pending in one session. Further ones are refused.
 
 inline Error closed_error() {
   return {ErrorKind::unavailable, "the client is closed or was inherited through fork; create a new one"};
@@ -23,6 +27,8 @@ inline Error closed_error() {
 // Public methods are thread-safe. Those that do not say that they block return at once.
 class Transport : public Shared {
  public:
+  // `address` is only for messages, and `timeout` for a CLEAR that is sent again. A session ends
+  // `unresponsive_timeout` after a missed reply. Throws std::system_error if no eventfd can be opened.
   Transport(std::string address, Seconds timeout, Seconds unresponsive_timeout)
       : address_(std::move(address)), timeout_(timeout), unresponsive_timeout_(unresponsive_timeout) {}
 
@@ -31,29 +37,30 @@ class Transport : public Shared {
   bool has_session() const { return overdue_since > -never; }
   bool connected() const { return !closed_ && now() < overdue_since + overdue_grace; }
 
-  // An operation that is not polled starts when its caller waits for it.
-  void submit(const OperationPtr& operation) {
-    if (!post([this, operation] { start(operation); }, operation->polled)) {
-      finish(operation, closed_error());
+  // Hands a call over to the driver. One that is not polled starts when its caller waits for it.
+  void submit(const CallPtr& call) {
+    if (!post([this, call] { start(call); }, call->polled)) {
+      finish(call, closed_error());
     }
   }
 
-  void cancel(const OperationPtr& operation) {
-    post([this, operation] {
-      if (!operation->done()) {
+  // Has the driver finish a submitted call with the results that it has.
+  void cancel(const CallPtr& call) {
+    post([this, call] {
+      if (!call->done()) {
         diagnostics.count(Counter::cancelled);
-        session_->finish(operation);
+        session_->finish(call);
       }
     });
   }
 
   // Turns the hits of a GET that is done into misses, because the caller will not see them.
-  void discard_hits(Operation& operation) {
-    if (operation.opcode == Opcode::get) {
-      const auto hits = static_cast<uint64_t>(std::ranges::count_if(operation.results, [](uint64_t result) {
+  void discard_hits(Call& call) {
+    if (call.opcode == Opcode::get) {
+      const auto hits = static_cast<uint64_t>(std::ranges::count_if(call.results, [](uint64_t result) {
         return static_cast<uint32_t>(result) == code(EntryStatus::ok);
       }));
-      operation.fail_all_results();
+      call.fail_all_results();
       post([this, hits] {
         if (session_) {
           session_->discard_hits(hits);
@@ -81,6 +88,8 @@ class Transport : public Shared {
     });
   }
 
+  // Registers a region in this session and in all later ones. Its descriptor must stay open until
+  // `shut_down`.
   void add_region(const Region& region) {
     post([this, region] { regions_.push_back(region); });
   }
@@ -90,7 +99,7 @@ class Transport : public Shared {
     post([this, error] { disconnect(error); });
   }
 
-  // Refuses further commands and fails the pending operations. The session ends once it is drained.
+  // Refuses further commands and fails the pending calls. The session ends once it is drained.
   void stop() {
     commands_.update([this](auto& commands) {
       if (!closed_.exchange(true)) {
@@ -105,21 +114,19 @@ class Transport : public Shared {
     });
   }
 
-  // Blocks until the operation is done, `until` passes, or a signal arrives.
-  void wait(Operation& operation, Seconds until) {
-    for (bool interrupted = false; !interrupted && !operation.done() && now() < until;) {
+  // Blocks until the call is done, `until` passes, or a signal arrives.
+  void wait(Call& call, Seconds until) {
+    for (bool interrupted = false; !interrupted && !call.done() && now() < until;) {
       std::unique_lock driver(driver_mutex_, std::try_to_lock);
       if (!driver) {
         commands_.signal();
         // The I/O thread may be held up in Python, by a log handler or a name lookup. This thread then takes
         // over, in time to enforce its own deadline.
-        const Seconds patience =
-            std::clamp(operation.deadline - now(), min_takeover_delay, max_takeover_delay);
-        interrupted = !operation.sleep(std::min(until, now() + patience));
+        const Seconds patience = std::clamp(call.deadline - now(), min_takeover_delay, max_takeover_delay);
+        interrupted = !call.sleep(std::min(until, now() + patience));
         continue;
       }
-      for (Seconds wake_at = advance(); !interrupted && !operation.done() && now() < until;
-           wake_at = advance()) {
+      for (Seconds wake_at = advance(); !interrupted && !call.done() && now() < until; wake_at = advance()) {
         interrupted = poll(std::min(wake_at, until), no_fd) == Wakeup::signal;
       }
       const bool needs_io_thread = !is_idle() || has_news();
@@ -169,9 +176,10 @@ class Transport : public Shared {
       guard([&] { session_->announce(announcement_); });
     }
     if (last_clear_ && !last_clear_->confirmed) {
-      const auto clear = std::make_shared<Operation>();
+      const auto clear = std::make_shared<Call>();
       clear->opcode = Opcode::clear;
-      clear->deadline = clear->gateway_deadline = now() + timeout_;
+      clear->deadline = now() + timeout_;
+      clear->gateway_deadline = clear->deadline;
       clear->fail_all_results();
       guard([&] { start(clear); });
     }
@@ -198,7 +206,8 @@ class Transport : public Shared {
   // Closes the child's copy. Other threads may have been changing any member, so those that stay in use are
   // constructed anew without being destroyed, and the owner must never destroy the transport.
   void close_after_fork() {
-    closed_ = inherited_ = true;
+    closed_ = true;
+    inherited_ = true;
     for (const int fd : {commands_.fd(), completions.fd()}) {
       ::close(fd);
     }
@@ -212,9 +221,11 @@ class Transport : public Shared {
   using Command = std::function<void()>;
   enum class Wakeup : uint8_t { other, watched, signal };
 
-  static constexpr Seconds overdue_grace =
-      0.5;  // A reply this late means a hung gateway, not a scheduling delay.
-  static constexpr Seconds drain_timeout = 1, min_takeover_delay = 0.01, max_takeover_delay = 1;
+  // A reply this late means a hung gateway, not a scheduling delay.
+  static constexpr Seconds overdue_grace = 0.5;
+  static constexpr Seconds drain_timeout = 1;
+  static constexpr Seconds min_takeover_delay = 0.01;
+  static constexpr Seconds max_takeover_delay = 1;
   static constexpr pollfd no_fd{-1, 0, 0};
 
   // Queues a command for the driver. Returns false if the transport is closed.
@@ -235,6 +246,7 @@ class Transport : public Shared {
     return session_ended_ || diagnostics.has_log() || (drain_deadline_ < never && !session_);
   }
 
+  // Runs `step`, and ends the session if it throws.
   template <typename Step>
   void guard(Step step) {
     try {
@@ -317,29 +329,29 @@ class Transport : public Shared {
     lost_sessions_.remove_if([](const auto& session) { return session->try_release(); });
   }
 
-  // Leaves the operation either done or in the session.
-  void start(const OperationPtr& operation) {
-    if (operation->opcode == Opcode::clear) {
-      last_clear_ = operation;
+  // Leaves the call either done or in the session.
+  void start(const CallPtr& call) {
+    if (call->opcode == Opcode::clear) {
+      last_clear_ = call;
       if (session_) {
-        session_->start(operation);
+        session_->start(call);
       } else {
-        finish(operation, Error{ErrorKind::unavailable, "not connected; the clear runs on reconnection"});
+        finish(call, Error{ErrorKind::unavailable, "not connected; the clear runs on reconnection"});
       }
-    } else if (operation->count == 0) {
-      finish(operation);
+    } else if (call->count == 0) {
+      finish(call);
     } else if (!connected()) {
       diagnostics.count(Counter::unavailable);
       const auto cause = closed_ ? closed_error() : diagnostics.last_error();
-      finish(operation, Error{ErrorKind::unavailable, cause ? cause->message : "not connected yet"});
-    } else if (session_->pending() >= max_operations) {
+      finish(call, Error{ErrorKind::unavailable, cause ? cause->message : "not connected yet"});
+    } else if (session_->pending() >= max_calls) {
       const Error error{ErrorKind::refused,
-                        std::to_string(max_operations) + " requests are pending; wait for some to complete"};
+                        std::to_string(max_calls) + " requests are pending; wait for some to complete"};
       diagnostics.record_error(error);
       diagnostics.count_and_log_once(Counter::refused, 1, "Request not sent: ", error.message);
-      finish(operation, error);
+      finish(call, error);
     } else {
-      session_->start(operation);
+      session_->start(call);
     }
   }
 
@@ -363,19 +375,22 @@ class Transport : public Shared {
   }
 
   const std::string address_;
-  const Seconds timeout_, unresponsive_timeout_;
+  const Seconds timeout_;
+  const Seconds unresponsive_timeout_;
   Mailbox<Command> commands_{open_eventfd()};
-  std::atomic<bool> closed_ = false, inherited_ = false;
+  std::atomic<bool> closed_ = false;
+  std::atomic<bool> inherited_ = false;  // This is the copy in a forked child.
   std::atomic<bool> shut_down_ = false;
 
   std::mutex driver_mutex_;  // Guards the members below.
   std::vector<Region> regions_;
   std::unique_ptr<Session> session_;
   std::list<std::unique_ptr<Session>> lost_sessions_;  // Closed, but still holding region memory.
-  OperationPtr last_clear_;
+  CallPtr last_clear_;
   std::string announcement_;
   Seconds drain_deadline_ = never;
-  bool session_ended_ = false, signalled_ = false;
+  bool session_ended_ = false;  // Since `run` last returned.
+  bool signalled_ = false;      // The last `poll` found the eventfd of `commands_` readable.
 };
 
 }  // namespace akv::client

@@ -26,7 +26,7 @@ from akv_client._protocol.handshake import (
     Handshake,
     Limits,
 )
-from akv_client._transport.operations import ERROR_TYPES
+from akv_client._transport.calls import ERROR_TYPES
 from akv_client.config import ClientConfig
 from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 

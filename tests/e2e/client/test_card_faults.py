@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 from akv_client import Client, Completion, Status
-from akv_client._transport import operations
+from akv_client._transport import calls
 
 from akvcli.local import LocalCard, LocalCluster
 from tests.support.blocks import MIB, MISS, count_hits, random_keys, region_buffers, store_blocks
@@ -24,8 +24,8 @@ def cluster(backend: str) -> Iterator[LocalCluster]:
 @pytest.fixture
 def long_reply_margin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Put the gateway's deadline REPLY_MARGIN seconds before the caller's, so that its reply is in time."""
-    monkeypatch.setattr(operations, "_REPLY_MARGIN_FRACTION", 1.0)
-    monkeypatch.setattr(operations, "_MAX_REPLY_MARGIN", REPLY_MARGIN)
+    monkeypatch.setattr(calls, "_REPLY_MARGIN_FRACTION", 1.0)
+    monkeypatch.setattr(calls, "_MAX_REPLY_MARGIN", REPLY_MARGIN)
 
 
 @pytest.fixture

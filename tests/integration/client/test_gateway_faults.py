@@ -15,7 +15,7 @@ from akv_client import (
     RequestRefusedError,
     Status,
 )
-from akv_client._native import MAX_OPERATIONS
+from akv_client._native import MAX_CALLS
 from akv_client._protocol import wire
 
 from tests.support.blocks import (
@@ -214,7 +214,7 @@ def test_signal_handler_exception_cancels_the_call(dataplane: Dataplane, client:
 
 def test_pending_requests_are_bounded_and_close_fails_them(dataplane: Dataplane, client: Client) -> None:
     with dataplane.suspended():
-        requests = [client.submit_exists(["key"], timeout=FOREVER) for _ in range(MAX_OPERATIONS)]
+        requests = [client.submit_exists(["key"], timeout=FOREVER) for _ in range(MAX_CALLS)]
         assert client.exists(["key"], timeout=FOREVER) == [False]
         assert isinstance(client.last_error, RequestRefusedError)
         client.close()

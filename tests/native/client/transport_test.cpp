@@ -25,15 +25,15 @@ void serve_hits(int socket) {
   }
 }
 
-OperationPtr make_exists(bool polled) {
-  auto operation = std::make_shared<Operation>();
-  operation->opcode = Opcode::exists;
-  operation->chain.assign(wire::kKeyBytes, 'k');
-  operation->count = 1;
-  operation->deadline = operation->gateway_deadline = never;
-  operation->polled = polled;
-  operation->fail_all_results();
-  return operation;
+CallPtr make_exists(bool polled) {
+  auto call = std::make_shared<Call>();
+  call->opcode = Opcode::exists;
+  call->chain.assign(wire::kKeyBytes, 'k');
+  call->count = 1;
+  call->deadline = call->gateway_deadline = never;
+  call->polled = polled;
+  call->fail_all_results();
+  return call;
 }
 
 TEST(ClientTransport, BlockingPolledAndCancelledCallsShareASession) {
@@ -53,18 +53,18 @@ TEST(ClientTransport, BlockingPolledAndCancelledCallsShareASession) {
   std::vector<std::jthread> callers;
   for (size_t thread = 0; thread < threads; ++thread) {
     callers.emplace_back([&] {
-      for (size_t call = 0; call < calls; ++call) {
-        const bool polled = call % 7 == 0, cancelled = call % 11 == 0;
-        const OperationPtr operation = make_exists(polled);
-        transport.submit(operation);
+      for (size_t round = 0; round < calls; ++round) {
+        const bool polled = round % 7 == 0, cancelled = round % 11 == 0;
+        const CallPtr call = make_exists(polled);
+        transport.submit(call);
         if (cancelled) {
-          transport.cancel(operation);
+          transport.cancel(call);
         }
-        while (polled && !operation->done()) {
-          operation->sleep(never);  // Unlike `wait`, this never drives.
+        while (polled && !call->done()) {
+          call->sleep(never);  // Unlike `wait`, this never drives.
         }
-        transport.wait(*operation, never);
-        EXPECT_TRUE(operation->released() && !operation->error && (cancelled || operation->results[0] == 1));
+        transport.wait(*call, never);
+        EXPECT_TRUE(call->released() && !call->error && (cancelled || call->results[0] == 1));
       }
     });
   }

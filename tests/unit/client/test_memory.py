@@ -10,7 +10,8 @@ from akv_client._memory.arena import map_arena
 from akv_client._memory.buffers import pin_buffer
 from akv_client._memory.memfd import create_sealed
 from akv_client._memory.regions import allocate_region, wrap_region
-from akv_client._transport.operations import Get
+from akv_client._protocol import wire
+from akv_client._transport.calls import make_call
 
 from tests.support.memfd import shrinkable_memfd
 
@@ -28,10 +29,10 @@ def test_buffer_is_resolved_to_its_address() -> None:
 
 def test_call_pins_its_buffers() -> None:
     target = bytearray(4)
-    operation = Get(["key"], 1, [[target]])
+    call = make_call(wire.GET, ["key"], 1, [[target]])
     with pytest.raises(BufferError):
         target.clear()
-    del operation
+    del call
     target.clear()
 
 
