@@ -1,17 +1,29 @@
-"""The transport, built from integration/core. Only the methods that say that they block release the GIL."""
+"""The transport, built from integration/core.
+
+Times are in seconds and sizes in bytes. Any thread may call a method unless it is for the I/O thread. Only
+the methods that say that they block release the GIL.
+"""
 
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
 MAX_CALLS: int
+"""Calls that may be pending in one transport. Further ones fail as refused."""
 
 _Error: TypeAlias = tuple[int, str]  # An index into ERROR_TYPES, and the message.
 
 def view_address(view: memoryview, writable: bool, /) -> int:
-    """Raises ValueError if the view is not contiguous, or is read-only although `writable` is set."""
+    """Return the address of the view's memory, which is valid as long as the view is.
+
+    Raises:
+        ValueError: The view is not contiguous, or is read-only although `writable` is set.
+    """
 
 class Call:
-    """One call. It pins `values` until they are released. `pin` resolves tensors."""
+    """One call of a `Client` method; see core/call.hpp. It pins its buffers until it is released.
+
+    `wait`, `cancel` and `abandon` raise RuntimeError unless the call was passed to a transport.
+    """
 
     def __init__(
         self,
@@ -25,30 +37,72 @@ class Call:
         timeout: float,
         reply_margin: float,
         /,
-    ) -> None: ...
-    def state(self) -> int: ...
+    ) -> None:
+        """Copy the keys and pin the buffers.
+
+        Args:
+            opcode: An opcode of the wire protocol.
+            flags: The status field of each frame.
+            keys: Concatenated 32-byte keys.
+            prefix: The keys before them, in the same form.
+            anchor: One key, or empty.
+            values: For PUT and GET, a buffer or a list or tuple of buffers per key.
+            pin: `pin_buffer`, for objects without the buffer protocol. Its errors are passed on.
+            timeout: Time from now until the call is done at the latest.
+            reply_margin: Time by which the gateway's deadline is earlier.
+
+        Raises:
+            ValueError: `keys` and `values` differ in number, a value is empty, or a buffer is not contiguous
+                or, for GET, read-only.
+        """
+    def state(self) -> int:
+        """Return 0 while the call is pending, 1 once it is done, and 2 once it is also released."""
     def wait(self) -> _Error | None:
-        """Block until the call is done."""
-    def cancel(self) -> None: ...
+        """Block until the call is done, and return its error. A signal handler's exception is passed on."""
+    def cancel(self) -> None:
+        """Ask the transport to finish the call with the results that it has."""
     def abandon(self) -> None:
-        """Cancel, block until the call is done, and discard its hits."""
-    def results(self) -> list[int]: ...
-    def card(self) -> int: ...
-    def text(self) -> bytes: ...
+        """Cancel, block until the call is done, and turn its hits into misses."""
+    def results(self) -> list[int]:
+        """Return the results that core/call.hpp describes. The call must be done."""
+    def card(self) -> int:
+        """Return the card id of an EXISTS, or 0. See `Request.card`."""
+    def text(self) -> bytes:
+        """Return the body of the reply to STATS, which is empty without one. The call must be done."""
 
 class Transport:
-    """See core/transport.hpp."""
+    """Runs calls over successive sessions; see core/transport.hpp.
 
-    def __init__(self, address: bytes, timeout: float, unresponsive_timeout: float, /) -> None: ...
+    `execute` and `submit` raise TypeError for a call that was passed to a transport before.
+    """
+
+    def __init__(self, address: bytes, timeout: float, unresponsive_timeout: float, /) -> None:
+        """Start without a session.
+
+        Args:
+            address: The gateway's address, for messages only.
+            timeout: Timeout of a CLEAR that is sent again in a new session.
+            unresponsive_timeout: Time after a missed reply until a silent session is ended.
+
+        Raises:
+            OSError: The process is out of descriptors.
+        """
     def execute(self, call: Call, /) -> _Error | None:
-        """Submit and block. If a signal handler raises, the call is abandoned."""
-    def submit(self, call: Call, request: object, /) -> None: ...
-    def poll(self) -> list[tuple[Any, bool]]: ...
-    def is_busy(self, address: int, size: int, /) -> bool: ...
-    def add_region(self, fd: int, file_offset: int, padding: int, address: int, size: int, /) -> None: ...
-    def report(self, kind: int, message: bytes, /) -> None: ...
-    def count_misses(self, reason: int, blocks: int, /) -> None: ...
-    def announce(self, text: bytes, /) -> None: ...
+        """Block until the call is done, and return its error. If a signal handler raises, it is abandoned."""
+    def submit(self, call: Call, request: object, /) -> None:
+        """Start the call. `poll` returns `request` for each of its completions."""
+    def poll(self) -> list[tuple[Any, bool]]:
+        """Take the completions, each a `request` and True if it is released, and reset the eventfd."""
+    def is_busy(self, address: int, size: int, /) -> bool:
+        """Return True if a card may still access part of this memory for a failed or cancelled call."""
+    def add_region(self, fd: int, file_offset: int, padding: int, address: int, size: int, /) -> None:
+        """Register a `SharedFile` in this and all later sessions. `fd` must stay open until `shut_down`."""
+    def report(self, kind: int, message: bytes, /) -> None:
+        """Record an error, whose `kind` is an index into ERROR_TYPES, and end the session if there is one."""
+    def count_misses(self, reason: int, blocks: int, /) -> None:
+        """Send a REPORT of `blocks` misses for a `LoadMiss`, if there is a session."""
+    def announce(self, text: bytes, /) -> None:
+        """Send `text` as an ANNOUNCE in this and all later sessions."""
     def attach(
         self,
         socket: int,
@@ -60,17 +114,43 @@ class Transport:
         limits: tuple[int, ...],
         /,
     ) -> None:
-        """Start a session, which takes over `pidfd` and `release_socket`. Blocks briefly."""
+        """Start a session. For the I/O thread, while there is none. Blocks briefly.
+
+        Args:
+            socket: The connection, after its handshake. It must stay open while `has_session`.
+            pidfd: The gateway's pidfd, or -1. The transport closes it.
+            release_socket: The release socket, or -1. The transport closes it.
+            regions: True if the gateway granted REGISTER.
+            arena: A view of the arena, which may be empty. It must stay mapped while `has_session`.
+            requested: The arena size that the client asked for. A smaller arena is logged.
+            limits: max_batch, credits, max_frame, max_value and max_entries.
+        """
     def run(self, timeout: float, fd: int, events: int, /) -> bool:
-        """Block and drive the transport. Returns True if `fd` is ready, and may return False early."""
-    def take_log(self) -> list[tuple[int, str]]: ...
+        """Block and drive the transport. For the I/O thread.
+
+        Args:
+            timeout: Longest wait, which may be infinite.
+            fd: Another descriptor to watch, or -1.
+            events: The `select.POLL*` bits to watch it for.
+
+        Returns:
+            True if `fd` is ready. False after `timeout`, or earlier if a session has ended, `take_log` has a
+            message, or the transport is stopped and drained.
+        """
+    def take_log(self) -> list[tuple[int, str]]:
+        """Take the queued messages, each with its `logging` level."""
     def counters(self) -> list[tuple[str, int]]: ...
     def last_error(self) -> _Error | None: ...
-    def fileno(self) -> int: ...
-    def closed(self) -> bool: ...
-    def connected(self) -> bool: ...
+    def fileno(self) -> int:
+        """Return the eventfd that signals completions for `poll`, or -1 after `shut_down` or a fork."""
+    def closed(self) -> bool:
+        """Return True after `stop` or `close_after_fork`."""
+    def connected(self) -> bool:
+        """Return True if the transport is not closed and has a session whose gateway responds."""
     def has_session(self) -> bool: ...
-    def stop(self) -> None: ...
+    def stop(self) -> None:
+        """Fail pending and later calls. The session ends once it is drained, or after a second."""
     def shut_down(self) -> None:
-        """Blocks briefly."""
-    def close_after_fork(self) -> None: ...
+        """End the session and unpin all buffers. For the I/O thread, when it exits. Blocks briefly."""
+    def close_after_fork(self) -> None:
+        """Close a forked child's copy without disturbing the parent's session."""

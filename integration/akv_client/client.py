@@ -1,4 +1,8 @@
-"""The client, with blocking calls and calls that submit and poll."""
+"""The client, with blocking calls and calls that submit and poll.
+
+Each method turns its arguments into a native `Call` (_transport/calls.py) and passes it to the native
+transport, which sends it to the gateway (core/transport.hpp).
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,19 @@ os.register_at_fork(after_in_child=_close_clients_after_fork)
 
 
 class Client:
-    """A thread-safe connection to a gateway, created by `connect`. As a context manager it closes on exit.
+    """A connection to a gateway, created by `connect`. As a context manager it closes on exit.
 
-    Every `timeout` is in seconds and defaults to the client's. A call that reaches it returns the work that
-    finished. Gateway failures are reported as misses, or raised as `ClientError` by a strict client.
+    Any thread may call any method. Blocking calls release the GIL while they wait, and `submit_*`, `poll`
+    and the properties never wait. In a forked child every call fails, so create a new client there.
+
+    Every `timeout` is in seconds and defaults to `config.timeout`. A call that reaches it returns the work
+    that finished. A gateway failure is reported as a miss and kept in `last_error`.
+
+    Besides the errors that they list, all methods that take keys or a timeout raise:
+        TypeError: A key is not bytes or str, or a single key is passed in place of a sequence.
+        ValueError: A key is empty, or `timeout` is not above 0 and at most 1e9.
+        ClientError: The client is strict and the gateway failed. `submit_*` leaves this to
+            `Request.result`. A failure of a card is still a miss.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -52,7 +65,7 @@ class Client:
 
     @property
     def counters(self) -> dict[str, int]:
-        """A snapshot of this client's counts of sessions, failures and transfer paths."""
+        """A snapshot of this client's counts of sessions, failures and values per transfer path, by name."""
         return dict(self._transport.counters())
 
     @property
@@ -62,14 +75,22 @@ class Client:
         return calls.to_exception(error) if error else None
 
     def allocate(self, size: int) -> Region:
-        """Create `size` bytes of zeroed shared memory and register it. See `register`."""
+        """Create shared memory that cards access directly, and register it as `register` does.
+
+        Args:
+            size: Bytes. All pages are allocated at once, and zeroed.
+
+        Raises:
+            ValueError: `size` is not positive.
+            OSError: The process is out of memory or descriptors.
+        """
         return self._thread.add_region(*allocate_region(size))
 
     def register(self, buffer: Buffer, fd: int | None = None) -> Region:
         """Let cards access existing shared memory directly, in this session and all later ones.
 
-        Later calls recognise buffers inside the region by address. If the gateway refuses the region, they
-        are copied instead, and the refusal is logged and counted.
+        It does not wait for the gateway. Later calls recognise buffers inside the region by address. If the
+        gateway refuses the region, they are copied instead, and the refusal is logged and counted.
 
         Args:
             buffer: All or part of a `MAP_SHARED` mapping of a memfd, tmpfs or hugetlbfs file. The file must
@@ -80,12 +101,22 @@ class Client:
             The region, which stays registered until the client is closed.
 
         Raises:
-            ValueError: The buffer is not a writable shared mapping of one file, or the file cannot be found.
+            TypeError: `buffer` is neither a buffer nor a tensor.
+            ValueError: It is empty or not a writable shared mapping of one file, or that file cannot be
+                found or is not `fd`.
         """
         return self._thread.add_region(*wrap_region(buffer, fd))
 
     def is_busy(self, buffer: Value) -> bool:
-        """Return True if a card may still access part of `buffer` for a failed or cancelled transfer."""
+        """Return True if a card may still access part of `buffer` for a failed or cancelled transfer.
+
+        Only memory in a region can be busy. Transfers that are still running are not considered: see
+        `Request.released`. It does not block, and also works after `close`.
+
+        Raises:
+            TypeError: `buffer` has an unsupported type.
+            ValueError: It is not contiguous, or not on the CPU.
+        """
         parts = buffer if isinstance(buffer, (list, tuple)) else [buffer]
         return any(self._transport.is_busy(*pin_buffer(part, False)[1:]) for part in parts)
 
@@ -133,11 +164,18 @@ class Client:
         return self._submit(call, calls.put_result)
 
     def fileno(self) -> int:
-        """Return an eventfd that is readable while `poll` has completions, or -1 after `close`."""
+        """Return an eventfd that is readable while `poll` has completions, or -1 after `close`.
+
+        Only wait on it: `poll` resets it, and `close` closes it.
+        """
         return self._transport.fileno()
 
     def poll(self) -> list[Completion]:
-        """Return the completions of submitted requests since the last poll. The newest 8,192 are kept."""
+        """Return the completions of submitted requests since the last poll, oldest first.
+
+        Each is returned once, to whichever thread polls first. The newest 8,192 are kept, so a caller that
+        watches `Request.done` instead need not poll.
+        """
         return list(map(Completion._make, self._transport.poll()))
 
     def __enter__(self) -> Client:
@@ -147,27 +185,54 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Cancel pending requests, wait up to a second for their buffers to be released, and disconnect."""
+        """Fail the pending requests, wait up to a second for their buffers to be released, and disconnect.
+
+        Later calls fail as they do without a gateway. A buffer in a region may still be `is_busy`. Closing
+        again does nothing.
+        """
         self._transport.stop()
         self._thread.join()
 
     def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
-        """Return the number of leading keys that are stored, given a prompt's block hashes in order."""
+        """Count the leading blocks of a prompt that are stored.
+
+        Args:
+            keys: Block hashes in prompt order.
+            timeout: Seconds to wait. The prefix ends at the first block that is not confirmed by then.
+
+        Returns:
+            A number of keys. A block can still be evicted before `get` reads it.
+        """
         call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), flags=wire.PREFIX_ONLY)
         return self._execute(call, calls.match_prefix_result)
 
     def exists(
         self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
     ) -> list[bool]:
-        """Return, per key, True if it is stored. With `anchor`, stored keys are copied to its card."""
+        """Look up each block, whether or not the blocks before it are stored.
+
+        Args:
+            keys: Block hashes in prompt order.
+            anchor: The last hash of an anchored prompt. Blocks found on other cards are copied to its card.
+            timeout: Seconds to wait. Blocks that are not confirmed by then count as absent.
+
+        Returns:
+            Per key, True if it is stored.
+        """
         call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), anchor=anchor)
         return self._execute(call, calls.exists_result)
 
     def anchor(self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None) -> bool:
-        """Give a prompt a card, so that its last block hash can serve as an `anchor`. True on success.
+        """Give a prompt a card, so that its last block hash can serve as an `anchor`.
 
-        With `extend`, `hashes[0]` is already anchored, and the hashes that follow it join it on its card. The
-        cost is then independent of the prompt's length.
+        Args:
+            hashes: Block hashes in prompt order. They are used as keys, so store no values under them.
+            extend: `hashes[0]` is already anchored, and the hashes that follow it join it on its card. The
+                cost is then independent of the prompt's length.
+            timeout: Seconds to wait.
+
+        Returns:
+            True if the gateway confirmed the anchor in time, or if there was no new hash.
         """
         call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend)
         return self._execute(call, calls.anchor_result)
@@ -179,16 +244,18 @@ class Client:
 
         Args:
             keys: Block hashes in prompt order.
-            buffers: Per key, a writable buffer or CPU tensor, or a list of them to fill in order.
+            buffers: Per key, a writable buffer or CPU tensor, or a list of them to fill in order, with at
+                least as many bytes as the stored value. They must not overlap, which is not checked.
             timeout: Seconds to wait. Blocks that have not arrived by then are misses.
 
         Returns:
-            One result per key, with its status and its length in bytes. After a miss the buffer's contents
-            are undefined, and a buffer in a region must not be reused while `is_busy`.
+            One result per key: OK, MISS or TOO_SMALL, and the value's length in bytes. After a miss the
+            buffer's contents are undefined, and a buffer in a region must not be reused while `is_busy`.
 
         Raises:
-            ValueError: The sequences differ in length, or a buffer is empty, read-only or not contiguous.
-            TypeError: A key or buffer has an unsupported type.
+            ValueError: `keys` and `buffers` differ in length, or a buffer is empty, read-only, not
+                contiguous or not on the CPU.
+            TypeError: A buffer has an unsupported type.
         """
         call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers)
         return self._execute(call, calls.get_result)
@@ -207,18 +274,21 @@ class Client:
 
         Args:
             keys: Block hashes in prompt order.
-            buffers: Per key, a buffer or CPU tensor, or a list of them to concatenate.
+            buffers: Per key, a buffer or CPU tensor, or a list of them to concatenate. Only the bytes are
+                stored, without shape or dtype.
             prefix: All keys of the prompt before `keys`. The gateway uses them to keep a chat on one card.
             anchor: Store on the card of the anchored prompt that ends with this hash.
             trailing: Later blocks do not need these, as in a sliding window, so they are evicted separately.
             timeout: Seconds to wait. Blocks that are not confirmed by then are NOT_STORED.
 
         Returns:
-            One status per key. After NOT_STORED, a buffer in a region must not be modified while `is_busy`.
+            One status per key: OK, NOT_STORED or TOO_LARGE. After NOT_STORED, a buffer in a region must not
+            be modified while `is_busy`.
 
         Raises:
-            ValueError: `keys` and `buffers` differ in length, or a buffer is empty or not contiguous.
-            TypeError: A key or buffer has an unsupported type.
+            ValueError: `keys` and `buffers` differ in length, or a buffer is empty, not contiguous or not on
+                the CPU.
+            TypeError: A buffer has an unsupported type.
         """
         flags = wire.TRAILING if trailing else 0
         call = calls.make_call(
@@ -227,7 +297,12 @@ class Client:
         return self._execute(call, calls.put_result)
 
     def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
-        """Delete blocks and return, per key, True if every card confirmed that it is gone."""
+        """Delete blocks.
+
+        Returns:
+            Per key, True if no card has it any more, also if it was never stored. False if a card may still
+            have it, because that card failed or did not answer in time.
+        """
         call = calls.make_call(wire.DELETE, keys, self._timeout(timeout))
         return self._execute(call, calls.delete_result)
 
@@ -258,16 +333,23 @@ class Client:
         return counters or {}
 
     def count_misses(self, reason: LoadMiss, keys: int) -> None:
-        """Take this many of a lookup's hits out of the namespace's hit ratio. It does not block."""
+        """Take hits of a lookup out of the namespace's hit ratio. It does not block.
+
+        Args:
+            reason: The reason why the engine computes these blocks after all.
+            keys: Their number. While there is no session, they are not counted.
+        """
         if keys > 0:
             self._transport.count_misses(reason, keys)
 
     def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
         """Name this engine's fingerprints for `clustercli stats`, until the next call. It does not block.
 
+        The client repeats them in every new session. The gateway ignores a model that breaks the limits.
+
         Args:
-            fingerprints: By model name, up to 24 inputs of the model's keys. Each has a name of up to 24
-                lowercase letters, digits or underscores, and a digest of 8 hexadecimal digits.
+            fingerprints: For up to 16 models by name, up to 24 inputs of the model's keys. Each has a name of
+                up to 24 lowercase letters, digits or underscores, and a digest of 8 hexadecimal digits.
         """
         self._transport.announce(wire.encode_announcement(fingerprints))
 
@@ -287,7 +369,7 @@ class Client:
 
 
 def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **options: Any) -> Client:
-    """Create a client and wait for its first connection attempt.
+    """Create a client and wait for its first connection attempt, at most for twice `connect_timeout`.
 
     Args:
         socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
@@ -298,6 +380,7 @@ def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **o
         The client. If the gateway is absent, calls miss while the client reconnects in the background.
 
     Raises:
+        TypeError: An option is unknown, or `namespace` is not a string.
         ValueError: An option is invalid.
         ClientError: The attempt failed and `strict` is set.
     """

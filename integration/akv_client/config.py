@@ -21,7 +21,8 @@ class ClientConfig:
         port: TCP port.
         secret: The namespace's 32-byte secret, if it has one.
         timeout: Default timeout of a call in seconds.
-        arena_bytes: Shared memory to request for staging buffers that are not in a region.
+        arena_bytes: Shared memory to request for staging buffers that are not in a region. The gateway may
+            grant less. With 0, or over TCP, their values go through the socket.
         strict: Raise `ClientError` on gateway failures instead of reporting misses.
         connect_timeout: Seconds allowed for one connection attempt, including the handshake.
         unresponsive_timeout: Seconds after a missed reply until a silent connection is replaced.
@@ -68,6 +69,7 @@ class ClientConfig:
 
 
 def check_timeout(seconds: float, name: str = "timeout") -> float:
+    """Return `seconds`. Raises ValueError, which mentions `name`, if it is not a usable timeout."""
     if not 0 < seconds <= _MAX_TIMEOUT:
         raise ValueError(f"{name} must be above 0 and at most {_MAX_TIMEOUT:.0e} seconds, not {seconds}")
     return seconds

@@ -16,7 +16,11 @@ _RELEASED = 2
 
 
 class Request(Generic[_T]):
-    """A call started by a `submit_*` method. It makes progress and times out without being polled."""
+    """The caller's handle for a call that a `submit_*` method started.
+
+    The call makes progress and times out without being polled, and dropping the handle does not cancel it.
+    Any thread may use the handle. Only `result` blocks.
+    """
 
     def __init__(self, call: Call, decode: Callable[[Call], _T], strict: bool) -> None:
         self._call = call
@@ -44,6 +48,8 @@ class Request(Generic[_T]):
     def result(self) -> _T:
         """Wait until the request is done, at most for its timeout, and return the blocking call's result.
 
+        It may be called again. If a signal handler raises during the wait, the request keeps running.
+
         Raises:
             ClientError: The client is strict and the gateway failed.
         """
@@ -53,7 +59,10 @@ class Request(Generic[_T]):
         return self._decode(self._call)
 
     def cancel(self) -> None:
-        """Cancel the request, keeping the results received so far. Buffers stay in use until `released`."""
+        """Finish the request early, with the results received so far. Buffers stay in use until `released`.
+
+        It does not wait, so `done` may follow a moment later. A cancelled PUT may still be stored.
+        """
         if not self.done:
             self._call.cancel()
 

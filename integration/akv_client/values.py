@@ -4,7 +4,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple, TypeAlias
 
 Key: TypeAlias = bytes | str
-"""A block hash. Strings are encoded as UTF-8, and any length other than 32 bytes is hashed to 32."""
+"""A block hash, not empty. Strings are encoded as UTF-8, and any length but 32 bytes is hashed to 32."""
 
 Buffer: TypeAlias = Any
 """A contiguous CPU tensor or object with the buffer protocol. Python 3.10 has no static type for these."""
@@ -18,7 +18,7 @@ class Status(IntEnum):
 
     Attributes:
         OK: The value was read or stored.
-        MISS: No valid value arrived in time.
+        MISS: The key is not stored, or no valid value arrived in time.
         NOT_STORED: The write failed or was not confirmed in time.
         TOO_LARGE: The value exceeds the gateway's `max_value_size`.
         TOO_SMALL: The buffer is shorter than the stored value.

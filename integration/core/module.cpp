@@ -298,7 +298,7 @@ struct TransportBinding {
 
   std::shared_ptr<Transport> transport;
   std::unordered_map<const Call*, Pending> pending;   // Calls that are not released.
-  std::list<std::pair<PyObject*, bool>> completions;  // For `poll`: each Request, and if it is released.
+  std::list<std::pair<PyObject*, bool>> completions;  // For `poll`: each Request, with true if released.
 };
 
 PyObject* transport_execute(TransportBinding& self, PyObject* object) {

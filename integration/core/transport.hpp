@@ -5,8 +5,8 @@
 // results, and `Shared::finish` wakes its caller.
 //
 // One thread at a time is the driver: it holds `driver_mutex_`, and alone touches the session. A blocking
-// call that finds the transport idle drives it until its own call is done, which saves two thread
-// switches. Otherwise the I/O thread drives. Other threads only post commands, so they never wait for a copy.
+// call that finds the transport idle drives it until it is done, which saves two thread switches.
+// Otherwise the I/O thread drives. Other threads only post commands, so they never wait for a copy.
 #pragma once
 
 #include <poll.h>
@@ -88,8 +88,7 @@ class Transport : public Shared {
     });
   }
 
-  // Registers a region in this session and in all later ones. Its descriptor must stay open until
-  // `shut_down`.
+  // Registers a region in this and all later sessions. Its descriptor must stay open until `shut_down`.
   void add_region(const Region& region) {
     post([this, region] { regions_.push_back(region); });
   }

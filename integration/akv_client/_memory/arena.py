@@ -8,7 +8,16 @@ from akv_client.errors import ProtocolError
 
 
 def map_arena(fd: int, size: int) -> mmap.mmap:
-    """Map the gateway's memfd: the whole file, because hugepages cannot be unmapped in part."""
+    """Map the gateway's memfd: the whole file, because hugepages cannot be unmapped in part.
+
+    Args:
+        fd: The descriptor that came with the HELLO reply. The mapping has its own copy.
+        size: Bytes that the gateway granted. The mapping may be longer.
+
+    Raises:
+        ProtocolError: The file can shrink, or has fewer than `size` bytes.
+        OSError: It does not support seals, or cannot be mapped.
+    """
     # Touching a page beyond the end of the file would kill this process with SIGBUS.
     if not is_sealed(fd) or os.fstat(fd).st_size < size:
         raise ProtocolError(f"the arena is not a sealed memfd of {size} bytes")

@@ -7,7 +7,7 @@ from akv_client.values import Buffer
 
 
 def pin_buffer(buffer: Buffer, writable: bool) -> tuple[Any, int, int]:
-    """Return an object that keeps the memory alive, the memory's address, and its length.
+    """Return an object that keeps the memory alive, the memory's address, and its length in bytes.
 
     Raises:
         TypeError: `buffer` is neither a buffer nor a tensor.

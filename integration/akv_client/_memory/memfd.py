@@ -15,7 +15,14 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def create_sealed(name: str, size: int) -> int:
-    """Return the descriptor of a new memfd of `size` bytes."""
+    """Create a memfd of `size` bytes that cannot shrink. `name` only labels it in /proc.
+
+    Returns:
+        Its descriptor, which the caller closes.
+
+    Raises:
+        OSError: The file cannot be created.
+    """
     fd: int = _libc.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
     if fd < 0:
         error = ctypes.get_errno()
@@ -30,5 +37,5 @@ def create_sealed(name: str, size: int) -> int:
 
 
 def is_sealed(fd: int) -> bool:
-    """Return True if the memfd cannot shrink."""
+    """Return True if the memfd cannot shrink. Raises OSError for a file that does not support seals."""
     return bool(fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK)

@@ -16,7 +16,15 @@ from akv_client.values import Buffer
 
 
 class SharedFile:
-    """The file range behind a region. Owns `fd`, which every new session needs for REGISTER."""
+    """The file range behind a region.
+
+    Attributes:
+        fd: The file, which every new session needs for REGISTER. It is closed with this object.
+        address: The start of the region in this process.
+        size: Bytes in the region.
+        padding: Bytes between the start of the registered range and `address`.
+        aligned_offset: The file offset of the registered range, in bytes.
+    """
 
     def __init__(self, fd: int, offset: int, address: int, size: int) -> None:
         weakref.finalize(self, os.close, fd)
@@ -33,13 +41,15 @@ class Region:
     """Shared memory returned by `Client.allocate` or `Client.register`.
 
     Attributes:
-        view: The memory as writable bytes.
+        view: The memory as one-dimensional, writable bytes. Any contiguous buffer inside it is transferred
+            without a copy.
     """
 
     view: memoryview
 
 
 def allocate_region(size: int) -> tuple[Region, SharedFile]:
+    """Create and map a memfd of `size` bytes. See `Client.allocate` for the errors."""
     if size < 1:
         raise ValueError(f"region size must be positive, not {size}")
     with open(create_sealed("akv-region", size), "r+b", 0) as file:
@@ -50,6 +60,7 @@ def allocate_region(size: int) -> tuple[Region, SharedFile]:
 
 
 def wrap_region(buffer: Buffer, fd: int | None) -> tuple[Region, SharedFile]:
+    """Find the file behind a shared mapping, and pin the mapping. See `Client.register` for the errors."""
     owner, address, size = pin_buffer(buffer, True)
     if not size:
         raise ValueError("cannot register an empty buffer")

@@ -23,7 +23,18 @@ _REPLY = struct.Struct("<H2xIQIIIIII8x32s")
 
 
 class Limits(NamedTuple):
-    """The features and limits that the gateway granted to a session."""
+    """The features and limits that the gateway granted to a session.
+
+    Attributes:
+        features: FEATURE_* bits.
+        arena_bytes: Size of the arena, or 0 without one.
+        max_regions: Regions that may be registered.
+        max_batch: Keys per frame.
+        credits: Frames that may await a reply.
+        max_frame: Bytes in the body of a frame.
+        max_value: Bytes in a value.
+        max_entries: Keys in all frames that await a reply.
+    """
 
     features: int
     arena_bytes: int
@@ -36,11 +47,15 @@ class Limits(NamedTuple):
 
 
 def session_mac(label: bytes, secret: bytes, nonces: bytes, namespace: bytes) -> bytes:
+    """Return the 32-byte proof of `secret`. `nonces` is the client's nonce followed by the gateway's."""
     return hmac.digest(secret, label + nonces + struct.pack("<H", len(namespace)) + namespace, "sha256")
 
 
 class Handshake:
-    """The client's side of one handshake."""
+    """The client's side of one handshake, for one thread. `nonce` is NONCE_BYTES fresh random bytes.
+
+    Send `hello()` and pass the reply to `receive`, until that returns the limits.
+    """
 
     def __init__(self, config: ClientConfig, nonce: bytes) -> None:
         self._config = config
@@ -48,7 +63,8 @@ class Handshake:
         self._nonce = nonce
         self._client_mac = bytes(32)
         self._server_mac: bytes | None = None
-        self._features = self._arena_bytes = 0
+        self._features = 0
+        self._arena_bytes = 0
         if config.host is None:
             self._arena_bytes = config.arena_bytes
             self._features = FEATURE_REGIONS | FEATURE_PIDFD | FEATURE_RELEASE_SOCKET
@@ -56,6 +72,7 @@ class Handshake:
                 self._features |= FEATURE_ARENA
 
     def hello(self) -> bytes:
+        """Return the next HELLO frame, with its header."""
         body = _REQUEST.pack(
             _VERSION,
             _VERSION,
@@ -71,7 +88,9 @@ class Handshake:
         """Return the session's limits, or None if `hello()` must be sent again to answer a challenge.
 
         Raises:
-            ClientError: The handshake failed.
+            AuthenticationError: The two sides do not have the same secret.
+            RequestRefusedError: The gateway refused the session, for example because it has too many.
+            ProtocolError: The reply is malformed, or its limits are impossible.
         """
         if reply.status == wire.AUTH_REQUIRED:
             self._accept_challenge(reply.body)

@@ -1,4 +1,7 @@
-"""Constants, key encoding, and the framing of the handshake. core/ encodes and decodes all later frames."""
+"""Constants, key encoding, and the framing of the handshake. core/ encodes and decodes all later frames.
+
+The constants repeat core/wire_format.hpp, and a test compares the two.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,26 @@ from akv_client.errors import ProtocolError, RequestRefusedError
 from akv_client.values import Key
 
 # Opcodes.
-HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER = range(1, 10)
-CLEAR, ANCHOR, ANNOUNCE = 12, 13, 14
+HELLO = 1
+CANCEL = 2
+REPORT = 3
+PUT = 4
+GET = 5
+EXISTS = 6
+DELETE = 7
+STATS = 8
+REGISTER = 9
+CLEAR = 12
+ANCHOR = 13
+ANNOUNCE = 14
 REPLY = 0x8000
 RELEASED = 0x800B
 ERROR = 0xFFFF
 
 # Flags in the status of a request.
-PREFIX_ONLY, ANCHORED, TRAILING = 1, 2, 4
+PREFIX_ONLY = 1
+ANCHORED = 2
+TRAILING = 4
 
 # Frame statuses.
 AUTH_REQUIRED = 2
@@ -37,13 +52,16 @@ ENTRY_BYTES = 48
 MAX_PREFIX_KEYS = 65_536
 MAX_HELLO_BYTES = 4096
 MAX_ANNOUNCEMENT_BYTES = 4096
-MAX_MODEL_NAME = 96
+MAX_MODEL_NAME = 96  # Characters.
 
 MAGIC = b"AKV1"
+# magic, body_len, opcode, status, count, request_id, timeout_ms, prefix_count
 HEADER = struct.Struct("<4sIHHIQII")
 
 
 class Reply(NamedTuple):
+    """A frame from the gateway. `entries` is the header's `count`, and `body` excludes the header."""
+
     opcode: int
     status: int
     entries: int
@@ -64,16 +82,23 @@ class Reply(NamedTuple):
 
 
 def encode_frame(opcode: int, request_id: int, body: bytes = b"", count: int = 0) -> bytes:
+    """Return a request of `count` entries, without flags or prefix and with the default timeout."""
     return HEADER.pack(MAGIC, len(body), opcode, 0, count, request_id, 0, 0) + body
 
 
 def check_length(body: memoryview, expected: int) -> None:
+    """Raise ProtocolError unless the body has `expected` bytes."""
     if len(body) != expected:
         raise ProtocolError(f"reply body has {len(body)} bytes instead of {expected}")
 
 
 def encode_keys(keys: Iterable[Key]) -> bytes:
-    """Return the concatenated 32-byte wire keys."""
+    """Return the concatenated 32-byte wire keys. Keys of any other length are hashed with BLAKE2b.
+
+    Raises:
+        TypeError: `keys` is a single key, or a key is neither a string nor bytes-like.
+        ValueError: A key is empty.
+    """
     if isinstance(keys, (str, bytes)):
         raise TypeError("expected a sequence of keys, not a single key")
     return b"".join(
@@ -92,7 +117,7 @@ def _encode_key(key: Any) -> bytes:
 
 
 def encode_announcement(fingerprints: Mapping[str, Mapping[str, str]]) -> bytes:
-    """Return the body of an ANNOUNCE, with the models that fit."""
+    """Return the body of an ANNOUNCE for `Client.announce`, without the models that exceed its size."""
     body = b""
     for model, parts in fingerprints.items():
         # A name that is a URL may contain credentials.

@@ -44,7 +44,14 @@ _jitter = random.SystemRandom()  # Leaves the engine's seeded global generator a
 
 
 class IoThread:
-    """Keeps a transport connected until it is stopped. Private methods run on the thread."""
+    """Keeps a transport connected, from construction until `transport.stop()`.
+
+    Any thread may call the public methods. The private ones run on the I/O thread.
+
+    Attributes:
+        transport: Takes calls at any time, and fails them at once while there is no session.
+        first_attempt: Set once the first connection attempt has succeeded or failed.
+    """
 
     def __init__(self, config: ClientConfig) -> None:
         self._config = config
@@ -60,15 +67,17 @@ class IoThread:
         self._thread.start()
 
     def add_region(self, region: Region, file: SharedFile) -> Region:
+        """Register a region in every session, keep it and its file until the thread ends, and return it."""
         self._regions[region] = file
         self.transport.add_region(file.fd, file.aligned_offset, file.padding, file.address, file.size)
         return region
 
     def report(self, error: ClientError) -> None:
-        """Record a failure and end the session, if there is one."""
+        """Record a failure and end the session, if there is one. It does not wait for either."""
         self.transport.report(ERROR_TYPES.index(type(error)), str(error).encode(errors="replace"))
 
     def join(self) -> None:
+        """Wait up to 10 seconds for the thread to end, after `transport.stop()`."""
         self._thread.join(_JOIN_TIMEOUT)
 
     def close_after_fork(self) -> None:
@@ -130,7 +139,8 @@ class IoThread:
     def _connect(self, fds: list[int]) -> None:
         """Open a session. The caller closes the received descriptors that remain in `fds`."""
         deadline = time.monotonic() + self._config.connect_timeout
-        connection, handshake = self._open_socket(), Handshake(self._config, os.urandom(NONCE_BYTES))
+        connection = self._open_socket()
+        handshake = Handshake(self._config, os.urandom(NONCE_BYTES))
         limits: Limits | None = None
         while limits is None:
             self._await_socket(connection, select.POLLOUT, deadline)
@@ -145,11 +155,13 @@ class IoThread:
 
     def _open_socket(self) -> socket.socket:
         if isinstance(self._address, str):
-            family, option = socket.AF_UNIX, (socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_SEND_BUFFER_BYTES)
+            family = socket.AF_UNIX
+            option = (socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_SEND_BUFFER_BYTES)
         else:
             family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
             option = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection = self._socket = self._borrowed.enter_context(socket.socket(family))
+        connection = self._borrowed.enter_context(socket.socket(family))
+        self._socket = connection
         connection.setsockopt(*option)
         connection.setblocking(False)
         if (code := connection.connect_ex(self._address)) not in (0, errno.EINPROGRESS):
@@ -161,7 +173,8 @@ class IoThread:
             raise TimeoutError("handshake timed out")
 
     def _receive(self, connection: socket.socket, size: int, fds: list[int], deadline: float) -> bytes:
-        data, space = b"", socket.CMSG_SPACE(array("i").itemsize * (_MAX_HELLO_FDS + 1))
+        data = b""
+        space = socket.CMSG_SPACE(array("i").itemsize * (_MAX_HELLO_FDS + 1))
         while len(data) < size:
             self._await_socket(connection, select.POLLIN, deadline)
             part, ancillary, flags, _ = connection.recvmsg(size - len(data), space, socket.MSG_CMSG_CLOEXEC)
