@@ -3,78 +3,163 @@
 
 #include <gtest/gtest.h>
 
+#include <latch>
 #include <thread>
 
 namespace akv::client {
 namespace {
 
-// Answers every one-key EXISTS with a hit, until the client disconnects.
+constexpr size_t threads = 4;
+constexpr char stored_byte = 'v';
+
+// Answers every one-key EXISTS and inline GET with a hit, until the client disconnects.
 void serve_hits(int socket) {
   for (wire::Header header; recv(socket, &header, sizeof header, MSG_WAITALL) == sizeof header;) {
-    if (header.is(Opcode::exists)) {
-      std::array<char, sizeof header + wire::kKeyBytes> frame{};
-      recv(socket, frame.data(), wire::kKeyBytes, MSG_WAITALL);
-      header.opcode |= wire::kReply;
-      header.body_len = wire::kExistsReplyBytes + 1;
-      wire::store(wire::store(wire::store(frame.data(), header), wire::ExistsReply{.prefix = 1}), uint8_t{1});
-      send(socket, frame.data(), sizeof header + header.body_len, MSG_NOSIGNAL);
-    } else if (header.is(Opcode::report)) {  // Of a lookup that was cancelled before it was sent.
-      wire::ReportBody ignored;
-      recv(socket, &ignored, sizeof ignored, MSG_WAITALL);
+    std::array<char, 128> frame{};
+    if (header.body_len > 0) {
+      recv(socket, frame.data(), header.body_len, MSG_WAITALL);
     }
+    char* const body = frame.data() + sizeof header;
+    char* end = body;
+    if (header.is(Opcode::exists)) {
+      end = wire::store(end, wire::ExistsReply{.prefix = 1});
+      end = wire::store(end, uint8_t{1});
+    } else if (header.is(Opcode::get)) {
+      end = wire::store(end, wire::GetReplyEntry{.status = EntryStatus::ok, .length = 1});
+      end = wire::store(end, stored_byte);
+    } else {
+      continue;  // CANCEL and REPORT have no reply.
+    }
+    header.opcode |= wire::kReply;
+    header.body_len = static_cast<uint32_t>(end - body);
+    wire::store(frame.data(), header);
+    send(socket, frame.data(), sizeof header + header.body_len, MSG_NOSIGNAL);
   }
 }
 
-CallPtr make_exists(bool polled) {
+// A transport with a session to `serve_hits`, and its I/O thread.
+class ConnectedTransport : public Transport {
+ public:
+  ConnectedTransport() : Transport("test", 1, 1) {
+    EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets_.data()), 0);
+    gateway_ = std::thread(serve_hits, sockets_[1]);
+    attach({sockets_[0], -1, -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
+    io_thread_ = std::thread([this] {
+      while (has_session()) {
+        run(never, {-1, 0, 0});
+        diagnostics.take_log();
+      }
+      shut_down();
+    });
+  }
+
+  // Does what `Client.close` does. Every test must call it.
+  void close() {
+    stop();
+    io_thread_.join();
+    ::close(sockets_[0]);
+    gateway_.join();
+    ::close(sockets_[1]);
+  }
+
+  // Waits as the caller would: a blocking call may drive the transport, and a polled one never does.
+  void await(Call& call) {
+    while (call.polled && !call.done()) {
+      call.sleep(never);
+    }
+    wait(call, never);
+  }
+
+ private:
+  std::array<int, 2> sockets_{};
+  std::thread gateway_;
+  std::thread io_thread_;
+};
+
+CallPtr make_call(Opcode opcode, bool polled) {
   auto call = std::make_shared<Call>();
-  call->opcode = Opcode::exists;
+  call->opcode = opcode;
   call->chain.assign(wire::kKeyBytes, 'k');
   call->count = 1;
-  call->deadline = call->gateway_deadline = never;
+  call->deadline = never;
+  call->gateway_deadline = never;
   call->polled = polled;
   call->fail_all_results();
   return call;
 }
 
 TEST(ClientTransport, BlockingPolledAndCancelledCallsShareASession) {
-  constexpr size_t threads = 4, calls = 500;
-  std::array<int, 2> sockets{};
-  ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets.data()), 0);
-  std::thread gateway(serve_hits, sockets[1]);
-  Transport transport("test", 1, 1);
-  transport.attach({sockets[0], -1, -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
-  std::thread io_thread([&] {
-    while (transport.has_session()) {
-      transport.run(never, {-1, 0, 0});
-      transport.diagnostics.take_log();
-    }
-    transport.shut_down();
-  });
+  constexpr size_t calls = 500;
+  ConnectedTransport transport;
   std::vector<std::jthread> callers;
   for (size_t thread = 0; thread < threads; ++thread) {
     callers.emplace_back([&] {
       for (size_t round = 0; round < calls; ++round) {
-        const bool polled = round % 7 == 0, cancelled = round % 11 == 0;
-        const CallPtr call = make_exists(polled);
+        const bool cancelled = round % 11 == 0;
+        const CallPtr call = make_call(Opcode::exists, round % 7 == 0);
         transport.submit(call);
         if (cancelled) {
           transport.cancel(call);
         }
-        while (polled && !call->done()) {
-          call->sleep(never);  // Unlike `wait`, this never drives.
-        }
-        transport.wait(*call, never);
+        transport.await(*call);
         EXPECT_TRUE(call->released() && !call->error && (cancelled || call->results[0] == 1));
       }
     });
   }
   callers.clear();
-  transport.stop();
-  io_thread.join();
+  transport.close();
   EXPECT_EQ(transport.completions.take(true).size(), threads * calls);
-  close(sockets[0]);
-  gateway.join();
-  close(sockets[1]);
+}
+
+// Reads blocks until the transport is closed, and counts `hits` down after the first. Returns the number of
+// calls.
+size_t get_until_closed(ConnectedTransport& transport, bool polled, std::latch& hits) {
+  for (size_t calls = 1;; ++calls) {
+    std::vector<char> buffer(1);  // Freed at once, so that a sanitizer sees a late copy.
+    const CallPtr call = make_call(Opcode::get, polled);
+    call->values.emplace_back().append(buffer);
+    transport.submit(call);
+    transport.await(*call);
+    if (calls == 1) {
+      hits.count_down();
+    }
+    EXPECT_TRUE(call->released());
+    if (call->error) {
+      EXPECT_EQ(call->error->message, closed_error().message);
+      EXPECT_EQ(call->results[0], code(EntryStatus::miss));
+      return calls;
+    }
+    EXPECT_EQ(buffer[0], stored_byte);
+  }
+}
+
+TEST(ClientTransport, CloseCompletesEveryRacingCallOnce) {
+  for (int round = 0; round < 50; ++round) {
+    ConnectedTransport transport;
+    std::latch hits(threads);
+    std::atomic<size_t> calls = 0;
+    std::vector<std::jthread> callers;
+    for (size_t thread = 0; thread < threads; ++thread) {
+      callers.emplace_back(
+          [&, polled = thread % 2 == 0] { calls += get_until_closed(transport, polled, hits); });
+    }
+    size_t completions = 0;
+    std::jthread poller([&](const std::stop_token& stop) {
+      while (!stop.stop_requested()) {
+        for (const Completion& completion : transport.completions.take(true)) {
+          EXPECT_TRUE(completion.released && completion.call->released());
+          ++completions;
+        }
+        std::this_thread::yield();
+      }
+    });
+    hits.wait();
+    transport.close();
+    callers.clear();
+    poller.request_stop();
+    poller.join();
+    EXPECT_EQ(completions + transport.completions.take(true).size(), calls);
+  }
 }
 
 TEST(ClientReleaseWatch, EndOfFileAloneReleasesNothing) {
