@@ -4,7 +4,7 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
+.PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 .PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems
 
 BIN := .venv/bin
@@ -60,9 +60,10 @@ test: lint native-tests ## Lint, native, unit, simulation and integration tests
 	@$(PYTEST) tests/simulation tests/unit tests/integration
 
 # One worker fewer, because each of these tests runs a whole cluster.
-test-e2e: setup ## Fault injection, packaging, and the C++ tests under ASan and UBSan
+test-e2e: setup ## Fault injection, packaging, and the C++ tests and the client's bindings under ASan and UBSan
 	@$(PYTEST) -n $$(($(TEST_WORKERS) - 1)) tests/e2e
 	@tools/native-tests asan
+	@tools/client-asan
 
 # Two workers, because most of the time goes into starting engines, which uses one core.
 test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU (VLLM=VERSION|latest tries another release)
@@ -108,6 +109,9 @@ images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER
 
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/native-tests asan
+
+client-asan: setup ## The client's Python tests, with its extension under AddressSanitizer and UndefinedBehaviorSanitizer
+	@tools/client-asan
 
 tsan: setup ## C++ tests under ThreadSanitizer
 	@tools/native-tests tsan

@@ -16,7 +16,8 @@ from tests.support.blocks import MISS
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy, patch_frame
 from tests.support.prerequisites import unavailable
-from tests.support.procs import Program, wait_until
+from tests.support.procs import Program, python_environment, wait_until
+from tests.support.sanitized_client import SANITIZER_ENVIRONMENT
 
 SCENARIOS = Path(__file__).with_name("engine_scenarios.py")
 TIMEOUT = 180
@@ -40,7 +41,7 @@ def run_python(*arguments: str | Path, env: dict[str, str] | None = None, exit_c
     ["fork_during_calls", "fork_in_signal_handler", "interrupt_at_random_points", "exhaust_descriptors"],
 )
 def test_client_survives(dataplane: Dataplane, scenario: str) -> None:
-    run_python(SCENARIOS, scenario, dataplane.client_socket)
+    run_python(SCENARIOS, scenario, dataplane.client_socket, env=python_environment(SANITIZER_ENVIRONMENT))
 
 
 def test_blocking_call_takes_the_gil_back_once_and_submit_keeps_it(
