@@ -52,9 +52,11 @@ _LONG_FAULTS = (f"{_FAULTS}test_partitions", f"{_FAULTS}test_random")
 # vLLM's modules share servers, which one worker then starts only once. The deployments have their own.
 _VLLM = "tests/engines/vllm/"
 _DEPLOYMENTS = f"{_VLLM}test_deployments"
-# Emulated engines fork from one process, which imports vLLM once.
+# The engines of each of these folders fork from one process, which imports them once.
 _EMULATED = "tests/engines/emulated/"
-_LONGEST = (_FAULTS, _VLLM, _EMULATED, "tests/e2e/deploy/", "tests/e2e/akvcli/")
+_SGLANG = "tests/engines/sglang/"
+# These start first, in this order. vLLM's group is half of its tier, so it must not wait for another.
+_LONGEST = (_VLLM, _EMULATED, _SGLANG, "tests/e2e/akvcli/", "tests/e2e/deploy/", _FAULTS)
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
@@ -65,6 +67,8 @@ class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist h
             return _VLLM
         if nodeid.startswith(_EMULATED):
             return _EMULATED
+        if nodeid.startswith(_SGLANG):
+            return _SGLANG
         if nodeid.startswith(_LONG_FAULTS):
             return _LONG_FAULTS[0]
         return _FAULTS if nodeid.startswith(_FAULTS) else super()._split_scope(nodeid)
@@ -81,7 +85,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start the longest tests first, so that no worker is left running alone at the end."""
-    items.sort(key=lambda item: not item.nodeid.startswith(_LONGEST))
+    items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in _LONGEST])
 
 
 @pytest.fixture(params=["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)])

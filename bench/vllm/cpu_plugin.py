@@ -173,6 +173,7 @@ def install() -> None:
     """Patch vLLM. It calls this in each of its processes."""
     from vllm import _cpu_ops  # noqa: PLC0415
     from vllm.model_executor.layers import utils  # noqa: PLC0415
+    from vllm.model_executor.models import registry  # noqa: PLC0415
     from vllm.platforms.cpu import CpuPlatform  # noqa: PLC0415
     from vllm.triton_utils import HAS_TRITON, tl, tldevice  # noqa: PLC0415
     from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
@@ -196,6 +197,9 @@ def install() -> None:
 
     CpuPlatform.check_and_update_config = staticmethod(check_config)
     DeviceRuntimeFactory.register(CpuPlatform._enum, __name__, MemmoveRuntime.__name__)
+
+    # To keep CUDA uninitialised, vLLM inspects each new model class in a process that imports vLLM again.
+    registry._run_in_subprocess = lambda function: function()
 
     # As on a GPU, weights stay in their parameters, where a checksum can read them.
     pack_weight = utils.dispatch_cpu_unquantized_gemm

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
 import secrets
+import subprocess
 import xmlrpc.client
 from contextlib import closing, suppress
 from pathlib import Path
@@ -14,37 +14,30 @@ from typing import Any, Self
 import psutil
 
 from akvcli.local.process import Process, wait_until
-from bench.vllm.server import ENGINE_PYTHON, server_port
+from bench.vllm.server import server_port
+from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import EngineTestbed
-from tests.support.paths import REPO_ROOT
+from tests.support.fork_server import ForkServer
 
 HOST = "127.0.0.1"
 ADMIN_KEY = secrets.token_hex()
 _HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
 _TIMEOUT = 600.0
-_ENVIRONMENT = {
-    "DO_NOT_TRACK": 1,
-    "GLOO_SOCKET_IFNAME": "lo",
-    "OMP_NUM_THREADS": 1,
-    "PATH": f"{ENGINE_PYTHON.parent}:{os.environ['PATH']}",
-    "PYTHONDONTWRITEBYTECODE": "",
-    "PYTHONPATH": REPO_ROOT,
-    "SGLANG_HOST_IP": HOST,
-    "TORCHDYNAMO_DISABLE": 1,
-    "TORCH_EXTENSIONS_DIR": REPO_ROOT / "build/engines/torch-extensions",  # SGLang compiles its page hash.
-}
-
-
-def engine_command(module: str, *arguments: object, **environment: object) -> list[str]:
-    variables = [f"{name}={value}" for name, value in (_ENVIRONMENT | environment).items()]
-    return ["/usr/bin/env", *variables, str(ENGINE_PYTHON), "-m", module, *map(str, arguments)]
 
 
 class EngineProcess(Process):
     """Runs `python -m module arguments... PORT`, which must serve HTTP on that loopback port."""
 
-    def __init__(self, testbed: EngineTestbed, name: str, module: str, *arguments: object) -> None:
+    def __init__(
+        self,
+        testbed: EngineTestbed,
+        name: str,
+        module: str,
+        *arguments: object,
+        fork_server: ForkServer | None = None,
+    ) -> None:
         self.port = server_port()
+        self._fork_server = fork_server
         command = engine_command(
             module, *arguments, self.port, AKV_GATEWAY_SOCKET=testbed.cluster.gateway.socket
         )
@@ -89,6 +82,9 @@ class EngineProcess(Process):
     def rpc(self) -> Any:
         """A new proxy for the methods of a driver, which serves XML-RPC."""
         return xmlrpc.client.ServerProxy(f"http://{HOST}:{self.port}", allow_none=True)
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        return self._fork_server.fork(self) if self._fork_server else super()._spawn()
 
     def _request(self, method: str, path: str, body: object) -> tuple[int, str]:
         with closing(http.client.HTTPConnection(HOST, self.port, timeout=_TIMEOUT)) as connection:

@@ -1,12 +1,10 @@
-"""Runs SGLang's server with HiCache on a CPU. Takes the arguments of the `sglang` command.
+"""Lets SGLang run with HiCache on a CPU.
 
 SGLang's wheel is built for CUDA. Importing this module replaces the GPU-only parts: kernel packages, streams,
 host memory pinning, the linear attention kernels, and the copies between device pools and host pools. The
 scheduler, radix tree, cache controller and host pools are unchanged.
 """
 
-import gc
-import multiprocessing
 import os
 import pkgutil
 import sys
@@ -190,16 +188,9 @@ def use_portable_code() -> None:
         setattr(backend, name, read_window_slots(getattr(backend, name)))
 
 
-gc.set_threshold(200_000)  # Collections would take a second of every start.
 skip_unused_models()
 replace_gpu_packages()
 replace_host_transfers()
 shorten_idle_sleep()
 use_portable_code()
 replace_linear_attention()
-
-if __name__ == "__main__":
-    # Without CUDA, forking is safe, and saves importing SGLang again in every process.
-    multiprocessing.set_start_method("fork")
-    with patch("multiprocessing.set_start_method"):
-        import_module("sglang.cli.main").main()

@@ -10,6 +10,7 @@ from akvcli.local.process import wait_until
 from bench.vllm.server import Completion
 from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception, assert_same_output
+from tests.support.fork_server import ForkServer
 
 PAGE = 16
 PAGES = 24  # SGLang does not prefetch fewer than 256 tokens.
@@ -36,9 +37,11 @@ _FLAGS = [
 
 
 class SglangServer(EngineProcess):
-    def __init__(self, testbed: EngineTestbed, model: Path, *flags: str) -> None:
+    def __init__(self, testbed: EngineTestbed, fork_server: ForkServer, model: Path, *flags: str) -> None:
         arguments = ["serve", f"--model-path={model}", *_FLAGS, *flags, "--port"]
-        super().__init__(testbed, f"sglang-{model.name}", "tests.support.sglang_cpu", *arguments)
+        super().__init__(
+            testbed, f"sglang-{model.name}", "tests.support.sglang_main", *arguments, fork_server=fork_server
+        )
         self._log_offset = 0
 
     def wait_ready(self) -> Self:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,6 +19,7 @@ from akvcli.sizing.curve import UNLIMITED, compute_curve
 from akvcli.sizing.layout import Engine, plan_layout
 from bench.vllm.server import Completion, VllmServer, connector_config
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
+from tests.support.fork_server import ForkServer
 
 BLOCK = 32
 # Of the llama model: K and V x 2 layers x 2 heads x 32 dimensions x float32.
@@ -35,9 +37,22 @@ _MODEL_FLAGS: dict[str, dict[str, object]] = {
 }
 
 
+class _ForkedVllmServer(VllmServer):
+    def __init__(self, fork_server: ForkServer, shm_size: str | None, *arguments: Any, **flags: Any) -> None:
+        super().__init__(*arguments, **flags)
+        self._fork_server = fork_server
+        self._shm_size = shm_size
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        return self._fork_server.fork(self, self._shm_size)
+
+
 class VllmTestbed(EngineTestbed):
-    def __init__(self, cluster: LocalCluster, directory: Path, cleanup: ExitStack) -> None:
+    def __init__(
+        self, cluster: LocalCluster, directory: Path, fork_server: ForkServer, cleanup: ExitStack
+    ) -> None:
         super().__init__(cluster, directory)
+        self.fork_server = fork_server
         self._cleanup = cleanup
         self._references: dict[str, VllmServer] = {}
         self._models: dict[VllmServer, str] = {}
@@ -48,9 +63,16 @@ class VllmTestbed(EngineTestbed):
         model: str = "llama",
         gateway: int = 0,
         environment: Mapping[str, object] | None = None,
+        shm_size: str | None = None,
+        forked: bool = True,
         **flags: Any,
     ) -> VllmServer:
-        """Return a server that has not been started. A dense model's KV cache holds 1,280 tokens."""
+        """Return a server that has not been started. A dense model's KV cache holds 1,280 tokens.
+
+        Args:
+            shm_size: Gives a forked server a /dev/shm of its own, as a container or another node has.
+            forked: False starts a new interpreter, for an `environment` that affects vLLM's imports.
+        """
         variables = {
             "AKV_GATEWAY_SOCKET": self.cluster.gateways[gateway].socket,
             "OMP_NUM_THREADS": 1,
@@ -64,7 +86,12 @@ class VllmTestbed(EngineTestbed):
             **_MODEL_FLAGS.get(Path(model).name, {}),
         }
         variables.update(environment or {})
-        server = VllmServer(name, self.directory / model, self.directory, variables, **defaults | flags)
+        arguments = (name, self.directory / model, self.directory, variables)
+        server: VllmServer
+        if forked:
+            server = _ForkedVllmServer(self.fork_server, shm_size, *arguments, **defaults | flags)
+        else:
+            server = VllmServer(*arguments, **defaults | flags)
         self._models[server] = Path(model).name
         return server
 

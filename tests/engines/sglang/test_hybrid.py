@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
+from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import PAGES, TOKENS, SglangServer, StoredPrompt, wait_until_caching
 
 FLAGS = {
@@ -22,8 +23,10 @@ def model(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def server(testbed: EngineTestbed, models: Path, model: str) -> Iterator[SglangServer]:
-    with SglangServer(testbed, models / model, *FLAGS[model]) as process:
+def server(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path, model: str
+) -> Iterator[SglangServer]:
+    with SglangServer(testbed, fork_server, models / model, *FLAGS[model]) as process:
         yield process.wait_ready()
         process.check_log()
 

@@ -13,6 +13,7 @@ from akvcli.local.process import wait_until
 from bench.vllm.server import server_port
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import EngineTestbed
+from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import BACKEND
 
 ALL_PAGES = {"hit_policy": "all_pages"}
@@ -22,8 +23,8 @@ BLOCKS = {"hit_policy": "block_groups", "block_pages": 2, "group_pages": 1}
 
 
 class Backend(EngineProcess):
-    def __init__(self, testbed: EngineTestbed, model: Path) -> None:
-        super().__init__(testbed, "pools", "tests.support.sglang_driver")
+    def __init__(self, testbed: EngineTestbed, fork_server: ForkServer, model: Path) -> None:
+        super().__init__(testbed, "pools", "tests.support.sglang_driver", fork_server=fork_server)
         self._flags = [f"--model-path={model}", "--dtype=float16"]
 
     def open(
@@ -42,8 +43,8 @@ class Backend(EngineProcess):
 
 
 @pytest.fixture(scope="module")
-def backend(testbed: EngineTestbed, models: Path) -> Iterator[Backend]:
-    with Backend(testbed, models / "llama") as process:
+def backend(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[Backend]:
+    with Backend(testbed, fork_server, models / "llama") as process:
         yield process.wait_ready()
 
 

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
+from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import PAGE, PAGES, TOKENS, SglangServer, StoredPrompt, wait_until_caching
 
 
 @pytest.fixture(scope="module")
-def server(testbed: EngineTestbed, models: Path) -> Iterator[SglangServer]:
-    with SglangServer(testbed, models / "llama") as process:
+def server(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:
+    with SglangServer(testbed, fork_server, models / "llama") as process:
         yield process.wait_ready()
 
 
@@ -181,8 +182,10 @@ def test_pages_of_old_weights_are_not_stored_under_new_keys(
     engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
 
 
-def test_mla_is_written_once_per_pipeline_stage(testbed: EngineTestbed, models: Path) -> None:
-    with SglangServer(testbed, models / "mla", "--tp-size=2", "--pp-size=2") as server:
+def test_mla_is_written_once_per_pipeline_stage(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path
+) -> None:
+    with SglangServer(testbed, fork_server, models / "mla", "--tp-size=2", "--pp-size=2") as server:
         puts, hits = testbed.counter("puts"), testbed.counter("hits")
         assert StoredPrompt(testbed, server.wait_ready()).repeat() == TOKENS
         assert testbed.counter("puts") - puts == 2 * PAGES

@@ -9,14 +9,30 @@ import pytest
 from akvcli.local import LocalCluster
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
-from tests.support.paths import REPO_ROOT
+from tests.support.fork_server import ForkServer, run_fork_server
 from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed
+
+# The slowest of the modules that `vllm serve` imports. The connector is not among them.
+_SERVER_MODULES = (
+    "vllm.entrypoints.cli.main",
+    "vllm.entrypoints.cli.benchmark.main",
+    "vllm.entrypoints.cli.launch",
+    "vllm.entrypoints.cli.serve",
+    "vllm.model_executor.layers.quantization.online.base",
+    "vllm.v1.engine.async_llm",
+)
 
 
 @pytest.fixture(scope="session")
-def testbed(models: Path) -> Iterator[VllmTestbed]:
+def fork_server() -> Iterator[ForkServer]:
+    with run_fork_server(*_SERVER_MODULES) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def testbed(fork_server: ForkServer, models: Path) -> Iterator[VllmTestbed]:
     with LocalCluster(cards=4, gateways=2, settings=GATEWAY_SETTINGS) as cluster, ExitStack() as cleanup:
-        yield VllmTestbed(cluster, models, cleanup)
+        yield VllmTestbed(cluster, models, fork_server, cleanup)
 
 
 @pytest.fixture(scope="session")
@@ -26,7 +42,6 @@ def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
         "dense",
         max_num_batched_tokens=200,
         worker_extension_cls="tests.support.vllm_corruption.Corruption",
-        environment={"PYTHONPATH": REPO_ROOT},
     ) as server:
         testbed.reference("llama")
         yield server.wait_ready()

@@ -14,7 +14,9 @@ from tests.support.vllm_testbed import VllmTestbed
 
 @pytest.fixture(scope="module")
 def driver(testbed: VllmTestbed) -> Iterator[Any]:
-    with EngineProcess(testbed, "vllm-driver", "tests.support.vllm_driver") as process:
+    with EngineProcess(
+        testbed, "vllm-driver", "tests.support.vllm_driver", fork_server=testbed.fork_server
+    ) as process:
         yield process.wait_ready().rpc
 
 

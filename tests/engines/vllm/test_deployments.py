@@ -7,17 +7,9 @@ import pytest
 
 from akvcli.replay.workload import Request
 from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
-from tests.support.engine_process import engine_command
+from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
-from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
-
-
-def with_own_shm(server: VllmServer, size: str) -> VllmServer:
-    """Give the server a /dev/shm of its own, as a container or another node has."""
-    mount = f'mount -t tmpfs -o size={size} tmpfs /dev/shm && exec "$@"'
-    server.command = ["/usr/bin/env", "unshare", "--mount", "sh", "-c", mount, "sh", *server.command]
-    return server
 
 
 @pytest.mark.root
@@ -30,9 +22,7 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
         "environment": {"VLLM_PP_LAYER_PARTITION": "4,2"},
     }
     head, other = nodes = [
-        with_own_shm(
-            testbed.connector_server(f"node{rank}", "gemma3", None, gateway=rank, **flags, **own), "1g"
-        )
+        testbed.connector_server(f"node{rank}", "gemma3", None, gateway=rank, shm_size="1g", **flags, **own)
         for rank, own in enumerate([{"node_rank": 0}, {"node_rank": 1, "headless": True}])
     ]
     prompt = testbed.tokens(1000)
@@ -56,9 +46,10 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
 
 
 def test_pipeline_stages_of_different_sizes_share_a_pool(testbed: VllmTestbed) -> None:
+    """This server is not forked, so it also shows that a plain `vllm serve` starts with the connector."""
     partition = {"VLLM_PP_LAYER_PARTITION": "1,3"}
     with testbed.connector_server(
-        "pp2", "gpt_oss", pipeline_parallel_size=2, environment=partition
+        "pp2", "gpt_oss", pipeline_parallel_size=2, environment=partition, forked=False
     ) as server:
         assert "host pool" in server.wait_ready().read_log()
         prompt = testbed.tokens(1000)
@@ -109,11 +100,11 @@ def test_beside_other_connectors_with_dockers_default_shm(testbed: VllmTestbed, 
         "multi",
         kv_transfer_config=multi_connector(cpu_bytes_to_use=16 * BLOCK_BYTES),
         kv_events_config={"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": events},
-        environment={"PYTHONPATH": REPO_ROOT},
+        shm_size="64m",
     )
     prompt = testbed.stored_prompt(engine)
     subscribe = engine_command("tests.support.vllm_events", events)
-    with with_own_shm(server, "64m"), subprocess.Popen(subscribe, stdout=subprocess.PIPE) as subscriber:
+    with server, subprocess.Popen(subscribe, stdout=subprocess.PIPE) as subscriber:
         try:
             assert testbed.verify(server.wait_ready(), prompt).cached_tokens == 10 * BLOCK
             assert "handshake of the other connector" in server.read_log()

@@ -22,6 +22,7 @@ GPU_RUNNER: dict[str, Any] = {
         "TRITON_INTERPRET": 1,
         "VLLM_CPU_SIM_MULTI_NUMA": 0,  # Unless it is set, each data parallel rank needs its own NUMA node.
     },
+    "forked": False,
     "kernel_config": {"enable_jit_warmup": False},
     "max_num_seqs": 32,
 }

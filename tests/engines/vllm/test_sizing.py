@@ -11,7 +11,7 @@ from typing import Any
 from akvcli.sizing.config_file import read_files
 from akvcli.sizing.footprint import AUTO, derive_footprint
 from akvcli.sizing.layout import Engine
-from tests.support.engine_process import engine_command
+from tests.support.engine_command import engine_command
 from tests.support.model_configs import CONFIGS, FP8_DECLARATIONS, write_model
 
 # The model, its class, the tensor parallel size and the dtype.
