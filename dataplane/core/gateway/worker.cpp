@@ -24,7 +24,7 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .limits = shared.limits,
                          .counters = counters_,
                          .hints = shared.hints,
-                         .generations = shared.generations,
+                         .write_counters = shared.write_counters,
                          .refresher = refresher_,
                          .background_lookups = background_lookups_},
       copier_(operation_context_, *shared.inline_memory, shared.prefix_copies),
@@ -191,7 +191,7 @@ void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& ba
                                  .worker = index_,
                                  .limits = shared_.limits,
                                  .sink = *this,
-                                 .generations = shared_.generations};
+                                 .write_counters = shared_.write_counters};
     channel = std::make_unique<CardChannel>(context, serial);
   }
   // Polling shortens no pipelined transfer, and would cost a whole core on every worker.

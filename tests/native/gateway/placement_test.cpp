@@ -856,12 +856,12 @@ TEST_F(GatewayPrefixCopy, BlockDeletedDuringTheWriteIsRemoved) {
 }
 
 TEST_F(GatewayPlacement, WritesNeverLookLikeDeletions) {
-  Generations& generations = harness.shared.generations;
+  WriteCounters& write_counters = harness.shared.write_counters;
   const Keys keys = key_range(0, 10'000);
   for (const unsigned key : keys)
-    generations.begin_write(generations.hash(engine_key(key)));
+    write_counters.begin_write(write_counters.hash(engine_key(key)));
   for (const unsigned key : keys)
-    ASSERT_TRUE(generations.current(generations.deletion_hash(engine_key(key))).has_value());
+    ASSERT_TRUE(write_counters.current(write_counters.deletion_hash(engine_key(key))).has_value());
 }
 
 // The dialog was looked up once while card 0 drains, and its copy to card 1 is waiting for its Retrieves.
@@ -886,9 +886,9 @@ class GatewayEvacuation : public GatewayPlacement {
     wait_held(dialog.size(), 1);
   }
   // Has the effect of a write to another key that shares the counter.
-  void advance_generation(std::uint64_t hash) {
-    harness.shared.generations.begin_write(hash);
-    harness.shared.generations.end_write(hash);
+  void count_write(std::uint64_t hash) {
+    harness.shared.write_counters.begin_write(hash);
+    harness.shared.write_counters.end_write(hash);
   }
   void expect_result(SlotMask cards, std::uint64_t failures = 0) {
     queue(0).drain();
@@ -911,13 +911,13 @@ TEST_F(GatewayEvacuation, SurvivesAnUnrelatedWriteDuringTheRead) {
   for (std::size_t i = 0; i < dialog.size(); ++i)
     queue(0).complete(0);
   wait_held(dialog.size());
-  advance_generation(harness.shared.generations.hash(engine_key(3)));
+  count_write(harness.shared.write_counters.hash(engine_key(3)));
   expect_result(mask_of(0) | mask_of(1));
 }
 
 TEST_F(GatewayEvacuation, SurvivesAnUnrelatedDeleteDuringTheStore) {
   advance_to_store();
-  advance_generation(harness.shared.generations.deletion_hash(engine_key(3)));
+  count_write(harness.shared.write_counters.deletion_hash(engine_key(3)));
   expect_result(mask_of(0) | mask_of(1));
 }
 

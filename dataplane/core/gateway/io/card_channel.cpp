@@ -277,7 +277,8 @@ void CardChannel::send(card::IoQueue& queue, Command& command) {
   Lane& lane = lane_of(*command.target.batch);
   ++lane.commands;
   lane.bytes += window_share(command, context_.limits);
-  if (is_write(command)) context_.generations.begin_write(context_.generations.hash(command.entry().key));
+  if (is_write(command))
+    context_.write_counters.begin_write(context_.write_counters.hash(command.entry().key));
   if (!uses_buffer(command)) return;
   ++command.target.batch->unanswered;
   ++command.target.batch->unreleased;
@@ -302,7 +303,7 @@ void CardChannel::on_released(Command& command) noexcept {
   Lane& lane = lane_of(*command.target.batch);
   --lane.commands;
   lane.bytes -= window_share(command, context_.limits);
-  if (is_write(command)) context_.generations.end_write(context_.generations.hash(command.entry().key));
+  if (is_write(command)) context_.write_counters.end_write(context_.write_counters.hash(command.entry().key));
   if (uses_buffer(command)) {
     Batch& batch = *command.target.batch;
     --command.entry().unreleased;

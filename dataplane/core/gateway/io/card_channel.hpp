@@ -12,8 +12,8 @@
 #include "gateway/io/batch.hpp"
 #include "gateway/io/command.hpp"
 #include "gateway/io/drr_scheduler.hpp"
-#include "gateway/io/generations.hpp"
 #include "gateway/io/transfer_pause.hpp"
+#include "gateway/io/write_counters.hpp"
 #include "gateway/protocol/limits.hpp"
 
 namespace akv::gateway {
@@ -36,7 +36,7 @@ struct ChannelContext {
   std::size_t worker;
   const Limits& limits;
   BatchSink& sink;
-  Generations& generations;
+  WriteCounters& write_counters;
 };
 
 class CardChannel {

@@ -13,7 +13,7 @@
 
 #include "base/reactor.hpp"
 #include "gateway/io/batch.hpp"
-#include "gateway/io/generations.hpp"
+#include "gateway/io/write_counters.hpp"
 #include "gateway/placement/lookup.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
@@ -64,7 +64,7 @@ struct OperationContext {
   const Limits& limits;
   Counters& counters;
   LocationHints& hints;
-  Generations& generations;
+  WriteCounters& write_counters;
   PrefixRefresher& refresher;
   std::size_t& background_lookups;  // in flight
 };

@@ -99,17 +99,17 @@ class PrefixCopier::CopyOperation final : public Operation {
 
   struct Block {
     std::uint32_t index;
-    std::optional<std::uint64_t> generation;  // before the read
-    std::optional<std::uint64_t> deletions;   // likewise, counting only DELETE requests
-    std::span<std::byte> value;               // empty until it is read
+    std::optional<std::uint64_t> writes;     // before the read
+    std::optional<std::uint64_t> deletions;  // likewise, counting only DELETE requests
+    std::span<std::byte> value;              // empty until it is read
     kv::Link link{};
   };
 
-  [[nodiscard]] std::optional<std::uint64_t> generation_of(std::uint32_t index) const {
-    return context().generations.current(context().generations.hash(job_.keys[index]));
+  [[nodiscard]] std::optional<std::uint64_t> writes_of(std::uint32_t index) const {
+    return context().write_counters.current(context().write_counters.hash(job_.keys[index]));
   }
   [[nodiscard]] std::optional<std::uint64_t> deletions_of(std::uint32_t index) const {
-    return context().generations.current(context().generations.deletion_hash(job_.keys[index]));
+    return context().write_counters.current(context().write_counters.deletion_hash(job_.keys[index]));
   }
 
   void read_chunk() {
@@ -129,7 +129,7 @@ class PrefixCopier::CopyOperation final : public Operation {
     for (std::uint32_t i = 0; i < count; ++i) {
       const std::uint32_t index = missing_.front();
       missing_.pop_front();
-      chunk_.push_back({index, generation_of(index), deletions_of(index), {}});
+      chunk_.push_back({index, writes_of(index), deletions_of(index), {}});
       batch_for(job_.sources[index], Op::get).add(job_.keys[index], i).buffer =
           buffer_->bytes().subspan(i * block_bytes_, block_bytes_);
     }
@@ -153,7 +153,7 @@ class PrefixCopier::CopyOperation final : public Operation {
   void write_chunk() {
     for (const Block& block : chunk_) {
       // Do not bring back a value that was deleted or replaced during the read.
-      const bool unchanged = block.generation && block.generation == generation_of(block.index);
+      const bool unchanged = block.writes && block.writes == writes_of(block.index);
       if (block.value.empty()) continue;
       skipped_ = skipped_ || !unchanged;
       if (!unchanged) continue;
@@ -199,7 +199,7 @@ class PrefixCopier::CopyOperation final : public Operation {
   std::vector<Block> chunk_;
   std::shared_ptr<HeapBuffer> buffer_;
   bool failed_{false};
-  // A block seemed to change during its copy. Keys share generations, so it may well still be needed.
+  // A block seemed to change during its copy. Keys share counters, so it may well still be needed.
   bool skipped_{false};
 };
 

@@ -233,8 +233,8 @@ class DeleteOperation final : public RequestOperation {
     const bool all_usable = (cards().routing->planned & ~cards().mask) == 0;
     for (std::uint32_t i = 0; i < entries().size(); ++i) {
       entries()[i].outcome = all_usable ? Outcome::ok : Outcome::no_card;
-      deletion_hashes_.push_back(context().generations.deletion_hash(entries()[i].key));
-      context().generations.begin_write(deletion_hashes_.back());
+      deletion_hashes_.push_back(context().write_counters.deletion_hash(entries()[i].key));
+      context().write_counters.begin_write(deletion_hashes_.back());
       for (Slot slot = 0; slot < kSlots; ++slot) {
         if (contains(cards().mask, slot)) send_to(slot, i);
       }
@@ -249,7 +249,7 @@ class DeleteOperation final : public RequestOperation {
 
   void on_finished(std::optional<Outcome> abort_reason) override {
     for (const std::uint64_t hash : deletion_hashes_)
-      context().generations.end_write(hash);
+      context().write_counters.end_write(hash);
     RequestOperation::on_finished(abort_reason);
   }
 

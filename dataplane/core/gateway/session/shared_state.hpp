@@ -15,7 +15,7 @@
 #include "arena/budget.hpp"
 #include "base/clock.hpp"
 #include "base/unique_fd.hpp"
-#include "gateway/io/generations.hpp"
+#include "gateway/io/write_counters.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/handshake.hpp"
@@ -86,7 +86,7 @@ struct SharedState : Budgets {
   const UniqueFd pidfd;  // of this process; empty if the kernel refuses pidfd_open
   // Accepted sockets. It exceeds max_sessions by those that are on their way to a worker or being closed.
   const std::shared_ptr<arena::Budget> sockets{arena::Budget::make(2 * std::uint64_t{limits.max_sessions})};
-  Generations generations;
+  WriteCounters write_counters;
   LocationHints hints;
   NamespaceTable namespaces;
   IncompatibleClients incompatible_clients;

@@ -12,14 +12,14 @@
 
 namespace akv::gateway {
 
-// Lock-free write generations that all workers share.
+// Lock-free counts of the writes to each key, which all workers share.
 //
-// Keys share a fixed number of counters. Data read from a card is current as long as the key's generation
+// Keys share a fixed number of counters. Data read from a card is current as long as the key's count
 // equals the one observed before the read. A write lasts until the card releases the command, which after a
 // timeout is long after the reply.
-class Generations {
+class WriteCounters {
  public:
-  Generations();
+  WriteCounters();
 
   // SipHash with a random key, so that clients cannot craft collisions. Always even.
   [[nodiscard]] std::uint64_t hash(const kv::EngineKey& key) const noexcept;
@@ -27,7 +27,7 @@ class Generations {
   // PUT of another key is never taken for a deletion.
   [[nodiscard]] std::uint64_t deletion_hash(const kv::EngineKey& key) const noexcept { return ~hash(key); }
 
-  // Returns nullopt while a write is in progress.
+  // Returns the number of finished writes, or nullopt while one is in progress.
   [[nodiscard]] std::optional<std::uint64_t> current(std::uint64_t key_hash) const noexcept {
     const std::uint64_t state = counters_[key_hash % kCounters].load(std::memory_order_acquire);
     if (state >= kOneWriter) return std::nullopt;
@@ -42,8 +42,8 @@ class Generations {
 
  private:
   static constexpr std::size_t kCounters = std::size_t{1} << 20U;
-  // The low 44 bits are the generation, enough for half a year at a million writes per second to one key.
-  // The high bits count the writes in progress.
+  // The low 44 bits count the finished writes, enough for half a year at a million writes per second to one
+  // key. The high bits count the writes in progress.
   static constexpr std::uint64_t kOneWriter = std::uint64_t{1} << 44U;
 
   std::array<unsigned char, 16> hash_key_{};
