@@ -3,7 +3,7 @@ add_library(akv_gateway STATIC
             protocol/wire.cpp
             io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/write_counters.cpp io/get_and_verify.cpp io/put.cpp
             io/put_order.cpp io/striped_batch.cpp
-            placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
+            placement/fanout.cpp placement/locate.cpp placement/serve_put.cpp placement/lookup.cpp placement/operation.cpp placement/policy.cpp placement/prefix_copier.cpp
             placement/prefix_refresher.cpp placement/request.cpp placement/router.cpp
             session/client_socket.cpp session/listener.cpp session/region_table.cpp session/replies.cpp
             session/session.cpp

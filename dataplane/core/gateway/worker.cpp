@@ -19,7 +19,7 @@ Worker::Worker(std::size_t index, SharedState& shared)
     : index_(index),
       shared_(shared),
       counters_(shared.counters[index]),
-      operation_context_{.reactor = reactor_,
+      placement_context_{.reactor = reactor_,
                          .dispatcher = *this,
                          .limits = shared.limits,
                          .counters = counters_,
@@ -27,8 +27,8 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .write_counters = shared.write_counters,
                          .refresher = refresher_,
                          .background_lookups = background_lookups_},
-      copier_(operation_context_, *shared.inline_memory, shared.prefix_copies),
-      router_(operation_context_, copier_),
+      copier_(placement_context_, *shared.inline_memory, shared.prefix_copies),
+      router_(placement_context_, copier_),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
   reactor_.export_busy_time(counters_.cell(Counter::busy_ns));
 }

@@ -87,8 +87,8 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   PutOrder put_order_{std::bind_front(&Worker::start, this)};
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
   std::size_t background_lookups_{0};
-  OperationContext operation_context_;
-  PrefixRefresher refresher_{operation_context_};
+  PlacementContext placement_context_;
+  PrefixRefresher refresher_{placement_context_};
   PrefixCopier copier_;
   Router router_;
   std::map<std::string, std::unique_ptr<CardChannel>, std::less<>> channels_;  // by serial

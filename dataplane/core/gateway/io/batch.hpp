@@ -1,6 +1,7 @@
 // A batch: one operation on several keys of one card.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -78,6 +79,12 @@ struct Entry {
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }
   [[nodiscard]] bool lease_revoked() const noexcept { return region != nullptr && region->lease().revoked(); }
 };
+
+// The value of every marker, a key that is stored only to be found. Nothing writes to it.
+inline std::span<std::byte> marker_value() noexcept {
+  static std::array<std::byte, 1> value{};
+  return value;
+}
 
 // Progress through a value that is stored in segments. Segment 0 is written last, so that it commits the
 // value, and deleted last, so that a failed DELETE can be repeated.

@@ -30,7 +30,7 @@ class Lookup {
   Lookup(Goal goal, std::size_t keys, SlotMask cards, std::optional<Slot> first_guess = std::nullopt);
 
   // Returns the next round's queries, or none if the lookup is complete. Before calling it again, either
-  // round_satisfied() must hold, or each query needs a record() or its card an exclude().
+  // round_satisfied() must hold, or each query needs a record() or its card an exclude() or a fail().
   [[nodiscard]] std::vector<Query> next_round();
   void record(Query query, bool present) noexcept;
   // Marks the key as absent from `cards` without a query.
@@ -41,9 +41,14 @@ class Lookup {
   // Defers a congested card once other cards have supplied most of the keys. Until then it may have the
   // dialog, which is worth the wait.
   void defer_near_end(Slot slot, std::size_t likely_keys) noexcept;
-  // Continues without a card that failed or timed out.
+  // Continues without a card that timed out.
   void exclude(Slot slot) noexcept { responsive_ &= ~mask_of(slot); }
   void exclude_all(SlotMask cards) noexcept { responsive_ &= ~cards; }
+  // Continues without a card that answered with an error or disconnected.
+  void fail(Slot slot) noexcept {
+    exclude(slot);
+    failed_ |= mask_of(slot);
+  }
   // True if the round's outstanding answers are no longer needed.
   [[nodiscard]] bool round_satisfied() const noexcept {
     return goal_ != Goal::all_holders && unlocated_ == 0;
@@ -51,6 +56,7 @@ class Lookup {
 
   [[nodiscard]] SlotMask cards() const noexcept { return cards_; }
   [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
+  [[nodiscard]] SlotMask failed() const noexcept { return failed_; }
   [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
   // The holder that answered first.
   [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
@@ -76,6 +82,7 @@ class Lookup {
   Goal goal_;
   SlotMask cards_;
   SlotMask responsive_;
+  SlotMask failed_{0};
   SlotMask deferred_{0};
   SlotMask congested_{0};  // to be deferred, because they have supplied no key
   std::size_t located_{0};

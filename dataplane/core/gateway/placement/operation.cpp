@@ -10,15 +10,15 @@ namespace akv::gateway {
 namespace {
 
 // The lookup timeout elapses in several intervals, so that one stall of this worker is not blamed on a card.
-constexpr int kLookupIntervals = 4;
-constexpr std::chrono::nanoseconds kMinLookupInterval = std::chrono::milliseconds(1);
-constexpr std::size_t kLongLookupKeys = 1024;
+constexpr int kOldIntervals = 4;
+constexpr std::chrono::nanoseconds kOldMinInterval = std::chrono::milliseconds(1);
+constexpr std::size_t kOldLongKeys = 1024;
 // Per worker. Leaves most of a slow card's queue to the dialogs on it.
-constexpr std::size_t kMaxBackgroundLookups = 64;
+constexpr std::size_t kOldMaxBackground = 64;
 
 }  // namespace
 
-Operation::Operation(const OperationContext& context, UsableCards cards,
+Operation::Operation(const PlacementContext& context, UsableCards cards,
                      std::shared_ptr<const Keyspace> keyspace, std::uint64_t session_id)
     : context_(context), cards_(std::move(cards)), keyspace_(std::move(keyspace)), session_id_(session_id) {}
 
@@ -135,11 +135,11 @@ void Operation::continue_lookup() {
   for (const auto& [slot, index] : queries) {
     Batch& batch = batch_for(slot, Op::exists);
     batch.add(lookup_keys_[index], index);
-    batch.long_lookup = session_id_ != 0 && lookup_keys_.size() >= kLongLookupKeys;
+    batch.long_lookup = session_id_ != 0 && lookup_keys_.size() >= kOldLongKeys;
     queried |= mask_of(slot);
   }
   if (std::popcount(lookup_.cards()) > 1)
-    arm_lookup_timer(lookup_timeout(queried) / kLookupIntervals, kLookupIntervals);
+    arm_lookup_timer(lookup_timeout(queried) / kOldIntervals, kOldIntervals);
   run_round([this](Slot slot, const Batch& batch) { record_lookup(slot, batch); },
             [this] { continue_lookup(); });
 }
@@ -165,7 +165,7 @@ void Operation::ask_slow_cards_in_background() {
   const std::size_t missing = lookup_.prefix_length();
   if (missing == lookup_keys_.size()) return;
   const SlotMask unasked = deferred & lookup_.responsive() & ~lookup_.answered(missing);
-  for (Slot slot = 0; slot < kSlots && context_.background_lookups < kMaxBackgroundLookups; ++slot) {
+  for (Slot slot = 0; slot < kSlots && context_.background_lookups < kOldMaxBackground; ++slot) {
     if (!contains(unasked, slot)) continue;
     batch_for(slot, Op::exists).add(lookup_keys_[missing], 0);
     const auto batch = std::exchange(next_round_[slot], nullptr);
@@ -223,7 +223,7 @@ void Operation::time_out_lookups(std::chrono::nanoseconds interval) {
     }
   }
   if (timed_out) context_.counters.add(Counter::lookup_timeouts);
-  if (waiting) arm_lookup_timer(std::max(interval, kMinLookupInterval), 1);
+  if (waiting) arm_lookup_timer(std::max(interval, kOldMinInterval), 1);
 }
 
 }  // namespace akv::gateway

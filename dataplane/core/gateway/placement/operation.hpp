@@ -14,7 +14,7 @@
 #include "base/reactor.hpp"
 #include "gateway/io/batch.hpp"
 #include "gateway/io/write_counters.hpp"
-#include "gateway/placement/lookup.hpp"
+#include "gateway/placement/context.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/limits.hpp"
@@ -22,52 +22,6 @@
 namespace akv::gateway {
 
 class PrefixRefresher;
-
-// The cards that were routable and connected when an operation started.
-struct UsableCards {
-  std::shared_ptr<const Routing> routing;
-  SlotMask mask{0};
-  Capacities capacities{};
-  SlotMask slow{0};
-  SlotMask slow_lookups{0};
-  SlotMask progressing{0};  // see card::Slowness
-  SlotMask congested{0};
-  std::array<std::chrono::nanoseconds, kSlots> lookup_latencies{};  // of the cards in slow_lookups
-  SlotMask failed{0};                                               // did not store this operation's blocks
-
-  // Includes slow cards only if there is no other.
-  [[nodiscard]] SlotMask writable() const noexcept {
-    const SlotMask accepting = mask & ~routing->draining & ~failed;
-    return (accepting & ~slow) != 0 ? accepting & ~slow : accepting;
-  }
-  [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
-};
-
-// Runs batches on cards. Never invokes a batch's callbacks from inside these calls.
-class Dispatcher {
- public:
-  [[nodiscard]] virtual UsableCards usable_cards() = 0;
-  virtual void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) = 0;
-  // Makes the batch finish without waiting for its card.
-  virtual void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) = 0;
-  // Credits a card with blocks that the lookup of a prompt found on it.
-  virtual void count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept = 0;
-
- protected:
-  ~Dispatcher() = default;
-};
-
-// The resources of the worker on which an operation runs.
-struct OperationContext {
-  Reactor& reactor;
-  Dispatcher& dispatcher;
-  const Limits& limits;
-  Counters& counters;
-  LocationHints& hints;
-  WriteCounters& write_counters;
-  PrefixRefresher& refresher;
-  std::size_t& background_lookups;  // in flight
-};
 
 // Its outstanding batches keep an operation alive, so its steps may capture `this`. Not thread-safe.
 class Operation : public std::enable_shared_from_this<Operation> {
@@ -83,7 +37,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   using Step = std::function<void()>;
   using BatchHandler = std::function<void(Slot, const Batch&)>;
 
-  Operation(const OperationContext& context, UsableCards cards, std::shared_ptr<const Keyspace> keyspace,
+  Operation(const PlacementContext& context, UsableCards cards, std::shared_ptr<const Keyspace> keyspace,
             std::uint64_t session_id);
 
   // Called once. `abort_reason` is set if the operation did not run to its end.
@@ -114,7 +68,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   [[nodiscard]] const Lookup& lookup() const noexcept { return lookup_; }
   // The cards that failed a lookup with an error or a disconnect, rather than by being slow.
   [[nodiscard]] SlotMask lookup_failures() const noexcept { return lookup_failures_; }
-  [[nodiscard]] const OperationContext& context() const noexcept { return context_; }
+  [[nodiscard]] const PlacementContext& context() const noexcept { return context_; }
   [[nodiscard]] const UsableCards& cards() const noexcept { return cards_; }
   [[nodiscard]] std::uint64_t hash_of(const kv::EngineKey& key) const noexcept {
     return placement_hash(keyspace_->id, key);
@@ -134,7 +88,7 @@ class Operation : public std::enable_shared_from_this<Operation> {
   void arm_lookup_timer(std::chrono::nanoseconds interval, int intervals_left);
   void time_out_lookups(std::chrono::nanoseconds interval);
 
-  const OperationContext& context_;
+  const PlacementContext& context_;
   UsableCards cards_;
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint64_t session_id_;

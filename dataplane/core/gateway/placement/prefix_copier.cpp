@@ -289,7 +289,7 @@ class PrefixCopier::VoteOperation final : public Operation {
   std::array<std::byte, 1> marker_{};
 };
 
-PrefixCopier::PrefixCopier(const OperationContext& context, arena::Budget& memory,
+PrefixCopier::PrefixCopier(const PlacementContext& context, arena::Budget& memory,
                            std::atomic<std::uint64_t>& pending)
     : context_(context), memory_(memory), pending_(pending) {}
 
@@ -304,6 +304,22 @@ void PrefixCopier::add(CopyJob job) {
   jobs_.push_back(std::move(job));
   pending_.fetch_add(1, std::memory_order_relaxed);
   if (jobs_.size() == 1) start_next();
+}
+
+void PrefixCopier::copy_missing(const UsableCards& cards, const Request& request,
+                                std::span<const SlotMask> holders, Slot target, std::size_t block_bytes) {
+  CopyJob job{.cards = cards,
+              .keyspace = request.keyspace,
+              .target = target,
+              .keys = {},
+              .sources = {},
+              .block_bytes = block_bytes};
+  for (std::size_t i = 0; i < holders.size(); ++i) {
+    if (holders[i] == 0 || contains(holders[i], target)) continue;
+    job.keys.push_back(request.chain_key(i));
+    job.sources.push_back(static_cast<Slot>(std::countr_zero(holders[i])));
+  }
+  add(std::move(job));
 }
 
 void PrefixCopier::evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,

@@ -7,11 +7,13 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <span>
 #include <unordered_set>
 #include <vector>
 
 #include "arena/budget.hpp"
 #include "gateway/placement/operation.hpp"
+#include "gateway/placement/request.hpp"
 
 namespace akv::gateway {
 
@@ -32,10 +34,14 @@ struct CopyJob {
 class PrefixCopier {
  public:
   // Bounce buffers are charged to `memory`. `pending` counts the jobs and votes of all workers.
-  PrefixCopier(const OperationContext& context, arena::Budget& memory, std::atomic<std::uint64_t>& pending);
+  PrefixCopier(const PlacementContext& context, arena::Budget& memory, std::atomic<std::uint64_t>& pending);
 
   // Drops the job if it is a duplicate or the queue is full.
   void add(CopyJob job);
+  // Queues a copy to `target` of the request's keys that only other cards have. `holders` has the cards of the
+  // first keys of its chain.
+  void copy_missing(const UsableCards& cards, const Request& request, std::span<const SlotMask> holders,
+                    Slot target, std::size_t block_bytes);
   // Queues a copy of the chain `keys` to a writable card, if only draining cards may have some of them.
   void evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,
                 std::vector<kv::EngineKey> keys);
@@ -50,7 +56,7 @@ class PrefixCopier {
   void start_next();
   void job_finished(bool failed);
 
-  const OperationContext& context_;
+  const PlacementContext& context_;
   arena::Budget& memory_;
   std::atomic<std::uint64_t>& pending_;
   std::deque<CopyJob> jobs_;  // the first one is running

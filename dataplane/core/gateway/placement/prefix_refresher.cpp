@@ -15,7 +15,7 @@ constexpr std::size_t kTransferCells = std::size_t{1} << 18U;
 
 }  // namespace
 
-PrefixRefresher::PrefixRefresher(const OperationContext& context)
+PrefixRefresher::PrefixRefresher(const PlacementContext& context)
     : context_(context), transfers_(kTransferCells) {}
 
 void PrefixRefresher::observe(const Batch& batch) {

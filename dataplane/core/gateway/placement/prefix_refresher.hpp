@@ -11,14 +11,14 @@
 #include <utility>
 #include <vector>
 
-#include "gateway/placement/operation.hpp"
+#include "gateway/placement/context.hpp"
 
 namespace akv::gateway {
 
 // Sends its commands in the background and ignores their results. One per worker. Not thread-safe.
 class PrefixRefresher {
  public:
-  explicit PrefixRefresher(const OperationContext& context);
+  explicit PrefixRefresher(const PlacementContext& context);
 
   // Records the transfers of a finished batch.
   void observe(const Batch& batch);
@@ -47,7 +47,7 @@ class PrefixRefresher {
   void send_later(Queues::iterator position);
   [[nodiscard]] Transfer transfer_now(std::uint64_t hash) const noexcept;
 
-  const OperationContext& context_;
+  const PlacementContext& context_;
   Queues queues_;
   std::vector<Transfer> transfers_;  // lossy, by placement_hash(): when a block was last read or written
 };

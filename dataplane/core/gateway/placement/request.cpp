@@ -111,6 +111,23 @@ const arena::Region* Request::broken_region() const noexcept {
   return nullptr;
 }
 
+std::vector<kv::EngineKey> Request::chain() const {
+  std::vector<kv::EngineKey> keys = prefix;
+  keys.reserve(chain_length());
+  for (const Entry& entry : entries)
+    keys.push_back(entry.key);
+  return keys;
+}
+
+BatchEntry& Request::add_entry_to(Batch& batch, std::uint32_t index) const {
+  const Entry& entry = entries[index];
+  BatchEntry& added = batch.add(entry.key, index);
+  added.buffer = entry.buffer;
+  added.region = entry.region;
+  added.headroom = entry.headroom;
+  return added;
+}
+
 void count_outcomes(const Request& request, Counters& counters) noexcept {
   const bool delivered = request.sink != nullptr && request.broken_region() == nullptr;
   if (request.inline_values != nullptr) counters.add(Counter::inline_entries, request.entries.size());

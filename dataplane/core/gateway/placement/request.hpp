@@ -17,6 +17,7 @@
 
 namespace akv::gateway {
 
+class Fanout;
 class Operation;
 struct Request;
 
@@ -55,6 +56,7 @@ struct Request {
 
   RequestSink* sink{nullptr};  // null once the session has closed
   std::weak_ptr<Operation> operation;
+  Fanout* fanout{nullptr};  // owns the request, and aborts it
 
   // An ANCHOR runs as a PUT of markers.
   [[nodiscard]] bool is_anchor() const noexcept { return header.is(wire::Opcode::anchor); }
@@ -65,6 +67,18 @@ struct Request {
   }
   // Returns a region whose file was truncated, or null.
   [[nodiscard]] const arena::Region* broken_region() const noexcept;
+
+  // The chain is `prefix` followed by the keys of `entries`.
+  [[nodiscard]] std::vector<kv::EngineKey> chain() const;
+  [[nodiscard]] std::size_t chain_length() const noexcept { return prefix.size() + entries.size(); }
+  [[nodiscard]] const kv::EngineKey& chain_key(std::size_t position) const noexcept {
+    return position < prefix.size() ? prefix[position] : entries[position - prefix.size()].key;
+  }
+
+  // Adds an entry with its buffer to a batch, tagged with its index.
+  BatchEntry& add_entry_to(Batch& batch, std::uint32_t index) const;
+  // Copies the result of such an entry back.
+  void take_result(const BatchEntry& result) { entries[result.tag] = static_cast<const Entry&>(result); }
 };
 
 // Counts a finished request. Each entry counts once, however many cards were tried.

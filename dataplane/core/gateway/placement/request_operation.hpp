@@ -18,7 +18,7 @@ namespace akv::gateway {
 // An operation on behalf of a client request.
 class RequestOperation : public Operation {
  public:
-  RequestOperation(const OperationContext& context, PrefixCopier& copier,
+  RequestOperation(const PlacementContext& context, PrefixCopier& copier,
                    const std::shared_ptr<Request>& request)
       : Operation(context, context.dispatcher.usable_cards(), request->keyspace, request->session_id),
         copier_(copier),

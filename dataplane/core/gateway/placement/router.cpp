@@ -9,6 +9,7 @@
 
 #include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/placement/request_operation.hpp"
+#include "gateway/placement/serve.hpp"
 
 namespace akv::gateway {
 
@@ -258,201 +259,34 @@ class DeleteOperation final : public RequestOperation {
 
 }  // namespace
 
-// Stores all entries on one card: that of the anchor, or else one that has the longest stored prefix of their
-// chain. If that card fails, all of them go to another. An ANCHOR stores a marker for each key of its chain
-// after the stored prefix. If it names an anchor itself, that prefix is the first key.
-class Router::PutOperation final : public RequestOperation {
- public:
-  PutOperation(Router& router, const std::shared_ptr<Request>& request)
-      : RequestOperation(router.context_, router.copier_, request), router_(router) {}
-
- private:
-  void run() override {
-    if (cards().writable() == 0) return abort(Outcome::no_card);
-    for (std::uint32_t i = 0; i < entries().size(); ++i) {
-      if (!entries()[i].resolved()) to_store_.push_back(i);
+// The life of a request, from its start to the release of its buffers.
+Task<> Router::run(Fanout& fanout, std::shared_ptr<Request> request) {
+  const bool has_work = !std::ranges::all_of(request->entries, &Entry::resolved);
+  if (fanout.cards().mask != 0 && has_work) {
+    co_await serve_put(fanout, *request, copier_, running_puts_);
+  } else {
+    fanout.abort(Outcome::no_card);
+  }
+  for (Entry& entry : request->entries) {
+    if (!entry.resolved()) entry.outcome = fanout.abort_reason().value_or(Outcome::not_found);
+    entry.late = entry.late && fanout.has_late_batches();
+  }
+  if (fanout.cards().draining() != 0) {
+    std::vector<kv::EngineKey> keys = request->prefix;
+    for (const Entry& entry : request->entries) {
+      if (entry.outcome == Outcome::ok) keys.push_back(entry.key);
     }
-    place();
+    if (request->anchor) keys.push_back(*request->anchor);
+    copier_.evacuate(fanout.cards(), request->keyspace, std::move(keys));
   }
-
-  void place() {
-    first_stored_ = request().prefix.size();
-    if (const auto slot = only_card()) return request().is_anchor() ? skip_markers() : store(*slot);
-    if (const auto& anchor = request().anchor) {
-      if (request().is_anchor()) first_stored_ = std::min<std::size_t>(first_stored_, 1);
-      return find_anchor(*anchor, [this](Slot slot) { store(slot); });
-    }
-    // A lookup cannot see blocks that are still being written, so a PUT that continues a running one follows
-    // it.
-    const auto predecessor = request().prefix.empty() ? nullptr : running_put(request().prefix.back());
-    router_.running_puts_[hash_of(entries().back().key)] = self();
-    if (predecessor == nullptr || predecessor.get() == this) return find_prefix();
-    follow(*predecessor);
+  if (request->counted()) count_outcomes(*request, context_.counters);
+  if (request->sink != nullptr) request->sink->request_finished(*request);
+  if (fanout.has_late_batches()) {
+    co_await fanout.released();
+    context_.counters.add(Counter::late_releases);
   }
-
-  [[nodiscard]] std::shared_ptr<PutOperation> self() {
-    return std::static_pointer_cast<PutOperation>(shared_from_this());
-  }
-
-  void skip_markers() {
-    for (Entry& entry : entries())
-      entry.outcome = Outcome::ok;
-    finish();
-  }
-
-  [[nodiscard]] std::shared_ptr<PutOperation> running_put(const kv::EngineKey& last_key) const {
-    const auto found = router_.running_puts_.find(hash_of(last_key));
-    return found != router_.running_puts_.end() ? found->second.lock() : nullptr;
-  }
-
-  void follow(PutOperation& predecessor) {
-    if (finished()) return;
-    const auto target = predecessor.target_;
-    // A card that failed this PUT may yet fail its predecessor, which then chooses for both.
-    const bool placed = target && !contains(cards().failed, *target);
-    if (!placed && !predecessor.finished()) return predecessor.successors_.push_back(self());
-    if (placed && predecessor.cards().routing == cards().routing && contains(cards().mask, *target))
-      return store(*target);
-    find_prefix();
-  }
-
-  void find_prefix() {
-    look_up_chain(Lookup::Goal::prefix, [this] {
-      const std::size_t found = lookup().prefix_length();
-      const auto& prefix = request().prefix;
-      if (request().is_anchor()) first_stored_ = std::min(found, prefix.size());
-      if (found == 0 || found < first_stored_) {
-        // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
-        const auto previous =
-            first_stored_ == 0 ? std::nullopt : context().hints.find(hash_of(prefix.back()), candidates());
-        return store(previous ? *previous : choose(chain_key(first_stored_), candidates()));
-      }
-      for (std::size_t i = 0; i < found; ++i)
-        holders_.push_back(lookup().holders(i));
-      if (found == chain_length()) {
-        const SlotMask holders = holders_.back() & cards().writable();
-        return store(choose(chain_key(found - 1), holders != 0 ? holders : candidates()));
-      }
-      // Another writer of the dialog may have stored the first new key by now.
-      Lookup plan(Lookup::Goal::all_holders, 2, candidates());
-      plan.exclude_all(cards().congested & ~lookup().answered(found));
-      run_lookup({chain_key(found - 1), chain_key(found)}, std::move(plan),
-                 [this, found] { store(choose_for_extension(found)); });
-    });
-  }
-
-  // Chooses among the cards that have the chain's first `found` keys. The choice depends only on what the
-  // cards hold, so the writers of a dialog agree. Credit is local, and merely adds a holder for later
-  // dialogs.
-  [[nodiscard]] Slot choose_for_extension(std::size_t found) {
-    const kv::EngineKey& first_new = chain_key(found);
-    if (lookup().holders(1) != 0) return choose(first_new, lookup().holders(1));
-    const SlotMask holders = lookup().holders(0);
-    // The prefix is on a card that is draining, slow or failing. An evacuation chooses by the same key.
-    if (holders == 0) return choose(chain_key(found - 1), candidates());
-
-    LocationHints& hints = context().hints;
-    const Slot target = choose(first_new, holders);
-    const SlotMask others = candidates() & ~holders;
-    const std::uint64_t branch_point = hash_of(chain_key(found - 1));
-    // A branch earns credit once, however many ranks write it.
-    const bool first_writer = !hints.find(hash_of(first_new), cards().mask);
-    hints.remember(hash_of(first_new), target);
-    if (first_writer && hints.earn_copy(branch_point, found, chain_length() - found) && others != 0) {
-      hints.spend_copy(branch_point);
-      new_holder_ = choose(first_new, others);
-    }
-    return target;
-  }
-
-  void store(Slot target) {
-    target_ = target;
-    const auto& prefix = request().prefix;
-    for (std::size_t position = first_stored_; position < prefix.size(); ++position) {
-      BatchEntry& added = batch_for(target, Op::put).add(prefix[position], kPrefixTag);
-      added.buffer = marker;
-      added.link = link_of(position);
-    }
-    std::size_t block_bytes = 0;
-    for (const std::uint32_t i : to_store_) {
-      if (request().is_anchor()) entries()[i].buffer = marker;
-      send_to(target, i).link = link_of(prefix.size() + i);
-      block_bytes = std::max(block_bytes, entries()[i].buffer.size());
-    }
-    batch_for(target, Op::put).markers = request().is_anchor();
-    const auto record = [this](Slot slot, const Batch& batch) { record_writes(slot, batch); };
-    run_round(record, [this, target, block_bytes] {
-      if (contains(cards().failed, target) && cards().writable() != 0) return try_another_card();
-      // Any earlier, and the dialog's other writers might see the new holder but not yet these blocks.
-      if (new_holder_) copy_to(*new_holder_, holders_, block_bytes);
-      finish();
-    });
-    copy_to(target, std::span(holders_).first(std::min(holders_.size(), first_stored_)), block_bytes);
-    context().refresher.refresh_prefix(*cards().routing->routable[target], request().keyspace,
-                                       std::span(prefix).first(first_stored_));
-    resume_successors();
-  }
-
-  void record_writes(Slot slot, const Batch& batch) {
-    for (const BatchEntry& result : batch.entries) {
-      if (result.outcome == Outcome::ok) context().hints.remember(hash_of(result.key), slot);
-      if (is_card_failure(result.outcome)) mark_failed(slot);
-      if (result.tag == kPrefixTag) continue;
-      // An earlier card may have stored the block, or may still be reading its buffer.
-      Entry& entry = entries()[result.tag];
-      const bool late = entry.late || result.late;
-      if (entry.outcome != Outcome::ok) copy_result(result);
-      entry.late = late;
-    }
-  }
-
-  [[nodiscard]] static bool is_card_failure(Outcome outcome) noexcept {
-    return outcome == Outcome::card_error || outcome == Outcome::no_space || outcome == Outcome::too_large ||
-           outcome == Outcome::disconnected || outcome == Outcome::timeout;
-  }
-
-  void try_another_card() {
-    target_.reset();
-    new_holder_.reset();
-    holders_.clear();
-    place();
-  }
-
-  [[nodiscard]] kv::Link link_of(std::size_t position) const {
-    if ((request().header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
-    kv::Link link;
-    if (position != 0) link.set_parent(request().keyspace->keys.value_key(chain_key(position - 1)));
-    return link;
-  }
-
-  // Clients choose the length of a chain of PUTs, so the outermost call resumes all of them in a loop.
-  void resume_successors() {
-    auto& resumed = router_.resumed_puts_;
-    const bool nested = !resumed.empty();
-    for (auto& successor : std::exchange(successors_, {}))
-      resumed.emplace_back(std::move(successor), self());
-    for (; !nested && !resumed.empty(); resumed.pop_front())
-      resumed.front().first->follow(*resumed.front().second);
-  }
-
-  void on_finished(std::optional<Outcome> abort_reason) override {
-    if (running_put(entries().back().key).get() == this)
-      router_.running_puts_.erase(hash_of(entries().back().key));
-    resume_successors();
-    RequestOperation::on_finished(abort_reason);
-  }
-
-  static constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};  // of a marker that is not an entry
-  static inline std::array<std::byte, 1> marker{};                // the value of every marker; never written
-
-  Router& router_;
-  std::vector<std::uint32_t> to_store_;  // the entries that were not resolved from the start
-  std::size_t first_stored_{0};          // position in the chain
-  std::optional<Slot> target_;
-  std::optional<Slot> new_holder_;  // gets a copy of the prefix, because that is popular
-  std::vector<SlotMask> holders_;   // of the chain's stored keys; empty if the prefix has a gap
-  std::vector<std::shared_ptr<PutOperation>> successors_;  // waiting for target_
-};
+  if (request->sink != nullptr) request->sink->request_released(*request);
+}
 
 void Router::execute(const std::shared_ptr<Request>& request) {
   if ((request->header.status & wire::kAnchored) != 0) {
@@ -462,7 +296,12 @@ void Router::execute(const std::shared_ptr<Request>& request) {
   switch (request->op) {
     case Op::put:
       if (request->prefix.empty() && !request->anchor) request->prefix = lookups_.prefix_of(*request);
-      return std::make_shared<PutOperation>(*this, request)->start();
+      {
+        const auto fanout = std::make_shared<Fanout>(context_, context_.dispatcher.usable_cards(),
+                                                     request->keyspace, request->session_id);
+        request->fanout = fanout.get();
+        return fanout->start(run(*fanout, request), request->timeout);
+      }
     case Op::get:
       return std::make_shared<GetOperation>(context_, copier_, request)->start();
     case Op::exists:

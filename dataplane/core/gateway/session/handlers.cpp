@@ -20,6 +20,7 @@ struct WelcomeFiles {
 };
 
 void cancel(const Request& request) {
+  if (request.fanout != nullptr) request.fanout->abort(Outcome::cancelled);
   if (const auto operation = request.operation.lock()) operation->abort(Outcome::cancelled);
 }
 
@@ -69,8 +70,10 @@ void Session::abandon_requests() noexcept {
 void Session::cancel_requests() {
   std::vector<std::weak_ptr<Operation>> operations;
   operations.reserve(outstanding_.size());
-  for (const Request* const request : outstanding_)
+  for (const Request* const request : outstanding_) {
     operations.push_back(request->operation);
+    if (request->fanout != nullptr) request->fanout->abort(Outcome::cancelled);
+  }
   for (const auto& weak : operations) {
     if (const auto operation = weak.lock()) operation->abort(Outcome::cancelled);
   }

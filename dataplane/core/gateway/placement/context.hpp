@@ -1,0 +1,87 @@
+// The cards and the other resources that a worker offers to placement.
+#pragma once
+
+#include <array>
+#include <bit>
+#include <chrono>
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "base/reactor.hpp"
+#include "gateway/io/batch.hpp"
+#include "gateway/io/write_counters.hpp"
+#include "gateway/placement/lookup.hpp"
+#include "gateway/placement/policy.hpp"
+#include "gateway/protocol/counters.hpp"
+#include "gateway/protocol/limits.hpp"
+
+namespace akv::gateway {
+
+class PrefixRefresher;
+
+// The cards that were routable and connected when a request or a copy started.
+struct UsableCards {
+  std::shared_ptr<const Routing> routing;
+  SlotMask mask{0};
+  Capacities capacities{};
+  SlotMask slow{0};
+  SlotMask slow_lookups{0};
+  SlotMask progressing{0};  // see card::Slowness
+  SlotMask congested{0};
+  std::array<std::chrono::nanoseconds, kSlots> lookup_latencies{};  // of the cards in slow_lookups
+  SlotMask failed{0};                                               // did not store this request's blocks
+
+  // Includes slow cards only if there is no other.
+  [[nodiscard]] SlotMask writable() const noexcept {
+    const SlotMask accepting = mask & ~routing->draining & ~failed;
+    return (accepting & ~slow) != 0 ? accepting & ~slow : accepting;
+  }
+  [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
+  // The writable cards that answered a lookup, or all of them if none did.
+  [[nodiscard]] SlotMask candidates(const Lookup& lookup) const noexcept {
+    const SlotMask responsive = lookup.responsive() & writable();
+    return responsive != 0 ? responsive : writable();
+  }
+  [[nodiscard]] std::optional<Slot> only_card() const noexcept {
+    if (!std::has_single_bit(mask)) return std::nullopt;
+    return static_cast<Slot>(std::countr_zero(mask));
+  }
+  // See choose_card(). `among` must not be empty.
+  [[nodiscard]] Slot choose(std::uint64_t hash, SlotMask among) const noexcept {
+    return choose_card(hash, among, *routing, capacities);
+  }
+  [[nodiscard]] const std::string& serial(Slot slot) const noexcept {
+    return *routing->routable[slot];
+  }
+};
+
+// Runs batches on cards. Never invokes a batch's callbacks from inside these calls.
+class Dispatcher {
+ public:
+  [[nodiscard]] virtual UsableCards usable_cards() = 0;
+  virtual void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) = 0;
+  // Makes the batch finish without waiting for its card.
+  virtual void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) = 0;
+  // Credits a card with blocks that the lookup of a prompt found on it.
+  virtual void count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept = 0;
+
+ protected:
+  ~Dispatcher() = default;
+};
+
+// The resources of the worker on which a request or a copy runs.
+struct PlacementContext {
+  Reactor& reactor;
+  Dispatcher& dispatcher;
+  const Limits& limits;
+  Counters& counters;
+  LocationHints& hints;
+  WriteCounters& write_counters;
+  PrefixRefresher& refresher;
+  std::size_t& background_lookups;  // in flight
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,147 @@
+// The link between a coroutine and the cards. Every request and every prefix copy runs on a Fanout.
+#pragma once
+
+#include <array>
+#include <chrono>
+#include <coroutine>
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+
+#include "base/task.hpp"
+#include "gateway/placement/context.hpp"
+
+namespace akv::gateway {
+
+// The finished batch of one card. Valid until the coroutine's next co_await.
+struct CardResult {
+  Slot slot{0};
+  std::span<const BatchEntry> entries;
+};
+
+// Runs one coroutine, which talks to the cards in rounds of at most one batch per card:
+//
+//   fanout.batch_for(slot, Op::get).add(key, tag);
+//   fanout.submit();
+//   while (fanout.busy())
+//     record(co_await fanout.next_result());
+//
+// The rule for cancellation and lifetime is that THE COROUTINE ALWAYS RUNS TO ITS END.
+//
+// - abort() and the deadline only make the waits short: the running batches finish at once, with the results
+//   that they have, and later rounds send nothing. The coroutine sees aborted() and cleans up as usual.
+// - The Fanout owns the coroutine, and the batches and the deadline own the Fanout. So whatever the coroutine
+//   holds stays valid while it waits. One that lends buffers to the cards awaits released() before it ends.
+//
+// Used only on its worker's thread. Only the reactor resumes the coroutine, never a call to this class.
+class Fanout : public std::enable_shared_from_this<Fanout> {
+  enum class Event : std::uint8_t { result, release, wake_up };
+
+  struct Awaiter {
+    [[nodiscard]] bool await_ready() const noexcept { return ready; }
+    void await_suspend(std::coroutine_handle<> coroutine) const noexcept {
+      fanout.waiter_ = coroutine;
+      fanout.awaited_ = event;
+    }
+    void await_resume() const noexcept {}
+
+    Fanout& fanout;
+    Event event;
+    bool ready;
+  };
+  struct ResultAwaiter : Awaiter {
+    [[nodiscard]] CardResult await_resume() const noexcept { return *fanout.result_; }
+  };
+  struct ResultOrAlarmAwaiter : Awaiter {
+    [[nodiscard]] std::optional<CardResult> await_resume() const noexcept { return fanout.result_; }
+  };
+
+ public:
+  // Must be owned by a shared_ptr. `session_id` is 0 for background work.
+  Fanout(const PlacementContext& context, UsableCards cards, std::shared_ptr<const Keyspace> keyspace,
+         std::uint64_t session_id);
+  Fanout(const Fanout&) = delete;
+  Fanout& operator=(const Fanout&) = delete;
+
+  // Runs `task` up to its first wait, and aborts it after `timeout`.
+  void start(Task<> task, std::chrono::nanoseconds timeout);
+  // Replaces the deadline.
+  void set_timeout(std::chrono::nanoseconds timeout);
+  [[nodiscard]] std::chrono::nanoseconds time_left() const noexcept;
+  // Cancels the running batches, whose unfinished entries get `reason`. Only the first call counts.
+  void abort(Outcome reason);
+  [[nodiscard]] bool aborted() const noexcept { return abort_reason_.has_value(); }
+  [[nodiscard]] std::optional<Outcome> abort_reason() const noexcept { return abort_reason_; }
+
+  // The next round's batch for a card. The caller adds at least one entry.
+  [[nodiscard]] Batch& batch_for(Slot slot, Op op);
+  // Starts the round. The coroutine must take all of its results before it waits for anything else.
+  void submit();
+  [[nodiscard]] bool busy() const noexcept { return running_batches_ != 0; }
+  // Waits for the next batch to finish. Requires busy().
+  [[nodiscard]] ResultAwaiter next_result() noexcept { return {{*this, Event::result, false}}; }
+  // The same for a round with an alarm. Returns nullopt if that rings first.
+  [[nodiscard]] ResultOrAlarmAwaiter next_result_or_alarm() noexcept {
+    return {{*this, Event::result, false}};
+  }
+  // The end of the round clears the alarm.
+  void set_alarm(std::chrono::nanoseconds delay);
+  // Submits the round and waits for its end, ignoring the results.
+  Task<> run_round();
+  // The cards whose batch is running and has not been cancelled.
+  [[nodiscard]] SlotMask pending_cards() const noexcept { return pending_cards_; }
+  // Makes the pending batches of `cards` finish without waiting for them. Their results still arrive.
+  void cancel(SlotMask cards, Outcome reason);
+
+  // True if a batch has finished while its card may still access its buffers.
+  [[nodiscard]] bool has_late_batches() const noexcept { return late_batches_ != 0; }
+  // Waits until no batch is late. The deadline does not apply: it takes the card's answer or its disconnect.
+  [[nodiscard]] Awaiter released() noexcept { return {*this, Event::release, !has_late_batches()}; }
+
+  // Waits for wake() or an abort. It may return early, so check the awaited condition in a loop.
+  [[nodiscard]] Awaiter woken() noexcept { return {*this, Event::wake_up, aborted()}; }
+  void wake();
+
+  [[nodiscard]] const PlacementContext& context() const noexcept { return context_; }
+  [[nodiscard]] const UsableCards& cards() const noexcept { return cards_; }
+  // Removes a card from cards().writable().
+  void mark_failed(Slot slot) noexcept { cards_.failed |= mask_of(slot); }
+  [[nodiscard]] bool in_background() const noexcept { return session_id_ == 0; }
+  [[nodiscard]] std::uint64_t hash_of(const kv::EngineKey& key) const noexcept {
+    return placement_hash(keyspace_->id, key);
+  }
+  // Returns an empty batch that belongs to no round.
+  [[nodiscard]] std::shared_ptr<Batch> make_batch(Op op) const;
+
+ private:
+  void batch_finished(Slot slot, const Batch& batch);
+  void batch_released();
+  // Resumes the coroutine if it waits for `event`. The caller must hold a reference to this object.
+  void resume(Event event);
+  void clear_deadline_if_done() noexcept;
+
+  const PlacementContext& context_;
+  UsableCards cards_;
+  std::shared_ptr<const Keyspace> keyspace_;
+  std::uint64_t session_id_;
+
+  std::array<std::shared_ptr<Batch>, kSlots> next_round_;
+  std::array<std::weak_ptr<Batch>, kSlots> running_round_;  // weak, because the batches own this object
+  SlotMask pending_cards_{0};
+  std::size_t running_batches_{0};
+  std::size_t late_batches_{0};
+  TimerId alarm_timer_{0};
+
+  TimePoint deadline_{};
+  TimerId deadline_timer_{0};
+  std::optional<Outcome> abort_reason_;
+
+  std::coroutine_handle<> waiter_;  // the innermost coroutine, while it is suspended
+  Event awaited_{Event::result};
+  std::optional<CardResult> result_;
+  Task<> task_;
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,161 @@
+#include "gateway/placement/locate.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <chrono>
+#include <optional>
+#include <vector>
+
+namespace akv::gateway {
+namespace {
+
+// The lookup timeout elapses in several intervals, so that one stall of this worker is not blamed on a card.
+constexpr int kLookupIntervals = 4;
+constexpr std::chrono::nanoseconds kMinLookupInterval = std::chrono::milliseconds(1);
+constexpr std::size_t kLongLookupKeys = 1024;
+// Per worker. Leaves most of a slow card's queue to the dialogs on it.
+constexpr std::size_t kMaxBackgroundLookups = 64;
+
+using Keys = std::span<const kv::EngineKey>;
+
+// Returns the number of keys up to the last one whose hint names the card.
+std::size_t hinted_keys(const Fanout& fanout, Keys keys, Slot slot) noexcept {
+  std::size_t count = keys.size();
+  while (count != 0 && !fanout.context().hints.find(fanout.hash_of(keys[count - 1]), mask_of(slot)))
+    --count;
+  return count;
+}
+
+void defer_slow_cards(const Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) noexcept {
+  const bool patient = patience == Patience::all_cards;
+  const SlotMask slow = fanout.cards().slow_lookups & lookup.cards();
+  for (Slot slot = 0; slot < kSlots && slow != lookup.cards(); ++slot) {
+    if (contains(slow, slot)) lookup.defer(slot, patient ? keys.size() : hinted_keys(fanout, keys, slot));
+  }
+  const SlotMask congested = patient ? 0 : fanout.cards().congested & lookup.cards();
+  for (Slot slot = 0; slot < kSlots && congested != 0 && congested != lookup.cards(); ++slot) {
+    if (contains(congested, slot)) lookup.defer_near_end(slot, hinted_keys(fanout, keys, slot));
+  }
+}
+
+// A card that stops answering may use half of the remaining time, which leaves the rest for the other cards.
+// A slow card is asked after them, and gets the time that it has lately needed for a full window.
+std::chrono::nanoseconds round_timeout(const Fanout& fanout) noexcept {
+  const SlotMask queried = fanout.pending_cards();
+  std::chrono::nanoseconds latency{0};
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (contains(queried, slot)) latency = std::max(latency, fanout.cards().lookup_latencies[slot]);
+  }
+  const auto left = fanout.time_left();
+  const bool only_slow = (queried & ~fanout.cards().slow_lookups) == 0;
+  return std::min<std::chrono::nanoseconds>(fanout.context().limits.lookup_timeout + 3 * latency,
+                                            only_slow ? left * 9 / 10 : left / 2);
+}
+
+// A card that is only busy keeps its hits and its dialogs, so it has until the request's deadline.
+void time_out_silent_cards(Fanout& fanout) {
+  const SlotMask silent = fanout.pending_cards() & ~fanout.context().dispatcher.usable_cards().progressing;
+  if (silent != 0) fanout.context().counters.add(Counter::lookup_timeouts);
+  fanout.cancel(silent, Outcome::timeout);
+}
+
+void record_answers(const Fanout& fanout, const CardResult& result, Lookup& lookup) {
+  for (const BatchEntry& entry : result.entries) {
+    const bool present = entry.outcome == Outcome::ok;
+    if (present && lookup.holders(entry.tag) == 0)
+      fanout.context().hints.remember(fanout.hash_of(entry.key), result.slot);
+    if (present || entry.outcome == Outcome::not_found) {
+      lookup.record({result.slot, entry.tag}, present);
+    } else if (entry.outcome == Outcome::timeout || entry.outcome == Outcome::deadline) {
+      lookup.exclude(result.slot);
+    } else if (entry.outcome != Outcome::cancelled) {
+      lookup.fail(result.slot);
+    }
+  }
+}
+
+Task<> run_lookup_round(Fanout& fanout, Lookup& lookup) {
+  fanout.submit();
+  const auto interval = round_timeout(fanout) / kLookupIntervals;
+  int intervals_left = kLookupIntervals;
+  const bool has_other_cards = std::popcount(lookup.cards()) > 1;
+  if (fanout.busy() && has_other_cards) fanout.set_alarm(interval);
+
+  while (fanout.busy()) {
+    const std::optional<CardResult> result = co_await fanout.next_result_or_alarm();
+    if (result) {
+      record_answers(fanout, *result, lookup);
+      if (lookup.round_satisfied()) fanout.cancel(fanout.pending_cards(), Outcome::cancelled);
+    } else if (--intervals_left > 0) {
+      fanout.set_alarm(interval);
+    } else {
+      time_out_silent_cards(fanout);
+      if (fanout.pending_cards() != 0) fanout.set_alarm(std::max(interval, kMinLookupInterval));
+    }
+  }
+}
+
+// Another gateway may have stored the first missing key on a slow card. The answer becomes a hint, so that
+// the next lookup waits for that card.
+void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup& lookup) {
+  const PlacementContext& context = fanout.context();
+  const SlotMask deferred = fanout.cards().slow_lookups | fanout.cards().congested;
+  if (deferred == 0) return;
+  const std::size_t missing = lookup.prefix_length();
+  if (missing == keys.size()) return;
+  const SlotMask unasked = deferred & lookup.responsive() & ~lookup.answered(missing);
+  for (Slot slot = 0; slot < kSlots && context.background_lookups < kMaxBackgroundLookups; ++slot) {
+    if (!contains(unasked, slot)) continue;
+    const auto batch = fanout.make_batch(Op::exists);
+    batch->add(keys[missing], 0);
+    batch->on_finished = [&context, slot, hash = fanout.hash_of(keys[missing])](const Batch& done) {
+      --context.background_lookups;
+      if (done.entries.front().outcome == Outcome::ok) context.hints.remember(hash, slot);
+    };
+    ++context.background_lookups;
+    context.dispatcher.submit(fanout.cards().serial(slot), batch);
+  }
+}
+
+}  // namespace
+
+Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
+  const bool long_lookup = !fanout.in_background() && keys.size() >= kLongLookupKeys;
+  defer_slow_cards(fanout, keys, lookup, patience);
+  while (!fanout.aborted()) {
+    const std::vector<Lookup::Query> queries = lookup.next_round();
+    if (queries.empty()) {
+      ask_slow_cards_in_background(fanout, keys, lookup);
+      co_return;
+    }
+    for (const Lookup::Query& query : queries) {
+      Batch& batch = fanout.batch_for(query.slot, Op::exists);
+      batch.add(keys[query.index], query.index);
+      batch.long_lookup = long_lookup;
+    }
+    co_await run_lookup_round(fanout, lookup);
+  }
+}
+
+// The hinted card of the last key that has a hint is the most likely to hold the earlier keys too.
+Lookup plan_chain_lookup(const Fanout& fanout, Keys chain, Lookup::Goal goal) {
+  const SlotMask cards = fanout.cards().mask;
+  std::optional<Slot> likely;
+  for (std::size_t i = chain.size(); !likely && i-- > 0;)
+    likely = fanout.context().hints.find(fanout.hash_of(chain[i]), cards);
+  return {goal, chain.size(), cards, likely};
+}
+
+Task<Slot> locate_anchor(Fanout& fanout, kv::EngineKey anchor) {
+  const UsableCards& cards = fanout.cards();
+  const std::uint64_t hash = fanout.hash_of(anchor);
+  const SlotMask writable = cards.writable();
+  if (std::has_single_bit(writable)) co_return cards.choose(hash, writable);
+
+  Lookup lookup(Lookup::Goal::prefix, 1, writable, fanout.context().hints.find(hash, writable));
+  co_await locate(fanout, Keys(&anchor, 1), lookup);
+  const std::optional<Slot> holder = lookup.holder(0);
+  co_return holder ? *holder : cards.choose(hash, cards.candidates(lookup));
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,32 @@
+// Finds keys on the cards: sends the Exist commands that a Lookup plans, and limits the wait for slow cards.
+#pragma once
+
+#include <cstdint>
+#include <span>
+
+#include "base/task.hpp"
+#include "gateway/placement/fanout.hpp"
+#include "gateway/placement/lookup.hpp"
+
+namespace akv::gateway {
+
+// The slow and congested cards that a lookup waits for.
+enum class Patience : std::uint8_t {
+  hinted_cards,  // those that are likely to have the keys
+  all_cards,     // for keys that are known to be stored
+};
+
+// Runs `lookup` over `keys` until it is complete or `fanout` is aborted. The answers are recorded in `lookup`
+// and in the hints.
+Task<> locate(Fanout& fanout, std::span<const kv::EngineKey> keys, Lookup& lookup,
+              Patience patience = Patience::hinted_cards);
+
+// Plans a lookup of a chain on all usable cards, which starts with the one that most likely has it.
+[[nodiscard]] Lookup plan_chain_lookup(const Fanout& fanout, std::span<const kv::EngineKey> chain,
+                                       Lookup::Goal goal);
+
+// Returns a writable card that has `anchor`. Without one, all gateways choose the same card. There must be a
+// writable card.
+Task<Slot> locate_anchor(Fanout& fanout, kv::EngineKey anchor);
+
+}  // namespace akv::gateway

@@ -1,0 +1,265 @@
+// PUT and ANCHOR. docs/design/placement.md explains the choice of the card.
+#include <algorithm>
+#include <array>
+#include <memory>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "gateway/placement/locate.hpp"
+#include "gateway/placement/prefix_refresher.hpp"
+#include "gateway/placement/serve.hpp"
+
+namespace akv::gateway {
+namespace {
+
+constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};  // of a marker that is not an entry
+
+// The place of a PUT's blocks.
+struct Placement {
+  Slot card{0};
+  std::size_t first_stored{0};     // the position in the chain at which storing begins
+  std::vector<SlotMask> holders;   // of the chain's stored keys; empty if unknown, or if the prefix has a gap
+  std::optional<Slot> new_holder;  // gets a copy of the prefix, because that is popular
+};
+
+bool is_card_failure(Outcome outcome) noexcept {
+  return outcome == Outcome::card_error || outcome == Outcome::no_space || outcome == Outcome::too_large ||
+         outcome == Outcome::disconnected || outcome == Outcome::timeout;
+}
+
+class Put {
+ public:
+  Put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts)
+      : fanout_(fanout),
+        cards_(fanout.cards()),
+        hints_(fanout.context().hints),
+        request_(request),
+        copier_(copier),
+        running_puts_(running_puts) {
+    progress_->routing = cards_.routing;
+    for (std::uint32_t i = 0; i < request.entries.size(); ++i) {
+      Entry& entry = request.entries[i];
+      if (entry.resolved()) continue;
+      if (request.is_anchor()) entry.buffer = marker_value();
+      to_store_.push_back(i);
+      block_bytes_ = std::max(block_bytes_, entry.buffer.size());
+    }
+  }
+
+  Task<> run() {
+    while (true) {
+      const Placement placement = co_await place();
+      if (fanout_.aborted()) break;
+
+      submit_blocks(placement);
+      progress_->card = placement.card;
+      progress_->wake_successors();
+      gather_prefix(placement);
+      while (fanout_.busy())
+        record_writes(co_await fanout_.next_result());
+      if (fanout_.aborted()) break;
+
+      const bool try_another_card = contains(cards_.failed, placement.card) && cards_.writable() != 0;
+      if (!try_another_card) {
+        // Any earlier, and the dialog's other writers might see the new holder but not yet these blocks.
+        if (placement.new_holder) copy_prefix(*placement.new_holder, placement.holders);
+        break;
+      }
+      progress_->card.reset();
+    }
+    leave_running_puts();
+  }
+
+ private:
+  // Chooses the card. The result is meaningless after an abort.
+  Task<Placement> place() {
+    Placement placement;
+    placement.first_stored = request_.prefix.size();
+    std::optional<Slot> card = cards_.only_card();
+    if (!card && request_.anchor) {
+      if (request_.is_anchor()) placement.first_stored = std::min<std::size_t>(placement.first_stored, 1);
+      card = co_await locate_anchor(fanout_, *request_.anchor);
+    }
+    if (!card) card = co_await follow_predecessor();
+    if (card) {
+      placement.card = *card;
+    } else {
+      co_await place_by_prefix(placement);
+    }
+    co_return placement;
+  }
+
+  // Returns the card of the running PUT that stores the end of this one's prefix, if that is usable.
+  Task<std::optional<Slot>> follow_predecessor() {
+    const std::shared_ptr<PutProgress> predecessor = find_predecessor();
+    running_puts_[last_hash()] = progress_;
+    if (predecessor == nullptr || predecessor == progress_) co_return std::nullopt;
+
+    // A card that failed this PUT may yet fail its predecessor, which then chooses for both.
+    const auto placed = [&] { return predecessor->card && !contains(cards_.failed, *predecessor->card); };
+    while (!placed() && !predecessor->finished && !fanout_.aborted()) {
+      predecessor->successors.push_back(fanout_.weak_from_this());
+      co_await fanout_.woken();
+    }
+    const bool usable =
+        placed() && predecessor->routing == cards_.routing && contains(cards_.mask, *predecessor->card);
+    co_return usable ? predecessor->card : std::nullopt;
+  }
+
+  // Looks up the chain, and chooses among the cards that have its longest stored prefix.
+  Task<> place_by_prefix(Placement& placement) {
+    const std::vector<kv::EngineKey> chain = request_.chain();
+    Lookup lookup = plan_chain_lookup(fanout_, chain, Lookup::Goal::prefix);
+    co_await locate(fanout_, chain, lookup);
+    if (fanout_.aborted()) co_return;
+
+    const std::size_t found = lookup.prefix_length();
+    const SlotMask candidates = cards_.candidates(lookup);
+    if (request_.is_anchor()) placement.first_stored = std::min(found, request_.prefix.size());
+    if (found == 0 || found < placement.first_stored) {
+      // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
+      std::optional<Slot> previous;
+      if (placement.first_stored != 0) previous = hints_.find(hash_at(request_.prefix.size() - 1), candidates);
+      placement.card = previous ? *previous : cards_.choose(hash_at(placement.first_stored), candidates);
+      co_return;
+    }
+
+    for (std::size_t i = 0; i < found; ++i)
+      placement.holders.push_back(lookup.holders(i));
+    if (found == chain.size()) {
+      const SlotMask holders = placement.holders.back() & cards_.writable();
+      placement.card = cards_.choose(hash_at(found - 1), holders != 0 ? holders : candidates);
+      co_return;
+    }
+
+    // Another writer of the dialog may have stored the first new key by now.
+    Lookup boundary(Lookup::Goal::all_holders, 2, candidates);
+    boundary.exclude_all(cards_.congested & ~lookup.answered(found));
+    co_await locate(fanout_, std::span(chain).subspan(found - 1, 2), boundary);
+    if (!fanout_.aborted()) place_extension(placement, found, boundary);
+  }
+
+  // Chooses for a chain whose first `found` keys are stored. `boundary` has the holders of the last of them and
+  // of the first new key. The choice depends only on what the cards hold, so the writers of a dialog agree.
+  // Credit is local, and merely adds a holder for later dialogs.
+  void place_extension(Placement& placement, std::size_t found, const Lookup& boundary) {
+    const std::uint64_t branch_point = hash_at(found - 1);
+    const std::uint64_t first_new = hash_at(found);
+    if (boundary.holders(1) != 0) {
+      placement.card = cards_.choose(first_new, boundary.holders(1));
+      return;
+    }
+    const SlotMask holders = boundary.holders(0);
+    if (holders == 0) {
+      // The prefix is on a card that is draining, slow or failing. An evacuation chooses by the same key.
+      placement.card = cards_.choose(branch_point, cards_.candidates(boundary));
+      return;
+    }
+
+    placement.card = cards_.choose(first_new, holders);
+    // A branch earns credit once, however many ranks write it.
+    const bool first_writer = !hints_.find(first_new, cards_.mask);
+    hints_.remember(first_new, placement.card);
+    const bool copy_earned =
+        first_writer && hints_.earn_copy(branch_point, found, request_.chain_length() - found);
+    const SlotMask others = cards_.candidates(boundary) & ~holders;
+    if (copy_earned && others != 0) {
+      hints_.spend_copy(branch_point);
+      placement.new_holder = cards_.choose(first_new, others);
+    }
+  }
+
+  // Sends the entries to the card as one batch. io/put.cpp turns that into NVMe commands.
+  void submit_blocks(const Placement& placement) {
+    const std::vector<kv::EngineKey>& prefix = request_.prefix;
+    Batch& batch = fanout_.batch_for(placement.card, Op::put);
+    batch.markers = request_.is_anchor();
+    for (std::size_t position = placement.first_stored; position < prefix.size(); ++position) {
+      BatchEntry& marker = batch.add(prefix[position], kPrefixTag);
+      marker.buffer = marker_value();
+      marker.link = link_at(position);
+    }
+    for (const std::uint32_t i : to_store_)
+      request_.add_entry_to(batch, i).link = link_at(prefix.size() + i);
+    fanout_.submit();
+  }
+
+  // Starts the background work that makes the dialog whole on its card, and keeps its head from being evicted.
+  void gather_prefix(const Placement& placement) {
+    const std::size_t known = std::min(placement.holders.size(), placement.first_stored);
+    copy_prefix(placement.card, std::span(placement.holders).first(known));
+    fanout_.context().refresher.refresh_prefix(cards_.serial(placement.card), request_.keyspace,
+                                               std::span(request_.prefix).first(placement.first_stored));
+  }
+
+  void copy_prefix(Slot target, std::span<const SlotMask> holders) {
+    copier_.copy_missing(cards_, request_, holders, target, block_bytes_);
+  }
+
+  void record_writes(const CardResult& result) {
+    for (const BatchEntry& written : result.entries) {
+      if (written.outcome == Outcome::ok) hints_.remember(fanout_.hash_of(written.key), result.slot);
+      if (is_card_failure(written.outcome)) fanout_.mark_failed(result.slot);
+      if (written.tag == kPrefixTag) continue;
+      // An earlier card may have stored the block, or may still be reading its buffer.
+      Entry& entry = request_.entries[written.tag];
+      const bool late = entry.late || written.late;
+      if (entry.outcome != Outcome::ok) request_.take_result(written);
+      entry.late = late;
+    }
+  }
+
+  [[nodiscard]] std::shared_ptr<PutProgress> find_predecessor() const {
+    if (request_.prefix.empty()) return nullptr;
+    const auto found = running_puts_.find(fanout_.hash_of(request_.prefix.back()));
+    return found != running_puts_.end() ? found->second : nullptr;
+  }
+
+  void leave_running_puts() {
+    const auto found = running_puts_.find(last_hash());
+    if (found != running_puts_.end() && found->second == progress_) running_puts_.erase(found);
+    progress_->finished = true;
+    progress_->wake_successors();
+  }
+
+  // These take a position in the chain.
+  [[nodiscard]] std::uint64_t hash_at(std::size_t position) const noexcept {
+    return fanout_.hash_of(request_.chain_key(position));
+  }
+  [[nodiscard]] kv::Link link_at(std::size_t position) const {
+    if ((request_.header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
+    kv::Link link;
+    if (position != 0) link.set_parent(request_.keyspace->keys.value_key(request_.chain_key(position - 1)));
+    return link;
+  }
+  [[nodiscard]] std::uint64_t last_hash() const noexcept { return hash_at(request_.chain_length() - 1); }
+
+  Fanout& fanout_;
+  const UsableCards& cards_;
+  LocationHints& hints_;
+  Request& request_;
+  PrefixCopier& copier_;
+  RunningPuts& running_puts_;
+  const std::shared_ptr<PutProgress> progress_{std::make_shared<PutProgress>()};
+  std::vector<std::uint32_t> to_store_;  // the entries that were not resolved from the start
+  std::size_t block_bytes_{0};           // of the largest of them
+};
+
+}  // namespace
+
+Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts) {
+  const UsableCards& cards = fanout.cards();
+  if (cards.writable() == 0) {
+    fanout.abort(Outcome::no_card);
+  } else if (request.is_anchor() && cards.only_card()) {
+    // Everything is on the same card, so no marker has to say which.
+    for (Entry& entry : request.entries)
+      entry.outcome = Outcome::ok;
+  } else {
+    Put put(fanout, request, copier, running_puts);
+    co_await put.run();
+  }
+}
+
+}  // namespace akv::gateway
