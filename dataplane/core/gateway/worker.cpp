@@ -105,7 +105,7 @@ void Worker::set_routing(std::shared_ptr<const Routing> routing) {
   remove_unused_channels();
 }
 
-// An operation that started under an older plan can open a channel to a card that is no longer routable.
+// A request that started under an older plan can open a channel to a card that is no longer routable.
 void Worker::remove_unused_channels() {
   std::erase_if(channels_, [this](const auto& item) {
     return item.second->idle() && !routing_->is_routable(item.first);

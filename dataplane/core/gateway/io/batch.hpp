@@ -1,4 +1,4 @@
-// A batch: one operation on several keys of one card.
+// A batch: the same kind of command for several keys of one card.
 #pragma once
 
 #include <array>

@@ -53,9 +53,7 @@ struct UsableCards {
   [[nodiscard]] Slot choose(std::uint64_t hash, SlotMask among) const noexcept {
     return choose_card(hash, among, *routing, capacities);
   }
-  [[nodiscard]] const std::string& serial(Slot slot) const noexcept {
-    return *routing->routable[slot];
-  }
+  [[nodiscard]] const std::string& serial(Slot slot) const noexcept { return *routing->routable[slot]; }
 };
 
 // Runs batches on cards. Never invokes a batch's callbacks from inside these calls.

@@ -1,6 +1,7 @@
 // The link between a coroutine and the cards. Every request and every prefix copy runs on a Fanout.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <chrono>
 #include <coroutine>
@@ -17,6 +18,10 @@ namespace akv::gateway {
 
 // The finished batch of one card. Valid until the coroutine's next co_await.
 struct CardResult {
+  [[nodiscard]] std::size_t successes() const noexcept {
+    return static_cast<std::size_t>(std::ranges::count(entries, Outcome::ok, &Entry::outcome));
+  }
+
   Slot slot{0};
   std::span<const BatchEntry> entries;
 };

@@ -12,22 +12,10 @@
 #include <vector>
 
 #include "arena/budget.hpp"
-#include "gateway/placement/operation.hpp"
+#include "gateway/placement/prefix_copy.hpp"
 #include "gateway/placement/request.hpp"
 
 namespace akv::gateway {
-
-struct CopyJob {
-  UsableCards cards;
-  std::shared_ptr<const Keyspace> keyspace;
-  Slot target{0};
-  std::vector<kv::EngineKey> keys;  // in prompt order; those already on the target are skipped
-  std::vector<Slot> sources;        // one per key
-  std::size_t block_bytes{0};       // an estimate, because Exist reports no length
-  bool evacuation{false};           // `target` and `sources` are chosen when the job runs
-  unsigned retries{0};
-  TimePoint not_before{};
-};
 
 // Runs one job at a time in the background. Copies are best effort: a dialog that is split over cards is
 // still found, and its next PUT queues the copy again. Only evacuations are retried. One per worker.
@@ -38,8 +26,8 @@ class PrefixCopier {
 
   // Drops the job if it is a duplicate or the queue is full.
   void add(CopyJob job);
-  // Queues a copy to `target` of the request's keys that only other cards have. `holders` has the cards of the
-  // first keys of its chain.
+  // Queues a copy to `target` of the request's keys that only other cards have. `holders` has the cards of
+  // the first keys of its chain.
   void copy_missing(const UsableCards& cards, const Request& request, std::span<const SlotMask> holders,
                     Slot target, std::size_t block_bytes);
   // Queues a copy of the chain `keys` to a writable card, if only draining cards may have some of them.
@@ -50,11 +38,11 @@ class PrefixCopier {
                   const Entry& last);
 
  private:
-  class CopyOperation;
-  class VoteOperation;
-
-  void start_next();
-  void job_finished(bool failed);
+  void start_next_job();
+  void start_copy(UsableCards cards);
+  Task<> run_copy(Fanout& fanout);
+  void job_finished(bool succeeded);
+  Task<> run_vote(Fanout& fanout, CopyJob job, std::uint64_t hit, std::uint64_t ballot);
 
   const PlacementContext& context_;
   arena::Budget& memory_;

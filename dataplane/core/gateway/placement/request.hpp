@@ -18,7 +18,6 @@
 namespace akv::gateway {
 
 class Fanout;
-class Operation;
 struct Request;
 
 class RequestSink {
@@ -55,8 +54,7 @@ struct Request {
   std::vector<std::shared_ptr<arena::Region>> regions;
 
   RequestSink* sink{nullptr};  // null once the session has closed
-  std::weak_ptr<Operation> operation;
-  Fanout* fanout{nullptr};  // owns the request, and aborts it
+  Fanout* fanout{nullptr};     // owns the request, and aborts it
 
   // An ANCHOR runs as a PUT of markers.
   [[nodiscard]] bool is_anchor() const noexcept { return header.is(wire::Opcode::anchor); }

@@ -1,13 +1,10 @@
 // Executes client requests across the cards: finds stored blocks and chooses the card for new ones.
 #pragma once
 
-#include <cstdint>
-#include <deque>
 #include <memory>
-#include <unordered_map>
-#include <utility>
 
-#include "gateway/placement/operation.hpp"
+#include "base/task.hpp"
+#include "gateway/placement/fanout.hpp"
 #include "gateway/placement/prefix_copier.hpp"
 #include "gateway/placement/recent_lookups.hpp"
 #include "gateway/placement/request.hpp"
@@ -20,11 +17,16 @@ class Router {
  public:
   Router(const PlacementContext& context, PrefixCopier& copier) : context_(context), copier_(copier) {}
 
-  // Reports to the request's sink, possibly before returning.
-  void execute(const std::shared_ptr<Request>& request);
+  // Starts a coroutine that serves the request and reports to its sink, possibly before this call returns.
+  // The request is destroyed after RequestSink::request_released().
+  void execute(std::unique_ptr<Request> request);
 
  private:
-  Task<> run(Fanout& fanout, std::shared_ptr<Request> request);
+  void interpret_prefix(Request& request);
+  Task<> run(Fanout& fanout, std::unique_ptr<Request> request);
+  Task<> serve(Fanout& fanout, Request& request);
+  void evacuate_chain(const UsableCards& cards, const Request& request);
+  void track_reads(const Fanout& fanout, const Request& request);
 
   const PlacementContext& context_;
   PrefixCopier& copier_;

@@ -1,4 +1,5 @@
-// Lets a PUT follow the one whose chain it continues. A lookup cannot see blocks that are still being written.
+// Lets a PUT follow the one whose chain it continues. A lookup cannot see blocks that are still being
+// written.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,5 @@
-// One coroutine per kind of request. Each sets the outcomes of the request's entries, and leaves those that it
-// did not reach pending. They require a usable card and a pending entry. The Router sends the reply.
+// One coroutine per kind of request. Each sets the outcomes of the request's entries, and leaves those that
+// it did not reach pending. They require a usable card and a pending entry. The Router sends the reply.
 #pragma once
 
 #include "base/task.hpp"

@@ -120,7 +120,8 @@ class Put {
     if (found == 0 || found < placement.first_stored) {
       // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
       std::optional<Slot> previous;
-      if (placement.first_stored != 0) previous = hints_.find(hash_at(request_.prefix.size() - 1), candidates);
+      if (placement.first_stored != 0)
+        previous = hints_.find(hash_at(request_.prefix.size() - 1), candidates);
       placement.card = previous ? *previous : cards_.choose(hash_at(placement.first_stored), candidates);
       co_return;
     }
@@ -140,9 +141,9 @@ class Put {
     if (!fanout_.aborted()) place_extension(placement, found, boundary);
   }
 
-  // Chooses for a chain whose first `found` keys are stored. `boundary` has the holders of the last of them and
-  // of the first new key. The choice depends only on what the cards hold, so the writers of a dialog agree.
-  // Credit is local, and merely adds a holder for later dialogs.
+  // Chooses for a chain whose first `found` keys are stored. `boundary` has the holders of the last of them
+  // and of the first new key. The choice depends only on what the cards hold, so the writers of a dialog
+  // agree. Credit is local, and merely adds a holder for later dialogs.
   void place_extension(Placement& placement, std::size_t found, const Lookup& boundary) {
     const std::uint64_t branch_point = hash_at(found - 1);
     const std::uint64_t first_new = hash_at(found);
@@ -185,7 +186,8 @@ class Put {
     fanout_.submit();
   }
 
-  // Starts the background work that makes the dialog whole on its card, and keeps its head from being evicted.
+  // Starts the background work that makes the dialog whole on its card, and keeps its head from being
+  // evicted.
   void gather_prefix(const Placement& placement) {
     const std::size_t known = std::min(placement.holders.size(), placement.first_stored);
     copy_prefix(placement.card, std::span(placement.holders).first(known));

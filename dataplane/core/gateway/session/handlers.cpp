@@ -19,11 +19,6 @@ struct WelcomeFiles {
   UniqueFd release_socket;
 };
 
-void cancel(const Request& request) {
-  if (request.fanout != nullptr) request.fanout->abort(Outcome::cancelled);
-  if (const auto operation = request.operation.lock()) operation->abort(Outcome::cancelled);
-}
-
 // Returns an arena's memfd and its share of the hugepages. Falls back to ordinary pages. Throws RegionError.
 std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, arena::Budget& hugepages) {
   if (hugepages.limit() != 0) {
@@ -62,21 +57,14 @@ void Session::abandon_requests() noexcept {
     request->sink = nullptr;
   for (Request* const request : std::exchange(outstanding_, {})) {
     request->sink = nullptr;
-    cancel(*request);
+    request->fanout->abort(Outcome::cancelled);
   }
 }
 
 // The requests are still answered, so the client gets its buffers back.
 void Session::cancel_requests() {
-  std::vector<std::weak_ptr<Operation>> operations;
-  operations.reserve(outstanding_.size());
-  for (const Request* const request : outstanding_) {
-    operations.push_back(request->operation);
-    if (request->fanout != nullptr) request->fanout->abort(Outcome::cancelled);
-  }
-  for (const auto& weak : operations) {
-    if (const auto operation = weak.lock()) operation->abort(Outcome::cancelled);
-  }
+  for (const Request* const request : outstanding_)
+    request->fanout->abort(Outcome::cancelled);
 }
 
 void Session::handle(const Frame& frame) {
@@ -237,7 +225,7 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
 
 void Session::handle_transfer(const Frame& frame, Op op) {
   TransferBody body = decode_transfers(frame, limits(), regions_granted_);
-  const auto request = admit(frame, op);
+  auto request = admit(frame, op);
   if (request == nullptr) return;
   request->prefix = std::move(body.prefix);
   std::span<std::byte> values;
@@ -263,7 +251,8 @@ void Session::handle_transfer(const Frame& frame, Op op) {
   }
   if (op == Op::put) limit_write_rate(*request);
   // GET buffers can be far larger than any value, which must not stretch the deadline.
-  start(request, std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
+  start(std::move(request),
+        std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
 }
 
 // Excess blocks are dropped rather than delayed, which would hold the engine's memory. They are the last
@@ -290,14 +279,14 @@ std::span<std::byte> Session::inline_values(Request& request, const TransferBody
 
 void Session::handle_keys(const Frame& frame, Op op) {
   const auto keys = decode_keys(frame);
-  const auto request = admit(frame, op);
+  auto request = admit(frame, op);
   if (request == nullptr) return;
   for (std::size_t i = 0; i < frame.header.count; ++i)
     request->entries[i].key = keys[i];
   request->prefix.assign(keys.begin() + frame.header.count, keys.end());
   request->prompt_lookup = is_prompt_lookup(frame.header);
   if (op == Op::exists && frame.header.status == wire::kPrefixOnly) matches_prefixes_ = true;
-  start(request, 0);
+  start(std::move(request), 0);
 }
 
 // A client that matches prefixes uses other lookups to probe for windows and recurrent states. Most of those
@@ -310,7 +299,8 @@ bool Session::is_prompt_lookup(const wire::Header& header) const noexcept {
 
 void Session::handle_cancel(const Frame& frame) {
   if (!frame.body.empty()) throw wire::BadBody{"CANCEL takes no body"};
-  if (const Request* const request = find_outstanding(frame.header.request_id)) cancel(*request);
+  if (const Request* const request = find_outstanding(frame.header.request_id))
+    request->fanout->abort(Outcome::cancelled);
 }
 
 void Session::handle_report(const Frame& frame) {
@@ -421,7 +411,7 @@ Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
 }
 
 // Creates the request, or replies BUSY and returns null if the session has no credit for it.
-std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
+std::unique_ptr<Request> Session::admit(const Frame& frame, Op op) {
   if (find_outstanding(frame.header.request_id) != nullptr) {
     throw wire::BadBody{"request id " + std::to_string(frame.header.request_id) + " is already in use"};
   }
@@ -431,7 +421,7 @@ std::shared_ptr<Request> Session::admit(const Frame& frame, Op op) {
     refuse(frame.header, FrameStatus::busy, "too many outstanding requests");
     return nullptr;
   }
-  auto request = std::make_shared<Request>();
+  auto request = std::make_unique<Request>();
   request->header = frame.header;
   request->op = op;
   request->received = context_.reactor.now();
@@ -459,13 +449,13 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   return keyspace_;
 }
 
-void Session::start(const std::shared_ptr<Request>& request, std::uint64_t bytes) {
+void Session::start(std::unique_ptr<Request> request, std::uint64_t bytes) {
   const std::chrono::milliseconds requested(request->header.timeout_ms);
   request->timeout = requested.count() != 0 ? requested : default_timeout(limits(), bytes);
   outstanding_.push_back(request.get());
   outstanding_entries_ += request->entries.size();
   outstanding_inline_bytes_ += request->inline_bytes();
-  context_.router.execute(request);
+  context_.router.execute(std::move(request));
 }
 
 void Session::request_finished(Request& request) {

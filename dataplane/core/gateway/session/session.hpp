@@ -114,9 +114,9 @@ class Session final : private FdHandler, private RequestSink {
   [[nodiscard]] bool add_region(const Frame& frame);
   void reject_descriptor();
   [[nodiscard]] Request* find_outstanding(std::uint64_t request_id) const noexcept;
-  [[nodiscard]] std::shared_ptr<Request> admit(const Frame& frame, Op op);
+  [[nodiscard]] std::unique_ptr<Request> admit(const Frame& frame, Op op);
   [[nodiscard]] const std::shared_ptr<const Keyspace>& keyspace();
-  void start(const std::shared_ptr<Request>& request, std::uint64_t bytes);
+  void start(std::unique_ptr<Request> request, std::uint64_t bytes);
   void request_finished(Request& request) override;
   void request_released(Request& request) override;
 
@@ -156,7 +156,7 @@ class Session final : private FdHandler, private RequestSink {
   std::shared_ptr<arena::Lease> lease_;  // set while a local session is open
   RegionTable regions_;
 
-  // Owned by their operations, which keep them until request_released().
+  // Owned by their coroutines, which keep them until request_released().
   std::vector<Request*> outstanding_;
   std::vector<Request*> unreleased_;  // answered, but a card may still access their buffers
   std::uint64_t outstanding_entries_{0};

@@ -1,0 +1,108 @@
+// EXISTS, plain and anchored.
+#include <array>
+#include <optional>
+#include <vector>
+
+#include "gateway/placement/locate.hpp"
+#include "gateway/placement/serve.hpp"
+
+namespace akv::gateway {
+namespace {
+
+// There is no directory, so a key is known to be absent only if every card of the plan has said so.
+wire::MissReason miss_reason(const Fanout& fanout, const Lookup& lookup, std::size_t index) noexcept {
+  using wire::MissReason;
+  const UsableCards& cards = fanout.cards();
+  const SlotMask unanswered = cards.routing->planned & ~lookup.answered(index);
+  if (unanswered == 0) return MissReason::lookup_absent;
+  const SlotMask working = unanswered & cards.mask & ~lookup.failed();
+  if (working == 0) return MissReason::lookup_unavailable;
+  const SlotMask spared = cards.congested & lookup.responsive();
+  const bool declined = !fanout.aborted() && (working & ~spared) == 0;
+  return declined ? MissReason::lookup_declined : MissReason::lookup_timeout;
+}
+
+// A block with several copies counts for the card that answered first.
+void credit_cards(const Fanout& fanout, const Request& request, const Lookup& lookup) {
+  std::array<std::uint32_t, kSlots> hits{};
+  for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    if (request.entries[i].outcome != Outcome::ok) continue;
+    if (const auto slot = lookup.holder(i)) ++hits[*slot];
+  }
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (hits[slot] != 0)
+      fanout.context().dispatcher.count_prompt_hits(fanout.cards().serial(slot), hits[slot]);
+  }
+}
+
+}  // namespace
+
+Task<> serve_exists(Fanout& fanout, Request& request) {
+  const bool prefix_only = request.header.status == wire::kPrefixOnly;
+  const std::vector<kv::EngineKey> keys = request.chain();
+  Lookup lookup =
+      plan_chain_lookup(fanout, keys, prefix_only ? Lookup::Goal::prefix : Lookup::Goal::every_key);
+  co_await locate(fanout, keys, lookup);
+
+  // After an abort, the answers that have arrived are still valid.
+  const std::size_t found = lookup.prefix_length();
+  if (found < keys.size()) request.miss_reason = miss_reason(fanout, lookup, found);
+  std::optional<Slot> last_holder;
+  for (std::size_t i = 0; i < keys.size(); ++i) {
+    Entry& entry = request.entries[i];
+    if (prefix_only && i > found) {
+      entry.outcome = Outcome::not_found;
+    } else if (const auto holder = lookup.holder(i)) {
+      entry.outcome = Outcome::ok;
+      last_holder = holder;
+    } else {
+      entry.outcome = lookup.all_answered(i) ? Outcome::not_found : Outcome::timeout;
+    }
+  }
+  if (last_holder) request.card_id = card_id(fanout.cards().serial(*last_holder));
+  if (request.prompt_lookup && request.sink != nullptr) credit_cards(fanout, request, lookup);
+}
+
+Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& copier) {
+  const UsableCards& cards = fanout.cards();
+  LocationHints& hints = fanout.context().hints;
+  std::vector<Entry>& entries = request.entries;
+  if (!request.anchor || cards.writable() == 0) {
+    fanout.abort(Outcome::no_card);
+    co_return;
+  }
+  const Slot target = co_await locate_anchor(fanout, *request.anchor);
+
+  const std::vector<kv::EngineKey> keys = request.chain();
+  Lookup on_target(Lookup::Goal::every_key, entries.size(), cards.mask, target);
+  for (std::size_t i = 0; i < entries.size(); ++i)
+    on_target.skip(i, ~mask_of(target));
+  co_await locate(fanout, keys, on_target);
+  if (fanout.aborted()) co_return;
+  // Without a card id, the client knows that keys reported as absent may be stored.
+  if (contains(on_target.responsive(), target)) request.card_id = card_id(cards.serial(target));
+
+  // Most keys of a sparse part were never stored. Each is searched for once, not on every turn of the dialog.
+  Lookup elsewhere(Lookup::Goal::every_key, entries.size(), cards.mask);
+  for (std::size_t i = 0; i < entries.size(); ++i) {
+    if (on_target.holders(i) != 0) entries[i].outcome = Outcome::ok;
+    const bool settled = entries[i].resolved() || hints.was_absent(fanout.hash_of(entries[i].key));
+    elsewhere.skip(i, settled ? cards.mask : mask_of(target));
+  }
+  // A dialog that already has blocks on its card does not wait for a congested one.
+  if (entries.front().outcome == Outcome::ok) elsewhere.exclude_all(cards.congested);
+  co_await locate(fanout, keys, elsewhere);
+  if (fanout.aborted()) co_return;
+
+  std::vector<SlotMask> holders;
+  for (std::size_t i = 0; i < entries.size(); ++i) {
+    holders.push_back(elsewhere.holders(i));
+    if (holders[i] != 0) entries[i].outcome = Outcome::ok;
+    if (!entries[i].resolved() && elsewhere.all_answered(i))
+      hints.remember_absent(fanout.hash_of(entries[i].key));
+  }
+  // The copy's first read reports the real block size.
+  copier.copy_missing(cards, request, holders, target, arena::kGranuleBytes);
+}
+
+}  // namespace akv::gateway

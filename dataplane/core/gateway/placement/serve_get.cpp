@@ -1,0 +1,142 @@
+// GET. io/get_and_verify.cpp reads and verifies each block.
+#include <algorithm>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "gateway/placement/locate.hpp"
+#include "gateway/placement/serve.hpp"
+
+namespace akv::gateway {
+namespace {
+
+bool is_unreadable(Outcome outcome) noexcept {
+  return outcome == Outcome::invalid || outcome == Outcome::not_authentic || outcome == Outcome::incomplete;
+}
+
+class Get {
+ public:
+  Get(Fanout& fanout, Request& request)
+      : fanout_(fanout),
+        request_(request),
+        responsive_(fanout.cards().mask),
+        tried_(request.entries.size()) {}
+
+  Task<> run() {
+    apply_hints();
+    while (!fanout_.aborted()) {
+      if (!unlocated_.empty()) co_await locate_blocks();
+      if (located_.empty()) break;
+
+      submit_reads();
+      while (fanout_.busy())
+        record_reads(co_await fanout_.next_result());
+      if (!unreadable_.empty()) co_await delete_unreadable();
+    }
+  }
+
+ private:
+  struct Location {
+    Slot slot;
+    std::uint32_t index;
+  };
+
+  void apply_hints() {
+    const UsableCards& cards = fanout_.cards();
+    for (std::uint32_t i = 0; i < request_.entries.size(); ++i) {
+      const Entry& entry = request_.entries[i];
+      if (entry.resolved()) continue;
+      std::optional<Slot> slot = cards.only_card();
+      if (!slot) slot = fanout_.context().hints.find(fanout_.hash_of(entry.key), cards.mask);
+      if (slot) {
+        located_.push_back({*slot, i});
+      } else {
+        unlocated_.push_back(i);
+      }
+    }
+  }
+
+  Task<> locate_blocks() {
+    const std::vector<std::uint32_t> indexes = std::exchange(unlocated_, {});
+    std::vector<kv::EngineKey> keys;
+    Lookup lookup(Lookup::Goal::every_key, indexes.size(), fanout_.cards().mask);
+    for (const std::uint32_t index : indexes) {
+      lookup.skip(keys.size(), tried_[index] | ~responsive_);
+      keys.push_back(request_.entries[index].key);
+    }
+    // A GET usually follows a lookup that found its keys.
+    co_await locate(fanout_, keys, lookup, Patience::all_cards);
+    if (fanout_.aborted()) co_return;
+
+    responsive_ &= lookup.responsive();
+    for (std::size_t i = 0; i < indexes.size(); ++i) {
+      Entry& entry = request_.entries[indexes[i]];
+      if (const auto slot = lookup.holder(i)) {
+        located_.push_back({*slot, indexes[i]});
+      } else if (!entry.resolved()) {
+        entry.outcome = lookup.all_answered(i) ? Outcome::not_found : Outcome::timeout;
+        if (entry.outcome == Outcome::timeout) unanswered_.push_back(indexes[i]);
+      }
+    }
+  }
+
+  // In prompt order, so that a GET cut short by its deadline has read a usable prefix.
+  void submit_reads() {
+    std::ranges::sort(located_, {}, &Location::index);
+    for (const auto& [slot, index] : std::exchange(located_, {}))
+      request_.add_entry_to(fanout_.batch_for(slot, Op::get), index);
+    fanout_.submit();
+  }
+
+  void record_reads(const CardResult& result) {
+    for (const BatchEntry& read : result.entries) {
+      request_.take_result(read);
+      if (read.outcome == Outcome::ok && !contains(responsive_, result.slot))
+        read_unanswered_from(result.slot);
+      if (read.outcome == Outcome::ok || read.outcome == Outcome::too_small) continue;
+      if (is_unreadable(read.outcome)) unreadable_.push_back({result.slot, read.tag});
+      tried_[read.tag] |= mask_of(result.slot);
+      const bool buffer_usable = !read.late && read.outcome != Outcome::memory_lost;
+      if (buffer_usable && (responsive_ & ~tried_[read.tag]) != 0) unlocated_.push_back(read.tag);
+    }
+  }
+
+  // A card that missed the lookup but delivers other blocks had only stalled. Some hints of every long prompt
+  // collide, so without this a short stall would leave a hole in its restore.
+  void read_unanswered_from(Slot slot) {
+    for (const std::uint32_t index : std::exchange(unanswered_, {}))
+      located_.push_back({slot, index});
+  }
+
+  // Left in place, an unreadable value would be reported as present and never be stored again.
+  Task<> delete_unreadable() {
+    for (const Location& value : unreadable_)
+      fanout_.batch_for(value.slot, Op::remove).add(request_.entries[value.index].key, value.index);
+    unreadable_.clear();
+    fanout_.submit();
+    while (fanout_.busy()) {
+      const CardResult result = co_await fanout_.next_result();
+      fanout_.context().counters.add(Counter::invalid_values_removed, result.successes());
+    }
+  }
+
+  Fanout& fanout_;
+  Request& request_;
+  SlotMask responsive_;          // the cards that have answered every lookup
+  std::vector<SlotMask> tried_;  // per entry
+
+  // The entries that need another step.
+  std::vector<std::uint32_t> unlocated_;
+  std::vector<std::uint32_t> unanswered_;  // not read yet, because their lookup timed out
+  std::vector<Location> located_;
+  std::vector<Location> unreadable_;
+};
+
+}  // namespace
+
+Task<> serve_get(Fanout& fanout, Request& request) {
+  Get get(fanout, request);
+  co_await get.run();
+}
+
+}  // namespace akv::gateway
