@@ -70,12 +70,12 @@ PollMode parse_poll_mode(const std::string& text) {
   return text == "adaptive" ? PollMode::adaptive : PollMode::sleep;
 }
 
-transport::Address parse_address(const std::string& text, const std::string& transport) {
+Address parse_address(const std::string& text, const std::string& transport) {
   const auto colon = text.rfind(':');
   if (colon == std::string::npos) throw LoadError("--target must be HOST:PORT, not \"" + text + "\"");
   std::string host = text.substr(0, colon);
   if (host.size() > 2 && host.front() == '[' && host.back() == ']') host = host.substr(1, host.size() - 2);
-  return {host, text.substr(colon + 1), transport::parse_transport(transport)};
+  return {host, text.substr(colon + 1), parse_transport(transport)};
 }
 
 LoadConfig make_load_config(const Arguments& arguments, const NamespaceInfo& info) {

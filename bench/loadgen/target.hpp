@@ -16,7 +16,7 @@ struct LoadError : std::runtime_error {
 };
 
 struct TargetConfig {
-  transport::Address address;
+  Address address;
   std::string nqn;
   std::string host_nqn;
   std::uint32_t depth{1};  // commands outstanding

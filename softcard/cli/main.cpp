@@ -22,6 +22,7 @@
 namespace {
 
 using namespace akv::softcard;
+using akv::Address;
 using Json = nlohmann::ordered_json;
 
 constexpr const char* kDefaultStateDir = "/run/akv/cards";
@@ -156,9 +157,9 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->excludes(secret);
 }
 
-Endpoint listen_endpoint(const std::string& text) {
+Address listen_address(const std::string& text) {
   try {
-    return parse_endpoint(text);
+    return Address::parse(text);
   } catch (const std::invalid_argument& error) {
     throw std::invalid_argument(std::string("listen ") + error.what());
   }
@@ -185,10 +186,10 @@ ServeOptions to_options(const ServeArguments& arguments) {
   check_nqn(arguments.nqn);
   ServeOptions options{.card = {}, .listen = {}, .state_dir = arguments.state_dir};
   for (const auto& text : arguments.listen) {
-    const auto& endpoint = options.listen.emplace_back(listen_endpoint(text));
-    if (!is_loopback(endpoint) && arguments.dhchap_secret_files.empty() && !arguments.insecure_no_auth) {
+    const auto& address = options.listen.emplace_back(listen_address(text));
+    if (!address.is_loopback() && arguments.dhchap_secret_files.empty() && !arguments.insecure_no_auth) {
       throw std::invalid_argument(
-          "listen " + endpoint.text() +
+          "listen " + address.short_text() +
           " is open to other hosts; add --dhchap-secret-file (see `akv-nvme gen-dhchap-key`), or "
           "--insecure-no-auth to let anyone read and write the card");
     }
@@ -259,8 +260,8 @@ void print_cards(const std::string& state_dir, bool json) {
   std::printf("%-16s %-20s %-8s %-24s %s\n", "ID", "SERIAL", "STATE", "ADDRESS", "NQN");
   for (const auto& card : cards) {
     std::string address = card.addresses.empty() ? "-" : "";
-    for (const auto& endpoint : card.addresses)
-      address.append(address.empty() ? "" : ",").append(endpoint.text());
+    for (const auto& each : card.addresses)
+      address.append(address.empty() ? "" : ",").append(each.short_text());
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
     if (card.drive_error) std::printf("  drive failed: %s\n", card.drive_error->c_str());

@@ -33,7 +33,7 @@ namespace {
 
 // Reserved for the listener, control socket, backing file, epoll and logs.
 constexpr rlim_t kSpareDescriptors = 64;
-// Reserved for each further thread's reactor, mailbox and channel to the store.
+// Reserved for each further thread's reactor and channel to the store.
 constexpr rlim_t kDescriptorsPerThread = 6;
 // Less than `ctl stop` waits. Exiting early loses no more than SIGKILL does.
 constexpr std::chrono::seconds kShutdownTimeout{12};
@@ -51,7 +51,7 @@ void tune_malloc() {
 }
 
 bool uses_rdma(const ServeOptions& options) {
-  return std::ranges::find(options.listen, Transport::rdma, &Endpoint::transport) != options.listen.end();
+  return std::ranges::find(options.listen, Transport::rdma, &Address::transport) != options.listen.end();
 }
 
 bool is_on_tmpfs(const std::filesystem::path& file) {
@@ -132,13 +132,13 @@ Storage open_storage(const CardConfig& card, FaultInjector& faults) {
   return {std::move(store), std::move(workers), file};
 }
 
-// `endpoints` is empty while the card is starting.
-CardRecord record_of(const CardConfig& card, std::vector<Endpoint> endpoints) {
+// `addresses` is empty while the card is starting.
+CardRecord record_of(const CardConfig& card, std::vector<Address> addresses) {
   return {.id = card.id,
           .serial = card.serial,
           .nqn = card.nqn,
           .uuid = nvme::format_uuid(card.uuid),
-          .addresses = std::move(endpoints),
+          .addresses = std::move(addresses),
           .running = true};
 }
 
@@ -178,21 +178,21 @@ void serve_card(const ServeOptions& options) {
   FaultInjector faults;
   auto storage = open_storage(card, faults);
   Target target(reactor, card, *storage.store, std::bind_front(&Storage::open, &storage), faults);
-  std::vector<Endpoint> endpoints;
-  for (const auto& endpoint : options.listen)
-    endpoints.push_back(target.listen(endpoint));
+  std::vector<Address> addresses;
+  for (const auto& address : options.listen)
+    addresses.push_back(target.listen(address));
   const ControlServer control(
       reactor, registration.listen_control(),
       {.stats = [&] { return card_stats(card, target); },
        .stop = StopSignals::request_stop,
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
-  registration.publish(record_of(card, endpoints));
+  registration.publish(record_of(card, addresses));
   std::optional<DriveMonitor> monitor;
   if (card.file) {
     // The verdict goes into the card's record, so that `list` need not wait for any card.
     monitor.emplace(*storage.file, std::filesystem::absolute(*card.file).string(),
                     [&](const std::optional<std::string>& error) {
-                      auto record = record_of(card, endpoints);
+                      auto record = record_of(card, addresses);
                       record.drive_error = error;
                       registration.publish(record);
                     });
@@ -200,10 +200,10 @@ void serve_card(const ServeOptions& options) {
   log_event(Level::info, "ready",
             {{"id", card.id},
              {"serial", card.serial},
-             {"traddr", endpoints.front().address},
-             {"trsvcid", std::to_string(endpoints.front().port)},
-             {"address", endpoints.front().text()},
-             {"port", endpoints.front().port},
+             {"traddr", addresses.front().host()},
+             {"trsvcid", std::to_string(addresses.front().port())},
+             {"address", addresses.front().short_text()},
+             {"port", addresses.front().port()},
              {"threads", card.threads},
              {"keys", storage.store->stats().keys}});
   reactor.run();

@@ -5,14 +5,14 @@
 #include <optional>
 #include <vector>
 
+#include "base/address.hpp"
 #include "softcard/target/config.hpp"
-#include "softcard/transport/address.hpp"
 
 namespace akv::softcard {
 
 struct ServeOptions {
   CardConfig card;
-  std::vector<Endpoint> listen;  // at least one
+  std::vector<Address> listen;  // at least one
   std::filesystem::path state_dir;
   std::optional<std::uint64_t> memory_limit{};  // bytes
 };

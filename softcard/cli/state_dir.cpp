@@ -98,9 +98,8 @@ CardRecord from_json(const Json& json) {
     const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), port);
     if (error != std::errc{} || end != text.data() + text.size())
       throw std::invalid_argument("trsvcid '" + text + "' is not a port");
-    record.addresses.push_back({.address = address.at("traddr"),
-                                .port = port,
-                                .transport = parse_transport(address.at("transport").get<std::string>())});
+    const auto transport = parse_transport(address.at("transport").get<std::string>());
+    record.addresses.emplace_back(address.at("traddr").get<std::string>(), port, transport);
   }
   return record;
 }
@@ -155,9 +154,9 @@ void remove_files(const fs::path& directory, const std::string& serial) {
 Json to_json(const CardRecord& record) {
   Json addresses = Json::array();
   for (const auto& address : record.addresses) {
-    addresses.push_back({{"transport", to_string(address.transport)},
-                         {"traddr", address.address},
-                         {"trsvcid", std::to_string(address.port)}});
+    addresses.push_back({{"transport", to_string(address.transport())},
+                         {"traddr", address.host()},
+                         {"trsvcid", std::to_string(address.port())}});
   }
   Json json{{"id", record.id},
             {"serial", record.serial},

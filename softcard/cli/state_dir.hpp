@@ -8,8 +8,8 @@
 #include <string>
 #include <vector>
 
+#include "base/address.hpp"
 #include "base/unique_fd.hpp"
-#include "softcard/transport/address.hpp"
 
 namespace akv::softcard {
 
@@ -18,7 +18,7 @@ struct CardRecord {
   std::string serial;
   std::string nqn;
   std::string uuid;
-  std::vector<Endpoint> addresses;
+  std::vector<Address> addresses;
   bool running{false};                       // derived from the lock, not stored
   std::optional<std::string> drive_error{};  // the path and the error, while the drive fails
 

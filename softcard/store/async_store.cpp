@@ -158,14 +158,11 @@ ThreadedStore::ThreadedStore(Reactor& reactor, FileWorkers& workers)
     : reactor_(reactor),
       workers_(workers),
       store_(workers.store_),
-      ready_(make_eventfd()),
       ring_(store_.file().ring() != nullptr ? IoRing::create() : nullptr) {
-  reactor_.add(ready_.get(), EPOLLIN, *this);
   if (ring_) reactor_.add(ring_->fd(), EPOLLIN, *this);
 }
 
 ThreadedStore::~ThreadedStore() {
-  reactor_.remove(ready_.get());
   if (ring_) reactor_.remove(ring_->fd());
   // The kernel may write to a buffer until its read completes.
   while (ring_ && ring_->in_flight() > 0) {
@@ -239,21 +236,12 @@ void ThreadedStore::remove(const nvme::KvKey& key, Done done) {
 
 void ThreadedStore::complete(Completion completion) {
   const std::lock_guard lock(mutex_);
-  completions_.push_back(std::move(completion));
   if (--waiting_ == 0) idle_.notify_one();
-  if (completions_.size() == 1) ::eventfd_write(ready_.get(), 1);
+  completions_.post(std::move(completion));
 }
 
 void ThreadedStore::on_events(std::uint32_t) noexcept {
-  std::vector<Completion> completions;
-  {
-    const std::lock_guard lock(mutex_);
-    if (!completions_.empty()) clear_eventfd(ready_);
-    completions.swap(completions_);
-  }
-  for (const auto& completion : completions)
-    completion();
-  for (int i = 0; ring_ && i < kMaxReadsPerEvent; ++i) {
+  for (int i = 0; i < kMaxReadsPerEvent; ++i) {
     const auto completion = ring_->poll();
     if (!completion) break;
     finish_ring_read(*completion);

@@ -13,11 +13,15 @@
 
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
+#include "softcard/common/mailbox.hpp"
 #include "softcard/store/file_store.hpp"
 #include "softcard/store/store.hpp"
 
 namespace akv::softcard {
 
+// One reactor's interface to a Store, which must outlive it. Call it on that reactor's thread. Statuses are
+// those of Store.
+//
 // Callbacks run on the reactor thread, possibly before the call returns, and must not throw. Reads may
 // overtake other operations. Puts and removals take effect in the order of their calls, from whichever
 // thread.
@@ -40,6 +44,7 @@ class AsyncStore {
   [[nodiscard]] virtual std::size_t waiting() const noexcept = 0;
 };
 
+// Completes each operation before the call returns. For a thread-safe store that never blocks.
 class InlineStore final : public AsyncStore {
  public:
   explicit InlineStore(Store& store) noexcept : store_(store) {}
@@ -110,6 +115,7 @@ class FileWorkers {
 // while the reactor is not running.
 class ThreadedStore final : public AsyncStore, private FdHandler {
  public:
+  // Both arguments must outlive it. Throws std::system_error.
   ThreadedStore(Reactor& reactor, FileWorkers& workers);
   // Drops its queued reads and waits for its other operations. No further callbacks run.
   ~ThreadedStore() override;
@@ -140,12 +146,11 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   Reactor& reactor_;
   FileWorkers& workers_;
   FileStore& store_;
-  UniqueFd ready_;                // eventfd that signals completions_
   std::unique_ptr<IoRing> ring_;  // null if io_uring is unavailable
   std::atomic<std::size_t> waiting_{0};
-  std::mutex mutex_;
+  std::mutex mutex_;  // held by complete(), so that the destructor waits for its end
   std::condition_variable idle_;
-  std::vector<Completion> completions_;  // guarded by mutex_
+  Mailbox completions_{reactor_};
 };
 
 }  // namespace akv::softcard

@@ -48,6 +48,9 @@ struct StoreStats {
   return nvme::kSuccess;
 }
 
+// Calls may block on a drive, so a reactor uses AsyncStore. Those that need no I/O are thread-safe:
+// allocate(), find(), touch(), walk(), stats() and max_value_bytes(). So is get(). The others may require a
+// single writer.
 class Store {
  public:
   Store() = default;
@@ -58,7 +61,7 @@ class Store {
   [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
   // Allocates a buffer for a value that put() can store without a copy. Thread-safe. Throws std::bad_alloc.
   [[nodiscard]] virtual SharedBytes allocate(std::size_t bytes) const { return allocate_bytes(bytes); }
-  // Returns the value's size, or nullopt if the key is absent.
+  // Returns the value's size in bytes, or nullopt if the key is absent.
   [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
   [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }
   // Like contains(), but counts as a use of the value.
@@ -70,7 +73,7 @@ class Store {
   [[nodiscard]] virtual nvme::Status get(const nvme::KvKey& key, Value& value) = 0;
   // Returns kSuccess, kKvKeyDoesNotExist, or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status remove(const nvme::KvKey& key) = 0;
-  // Visits keys >= `start` in bytewise order until `visit` returns false.
+  // Visits keys >= `start` in bytewise order until `visit` returns false. `visit` must not use the store.
   virtual void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const = 0;
   [[nodiscard]] virtual StoreStats stats() const noexcept = 0;
   // Makes all writes durable. Throws std::system_error on failure.

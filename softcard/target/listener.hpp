@@ -1,9 +1,9 @@
-// Listeners accept connections at one endpoint and hand them to the target.
+// Listeners accept connections at one address and hand them to the target.
 #pragma once
 
 #include <memory>
 
-#include "softcard/transport/address.hpp"
+#include "base/address.hpp"
 
 namespace akv::softcard {
 
@@ -14,11 +14,11 @@ class Listener {
  public:
   virtual ~Listener() = default;
   // Returns the bound address and port.
-  [[nodiscard]] virtual Endpoint endpoint() const = 0;
+  [[nodiscard]] virtual Address address() const = 0;
 };
 
-// Both throw std::runtime_error if the endpoint cannot be bound.
-[[nodiscard]] std::unique_ptr<Listener> make_tcp_listener(Target& target, const Endpoint& endpoint);
-[[nodiscard]] std::unique_ptr<Listener> make_rdma_listener(Target& target, const Endpoint& endpoint);
+// Both throw std::runtime_error if the address cannot be bound.
+[[nodiscard]] std::unique_ptr<Listener> make_tcp_listener(Target& target, const Address& address);
+[[nodiscard]] std::unique_ptr<Listener> make_rdma_listener(Target& target, const Address& address);
 
 }  // namespace akv::softcard

@@ -23,8 +23,8 @@ void reject(const verbs::CmId& request, nvme::RdmaStatus status) noexcept {
 
 class RdmaListener final : public Listener, private FdHandler {
  public:
-  RdmaListener(Target& target, Endpoint endpoint)
-      : target_(target), endpoint_(std::move(endpoint)), events_(verbs::create_event_channel()) {
+  RdmaListener(Target& target, Address address)
+      : target_(target), address_(std::move(address)), events_(verbs::create_event_channel()) {
     bind();
     target_.reactor().add(events_->fd, EPOLLIN, *this);
   }
@@ -33,14 +33,14 @@ class RdmaListener final : public Listener, private FdHandler {
     target_.reactor().remove(events_->fd);
   }
 
-  [[nodiscard]] Endpoint endpoint() const override { return endpoint_; }
+  [[nodiscard]] Address address() const override { return address_; }
 
  private:
   void bind() {
     auto id = verbs::create_id(events_);
-    verbs::check(::rdma_bind_addr(id.get(), to_socket_address(endpoint_).get()), "rdma_bind_addr");
+    verbs::check(::rdma_bind_addr(id.get(), const_cast<sockaddr*>(address_.get())), "rdma_bind_addr");
     verbs::check(::rdma_listen(id.get(), kRdmaBacklog), "rdma_listen");
-    endpoint_.port = ntohs(::rdma_get_src_port(id.get()));
+    address_ = Address(address_.host(), ntohs(::rdma_get_src_port(id.get())), Transport::rdma);
     id_ = std::move(id);
   }
 
@@ -51,7 +51,7 @@ class RdmaListener final : public Listener, private FdHandler {
       if (event->type == RDMA_CM_EVENT_CONNECT_REQUEST) return accept(*event);
       // The device was removed, or the address moved to another one.
       log_event(Level::error, "listener_lost",
-                {{"address", endpoint_.text()}, {"reason", ::rdma_event_str(event->type)}});
+                {{"address", address_.text()}, {"reason", ::rdma_event_str(event->type)}});
       id_.reset();
       rebind_later();
     } catch (const std::exception& error) {
@@ -76,7 +76,7 @@ class RdmaListener final : public Listener, private FdHandler {
     rebind_timer_ = target_.reactor().call_after(kRebindInterval, [this] {
       try {
         bind();
-        log_event(Level::info, "listener_restored", {{"address", endpoint_.text()}});
+        log_event(Level::info, "listener_restored", {{"address", address_.text()}});
       } catch (const std::system_error&) {
         rebind_later();
       }
@@ -84,7 +84,7 @@ class RdmaListener final : public Listener, private FdHandler {
   }
 
   Target& target_;
-  Endpoint endpoint_;
+  Address address_;
   verbs::EventChannel events_;
   verbs::CmId id_;
   TimerId rebind_timer_{0};
@@ -92,11 +92,11 @@ class RdmaListener final : public Listener, private FdHandler {
 
 }  // namespace
 
-std::unique_ptr<Listener> make_rdma_listener(Target& target, const Endpoint& endpoint) {
+std::unique_ptr<Listener> make_rdma_listener(Target& target, const Address& address) {
   try {
-    return std::make_unique<RdmaListener>(target, endpoint);
+    return std::make_unique<RdmaListener>(target, address);
   } catch (const std::system_error& error) {
-    throw std::runtime_error("cannot listen on " + endpoint.text() + ": " + error.what());
+    throw std::runtime_error("cannot listen on " + address.text() + ": " + error.what());
   }
 }
 

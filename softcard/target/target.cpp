@@ -48,10 +48,10 @@ Target::~Target() {
   connections_.clear();
 }
 
-Endpoint Target::listen(const Endpoint& endpoint) {
-  listeners_.push_back(endpoint.transport == Transport::rdma ? make_rdma_listener(*this, endpoint)
-                                                             : make_tcp_listener(*this, endpoint));
-  return listeners_.back()->endpoint();
+Address Target::listen(const Address& address) {
+  listeners_.push_back(address.transport() == Transport::rdma ? make_rdma_listener(*this, address)
+                                                              : make_tcp_listener(*this, address));
+  return listeners_.back()->address();
 }
 
 void Target::shut_down() noexcept {
@@ -65,7 +65,7 @@ void Target::shut_down() noexcept {
 void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexcept {
   try {
     limit_handshakes();
-    const auto peer = peers_.try_emplace(to_endpoint(from).address, std::make_shared<Peer>()).first->second;
+    const auto peer = peers_.try_emplace(host_of(from), std::make_shared<Peer>()).first->second;
     const auto id = ++last_connection_;
     Connection& connection = *connections_.emplace(id, create(id, peer)).first->second;
     handshakes_.emplace(id, &connection);

@@ -15,6 +15,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/address.hpp"
 #include "base/reactor.hpp"
 #include "softcard/common/buffer_budget.hpp"
 #include "softcard/common/faults.hpp"
@@ -24,21 +25,22 @@
 #include "softcard/target/controller.hpp"
 #include "softcard/target/listener.hpp"
 #include "softcard/target/worker.hpp"
-#include "softcard/transport/address.hpp"
 
 namespace akv::softcard {
 
 class Target {
  public:
   // Starts `config.threads` - 1 threads. The caller runs `reactor`, and so is the main thread.
+  // `reactor`, `config`, `store` and `faults` must outlive the target, and `reactor` must not run after its
+  // destruction. Throws what `open` throws, or std::system_error.
   Target(Reactor& reactor, const CardConfig& config, Store& store, const AsyncStoreFactory& open,
          FaultInjector& faults);
   ~Target();
   Target(const Target&) = delete;
   Target& operator=(const Target&) = delete;
 
-  // Adds a listener and returns its endpoint. Port 0 selects a free port. Throws std::runtime_error.
-  Endpoint listen(const Endpoint& endpoint);
+  // Adds a listener and returns its address. Port 0 selects a free port. Throws std::runtime_error.
+  Address listen(const Address& address);
   // Adds the connection that `create` returns, unless it throws. It takes no slot until it is established.
   using ConnectionFactory =
       std::function<std::unique_ptr<Connection>(std::uint64_t id, std::shared_ptr<Peer>)>;
@@ -79,6 +81,7 @@ class Target {
 
   [[nodiscard]] std::size_t connections() const noexcept { return connections_.size(); }
   [[nodiscard]] std::size_t controllers() const noexcept { return controllers_.size(); }
+  // Returns the counters that `akv-softcard ctl stats` prints.
   [[nodiscard]] nlohmann::ordered_json stats() const;
 
  private:

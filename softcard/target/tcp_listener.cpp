@@ -14,11 +14,12 @@ namespace {
 
 constexpr auto kAcceptPause = std::chrono::milliseconds(100);
 constexpr int kAcceptsPerEvent = 32;
+constexpr int kTcpBacklog = 4096;
 
 class TcpListener final : public Listener, private FdHandler {
  public:
-  TcpListener(Target& target, const Endpoint& endpoint)
-      : target_(target), reactor_(target.reactor()), socket_(listen_tcp(endpoint)) {
+  TcpListener(Target& target, const Address& address)
+      : target_(target), reactor_(target.reactor()), socket_(listen_tcp(address, kTcpBacklog)) {
     reactor_.add(socket_.get(), EPOLLIN, *this);
   }
   ~TcpListener() override {
@@ -26,16 +27,18 @@ class TcpListener final : public Listener, private FdHandler {
     reactor_.remove(socket_.get());
   }
 
-  [[nodiscard]] Endpoint endpoint() const override { return local_endpoint(socket_.get()); }
+  [[nodiscard]] Address address() const override { return Address::of_socket(socket_.get()); }
 
  private:
   void on_events(std::uint32_t) noexcept override {
     for (int accepted = 0; accepted < kAcceptsPerEvent; ++accepted) {
-      SocketAddress from{.size = sizeof(sockaddr_storage)};
-      UniqueFd socket(::accept4(socket_.get(), from.get(), &from.size, SOCK_NONBLOCK | SOCK_CLOEXEC));
+      sockaddr_storage storage{};
+      socklen_t size = sizeof storage;
+      auto* const from = reinterpret_cast<sockaddr*>(&storage);
+      UniqueFd socket(::accept4(socket_.get(), from, &size, SOCK_NONBLOCK | SOCK_CLOEXEC));
       if (socket) {
         set_card_socket_options(socket.get());
-        target_.accept(from.get(), [&](std::uint64_t id, std::shared_ptr<Peer> peer) {
+        target_.accept(from, [&](std::uint64_t id, std::shared_ptr<Peer> peer) {
           return std::make_unique<TcpConnection>(target_, id, std::move(peer), std::move(socket));
         });
       } else if (errno == EMFILE || errno == ENFILE || errno == ENOMEM || errno == ENOBUFS) {
@@ -60,8 +63,8 @@ class TcpListener final : public Listener, private FdHandler {
 
 }  // namespace
 
-std::unique_ptr<Listener> make_tcp_listener(Target& target, const Endpoint& endpoint) {
-  return std::make_unique<TcpListener>(target, endpoint);
+std::unique_ptr<Listener> make_tcp_listener(Target& target, const Address& address) {
+  return std::make_unique<TcpListener>(target, address);
 }
 
 }  // namespace akv::softcard

@@ -1,12 +1,8 @@
 #include "softcard/target/worker.hpp"
 
 #include <pthread.h>
-#include <sys/epoll.h>
-#include <sys/eventfd.h>
 
-#include <cerrno>
 #include <future>
-#include <system_error>
 #include <utility>
 
 #include "softcard/target/connection.hpp"
@@ -36,21 +32,16 @@ Worker::Worker(const AsyncStoreFactory& open)
   ready.get();
 }
 
-// Sets access_ only if all else has succeeded.
 void Worker::set_up(const AsyncStoreFactory& open) {
   thread_id_ = std::this_thread::get_id();
-  posted_.reset(::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC));
-  if (!posted_) throw std::system_error(errno, std::generic_category(), "eventfd");
-  auto access = open(reactor_);
-  reactor_.add(posted_.get(), EPOLLIN, *this);
-  access_ = std::move(access);
+  access_ = open(reactor_);
 }
 
 void Worker::tear_down() noexcept {
   for (const auto& [id, connection] : std::exchange(connections_, {}))
     connection->close("shutting down");
   reactor_.cancel(deadline_timer_);
-  reactor_.remove(posted_.get());
+  mailbox_.close();
   access_.reset();
 }
 
@@ -62,21 +53,7 @@ void Worker::stop() noexcept {
 
 void Worker::post(std::function<void()> task) {
   if (std::this_thread::get_id() == thread_id_) return reactor_.defer(std::move(task));
-  std::unique_lock lock(mutex_);
-  tasks_.push_back(std::move(task));
-  if (tasks_.size() > 1) return;  // already signalled
-  lock.unlock();
-  ::eventfd_write(posted_.get(), 1);
-}
-
-void Worker::on_events(std::uint32_t) noexcept {
-  eventfd_t count = 0;
-  ::eventfd_read(posted_.get(), &count);
-  std::unique_lock lock(mutex_);
-  const auto tasks = std::exchange(tasks_, {});
-  lock.unlock();
-  for (const auto& task : tasks)
-    task();
+  mailbox_.post(std::move(task));
 }
 
 void Worker::add(Connection& connection) {

@@ -7,12 +7,10 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <thread>
-#include <vector>
 
 #include "base/reactor.hpp"
-#include "base/unique_fd.hpp"
+#include "softcard/common/mailbox.hpp"
 #include "softcard/store/async_store.hpp"
 
 namespace akv::softcard {
@@ -45,7 +43,7 @@ struct WorkerCounters {
 
 // Only post() and counters() are thread-safe. The constructors throw what `open` throws, or
 // std::system_error.
-class Worker final : private FdHandler {
+class Worker final {
  public:
   // Runs on the calling thread, whose event loop is `reactor`.
   Worker(Reactor& reactor, const AsyncStoreFactory& open);
@@ -73,7 +71,6 @@ class Worker final : private FdHandler {
  private:
   void set_up(const AsyncStoreFactory& open);
   void tear_down() noexcept;
-  void on_events(std::uint32_t events) noexcept override;
   void schedule_deadline_check();
 
   std::unique_ptr<Reactor> own_reactor_;
@@ -83,9 +80,7 @@ class Worker final : private FdHandler {
   TimerId deadline_timer_{0};
   WorkerCounters counters_;
   std::thread::id thread_id_;
-  UniqueFd posted_;  // eventfd that signals tasks_
-  std::mutex mutex_;
-  std::vector<std::function<void()>> tasks_;
+  Mailbox mailbox_{reactor_};
   std::jthread thread_;
 };
 

@@ -122,7 +122,7 @@ class Run {
         target_(
             reactor_, config_, store_,
             [this](Reactor&) { return std::make_unique<softcard::InlineStore>(store_); }, faults_) {
-    port_ = target_.listen(softcard::parse_endpoint("127.0.0.1:0")).port;
+    port_ = target_.listen(Address::parse("127.0.0.1:0")).port();
     if ((flags & 2U) != 0) return;
     for (std::uint16_t qid = 0; qid < 2; ++qid)
       set_up(qid, flags);

@@ -15,7 +15,7 @@ inline constexpr std::uint32_t kGranuleBytes = 4096;
 
 class Budget;
 
-// Returns its bytes to the budget on destruction.
+// Returns its bytes to the budget on destruction, on any thread. It keeps the budget alive.
 class Reservation {
  public:
   Reservation() noexcept = default;
@@ -42,6 +42,7 @@ class Reservation {
   std::uint64_t bytes_{0};
 };
 
+// Amounts are named `bytes`, but may count anything. No call waits for room.
 class Budget : public std::enable_shared_from_this<Budget> {
  public:
   [[nodiscard]] static std::shared_ptr<Budget> make(std::uint64_t limit) {

@@ -34,13 +34,14 @@ inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
 class Region {
  public:
   // Maps reservation.bytes() bytes from `offset`. Keeps `pages` but not `fd`, and `slot` until the file
-  // is unmapped. Throws RegionError, also if `slot` is empty.
+  // is unmapped. `offset` is a multiple of the file's page size. Throws RegionError, also if `slot` is empty.
   Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::uint64_t offset,
          Reservation reservation, Reservation slot, Reservation pages = {});
 
   // The region's number in the wire protocol.
   [[nodiscard]] std::uint16_t number() const noexcept { return number_; }
-  // Returns nullopt if the range is out of bounds.
+  // Returns `length` bytes at `offset` from the region's start, or nullopt if they are out of bounds. The
+  // span is valid as long as the region. The client can change its contents at any time.
   [[nodiscard]] std::optional<std::span<std::byte>> find(std::uint64_t offset,
                                                          std::uint32_t length) const noexcept;
   [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }

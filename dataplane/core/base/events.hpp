@@ -100,6 +100,7 @@ class EventQueue final : public EventSink {
 // Installs the process-wide sink and returns the previous one. The default writes JSON lines to stderr.
 std::shared_ptr<EventSink> set_event_sink(std::shared_ptr<EventSink> sink);
 
+// Thread-safe. `name` is a stable snake_case identifier that operators search for.
 void log_event(Level level, std::string_view name, std::initializer_list<Field> fields = {});
 
 }  // namespace akv

@@ -12,6 +12,7 @@ struct ProcessMemoryLimits {
   std::uint64_t socket_bytes{0};  // kernel buffers of all sockets that have a SocketShare
 };
 
+// Applies to the whole process. Thread-safe.
 void set_process_memory_limits(const ProcessMemoryLimits& limits) noexcept;
 
 // Call before allocating a value. Values of changing sizes leave holes in the heap. These go back to the

@@ -148,6 +148,18 @@ struct Reactor::Impl {
     [[maybe_unused]] const auto written = ::write(wakeup.get(), &one, sizeof one);
   }
 
+  bool enqueue(std::function<void()> task, std::size_t limit) {
+    bool first = false;
+    {
+      const std::lock_guard lock(mailbox_mutex);
+      if (mailbox.size() >= limit) return false;
+      first = mailbox.empty();
+      mailbox.push_back(std::move(task));
+    }
+    if (first) wake();
+    return true;
+  }
+
   // Runs deferred work, including any that it schedules.
   void run_deferred() {
     while (!deferred.empty() || !deferred_tasks.empty()) {
@@ -282,15 +294,11 @@ void Reactor::cancel(TimerId id) noexcept {
 }
 
 bool Reactor::post(std::function<void()> task) {
-  bool first = false;
-  {
-    const std::lock_guard lock(impl_->mailbox_mutex);
-    if (impl_->mailbox.size() >= kMailboxLimit) return false;
-    first = impl_->mailbox.empty();
-    impl_->mailbox.push_back(std::move(task));
-  }
-  if (first) impl_->wake();
-  return true;
+  return impl_->enqueue(std::move(task), kMailboxLimit);
+}
+
+void Reactor::post_unbounded(std::function<void()> task) {
+  impl_->enqueue(std::move(task), SIZE_MAX);
 }
 
 void Reactor::defer(std::function<void()> task) {

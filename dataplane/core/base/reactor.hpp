@@ -22,8 +22,8 @@ struct FdHandler {
 
 using TimerId = std::uint64_t;  // 0 means no timer
 
-// Only post() and stop() are thread-safe. Callbacks may add or remove any handler or timer, including their
-// own, and must not throw.
+// Only post(), post_unbounded() and stop() are thread-safe. Callbacks may add or remove any handler or timer,
+// including their own, and must not throw.
 class Reactor {
  public:
   Reactor();  // throws std::system_error
@@ -31,28 +31,36 @@ class Reactor {
   Reactor(const Reactor&) = delete;
   Reactor& operator=(const Reactor&) = delete;
 
-  // Throws std::system_error if epoll_ctl() fails.
+  // `events` are EPOLL* bits. The caller owns `fd` and `handler`, and calls remove() before destroying
+  // either. Throws std::system_error if epoll_ctl() fails.
   void add(int fd, std::uint32_t events, FdHandler& handler);
   void modify(int fd, std::uint32_t events);
   // After remove() the handler is not called again, not even for events already fetched.
   void remove(int fd) noexcept;
 
+  // Timers fire once, and a sleeping reactor rounds their time up to a millisecond.
   [[nodiscard]] TimerId call_at(TimePoint when, std::function<void()> callback);
   [[nodiscard]] TimerId call_after(std::chrono::nanoseconds delay, std::function<void()> callback);
+  // Does nothing if `id` is 0, or if the timer has fired or been cancelled.
   void cancel(TimerId id) noexcept;
 
   // Queues `task` for the reactor's thread. Returns false if the mailbox (65,536 tasks) is full.
+  // Tasks run in order. Those left when the reactor is destroyed are destroyed with it.
   [[nodiscard]] bool post(std::function<void()> task);
+  // Like post(), but ignores the limit. For tasks that must not be lost, and whose number the caller bounds.
+  void post_unbounded(std::function<void()> task);
   // Runs `task` after the current callback returns. Use it to avoid re-entrancy.
   void defer(std::function<void()> task);
 
   [[nodiscard]] TimePoint now() const noexcept;  // cached once per loop iteration
   void run();                                    // until stop()
+  // Waits at most `timeout` for events, then runs their handlers and the expired timers.
   void run_once(std::chrono::milliseconds timeout);
   void stop() noexcept;  // from any thread
   // The default is PollMode::sleep.
   void set_poll_mode(PollMode mode) noexcept;
   // Publishes the cumulative time spent in callbacks. Unlike CPU time, this excludes busy polling.
+  // The counter must stay valid while the reactor runs.
   void export_busy_time(std::atomic<std::uint64_t>& nanoseconds) noexcept;
   // Adjusts the count of in-flight I/Os. Adaptive mode polls longer while it is positive.
   void add_inflight(int delta) noexcept;
@@ -65,6 +73,7 @@ class Reactor {
 
 // A reusable, allocation-free Reactor::defer(). Repeated request() calls coalesce into one run after the
 // current callback. Destruction cancels a pending run.
+// Use it on the reactor's thread, and destroy it before the reactor.
 class DeferredTask {
  public:
   DeferredTask(Reactor& reactor, std::function<void()> work);

@@ -12,6 +12,7 @@ struct LinkStats {
   std::chrono::nanoseconds round_trip{0};  // recent mean plus deviation, including the network's queues
 };
 
+// Costs one system call. Returns zeros if it fails.
 [[nodiscard]] LinkStats tcp_link_stats(int fd) noexcept;
 
 // Sets TCP_NODELAY. If the system default congestion control is BBR, switches to CUBIC (or Reno), because

@@ -10,6 +10,7 @@ namespace akv {
 
 class WaitGroup {
  public:
+  // Call once per task, before starting it. The task then calls done() once.
   void add() {
     const std::lock_guard lock(mutex_);
     ++count_;
@@ -18,6 +19,7 @@ class WaitGroup {
     const std::lock_guard lock(mutex_);
     if (--count_ == 0) finished_.notify_all();
   }
+  // Returns false if tasks remain after `timeout`. They still call done(), so they must share ownership.
   [[nodiscard]] bool wait_for(std::chrono::milliseconds timeout) {
     std::unique_lock lock(mutex_);
     return finished_.wait_for(lock, timeout, [this] { return count_ == 0; });

@@ -27,9 +27,7 @@ struct CardPath {
   std::string trsvcid;
 
   // Throws std::invalid_argument.
-  [[nodiscard]] transport::Address address() const {
-    return {traddr, trsvcid, transport::parse_transport(transport)};
-  }
+  [[nodiscard]] Address address() const { return {traddr, trsvcid, parse_transport(transport)}; }
   bool operator==(const CardPath&) const = default;
 };
 
@@ -121,9 +119,9 @@ struct CardCondition {
   std::uint64_t serving_workers{0};  // bit i is set if worker i has a connected queue
 };
 
-// Threading: one control thread calls apply() and stop(), each worker calls queue() and serving_worker() on
-// its own thread, and status() is thread-safe. The reactors must run until stop() returns true or the set is
-// destroyed.
+// Threading: one control thread calls apply() and stop(), each worker calls queue(), serving_worker() and
+// condition() on its own thread, and status() is thread-safe. The reactors must run until stop() returns true
+// or the set is destroyed.
 class CardSet {
  public:
   virtual ~CardSet() = default;
@@ -135,7 +133,7 @@ class CardSet {
   // healthy is reconnected and probed without waiting for its backoff.
   //
   // Serials must be distinct, and serials and NQNs well formed. The ApplyPlan handler checks that before a
-  // plan reaches native code.
+  // plan reaches native code. Throws std::runtime_error if a worker is stalled.
   virtual void apply(const std::vector<CardSpec>& cards) = 0;
 
   // Returns the worker's queue for a card, or null for an unknown card. The pointer is valid only during the
@@ -147,13 +145,14 @@ class CardSet {
   [[nodiscard]] virtual std::optional<std::size_t> serving_worker(std::size_t worker,
                                                                   std::string_view serial) noexcept = 0;
 
-  // Call it on the worker's thread.
+  // Returns all zeros for an unknown card.
   [[nodiscard]] virtual CardCondition condition(std::size_t worker, std::string_view serial) noexcept = 0;
 
   // Returns one snapshot per card, sorted by serial.
   [[nodiscard]] virtual std::vector<CardSnapshot> status() const = 0;
 
   // Removes all cards. Returns true if all requests were released and all sockets closed within `deadline`.
+  // Throws std::runtime_error if a worker is stalled.
   [[nodiscard]] virtual bool stop(std::chrono::milliseconds deadline) = 0;
 };
 
@@ -187,10 +186,10 @@ struct NvmeCardConfig {
   std::string host_nqn;                             // at most 223 bytes
   std::string host_uuid;                            // host identifier, canonical UUID text
   std::chrono::milliseconds connect_timeout{3000};  // covers connecting through I/O queue creation
-  std::chrono::milliseconds io_timeout{5000};
+  std::chrono::milliseconds io_timeout{5000};       // per command
   std::uint32_t io_timeout_strikes{3};
-  std::chrono::milliseconds keep_alive{5000};  // KATO; Keep Alive is sent every KATO / 2
-  std::chrono::milliseconds backoff_first{100};
+  std::chrono::milliseconds keep_alive{5000};    // KATO; Keep Alive is sent every KATO / 2
+  std::chrono::milliseconds backoff_first{100};  // between connection attempts
   std::chrono::milliseconds backoff_cap{5000};
   std::chrono::milliseconds probe_backoff_first{500};  // while the circuit breaker is open
   std::chrono::milliseconds probe_backoff_cap{30'000};
@@ -208,8 +207,8 @@ struct NvmeCardConfig {
   std::string dhchap_ctrl_secret;
 };
 
-// Creates an NVMe-oF backend. `workers[i]` is worker i's reactor. Throws std::invalid_argument on an
-// invalid configuration.
+// Creates an NVMe-oF backend. `workers[i]` is worker i's reactor, for 1 to 64 workers. Throws
+// std::invalid_argument on an invalid configuration.
 [[nodiscard]] std::unique_ptr<CardSet> make_nvme_card_set(std::vector<Reactor*> workers,
                                                           NvmeCardConfig config);
 

@@ -71,8 +71,7 @@ void Controller::retry_now() {
     skip_backoff_ = true;
   } else if (phase_ == Phase::live) {
     const auto worker = static_cast<std::size_t>(std::countr_zero(connected_mask_));
-    card_.post(card_.owner, worker,
-               [card = card_.shared_from_this(), worker] { card->queues[worker]->schedule_probe(); });
+    card_.post(worker, [card = card_.shared_from_this(), worker] { card->queues[worker]->schedule_probe(); });
   }
 }
 
@@ -199,7 +198,7 @@ void Controller::open_queues() {
   if (admin_->attached() != nullptr) attached = *admin_->attached();
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
     const QueueParams params{generation_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
-    card_.post(card_.owner, worker,
+    card_.post(worker,
                [card = card_.shared_from_this(), worker, params] { card->queues[worker]->open(params); });
   }
 }
@@ -412,13 +411,11 @@ void Controller::close_all(const std::string& reason) {
   if (admin_) admin_->close(reason);
   queues_closing_ = queues_requested_ + 1;
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
-    card_.post(card_.owner, worker,
-               [card = card_.shared_from_this(), worker, generation = generation_, reason] {
-                 card->queues[worker]->close(reason, [card, worker, generation] {
-                   card->post(worker, card->owner,
-                              [card, generation] { card->controller->on_queue_closed(generation); });
-                 });
-               });
+    card_.post(worker, [card = card_.shared_from_this(), worker, generation = generation_, reason] {
+      card->queues[worker]->close(reason, [card, worker, generation] {
+        card->post(card->owner, [card, generation] { card->controller->on_queue_closed(generation); });
+      });
+    });
   }
   on_queue_closed(generation_);
 }

@@ -91,7 +91,7 @@ class Controller final : private transport::QueuePairListener {
   bool was_live_{false};
   TimePoint live_since_{};
 
-  std::optional<transport::Address> address_;
+  std::optional<Address> address_;
   std::shared_ptr<transport::QueuePair> admin_;
   std::unique_ptr<BringUp> bring_up_;
   std::size_t queues_requested_{0};

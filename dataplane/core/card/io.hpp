@@ -79,7 +79,7 @@ class IoQueue {
   [[nodiscard]] virtual bool ready() const noexcept = 0;
   // Returns false, with no callbacks, if the queue is full or not ready.
   [[nodiscard]] virtual bool submit(IoRequest& request) noexcept = 0;
-  // Returns the value size limit: the smaller of MDTS and the namespace's maximum value length.
+  // Returns the value size limit in bytes: the smaller of MDTS and the namespace's maximum value length.
   [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
   [[nodiscard]] virtual std::uint32_t inflight() const noexcept = 0;
   // Returns the shortest round trip seen on this connection, or zero if it is unknown.

@@ -205,10 +205,9 @@ void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
 void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
   schedule_probe();
-  card_.post(worker_, card_.owner,
-             [card = card_.shared_from_this(), worker = worker_, generation = generation_] {
-               card->controller->on_queue_open(worker, generation);
-             });
+  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, generation = generation_] {
+    card->controller->on_queue_open(worker, generation);
+  });
 }
 
 // Sends queued requests up to max_inflight_bytes.
@@ -531,10 +530,8 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
 void NvmeIoQueue::request_abort(std::uint32_t index) noexcept {
   const auto cid = queue_pair_->command_id(index);
   if (!cid) return queue_pair_->abort(index);
-  card_.post(worker_, card_.owner,
-             [card = card_.shared_from_this(), worker = worker_, generation = generation_, cid = *cid] {
-               card->controller->abort(worker, generation, cid);
-             });
+  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, generation = generation_,
+                           cid = *cid] { card->controller->abort(worker, generation, cid); });
 }
 
 // Marks the card as hung for all workers immediately, without waiting for the controller's thread.
@@ -586,7 +583,7 @@ void NvmeIoQueue::fail_all_requests() noexcept {
 }
 
 void NvmeIoQueue::report_lost(const std::string& reason) noexcept {
-  card_.post(worker_, card_.owner,
+  card_.post(card_.owner,
              [card = card_.shared_from_this(), worker = worker_, generation = generation_, fault = fault_,
               reason] { card->controller->on_queue_lost(worker, generation, fault, reason); });
 }

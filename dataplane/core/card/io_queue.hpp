@@ -25,7 +25,7 @@ struct QueueParams {
   std::uint64_t generation{0};
   std::uint16_t qid{1};
   ControllerInfo info;
-  transport::Address address;
+  Address address;
   std::optional<transport::AttachedController> attached;
 };
 

@@ -19,13 +19,6 @@ Identity identity_of(const CardSpec& spec, const NvmeCardConfig& config) {
           .namespace_uuid = nvme::parse_uuid(spec.uuid)};
 }
 
-void post_or_retry(Reactor& from, Reactor& to, std::function<void()> task) {
-  if (to.post(task)) return;
-  [[maybe_unused]] const TimerId retry = from.call_after(
-      std::chrono::milliseconds(1),
-      [&from, &to, again = std::move(task)]() mutable { post_or_retry(from, to, std::move(again)); });
-}
-
 }  // namespace
 
 NvmeCard::NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> shared_config,
@@ -48,12 +41,12 @@ NvmeCard::NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> s
 
 NvmeCard::~NvmeCard() = default;
 
-void NvmeCard::post(std::size_t from, std::size_t to, std::function<void()> task) {
-  post_or_retry(*workers[from], *workers[to], std::move(task));
+void NvmeCard::post(std::size_t worker, std::function<void()> task) {
+  workers[worker]->post_unbounded(std::move(task));
 }
 
 std::shared_ptr<transport::QueuePair> NvmeCard::make_admin_queue(
-    const transport::Address& address, transport::QueuePairListener& listener) const {
+    const Address& address, transport::QueuePairListener& listener) const {
   const transport::QueuePairFactory make = config->driver ? config->driver(nqn) : transport::make_queue_pair;
   return make(*workers[owner],
               {.address = address,

@@ -30,13 +30,13 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   NvmeCard(const NvmeCard&) = delete;
   NvmeCard& operator=(const NvmeCard&) = delete;
 
-  // Posts `task` from worker `from` to worker `to`, retrying while the mailbox is full.
-  void post(std::size_t from, std::size_t to, std::function<void()> task);
+  // Queues `task` for a worker. It cannot fail: there are only a few tasks per connection attempt or timeout.
+  void post(std::size_t worker, std::function<void()> task);
 
   // Creates an admin queue pair on the owner's reactor. Throws std::invalid_argument for an unusable
   // transport.
   [[nodiscard]] std::shared_ptr<transport::QueuePair> make_admin_queue(
-      const transport::Address& address, transport::QueuePairListener& listener) const;
+      const Address& address, transport::QueuePairListener& listener) const;
   [[nodiscard]] std::unique_ptr<BringUp> make_bring_up() const;
 
   [[nodiscard]] CardSnapshot snapshot() const;

@@ -82,8 +82,7 @@ std::uint64_t read_smart_written_bytes(akv::card::BlockingQueue& admin) {
 Subsystem identify_subsystem(const Arguments& arguments) {
   akv::card::BringUp bring_up(to_identity(arguments),
                               {.target = akv::card::BringUpConfig::Target::any_subsystem});
-  const akv::transport::Address address(arguments.traddr, arguments.trsvcid,
-                                        akv::transport::parse_transport(arguments.transport));
+  const akv::Address address(arguments.traddr, arguments.trsvcid, akv::parse_transport(arguments.transport));
   const std::string& secret_file = arguments.dhchap_secret_file;
   const std::string secret = secret_file.empty() ? "" : dhchap::Secret::load(secret_file).text();
   akv::Reactor reactor;

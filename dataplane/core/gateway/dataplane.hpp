@@ -33,7 +33,7 @@ struct DataplaneConfig {
   std::string backend{"kv-nvme"};  // one of backends()
   std::string bind_address{"127.0.0.1"};
   std::optional<std::uint16_t> port;  // without it, clients can use only client_socket
-  std::string client_socket;
+  std::string client_socket;          // path of the Unix socket
   mode_t client_socket_mode{0660};
   std::optional<gid_t> client_socket_group;
   std::uint64_t shared_memory_size{1U << 30U};  // bytes
@@ -44,7 +44,7 @@ struct DataplaneConfig {
   Secrets secrets;
   std::string host_nqn;
   std::string host_uuid;
-  bool busy_poll{false};
+  bool busy_poll{false};    // PollMode::poll instead of PollMode::adaptive
   bool start_clean{false};  // no card is used until erase_some() has emptied it
   Limits limits{};
   // As in card::NvmeCardConfig.
@@ -72,12 +72,16 @@ class Dataplane {
 
   // Starts the workers. Throws std::system_error if a thread cannot be created or pinned.
   void start();
-  // Switches all workers to `plan`. Returns false if it is already in use.
+  // Switches all workers to `plan`, and waits for them but not for the cards' connections. Requires start().
+  // Returns false if it is already in use.
   // Throws std::invalid_argument for a bad plan, leaving everything unchanged. Throws std::runtime_error if a
   // worker does not respond; workers may then disagree until the next call succeeds.
   bool apply_plan(Plan plan);
+  // Returns the latest valid plan, even if a worker did not confirm it, or nullopt before the first.
   [[nodiscard]] std::optional<Plan> plan() const;
+  // Returns one entry per card of plan(), in its order.
   [[nodiscard]] std::vector<CardView> status() const;
+  // Returns the counters and gauges by name, as docs/reference/protocol.md defines them.
   [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> counters() const;
   [[nodiscard]] std::vector<LatencySnapshot> latency() const { return shared_.latency.snapshot(); }
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> namespace_metrics() const {
@@ -97,7 +101,8 @@ class Dataplane {
   // Returns how long a worker has left the previous heartbeat unanswered. If all have answered, sends the
   // next one and returns zero. Never blocks.
   std::chrono::nanoseconds heartbeat();
-  // Gives outstanding requests `timeout` to finish, then stops. Returns false if cards still held buffers.
+  // Gives outstanding requests `timeout` to finish, then stops. Returns false if cards still held buffers,
+  // or a worker did not respond. Waiting for those can take longer than `timeout`.
   bool stop(std::chrono::milliseconds timeout);
 
   [[nodiscard]] NamespaceTable& namespaces() noexcept { return shared_.namespaces; }

@@ -9,11 +9,6 @@
 #include "gateway/io/striped_batch.hpp"
 
 namespace akv::gateway {
-namespace {
-
-constexpr auto kOutboxRetry = std::chrono::milliseconds(1);
-
-}  // namespace
 
 Worker::Worker(std::size_t index, SharedState& shared)
     : index_(index),
@@ -39,7 +34,6 @@ Worker::~Worker() = default;
 void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMode poll_mode) {
   cards_ = &cards;
   workers_ = std::move(workers);
-  outboxes_.resize(workers_.size());
   poll_mode_ = poll_mode;
   reactor_.set_poll_mode(poll_mode);
 }
@@ -47,16 +41,8 @@ void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMod
 template <typename Task>
 void Worker::run_on(std::size_t worker, Task task) {
   if (worker == index_) return task();
-  outboxes_[worker].tasks.emplace_back(std::move(task));
-  if (outboxes_[worker].retry == 0) flush_outbox(worker);
-}
-
-void Worker::flush_outbox(std::size_t worker) {
-  Outbox& outbox = outboxes_[worker];
-  while (!outbox.tasks.empty() && workers_[worker]->reactor_.post(outbox.tasks.front()))
-    outbox.tasks.pop_front();
-  outbox.retry =
-      outbox.tasks.empty() ? 0 : reactor_.call_after(kOutboxRetry, [this, worker] { flush_outbox(worker); });
+  // Session credits bound the number of batches, and each needs only a few tasks.
+  workers_[worker]->reactor_.post_unbounded(std::move(task));
 }
 
 void Worker::adopt(ClientSocket socket) {

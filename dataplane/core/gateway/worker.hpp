@@ -3,7 +3,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <deque>
 #include <functional>
 #include <map>
 #include <memory>
@@ -22,7 +21,7 @@
 
 namespace akv::gateway {
 
-// While the reactor runs, other threads may only call reactor().post() and reactor().stop().
+// While the reactor runs, other threads may only post to it and stop it.
 class Worker final : private SessionHost, private Dispatcher, private BatchSink {
  public:
   Worker(std::size_t index, SharedState& shared);
@@ -46,12 +45,6 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   [[nodiscard]] bool idle() const noexcept;
 
  private:
-  // Tasks for another worker, kept in order while its mailbox is full. Session credits bound their number.
-  struct Outbox {
-    std::deque<std::function<void()>> tasks;
-    TimerId retry{0};
-  };
-
   void session_closed(Session& session) noexcept override;
   [[nodiscard]] std::uint32_t num_dbs() const noexcept override { return routing_->num_dbs; }
   [[nodiscard]] UsableCards usable_cards() override;
@@ -64,7 +57,6 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   // Runs `task` on the given worker's thread: at once if that is this worker.
   template <typename Task>
   void run_on(std::size_t worker, Task task);
-  void flush_outbox(std::size_t worker);
   [[nodiscard]] bool is_connected(std::string_view serial) noexcept;
   void start(const std::string& serial, const std::shared_ptr<Batch>& batch);
   [[nodiscard]] bool spread(const std::string& serial, const std::shared_ptr<Batch>& batch);
@@ -80,7 +72,6 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   Reactor reactor_;
   card::CardSet* cards_{nullptr};
   std::vector<Worker*> workers_;
-  std::vector<Outbox> outboxes_;
   PollMode poll_mode_{PollMode::sleep};
   std::size_t stripe_worker_{index_};  // got this worker's latest stripe
   std::size_t executing_stripes_{0};

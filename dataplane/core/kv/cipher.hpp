@@ -32,6 +32,7 @@ class ValueCipher {
   // Returns true if `stored` was made for this key and length. Needs no payload.
   [[nodiscard]] bool belongs_to(const Seal& stored, const EngineKey& key, std::size_t length) const;
   // Verifies a value, and decrypts it in place if encrypts(). Returns false if it is not authentic.
+  // `value` may then be overwritten, and must not be used.
   [[nodiscard]] bool open(Seal stored, const EngineKey& key, std::span<std::byte> value) const;
 
  private:

@@ -20,7 +20,7 @@ using Secret = std::array<std::byte, 32>;
 // Initializes libsodium. Call it before anything else in this file. Throws std::runtime_error.
 void init_crypto();
 
-// Partition of a card's key space that a block belongs to, 0 .. num_dbs - 1.
+// Partition of a card's key space that a block belongs to, 0 .. num_dbs - 1. Requires num_dbs >= 1.
 [[nodiscard]] std::uint32_t db_index(const EngineKey& key, std::uint32_t num_dbs) noexcept;
 
 // A 32-bit hash of the namespace, stored in envelopes. It is not secret.
@@ -39,10 +39,11 @@ void init_crypto();
 // 32 random hex digits.
 [[nodiscard]] std::string random_nonce();
 
-// Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card").
+// Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card"). Thread-safe.
 class KeyDeriver {
  public:
   // A namespace without a secret uses 32 zero bytes, which separates its keys but does not protect them.
+  // Throws std::invalid_argument if `num_dbs` is 0.
   KeyDeriver(std::string_view name, const Secret& secret, std::uint32_t num_dbs);
   ~KeyDeriver();
   KeyDeriver(KeyDeriver&&) noexcept;
@@ -68,7 +69,8 @@ struct PlannedCard {
 };
 
 // 16 hex digits of BLAKE2b-128 over "akv-plan-1\0", u32 layout version, u32 num_dbs and for each card u8
-// slot, u16 length, serial. `cards` must be in ascending order of slot.
+// slot, u16 length, serial. `cards` must be in ascending order of slot. Throws std::invalid_argument if a
+// serial exceeds 65,535 bytes.
 [[nodiscard]] std::string plan_fingerprint(std::uint32_t num_dbs, std::span<const PlannedCard> cards);
 
 }  // namespace akv::kv

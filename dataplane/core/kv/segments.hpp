@@ -20,6 +20,7 @@ class Split {
   [[nodiscard]] std::uint32_t total() const noexcept { return total_; }
   // False if the last segment would be empty, which only a damaged envelope can claim.
   [[nodiscard]] bool valid() const noexcept;
+  // The position and length of a segment's payload within the value, in bytes. Requires index < count().
   [[nodiscard]] std::size_t offset(std::uint16_t index) const noexcept;
   [[nodiscard]] std::uint32_t length(std::uint16_t index) const noexcept;
 

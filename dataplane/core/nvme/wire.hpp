@@ -23,11 +23,13 @@ template <WireStruct T>
   return value;
 }
 
+// `to` must have room for sizeof(T) bytes.
 template <WireStruct T>
 inline void write_wire(std::span<std::byte> to, const T& value) noexcept {
   std::memcpy(to.data(), &value, sizeof value);
 }
 
+// Returns a view of `value`, not a copy.
 template <WireStruct T>
 [[nodiscard]] inline std::span<const std::byte, sizeof(T)> wire_bytes(const T& value) noexcept {
   return std::span<const std::byte, sizeof(T)>(reinterpret_cast<const std::byte*>(&value), sizeof(T));

@@ -12,11 +12,11 @@
 #include <span>
 #include <string>
 
+#include "base/address.hpp"
 #include "base/dma_memory.hpp"
 #include "base/reactor.hpp"
 #include "base/socket_options.hpp"
 #include "nvme/command.hpp"
-#include "transport/address.hpp"
 #include "transport/iovec_list.hpp"
 #include "transport/transport_error.hpp"
 
@@ -93,6 +93,7 @@ struct AttachedController {
   QueuePairFactory make_io_queue;  // thread-safe; its queue pairs send their own Connect before on_open()
 };
 
+// Used only on the thread of its reactor. The reactor and the listener must outlive it.
 class QueuePair {
  public:
   virtual ~QueuePair() = default;
@@ -125,7 +126,8 @@ class QueuePair {
   virtual void close(const std::string& reason) noexcept = 0;
 };
 
-// Creates a queue pair for the transport of config.address.
+// Creates a queue pair for the transport of config.address. It connects on start(). Throws
+// std::invalid_argument for a malformed DH-HMAC-CHAP secret.
 [[nodiscard]] std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
                                                          QueuePairListener& listener);
 

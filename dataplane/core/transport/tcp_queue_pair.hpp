@@ -8,10 +8,10 @@
 #include <optional>
 #include <string>
 
+#include "base/address.hpp"
 #include "base/process_memory.hpp"
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
-#include "transport/address.hpp"
 #include "transport/queue_pair.hpp"
 #include "transport/tcp_receiver.hpp"
 #include "transport/tcp_request.hpp"

@@ -45,6 +45,7 @@ class ConnectionHandler {
 };
 
 // One queue pair with its own completion queue and event channel.
+// Used only on the thread of its reactor. The reactor and the handler must outlive it.
 class Connection final : private FdHandler {
  public:
   Connection(Reactor& reactor, ConnectionHandler& handler) : reactor_(&reactor), handler_(handler) {}
@@ -61,6 +62,8 @@ class Connection final : private FdHandler {
   // Valid after create_queue_pair().
   [[nodiscard]] Device& device() const noexcept { return *device_; }
 
+  // These require create_queue_pair(). A buffer must stay registered until its work request has completed,
+  // or until close(). `id` returns as the completion's wr_id.
   void post_receive(std::uint64_t id, ibv_sge buffer);
   void post_send(ibv_send_wr request);
   void post_send(ibv_send_wr request, ibv_sge buffer);

@@ -175,6 +175,17 @@ TEST(Reactor, MailboxIsBounded) {
   EXPECT_TRUE(reactor.post([] {}));
 }
 
+TEST(Reactor, UnboundedPostQueuesBehindAFullMailbox) {
+  Reactor reactor;
+  int ran = 0;
+  while (reactor.post([&] { ++ran; })) {
+  }
+  int ran_earlier = 0;
+  reactor.post_unbounded([&] { ran_earlier = ran; });
+  reactor.run_once(milliseconds(0));
+  EXPECT_EQ(ran_earlier, 65536);
+}
+
 std::chrono::nanoseconds cpu_time_of_this_thread() {
   timespec time{};
   ::clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);

@@ -11,7 +11,7 @@ namespace {
 
 constexpr std::chrono::milliseconds kDeadline{10000};
 
-SubsystemInfo identify_at(const transport::Address& address, std::chrono::milliseconds timeout = kDeadline) {
+SubsystemInfo identify_at(const Address& address, std::chrono::milliseconds timeout = kDeadline) {
   BringUp bring_up({.host_nqn = "nqn.host", .subsystem_nqn = "nqn.2024-01.io.akv:test"},
                    {.target = BringUpConfig::Target::any_subsystem});
   Reactor reactor;
@@ -54,7 +54,7 @@ TEST(Identify, TimesOutIfNeverReady) {
 }
 
 TEST(Identify, ClosedPortThrowsUnreachable) {
-  EXPECT_THROW(identify_at(transport::Address("127.0.0.1", "1")), Unreachable);
+  EXPECT_THROW(identify_at(Address("127.0.0.1", "1")), Unreachable);
 }
 
 }  // namespace

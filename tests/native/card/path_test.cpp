@@ -61,7 +61,7 @@ TEST(CardPaths, FailsBackOnlyOnceThePreferredPathLeadsToTheCard) {
   // Carries the admin queue of the RDMA path over TCP, so that the test needs no device.
   config.driver = [&](const std::string&) {
     return [&](Reactor& reactor, transport::QueuePairConfig queue, transport::QueuePairListener& listener) {
-      if (queue.address.transport() == transport::Transport::rdma) {
+      if (queue.address.transport() == Transport::rdma) {
         ++rdma_attempts;
         queue.address = (repaired ? card : stranger).path().address();
       }

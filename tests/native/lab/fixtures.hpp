@@ -163,7 +163,7 @@ struct HostOptions {
   DigestPolicy data_digest{DigestPolicy::off};
   std::uint32_t kato_ms{600'000};
   std::uint32_t in_capsule_bytes{0};  // 0: use IOCCSZ
-  transport::Transport transport{transport::Transport::tcp};
+  Transport transport{Transport::tcp};
 };
 
 // One controller of the target and any number of its queues.

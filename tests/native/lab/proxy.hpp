@@ -13,9 +13,9 @@
 #include <string>
 #include <thread>
 
+#include "base/address.hpp"
 #include "base/unique_fd.hpp"
 #include "nvme/pdu.hpp"
-#include "transport/address.hpp"
 
 namespace akv::lab {
 
@@ -140,7 +140,7 @@ class Proxy {
     return true;
   }
 
-  const transport::Address target_;
+  const Address target_;
   const Rule rule_;
   UniqueFd listener_;
   std::string port_;

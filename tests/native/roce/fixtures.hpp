@@ -60,7 +60,7 @@ class RawPeer final : private verbs::ConnectionHandler {
     verbs::check(::rdma_accept(connection_.id(), &parameters), "rdma_accept");
   }
   // Returns the event that establishes or rejects the connection.
-  verbs::CmEvent connect(const transport::Address& address, const nvme::RdmaRequest& request) {
+  verbs::CmEvent connect(const Address& address, const nvme::RdmaRequest& request) {
     connection_.open();
     verbs::check(
         ::rdma_resolve_addr(connection_.id(), nullptr, const_cast<sockaddr*>(address.get()), kResolveMs),

@@ -7,9 +7,8 @@ namespace {
 class HostileHost : public ::testing::Test {
  protected:
   verbs::CmEvent connect(const nvme::RdmaRequest& request = {.hrqsize = 4, .hsqsize = 3}) {
-    return host.connect(
-        {required_env("AKV_LAB_TRADDR"), required_env("AKV_LAB_TRSVCID"), transport::Transport::rdma},
-        request);
+    return host.connect({required_env("AKV_LAB_TRADDR"), required_env("AKV_LAB_TRSVCID"), Transport::rdma},
+                        request);
   }
   ibv_wc_status send_connect(const nvme::SglDescriptor& sgl) {
     auto sqe = nvme::make_connect({.sqsize = 3});

@@ -18,9 +18,9 @@ class HostileTarget : public ::testing::TestWithParam<Access> {
     ASSERT_EQ(::rdma_bind_addr(listener.get(), reinterpret_cast<sockaddr*>(&any_port)), 0);
     ASSERT_EQ(::rdma_listen(listener.get(), 1), 0);
     const auto port = std::to_string(ntohs(::rdma_get_src_port(listener.get())));
-    queue.emplace(reactor, transport::QueuePairConfig{.address = {traddr, port, transport::Transport::rdma},
-                                                      .connect_timeout = kTimeout,
-                                                      .qid = 1});
+    queue.emplace(reactor,
+                  transport::QueuePairConfig{
+                      .address = {traddr, port, Transport::rdma}, .connect_timeout = kTimeout, .qid = 1});
     queue->transport().start();
     std::optional<verbs::CmEvent> request;
     ASSERT_TRUE(run_until(reactor, [&] { return (request = verbs::next_event(events)).has_value(); }));

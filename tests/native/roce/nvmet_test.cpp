@@ -20,7 +20,7 @@ class Nvmet : public ::testing::TestWithParam<Access> {
   }
   void connect() {
     queue.reset();
-    host.emplace(HostOptions{.transport = transport::Transport::rdma});
+    host.emplace(HostOptions{.transport = Transport::rdma});
     ASSERT_TRUE(host->bring_up()) << host->last_error;
     queue = host->io_queue(1, kDepth);
     ASSERT_NE(queue, nullptr) << host->last_error;

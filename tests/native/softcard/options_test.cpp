@@ -3,7 +3,6 @@
 
 #include "softcard/cli/options.hpp"
 #include "softcard/fixtures.hpp"
-#include "softcard/transport/address.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -47,20 +46,6 @@ TEST(Options, DefaultThreadsFollowAffinityAndQuota) {
   EXPECT_EQ(default_threads(root), std::min(available, 2));
   std::ofstream(root / "sys/fs/cgroup/cpu.max") << "50000 100000\n";
   EXPECT_EQ(default_threads(root), 1) << "a container's own group is the root";
-}
-
-TEST(Options, Endpoints) {
-  EXPECT_EQ(parse_endpoint("127.0.0.11:4420").text(), "127.0.0.11:4420");
-  EXPECT_EQ(parse_endpoint("[::1]:0").text(), "[::1]:0");
-  EXPECT_EQ(parse_endpoint("rdma://[fd00::1]:4420").text(), "rdma://[fd00::1]:4420");
-  EXPECT_EQ(parse_endpoint("tcp://10.0.0.1:1").transport, Transport::tcp);
-  EXPECT_FALSE(is_loopback(parse_endpoint("rdma://127.0.0.1:1")));
-  EXPECT_TRUE(is_loopback(parse_endpoint("127.9.8.7:1")));
-  EXPECT_FALSE(is_loopback(parse_endpoint("0.0.0.0:1")));
-  for (const auto* bad : {"", ":1", "127.0.0.1", "127.0.0.1:", "127.0.0.1:65536", "127.0.0.1:x", "::1:4420",
-                          "[127.0.0.1]:1", "host:1", "127.0.0.1:-1"}) {
-    EXPECT_THROW(static_cast<void>(parse_endpoint(bad)), std::invalid_argument) << bad;
-  }
 }
 
 }  // namespace

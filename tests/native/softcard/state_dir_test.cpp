@@ -5,7 +5,7 @@
 namespace akv::softcard::test {
 namespace {
 
-CardRecord card(const std::string& id, const std::string& serial, std::vector<Endpoint> addresses = {}) {
+CardRecord card(const std::string& id, const std::string& serial, std::vector<Address> addresses = {}) {
   return {.id = id, .serial = serial, .nqn = "nqn.a", .uuid = "u", .addresses = std::move(addresses)};
 }
 
@@ -18,7 +18,7 @@ TEST(StateDir, ReservesIdAndSerialAtStartup) {
   EXPECT_THROW(CardRegistration(path, card("xdp0", "L0P1")), std::runtime_error);
   EXPECT_THROW(CardRegistration(path, card("xdp1", "L0P0")), std::runtime_error);
   const CardRegistration other(path, card("xdp1", "L0P1"));
-  first.publish(card("xdp0", "L0P0", {{.address = "127.0.0.1", .port = 4420}}));
+  first.publish(card("xdp0", "L0P0", {Address("127.0.0.1", "4420")}));
   EXPECT_TRUE(list_cards(path).cards[0].is_serving());
 }
 
@@ -26,7 +26,7 @@ TEST(StateDir, ReportsUnreadableRecordsSeparately) {
   const Directory directory;
   const auto path = directory.file("cards");
   const CardRegistration first(path, card("xdp0", "L0P0"));
-  first.publish(card("xdp0", "L0P0", {{.address = "127.0.0.1", .port = 4420}}));
+  first.publish(card("xdp0", "L0P0", {Address("127.0.0.1", "4420")}));
   const auto good = read_at(path / "L0P0.card.json", 0, fs::file_size(path / "L0P0.card.json"));
   auto bad_port = good;
   bad_port.replace(good.find("4420"), 4, "no");

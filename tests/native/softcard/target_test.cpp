@@ -29,13 +29,12 @@ struct Disconnected {};
 // A blocking NVMe/TCP queue. A key is one byte, which also fills its value. Throws Disconnected.
 class HostQueue {
  public:
-  HostQueue(const Endpoint& card, std::uint16_t qid, std::uint16_t cntlid)
+  HostQueue(const Address& card, std::uint16_t qid, std::uint16_t cntlid)
       : socket_(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
     set_card_socket_options(socket_.get());
     const timeval timeout{.tv_sec = 60, .tv_usec = 0};
     ::setsockopt(socket_.get(), SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
-    auto address = to_socket_address(card);
-    if (::connect(socket_.get(), address.get(), address.size) != 0) throw Disconnected();
+    if (::connect(socket_.get(), card.get(), card.size()) != 0) throw Disconnected();
     send(nvme::IcReq{});
     receive();
     nvme::ConnectData data;
@@ -114,7 +113,7 @@ class HostQueue {
 };
 
 // The life of one controller, which ends with commands in progress.
-void run_controller(const Endpoint& card, std::mt19937& random) {
+void run_controller(const Address& card, std::mt19937& random) {
   using enum nvme::KvOpcode;
   std::optional<HostQueue> admin(std::in_place, card, 0, nvme::kDynamicController);
   EXPECT_EQ(admin->call(nvme::make_property_set(nvme::Property::cc, kEnable)), nvme::kSuccess);
@@ -206,7 +205,7 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
       return std::make_unique<Hooked<ThreadedStore>>(before_write_, reactor, *file_workers_);
     };
     target_ = std::make_unique<Target>(reactor_, config_, *store_, open, faults_);
-    card_ = target_->listen(parse_endpoint("127.0.0.1:0"));
+    card_ = target_->listen(card_);
   }
   ~ThreadedTarget() override {
     stopping_ = true;
@@ -279,7 +278,7 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
   std::unique_ptr<Store> store_;
   std::optional<FileWorkers> file_workers_;
   std::unique_ptr<Target> target_;
-  Endpoint card_;
+  Address card_{Address::parse("127.0.0.1:0")};
   std::atomic<bool> stopping_{false};
   std::atomic<unsigned> running_{0};
   std::vector<std::jthread> hosts_;

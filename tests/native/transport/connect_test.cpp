@@ -21,15 +21,6 @@ std::size_t open_descriptors() {
   return count;
 }
 
-TEST(Address, AcceptsOnlyIpLiterals) {
-  EXPECT_EQ(Address("127.0.0.11", "4420").text(), "tcp://127.0.0.11:4420");
-  EXPECT_EQ(Address("fd00::1", "1").text(), "tcp://[fd00::1]:1");
-  for (const char* bad : {"", "localhost", "127.0.0.256", "[::1]"})
-    EXPECT_THROW(Address(bad, "1"), std::invalid_argument);
-  for (const char* bad : {"", "0", "65536", "44x", "-1"})
-    EXPECT_THROW(Address("::1", bad), std::invalid_argument);
-}
-
 TEST(Connect, RefusalIncludesAddress) {
   std::optional<Address> unused_address;
   {

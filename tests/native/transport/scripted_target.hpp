@@ -18,11 +18,11 @@
 #include <thread>
 #include <vector>
 
+#include "base/address.hpp"
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
 #include "base/unique_fd.hpp"
 #include "nvme/pdu.hpp"
-#include "transport/address.hpp"
 
 namespace akv::transport::test {
 

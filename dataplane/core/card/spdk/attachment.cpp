@@ -73,7 +73,7 @@ class Threads {
 
 spdk_nvme_transport_id transport_id(const Target& target) {
   spdk_nvme_transport_id id{};
-  const bool rdma = target.address.transport() == transport::Transport::rdma;
+  const bool rdma = target.address.transport() == Transport::rdma;
   spdk_nvme_trid_populate_transport(&id, rdma ? SPDK_NVME_TRANSPORT_RDMA : SPDK_NVME_TRANSPORT_TCP);
   id.adrfam = target.address.family() == AF_INET6 ? SPDK_NVMF_ADRFAM_IPV6 : SPDK_NVMF_ADRFAM_IPV4;
   ::getnameinfo(target.address.get(), target.address.size(), id.traddr, sizeof id.traddr, id.trsvcid,

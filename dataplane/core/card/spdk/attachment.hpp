@@ -21,7 +21,7 @@
 namespace akv::card::spdk {
 
 struct Target {
-  transport::Address address;
+  Address address;
   std::string subsystem_nqn;
   spdk_nvme_ctrlr_opts options;
 };

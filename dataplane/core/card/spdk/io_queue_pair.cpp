@@ -85,7 +85,7 @@ class IoQueuePair final : public transport::QueuePair {
               const transport::QueuePairConfig& config, transport::QueuePairListener& listener)
       : group_(std::move(group)),
         ctrlr_(std::move(ctrlr)),
-        rdma_(config.address.transport() == transport::Transport::rdma),
+        rdma_(config.address.transport() == Transport::rdma),
         listener_(listener),
         requests_(config.depth) {
     for (Request& request : requests_)

@@ -31,11 +31,14 @@ struct BadStream {
 // Bodies larger than the staging buffer are received directly into their own allocation.
 class FrameReader {
  public:
+  // `budget` pays for the large bodies, in bytes.
   explicit FrameReader(std::shared_ptr<arena::Budget> budget);
 
+  // Frames with a larger body are a BadStream.
   void set_max_body(std::uint32_t bytes) noexcept { max_body_ = bytes; }
   void set_budget(std::shared_ptr<arena::Budget> budget) noexcept { budget_ = std::move(budget); }
   [[nodiscard]] std::span<std::byte> buffer() noexcept;
+  // `count` is at most the size of the latest buffer().
   void received(std::size_t count) noexcept;
   // The next complete frame. Throws BadStream.
   [[nodiscard]] std::optional<Frame> next();

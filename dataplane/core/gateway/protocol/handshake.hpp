@@ -42,6 +42,7 @@ class Handshake {
   explicit Handshake(const Secrets& secrets, std::function<wire::Nonce()> nonce = random_nonce)
       : secrets_(secrets), nonce_(std::move(nonce)) {}
 
+  // With a secret, the first HELLO yields auth_required and the second is checked against that challenge.
   [[nodiscard]] HelloOutcome receive(const wire::Hello& hello);
 
  private:

@@ -44,6 +44,7 @@ struct Limits {
   [[nodiscard]] constexpr std::uint32_t max_frame() const noexcept { return max_value + (4U << 20U); }
 };
 
+// `bytes_per_second` must not be 0.
 [[nodiscard]] constexpr std::chrono::microseconds transfer_time(std::uint64_t bytes,
                                                                 std::uint64_t bytes_per_second) noexcept {
   return std::chrono::microseconds(1'000'000 * bytes / bytes_per_second);

@@ -22,10 +22,10 @@ class SendQueue {
   [[nodiscard]] std::span<std::byte> grow(std::size_t size);
   // Appends bytes without copying them. `owner` keeps them alive.
   void append_shared(std::span<const std::byte> bytes, std::shared_ptr<const void> owner);
-  // Adds `bytes` to held() until the most recently appended data has been sent.
+  // Adds `bytes` to held() until the most recently appended data has been sent. Requires unsent data.
   void hold(std::size_t bytes) noexcept;
   static constexpr std::size_t kMaxDescriptors = 3;
-  // Sends the descriptors with the first byte of the next grow(). `owner` keeps them open.
+  // Sends at most kMaxDescriptors with the first byte of the next grow(). `owner` keeps them open.
   void attach_descriptors(std::vector<int> descriptors, std::shared_ptr<const void> owner);
 
   // Unsent bytes.

@@ -36,7 +36,7 @@ class ClientSocket {
   [[nodiscard]] int descriptor() const noexcept;
   // Closes descriptor(), which must be a mapped memory file. Closing such a file does not block.
   void close_mapped_descriptor() noexcept { open_->descriptors.pop_front(); }
-  // Closes descriptor() in the background, and holds `slot` until that is done.
+  // Closes descriptor() in the background, and holds `slot` until that is done. Requires a descriptor.
   void discard_descriptor(arena::Reservation slot);
   void close() noexcept;
 

@@ -1,6 +1,5 @@
 #include "gateway/session/listener.hpp"
 
-#include <netdb.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <sys/epoll.h>
@@ -12,10 +11,10 @@
 #include <cerrno>
 #include <chrono>
 #include <cstring>
-#include <memory>
 #include <system_error>
 #include <utility>
 
+#include "base/address.hpp"
 #include "base/events.hpp"
 
 namespace akv::gateway {
@@ -26,27 +25,6 @@ constexpr auto kPause = std::chrono::milliseconds(200);
 
 std::string describe(int error) {
   return std::generic_category().message(error);
-}
-
-struct AddressDeleter {
-  void operator()(addrinfo* info) const noexcept { ::freeaddrinfo(info); }
-};
-
-std::unique_ptr<addrinfo, AddressDeleter> resolve(const std::string& address, std::uint16_t port) {
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  hints.ai_flags = AI_NUMERICHOST | AI_NUMERICSERV | AI_PASSIVE;
-  addrinfo* found = nullptr;
-  if (::getaddrinfo(address.c_str(), std::to_string(port).c_str(), &hints, &found) != 0) {
-    throw ListenError("bind_address " + address + " is not an IP address; use an IPv4 or IPv6 address");
-  }
-  return std::unique_ptr<addrinfo, AddressDeleter>(found);
-}
-
-[[noreturn]] void fail_tcp(const std::string& address, std::uint16_t port, int error) {
-  const std::string endpoint = "port " + std::to_string(port) + " on " + address;
-  if (error == EADDRINUSE) throw ListenError(endpoint + " is in use; choose a free port");
-  throw ListenError("cannot listen on " + endpoint + ": " + describe(error));
 }
 
 sockaddr_un unix_address(const std::string& path) {
@@ -107,15 +85,15 @@ bool is_transient(int error) {
 }  // namespace
 
 UniqueFd listen_tcp(const std::string& address, std::uint16_t port) {
-  const auto info = resolve(address, port);
-  UniqueFd socket(::socket(info->ai_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-  if (!socket) fail_tcp(address, port, errno);
-  const int on = 1;
-  ::setsockopt(socket.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-  const bool listening =
-      ::bind(socket.get(), info->ai_addr, info->ai_addrlen) == 0 && ::listen(socket.get(), kBacklog) == 0;
-  if (!listening) fail_tcp(address, port, errno);
-  return socket;
+  try {
+    return akv::listen_tcp(Address(address, port), kBacklog);
+  } catch (const std::invalid_argument&) {
+    throw ListenError("bind_address " + address + " is not an IP address; use an IPv4 or IPv6 address");
+  } catch (const std::system_error& error) {
+    const std::string endpoint = "port " + std::to_string(port) + " on " + address;
+    if (error.code().value() == EADDRINUSE) throw ListenError(endpoint + " is in use; choose a free port");
+    throw ListenError("cannot listen on " + endpoint + ": " + error.code().message());
+  }
 }
 
 UniqueFd listen_unix(const std::string& path, mode_t mode, std::optional<gid_t> group) {

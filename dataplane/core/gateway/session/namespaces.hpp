@@ -36,7 +36,8 @@ class Namespace {
   [[nodiscard]] const NamespacePolicy& policy() const noexcept { return policy_; }
   // Grows whenever NamespaceTable::generation() may have changed. Cheap enough to check for each request.
   [[nodiscard]] std::uint64_t generation_changes() const noexcept { return generation_changes_.load(); }
-  // Charges a write to the rate limit. Returns false if it is exhausted.
+  // Charges a write to the rate limit. Returns false, and charges nothing, if it is exhausted.
+  // An admitted write may overdraw it.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
 
   // Keeps the body of a session's latest ANNOUNCE until it is withdrawn. dataplane/fingerprints.py parses it.
@@ -70,7 +71,7 @@ class NamespaceTable {
  public:
   static constexpr std::size_t kMaxPendingClears = 4096;
 
-  NamespaceTable();
+  NamespaceTable();  // throws std::system_error
 
   // Call before the first open().
   void configure(const NamespacePolicies& policies);

@@ -41,6 +41,7 @@ class SessionHost {
   ~SessionHost() = default;
 };
 
+// The worker's objects, which outlive its sessions.
 struct SessionContext {
   Reactor& reactor;
   SharedState& shared;
@@ -49,8 +50,10 @@ struct SessionContext {
   Router& router;
 };
 
+// Used only on its worker's thread. The host owns it, and learns of its end through session_closed().
 class Session final : private FdHandler, private RequestSink {
  public:
+  // Starts reading. Throws std::system_error if the reactor cannot watch the socket.
   Session(const SessionContext& context, ClientSocket socket);
   ~Session();
   Session(const Session&) = delete;
@@ -58,11 +61,13 @@ class Session final : private FdHandler, private RequestSink {
 
   // True once HELLO has succeeded.
   [[nodiscard]] bool established() const noexcept { return namespace_counters_ != nullptr; }
+  // Call every Limits::tick. May close the session.
   void check_timeouts();
   // Refuses new requests and closes once the outstanding ones are answered.
   void shut_down();
   // Cancels all requests and shuts down, unless the session has proved its namespace's current secret.
   void check_secret();
+  // Closes the socket at once, abandons the requests and tells the host. Further calls do nothing.
   void close() noexcept;
 
  private:

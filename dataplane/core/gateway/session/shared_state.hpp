@@ -73,6 +73,7 @@ struct Budgets {
 };
 
 struct SharedState : Budgets {
+  // `memory_bytes` limits the total size of the arenas.
   SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
               std::size_t workers);
 
