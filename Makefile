@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems
+.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems test-races
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -65,6 +65,9 @@ test-e2e: setup ## Fault injection, packaging, and the C++ tests and the client'
 	@tools/native-tests asan
 	@tools/client-asan
 
+test-races: setup ## The threaded card, the gateway's workers and the client under ThreadSanitizer
+	@tools/native-tests tsan threaded_tests --run
+
 # Two workers, because most of the time goes into starting engines, which uses one core.
 test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU (VLLM=VERSION|latest tries another release)
 	@tools/setup-engines --all $(VLLM)
@@ -113,7 +116,7 @@ asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 client-asan: setup ## The client's Python tests, with its extension under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/client-asan
 
-tsan: setup ## C++ tests under ThreadSanitizer
+tsan: setup ## All C++ tests under ThreadSanitizer
 	@tools/native-tests tsan
 
 tidy: ## clang-tidy over the C++ sources
