@@ -63,7 +63,7 @@ std::string to_string(Transport transport) {
 Transport parse_transport(std::string_view name) {
   if (name == "tcp") return Transport::tcp;
   if (name == "rdma") return Transport::rdma;
-  throw std::invalid_argument("transport '" + std::string(name) + "' must be tcp or rdma");
+  throw std::invalid_argument("transport \"" + std::string(name) + "\" must be tcp or rdma");
 }
 
 Address::Address(std::string_view host, std::uint16_t port, Transport transport)
