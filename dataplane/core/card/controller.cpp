@@ -85,7 +85,7 @@ void Controller::stop() {
 }
 
 void Controller::connect() {
-  ++generation_;
+  ++attempt_;
   phase_ = Phase::admin;
   queues_requested_ = queues_completed_ = 0;
   connected_mask_ = 0;
@@ -197,21 +197,21 @@ void Controller::open_queues() {
   std::optional<transport::AttachedController> attached;
   if (admin_->attached() != nullptr) attached = *admin_->attached();
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
-    const QueueParams params{generation_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
+    const QueueParams params{attempt_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
     card_.post(worker,
                [card = card_.shared_from_this(), worker, params] { card->queues[worker]->open(params); });
   }
 }
 
-void Controller::on_queue_open(std::size_t worker, std::uint64_t generation) {
-  if (generation != generation_ || phase_ != Phase::queues) return;
+void Controller::on_queue_open(std::size_t worker, std::uint64_t attempt) {
+  if (attempt != attempt_ || phase_ != Phase::queues) return;
   connected_mask_ |= std::uint64_t{1} << worker;
   on_queue_connect_done();
 }
 
-void Controller::on_queue_lost(std::size_t worker, std::uint64_t generation, CardFault fault,
+void Controller::on_queue_lost(std::size_t worker, std::uint64_t attempt, CardFault fault,
                                const std::string& reason) {
-  if (generation != generation_) return;
+  if (attempt != attempt_) return;
   if (phase_ == Phase::queues && (fault == CardFault::refused || fault == CardFault::connection_limit)) {
     queue_connect_fault_ = fault == CardFault::refused ? CardFault::too_few_queues : fault;
     queue_connect_error_ = reason;
@@ -242,7 +242,7 @@ void Controller::go_live() {
   card_.eviction_age_ms.store(0);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   card_.serving.store(connected_mask_);
-  card_.live_generation.store(generation_);
+  card_.live_attempt.store(attempt_);
   if (std::exchange(was_live_, true)) card_.counters.reconnects.add();
   const auto connected = static_cast<std::size_t>(std::popcount(connected_mask_));
   std::string detail;
@@ -365,8 +365,8 @@ void Controller::read_log_page(std::uint8_t page) {
        kLogPage);
 }
 
-void Controller::abort(std::size_t worker, std::uint64_t generation, std::uint16_t cid) {
-  if (generation != generation_ || phase_ != Phase::live) return;
+void Controller::abort(std::size_t worker, std::uint64_t attempt, std::uint16_t cid) {
+  if (attempt != attempt_ || phase_ != Phase::live) return;
   if (aborts_outstanding_ >= std::min<std::uint32_t>(bring_up_->info().aborts, kMaxAborts)) return;
   ++aborts_outstanding_;
   send({.sqe = nvme::make_abort(static_cast<std::uint16_t>(worker + 1), cid)}, kAbort);
@@ -403,7 +403,7 @@ void Controller::reconnect(CardFault fault, const std::string& reason) {
 
 void Controller::close_all(const std::string& reason) {
   phase_ = Phase::closing;
-  card_.live_generation.store(0);
+  card_.live_attempt.store(0);
   card_.serving.store(0);
   cancel_timers();
   keep_alive_sent_.reset();
@@ -411,17 +411,17 @@ void Controller::close_all(const std::string& reason) {
   if (admin_) admin_->close(reason);
   queues_closing_ = queues_requested_ + 1;
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
-    card_.post(worker, [card = card_.shared_from_this(), worker, generation = generation_, reason] {
-      card->queues[worker]->close(reason, [card, worker, generation] {
-        card->post(card->owner, [card, generation] { card->controller->on_queue_closed(generation); });
+    card_.post(worker, [card = card_.shared_from_this(), worker, attempt = attempt_, reason] {
+      card->queues[worker]->close(reason, [card, worker, attempt] {
+        card->post(card->owner, [card, attempt] { card->controller->on_queue_closed(attempt); });
       });
     });
   }
-  on_queue_closed(generation_);
+  on_queue_closed(attempt_);
 }
 
-void Controller::on_queue_closed(std::uint64_t generation) {
-  if (generation != generation_ || --queues_closing_ > 0) return;
+void Controller::on_queue_closed(std::uint64_t attempt) {
+  if (attempt != attempt_ || --queues_closing_ > 0) return;
   if (stopping_) {
     phase_ = Phase::stopped;
     card_.status.set_stopped();

@@ -23,7 +23,7 @@ namespace akv::card {
 class NvmeCard;
 
 // Owns a card's admin queue pair. Runs only on the card's owner thread and reaches the I/O queues through
-// NvmeCard::post(). Each connection attempt has a generation number, used to ignore stale notifications.
+// NvmeCard::post(). Each connection attempt has a number, used to ignore stale notifications.
 class Controller final : private transport::QueuePairListener {
  public:
   Controller(NvmeCard& card, std::function<void()> on_stopped);
@@ -38,11 +38,10 @@ class Controller final : private transport::QueuePairListener {
   void stop();
 
   // Sends Abort for a timed-out command, unless the Abort Command Limit is reached.
-  void abort(std::size_t worker, std::uint64_t generation, std::uint16_t cid);
+  void abort(std::size_t worker, std::uint64_t attempt, std::uint16_t cid);
   // Notifications from a worker's I/O queue.
-  void on_queue_open(std::size_t worker, std::uint64_t generation);
-  void on_queue_lost(std::size_t worker, std::uint64_t generation, CardFault fault,
-                     const std::string& reason);
+  void on_queue_open(std::size_t worker, std::uint64_t attempt);
+  void on_queue_lost(std::size_t worker, std::uint64_t attempt, CardFault fault, const std::string& reason);
 
  private:
   enum class Phase : std::uint8_t { idle, admin, queues, live, closing, waiting, stopped };
@@ -71,7 +70,7 @@ class Controller final : private transport::QueuePairListener {
   void fail(CardFault fault, const std::string& reason);
   void reconnect(CardFault fault, const std::string& reason);
   void close_all(const std::string& reason);
-  void on_queue_closed(std::uint64_t generation);
+  void on_queue_closed(std::uint64_t attempt);
   void schedule_reconnect();
   void cancel_timers();
   void release_admin_queue();
@@ -87,7 +86,7 @@ class Controller final : private transport::QueuePairListener {
   bool skip_backoff_{false};
   PathSelector paths_;
   std::unique_ptr<PathProbe> probe_;
-  std::uint64_t generation_{0};
+  std::uint64_t attempt_{0};
   bool was_live_{false};
   TimePoint live_since_{};
 

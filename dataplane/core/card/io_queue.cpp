@@ -109,7 +109,7 @@ NvmeIoQueue::NvmeIoQueue(NvmeCard& card, std::size_t worker)
              }) {}
 
 bool NvmeIoQueue::ready() const noexcept {
-  return state_ == State::open && card_.live_generation.load(std::memory_order_relaxed) == generation_ &&
+  return state_ == State::open && card_.live_attempt.load(std::memory_order_relaxed) == attempt_ &&
          !card_.health.is_open();
 }
 
@@ -158,7 +158,7 @@ void NvmeIoQueue::schedule_probe() noexcept {
 }
 
 void NvmeIoQueue::open(const QueueParams& params) {
-  generation_ = params.generation;
+  attempt_ = params.attempt;
   qid_ = params.qid;
   info_ = params.info;
   driver_connects_ = params.attached.has_value();
@@ -205,8 +205,8 @@ void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
 void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
   schedule_probe();
-  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, generation = generation_] {
-    card->controller->on_queue_open(worker, generation);
+  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, attempt = attempt_] {
+    card->controller->on_queue_open(worker, attempt);
   });
 }
 
@@ -530,14 +530,14 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
 void NvmeIoQueue::request_abort(std::uint32_t index) noexcept {
   const auto cid = queue_pair_->command_id(index);
   if (!cid) return queue_pair_->abort(index);
-  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, generation = generation_,
-                           cid = *cid] { card->controller->abort(worker, generation, cid); });
+  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, attempt = attempt_,
+                           cid = *cid] { card->controller->abort(worker, attempt, cid); });
 }
 
 // Marks the card as hung for all workers immediately, without waiting for the controller's thread.
 void NvmeIoQueue::take_out_of_service(const std::string& reason) noexcept {
-  std::uint64_t expected_generation = generation_;
-  card_.live_generation.compare_exchange_strong(expected_generation, 0);
+  std::uint64_t expected_attempt = attempt_;
+  card_.live_attempt.compare_exchange_strong(expected_attempt, 0);
   fault_ = CardFault::hung;
   card_.health.open(fault_, reason, reactor_.now());
   if (!queue_pair_) return;
@@ -548,9 +548,9 @@ void NvmeIoQueue::take_out_of_service(const std::string& reason) noexcept {
 void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept {
   state_ = State::idle;
   if (cause != transport::DisconnectReason::requested) fault_ = to_card_fault(cause);
-  std::uint64_t expected_generation = generation_;
+  std::uint64_t expected_attempt = attempt_;
   const bool first_to_notice =
-      fault_ != CardFault::refused && card_.live_generation.compare_exchange_strong(expected_generation, 0);
+      fault_ != CardFault::refused && card_.live_attempt.compare_exchange_strong(expected_attempt, 0);
   // A card that drops its connection instead of answering would otherwise return after every reconnect.
   const bool dropped = fault_ != CardFault::none && fault_ != CardFault::local_error;
   if (first_to_notice && dropped && trackers_.pending.head != kNoIndex)
@@ -584,8 +584,9 @@ void NvmeIoQueue::fail_all_requests() noexcept {
 
 void NvmeIoQueue::report_lost(const std::string& reason) noexcept {
   card_.post(card_.owner,
-             [card = card_.shared_from_this(), worker = worker_, generation = generation_, fault = fault_,
-              reason] { card->controller->on_queue_lost(worker, generation, fault, reason); });
+             [card = card_.shared_from_this(), worker = worker_, attempt = attempt_, fault = fault_, reason] {
+               card->controller->on_queue_lost(worker, attempt, fault, reason);
+             });
 }
 
 }  // namespace akv::card

@@ -22,7 +22,7 @@ class NvmeCard;
 
 // Connection parameters that the controller passes to an I/O queue.
 struct QueueParams {
-  std::uint64_t generation{0};
+  std::uint64_t attempt{0};
   std::uint16_t qid{1};
   ControllerInfo info;
   Address address;
@@ -100,7 +100,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   std::function<void()> close_done_;  // set while the controller waits for the queue to close
   bool driver_connects_{false};
   CardFault fault_{CardFault::none};  // cause of the disconnect; `refused` means that Connect failed
-  std::uint64_t generation_{0};
+  std::uint64_t attempt_{0};
   std::uint16_t qid_{1};
   ControllerInfo info_;
   nvme::ConnectData connect_data_{};

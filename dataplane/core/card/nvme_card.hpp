@@ -49,8 +49,8 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   const std::size_t owner;
   const Identity identity;
 
-  // Generation of the live connection. Storing 0 makes every queue reject submissions immediately.
-  std::atomic<std::uint64_t> live_generation{0};
+  // Number of the attempt that is connected. Storing 0 makes every queue reject submissions immediately.
+  std::atomic<std::uint64_t> live_attempt{0};
   std::atomic<std::uint64_t> serving{0};  // bit w: worker w's queue is connected
   std::atomic<std::uint32_t> max_value_bytes{0};
   std::atomic<std::uint64_t> capacity_bytes{0};
