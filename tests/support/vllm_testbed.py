@@ -78,7 +78,7 @@ class VllmTestbed(EngineTestbed):
             "OMP_NUM_THREADS": 1,
             "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # As on a GPU. It is safe with one OpenMP thread.
         }
-        defaults = {
+        defaults: dict[str, Any] = {
             "tokenizer": self.directory / "tokenizer",
             "max_model_len": 1024,
             "block_size": BLOCK,
