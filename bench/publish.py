@@ -66,7 +66,8 @@ def _section(name: str, docs: Path) -> str:
     if name == "serving":
         body = f"![TTFT, throughput and hit ratio of a small model on CPU](plots/serving.svg)\n\n{body}"
     if name == "overload":
-        body = f"![TTFT and useful bytes by load, on emulated GPUs](plots/overload.svg)\n\n{summary(result)}"
+        body = summary(result, targets=False)
+        body = f"![TTFT and useful bytes by load, on emulated GPUs](plots/overload.svg)\n\n{body}"
     caption = "{started:.10}, {cores} cores of {cpu}, default TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 

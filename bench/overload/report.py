@@ -44,17 +44,17 @@ def verdicts(result: Result) -> Iterator[tuple[str, dict[str, float]]]:
             yield f"{model}: {RECOVERY}", _first(recovery) | {AT_MOST: _MAX_RECOVERY_SECONDS}
 
 
-def summary(result: Result) -> str:
-    """Render the assumed rates, the sweeps' verdicts and the cases."""
+def summary(result: Result, *, targets: bool = True) -> str:
+    """Render the assumed rates, the sweeps' quantities and the cases. The manual leaves out the `targets`."""
     parts = []
     if result.conditions:
         header = ["assumed, on emulated GPUs", *next(iter(result.conditions.values()))]
         rows = (
             [model, *(f"{value:,}" for value in row.values())] for model, row in result.conditions.items()
         )
-        parts += [markdown_table(header, rows), _judge("conversations", dict(verdicts(result)))]
+        parts += [markdown_table(header, rows), _table("conversations", dict(verdicts(result)), targets)]
     if cases := result.samples.get(UNIT):
-        parts.append(_judge(UNIT, {name: _first(row) for name, row in cases.items()}))
+        parts.append(_table(UNIT, {name: _first(row) for name, row in cases.items()}, targets))
     return "\n\n".join(parts)
 
 
@@ -68,11 +68,14 @@ def _first(row: Mapping[str, list[float]]) -> dict[str, float]:
     return {column: values[0] for column, values in row.items()}
 
 
-def _judge(title: str, rows: Mapping[str, Mapping[str, float]]) -> str:
-    cells = (
-        [name, _number(row[AKV]), _number(row.get(NO_CACHE)), _target(row)] for name, row in rows.items()
-    )
-    return markdown_table([title, AKV, NO_CACHE, "target"], cells)
+def _table(title: str, rows: Mapping[str, Mapping[str, float]], targets: bool) -> str:
+    header = [title, AKV, NO_CACHE]
+    cells = [[name, _number(row[AKV]), _number(row.get(NO_CACHE))] for name, row in rows.items()]
+    if targets:
+        header.append("target")
+        for line, row in zip(cells, rows.values(), strict=True):
+            line.append(_target(row))
+    return markdown_table(header, cells)
 
 
 def _target(row: Mapping[str, float]) -> str:
