@@ -38,8 +38,8 @@ void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMod
   reactor_.set_poll_mode(poll_mode);
 }
 
-template <typename Task>
-void Worker::run_on(std::size_t worker, Task task) {
+template <typename Function>
+void Worker::run_on(std::size_t worker, Function task) {
   if (worker == index_) return task();
   // Session credits bound the number of batches, and each needs only a few tasks.
   workers_[worker]->reactor_.post_unbounded(std::move(task));

@@ -55,8 +55,8 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   void batch_released(const std::shared_ptr<Batch>& batch) noexcept override;
 
   // Runs `task` on the given worker's thread: at once if that is this worker.
-  template <typename Task>
-  void run_on(std::size_t worker, Task task);
+  template <typename Function>
+  void run_on(std::size_t worker, Function task);
   [[nodiscard]] bool is_connected(std::string_view serial) noexcept;
   void start(const std::string& serial, const std::shared_ptr<Batch>& batch);
   [[nodiscard]] bool spread(const std::string& serial, const std::shared_ptr<Batch>& batch);

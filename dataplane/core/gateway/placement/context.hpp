@@ -63,7 +63,7 @@ class Dispatcher {
   virtual void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) = 0;
   // Makes the batch finish without waiting for its card.
   virtual void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) = 0;
-  // Credits a card with blocks that the lookup of a prompt found on it.
+  // Counts the blocks that the lookup of a prompt found on a card.
   virtual void count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept = 0;
 
  protected:

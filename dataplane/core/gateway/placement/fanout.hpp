@@ -36,7 +36,8 @@ struct CardResult {
 // The rule for cancellation and lifetime is that THE COROUTINE ALWAYS RUNS TO ITS END.
 //
 // - abort() and the deadline only make the waits short: the running batches finish at once, with the results
-//   that they have, and later rounds send nothing. The coroutine sees aborted() and cleans up as usual.
+//   that they have, and later rounds send nothing, not even to clean up on a card. The coroutine sees
+//   aborted(), and restores the gateway's own state as usual.
 // - The Fanout owns the coroutine, and the batches and the deadline own the Fanout. So whatever the coroutine
 //   holds stays valid while it waits. One that lends buffers to the cards awaits released() before it ends.
 //

@@ -57,9 +57,10 @@ struct Request {
   Fanout* fanout{nullptr};     // owns the request, and aborts it
 
   // An ANCHOR runs as a PUT of markers.
-  [[nodiscard]] bool is_anchor() const noexcept { return header.is(wire::Opcode::anchor); }
+  // True for ANCHOR, which is a PUT of markers in place of blocks.
+  [[nodiscard]] bool stores_markers() const noexcept { return header.is(wire::Opcode::anchor); }
   // The requests that only prepare an anchored PUT would distort the numbers of blocks and hits.
-  [[nodiscard]] bool counted() const noexcept { return !is_anchor() && !(anchor && op == Op::exists); }
+  [[nodiscard]] bool counted() const noexcept { return !stores_markers() && !(anchor && op == Op::exists); }
   [[nodiscard]] std::size_t inline_bytes() const noexcept {
     return inline_values != nullptr ? inline_values->bytes().size() : 0;
   }

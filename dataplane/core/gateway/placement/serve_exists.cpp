@@ -23,7 +23,7 @@ wire::MissReason miss_reason(const Fanout& fanout, const Lookup& lookup, std::si
 }
 
 // A block with several copies counts for the card that answered first.
-void credit_cards(const Fanout& fanout, const Request& request, const Lookup& lookup) {
+void count_hits_by_card(const Fanout& fanout, const Request& request, const Lookup& lookup) {
   std::array<std::uint32_t, kSlots> hits{};
   for (std::size_t i = 0; i < request.entries.size(); ++i) {
     if (request.entries[i].outcome != Outcome::ok) continue;
@@ -60,7 +60,7 @@ Task<> serve_exists(Fanout& fanout, Request& request) {
     }
   }
   if (last_holder) request.card_id = card_id(fanout.cards().serial(*last_holder));
-  if (request.prompt_lookup && request.sink != nullptr) credit_cards(fanout, request, lookup);
+  if (request.prompt_lookup && request.sink != nullptr) count_hits_by_card(fanout, request, lookup);
 }
 
 Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& copier) {
@@ -82,7 +82,8 @@ Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& cop
   // Without a card id, the client knows that keys reported as absent may be stored.
   if (contains(on_target.responsive(), target)) request.card_id = card_id(cards.serial(target));
 
-  // Most keys of a sparse part were never stored. Each is searched for once, not on every turn of the dialog.
+  // A recurrent or sliding-window layer stores few of its keys. Each absent one is searched for once, and not
+  // on every turn of the dialog.
   Lookup elsewhere(Lookup::Goal::every_key, entries.size(), cards.mask);
   for (std::size_t i = 0; i < entries.size(); ++i) {
     if (on_target.holders(i) != 0) entries[i].outcome = Outcome::ok;

@@ -41,7 +41,7 @@ class Put {
     for (std::uint32_t i = 0; i < request.entries.size(); ++i) {
       Entry& entry = request.entries[i];
       if (entry.resolved()) continue;
-      if (request.is_anchor()) entry.buffer = marker_value();
+      if (request.stores_markers()) entry.buffer = marker_value();
       to_store_.push_back(i);
       block_bytes_ = std::max(block_bytes_, entry.buffer.size());
     }
@@ -62,7 +62,7 @@ class Put {
 
       const bool try_another_card = contains(cards_.failed, placement.card) && cards_.writable() != 0;
       if (!try_another_card) {
-        // Any earlier, and the dialog's other writers might see the new holder but not yet these blocks.
+        // Copy only after the write, or the dialog's other writers might see the new holder first.
         if (placement.new_holder) copy_prefix(*placement.new_holder, placement.holders);
         break;
       }
@@ -78,7 +78,8 @@ class Put {
     placement.first_stored = request_.prefix.size();
     std::optional<Slot> card = cards_.only_card();
     if (!card && request_.anchor) {
-      if (request_.is_anchor()) placement.first_stored = std::min<std::size_t>(placement.first_stored, 1);
+      if (request_.stores_markers())
+        placement.first_stored = std::min<std::size_t>(placement.first_stored, 1);
       card = co_await locate_anchor(fanout_, *request_.anchor);
     }
     if (!card) card = co_await follow_predecessor();
@@ -116,7 +117,7 @@ class Put {
 
     const std::size_t found = lookup.prefix_length();
     const SlotMask candidates = cards_.candidates(lookup);
-    if (request_.is_anchor()) placement.first_stored = std::min(found, request_.prefix.size());
+    if (request_.stores_markers()) placement.first_stored = std::min(found, request_.prefix.size());
     if (found == 0 || found < placement.first_stored) {
       // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
       std::optional<Slot> previous;
@@ -143,7 +144,7 @@ class Put {
 
   // Chooses for a chain whose first `found` keys are stored. `boundary` has the holders of the last of them
   // and of the first new key. The choice depends only on what the cards hold, so the writers of a dialog
-  // agree. Credit is local, and merely adds a holder for later dialogs.
+  // agree. Copy credit is local, and merely adds a holder for later dialogs.
   void place_extension(Placement& placement, std::size_t found, const Lookup& boundary) {
     const std::uint64_t branch_point = hash_at(found - 1);
     const std::uint64_t first_new = hash_at(found);
@@ -159,7 +160,7 @@ class Put {
     }
 
     placement.card = cards_.choose(first_new, holders);
-    // A branch earns credit once, however many ranks write it.
+    // A branch earns copy credit once, however many ranks write it.
     const bool first_writer = !hints_.find(first_new, cards_.mask);
     hints_.remember(first_new, placement.card);
     const bool copy_earned =
@@ -175,7 +176,7 @@ class Put {
   void submit_blocks(const Placement& placement) {
     const std::vector<kv::EngineKey>& prefix = request_.prefix;
     Batch& batch = fanout_.batch_for(placement.card, Op::put);
-    batch.markers = request_.is_anchor();
+    batch.markers = request_.stores_markers();
     for (std::size_t position = placement.first_stored; position < prefix.size(); ++position) {
       BatchEntry& marker = batch.add(prefix[position], kPrefixTag);
       marker.buffer = marker_value();
@@ -254,7 +255,7 @@ Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, Running
   const UsableCards& cards = fanout.cards();
   if (cards.writable() == 0) {
     fanout.abort(Outcome::no_card);
-  } else if (request.is_anchor() && cards.only_card()) {
+  } else if (request.stores_markers() && cards.only_card()) {
     // Everything is on the same card, so no marker has to say which.
     for (Entry& entry : request.entries)
       entry.outcome = Outcome::ok;
