@@ -15,8 +15,8 @@ nav:
   - Overview: index.md
   - Get started:
       - get-started/one-server.md
-      - get-started/local-cluster.md
       - get-started/verify.md
+      - get-started/local-cluster.md
       - get-started/three-hosts.md
   - Evaluate:
       - models.md
@@ -31,13 +31,12 @@ nav:
       - reference/client.md
   - Deploy:
       - deploy/plan.md
+      - deploy/build.md
       - deploy/kubernetes.md
       - deploy/kubernetes-production.md
       - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
-      - deploy/systems.md
       - deploy/install.md
-      - deploy/release.md
       - deploy/security.md
       - deploy/threat-model.md
       - deploy/rdma.md

@@ -51,7 +51,7 @@ class CheckResult(BaseModel):
 
 
 class Report(BaseModel):
-    """The content of the `--report` file, described in docs/get-started/local-cluster.md."""
+    """The content of the `--report` file."""
 
     trace: str
     requests: int
