@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 from pathlib import Path
 
@@ -10,8 +11,9 @@ import pytest
 
 from akvcli.commands.demo import CHECK_NAMES, Report
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
+from tests.support.guide import follow_guide, open_terminal
 
-DEMO = ("demo", "--requests", 60, "--block-bytes", 4096)
+DEMO = ("demo", "--requests", "60", "--block-bytes", "4096")
 
 
 @pytest.fixture(autouse=True)
@@ -21,11 +23,14 @@ def no_etcd_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_all_checks_pass(short_path: Path, tmp_path: Path, backend: str) -> None:
-    with start_akv(
-        *DEMO, "--backend", backend, "--report", tmp_path / "report.json", TMPDIR=str(short_path)
-    ) as demo:
-        assert demo.wait_exit(400) == 0, demo.tail(60)
-        assert "wrong blocks: 0" in demo.tail()
+    """Runs docs/get-started/local-cluster.md, with a short trace."""
+    replace = {"akv demo": f"akv {shlex.join(DEMO)} --backend {backend}"}
+    with (
+        follow_guide("local-cluster.md", replace=replace, varying={r"^\[ *[\d.]+ s\]": "TIME"}) as guide,
+        open_terminal(tmp_path, TMPDIR=str(short_path)) as terminal,
+    ):
+        guide.skip_build()
+        guide.run(terminal)
     report = Report.model_validate_json((tmp_path / "report.json").read_bytes())
     assert tuple(check.name for check in report.checks if check.passed) == CHECK_NAMES
     assert report.wrong_blocks == report.client_errors == 0

@@ -3,6 +3,7 @@
 import json
 import signal
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 from akv_client.offload.probe import ProbeSalt
@@ -10,13 +11,34 @@ from akv_client.offload.probe import ProbeSalt
 from akvcli.commands import verify
 from bench.vllm.server import VllmServer
 from tests.support.akv_command import run_akv, run_verify
+from tests.support.guide import follow_guide, open_terminal
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
 ONE_LENGTH = ("--max-context", 3 * BLOCK)
 
 
-def test_healthy_server_passes_under_stress(engine: VllmServer) -> None:
-    assert run_verify(engine.url, "--stress") == ({"connection", "source", "outputs", "stress"}, {})
+def test_healthy_server_passes_under_stress(engine: VllmServer, tmp_path: Path) -> None:
+    """Runs docs/get-started/verify.md."""
+    replace = {
+        # A tiny model may compute faster than it restores, which fails `speed`.
+        "8000\n": f"8000 --max-context {3 * BLOCK} || [ $? = 1 ]\n",
+        ">report.json": ">report.json || [ $? = 1 ]",
+        "http://localhost:8000": engine.url,
+    }
+    with (
+        follow_guide("verify.md", replace=replace, varying={r"\d[\d,.]*": "N"}) as guide,
+        open_terminal(tmp_path, COLUMNS="110") as terminal,
+    ):
+        guide.run(terminal)
+        guide.run(terminal)
+    report = (tmp_path / "report.json").read_text()
+    assert "127.0.0.1" not in report
+    statuses = {name: check["status"] for name, check in json.loads(report)["checks"].items()}
+    del statuses["speed"]
+    assert statuses == {
+        **dict.fromkeys(("connection", "source", "outputs", "stress"), "passed"),
+        **dict.fromkeys(("fingerprints", "sharing"), "not checked"),
+    }
 
 
 @pytest.mark.parametrize("engine", ["state"], indirect=True)

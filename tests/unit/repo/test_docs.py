@@ -1,4 +1,4 @@
-"""The generated reference pages, the source paths in CONTRIBUTING.md, and the threat model's tests."""
+"""The generated reference pages, the source paths in CONTRIBUTING.md, and the tests behind the manual."""
 
 import re
 
@@ -7,6 +7,7 @@ from pydantic import BaseModel, Field
 
 from akvcli.main import main as akv_main
 from clustercli.main import main as clustercli_main
+from tests.support.guide import PAGES
 from tests.support.paths import REPO_ROOT
 from tools.chart_schema import SCHEMA_FILE, render_schema
 from tools.docs_reference import describe_command, describe_settings, render_pages
@@ -70,3 +71,8 @@ def test_threat_model_names_existing_tests() -> None:
             existing |= {path.stem, *re.findall(r"(?:def |TEST\w*\(\w+,\s)(\w+)", path.read_text())}
     assert rows
     assert set(re.findall(r"\w+", " ".join(rows))) - existing == set()
+
+
+def test_every_getting_started_page_is_run() -> None:
+    tests = "".join(path.read_text() for path in (REPO_ROOT / "tests").rglob("test_*.py"))
+    assert set(re.findall(r'follow_guide\("([\w.-]+)"', tests)) == {page.name for page in PAGES.iterdir()}

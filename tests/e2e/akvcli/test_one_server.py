@@ -1,0 +1,66 @@
+"""Runs docs/get-started/one-server.md on loop devices. tests/k8s/test_reboot.py boots the installed unit."""
+
+import json
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.guide import follow_guide, open_terminal
+from tests.support.loop_devices import loop_device, sparse_file
+from tests.support.paths import REPO_ROOT
+
+DRIVE_BYTES = 128 << 20
+VARYING = {r"AKV[0-9A-F]{12} +[\d.]+ .iB": "SERIAL SIZE", r"\(all\) +[\d.]+%.*": "(all) RATES"}
+# In namespaces of its own, the server can have the default paths and port.
+PRIVATE_MACHINE = "mount -t tmpfs run /run; mount -t tmpfs state /var/lib; ip link set lo up"
+# The engines tier starts the real vLLM, and the packaging tests build the client.
+STAND_INS = """
+sudo() { "$@"; }
+usermod() { :; }
+pip() { test -f "$2/pyproject.toml"; }
+vllm() { echo "${@: -1}"; }
+"""
+
+
+@pytest.fixture
+def drives(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
+    with (
+        loop_device(sparse_file(tmp_path / "first", DRIVE_BYTES)) as first,
+        loop_device(sparse_file(tmp_path / "second", DRIVE_BYTES)) as second,
+    ):
+        yield first, second
+
+
+@pytest.mark.root
+def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
+    installer = "deploy/install-awide-cluster.sh"
+    replace = {
+        "/dev/nvme1n1": str(drives[0]),
+        "/dev/nvme2n1": str(drives[1]),
+        installer: f"{installer} --root {tmp_path}/root --venv {sys.prefix}",
+    }
+    unshare = ("unshare", "--mount", "--net")
+    with (
+        follow_guide("one-server.md", replace=replace, varying=VARYING) as guide,
+        # The page shows exact hit ratios, so a lookup must not skip a card because the machine is busy.
+        open_terminal(REPO_ROOT, unshare, AKV_CONFIG_LOOKUP_TIMEOUT_MS="2000") as server,
+        open_terminal(REPO_ROOT, ("nsenter", f"--target={server.pid}", "-m", "-n", "-w"), USER="me") as user,
+    ):
+        server.run(PRIVATE_MACHINE + STAND_INS)
+        user.run(STAND_INS)
+        guide.skip_build()
+        announcement = guide.start(server)
+
+        [printed_flag] = (shlex.split(line)[-1] for line in announcement.splitlines() if "vllm serve" in line)
+        assert json.loads(guide.run(user)) == json.loads(printed_flag)
+        guide.run(user)  # akv replay
+        guide.poll(user)  # The statistics lag behind the traffic.
+
+        assert "The drives keep their blocks" in server.press_ctrl_c()
+        assert "usermod -aG inference" in guide.run(user)
+        assert user.run(f"cat {tmp_path}/root/var/lib/akv/drives.json") == user.run(
+            "cat /var/lib/akv/drives.json"
+        )
