@@ -55,8 +55,8 @@ _DEPLOYMENTS = f"{_VLLM}test_deployments"
 # The engines of each of these folders fork from one process, which imports them once.
 _EMULATED = "tests/engines/emulated/"
 _SGLANG = "tests/engines/sglang/"
-# These start first, in this order. vLLM's group is half of its tier, so it must not wait for another.
-_LONGEST = (_VLLM, _EMULATED, _SGLANG, "tests/e2e/akvcli/", "tests/e2e/deploy/", _FAULTS)
+# These start first, in this order. vLLM's group takes half of its tier, so a worker must begin with it.
+_LONGEST = (_EMULATED, _VLLM, _SGLANG, "tests/e2e/akvcli/", "tests/e2e/deploy/", _FAULTS)
 
 
 class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
