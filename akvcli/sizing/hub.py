@@ -8,7 +8,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url
-from huggingface_hub.errors import HfHubHTTPError
+from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
 from huggingface_hub.utils import disable_progress_bars, httpx
 
 _TIMEOUT_S = 30
@@ -43,5 +43,9 @@ def download(model: str, file: str, max_bytes: int, if_missing: bytes | None = N
         denied = "it is gated, private or misspelt; set HF_TOKEN to a token with access"
         advice = {401: denied, 403: denied, 404: "check the name"}.get(status, "try again")
         raise ValueError(f"{endpoint} answered {status} for {model}: {advice}, {_USE_A_FILE}") from None
+    except OfflineModeIsEnabled:
+        raise ValueError(
+            f"cannot download {model} while HF_HUB_OFFLINE is set; unset it, {_USE_A_FILE}"
+        ) from None
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
         raise ValueError(f"cannot download {model} ({error}); check HF_ENDPOINT, {_USE_A_FILE}") from None

@@ -209,6 +209,13 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[HTTPServer]:
         server.shutdown()
 
 
+@pytest.mark.usefixtures("hub")
+def test_offline_mode_is_named_as_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    with pytest.raises(ValueError, match="HF_HUB_OFFLINE is set"):
+        read_files("org/fp8")
+
+
 def test_name_is_downloaded_from_the_hub(hub: HTTPServer, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match=r"401 for org/gated: .*HF_TOKEN"):
         read_files("org/gated")
