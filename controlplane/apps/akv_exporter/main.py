@@ -14,6 +14,7 @@ PROGRAM = "akv-exporter"
 app = typer.Typer(
     help=__doc__,
     add_completion=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
