@@ -412,7 +412,7 @@ void Controller::close_all(const std::string& reason) {
   queues_closing_ = queues_requested_ + 1;
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
     card_.post(worker, [card = card_.shared_from_this(), worker, attempt = attempt_, reason] {
-      card->queues[worker]->close(reason, [card, worker, attempt] {
+      card->queues[worker]->close(reason, [card, attempt] {
         card->post(card->owner, [card, attempt] { card->controller->on_queue_closed(attempt); });
       });
     });
