@@ -57,7 +57,8 @@ if(AKV_SANITIZE)
 endif()
 
 if(AKV_FUZZ)
-  target_compile_options(akv_options INTERFACE -fsanitize=fuzzer-no-link)
+  # Clang 14 cannot compile coroutines with UBSan's check of function types.
+  target_compile_options(akv_options INTERFACE -fsanitize=fuzzer-no-link -fno-sanitize=function)
 endif()
 
 find_package(PkgConfig REQUIRED)
