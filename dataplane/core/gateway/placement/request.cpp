@@ -112,8 +112,9 @@ const arena::Region* Request::broken_region() const noexcept {
 }
 
 std::vector<kv::EngineKey> Request::chain() const {
-  std::vector<kv::EngineKey> keys = prefix;
+  std::vector<kv::EngineKey> keys;
   keys.reserve(chain_length());
+  keys.insert(keys.end(), prefix.begin(), prefix.end());
   for (const Entry& entry : entries)
     keys.push_back(entry.key);
   return keys;
