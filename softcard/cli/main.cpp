@@ -260,8 +260,8 @@ void print_cards(const std::string& state_dir, bool json) {
   std::printf("%-16s %-20s %-8s %-24s %s\n", "ID", "SERIAL", "STATE", "ADDRESS", "NQN");
   for (const auto& card : cards) {
     std::string address = card.addresses.empty() ? "-" : "";
-    for (const auto& each : card.addresses)
-      address.append(address.empty() ? "" : ",").append(each.short_text());
+    for (const auto& listener : card.addresses)
+      address.append(address.empty() ? "" : ",").append(listener.short_text());
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
     if (card.drive_error) std::printf("  drive failed: %s\n", card.drive_error->c_str());
