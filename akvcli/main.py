@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from controlplane.base.version import program_version
+from controlplane.base.version_option import version_option
 
 # Each is a module of `akvcli.commands`. They need different libraries, so only the one that runs is imported.
 COMMANDS = {
@@ -22,16 +22,8 @@ COMMANDS = {
 }
 
 
-def _show_version(requested: bool) -> None:
-    if requested:
-        typer.echo(program_version("akv"))
-        raise typer.Exit
-
-
 def options(
-    _version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
-    ] = False,
+    _version: Annotated[bool, version_option("akv")] = False,
 ) -> None:
     pass
 

@@ -32,7 +32,7 @@ from clustercli.commands import (
 from clustercli.output import escape_controls
 from clustercli.session import Output, Session
 from clustercli.target import TargetError, read_target
-from controlplane.base.version import program_version
+from controlplane.base.version_option import version_option
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # In the order in which --help lists them.
@@ -60,12 +60,6 @@ app = typer.Typer(
 )
 
 
-def _show_version(requested: bool) -> None:
-    if requested:
-        typer.echo(program_version("clustercli"))
-        raise typer.Exit
-
-
 @app.callback()
 def options(
     context: typer.Context,
@@ -90,9 +84,7 @@ def options(
         float | None,
         typer.Option(min=0.1, max=86400, help="Deadline in seconds (default: 10 for reads, 120 for writes)."),
     ] = None,
-    _version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
-    ] = False,
+    _version: Annotated[bool, version_option("clustercli")] = False,
 ) -> None:
     try:
         target = read_target(host, ca, cert, key)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from controlplane.base.version import program_version
+from controlplane.base.version_option import version_option
 from controlplane.exporters import card, ping, witness
 
 PROGRAM = "akv-exporter"
@@ -24,17 +24,9 @@ app.command("ping")(ping.command)
 app.command("witness")(witness.command)
 
 
-def _show_version(requested: bool) -> None:
-    if requested:
-        typer.echo(program_version(PROGRAM))
-        raise typer.Exit
-
-
 @app.callback()
 def options(
-    _version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
-    ] = False,
+    _version: Annotated[bool, version_option(PROGRAM)] = False,
 ) -> None:
     pass
 

@@ -20,7 +20,7 @@ from controlplane.base.logging import configure_logging
 from controlplane.base.probes import ProbeAddressError
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.base.security.credentials import CredentialsError
-from controlplane.base.version import program_version
+from controlplane.base.version_option import version_option
 from controlplane.cluster.etcd.binary import EtcdBinaryError, install_hint
 from controlplane.cluster.etcd.member_file import MembershipFileError
 from controlplane.cluster.security.host_credentials import HostCredentials
@@ -32,12 +32,6 @@ PROGRAM = "awide-cluster"
 EXIT_FAILURE, EXIT_BAD_CONFIG = 1, 2
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
-
-
-def _show_version(requested: bool) -> None:
-    if requested:
-        typer.echo(program_version(PROGRAM))
-        raise typer.Exit
 
 
 def _channel(host_credentials: HostCredentials, target: str) -> grpc.aio.Channel:
@@ -68,9 +62,7 @@ def run(
     validate_config: Annotated[
         bool, typer.Option("--validate-config", help="Check the settings and exit.")
     ] = False,
-    _version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
-    ] = False,
+    _version: Annotated[bool, version_option(PROGRAM)] = False,
 ) -> None:
     """Run the service, or check its settings."""
     try:
