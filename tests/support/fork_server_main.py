@@ -10,16 +10,26 @@ import runpy
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from multiprocessing.connection import Connection, Listener, wait
 from pathlib import Path
 from typing import NoReturn
 
+from controlplane.agent.process_id import pidfd_open
+
 _CLONE_NEWNS = 0x20000
+
+
+def reap_children(*_: object) -> None:
+    """Unlike ignoring SIGCHLD, this keeps their CPU time in this process's account."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def accept_and_fork(address: str) -> Connection:
     """Accept connections for ever. Returns only in the children, each with its connection."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reaps the children.
+    signal.signal(signal.SIGCHLD, reap_children)
     listener = Listener(f"{address}.new")
     os.link(f"{address}.new", address)  # The socket appears only once it accepts connections.
     os.unlink(f"{address}.new")
@@ -34,7 +44,7 @@ def accept_and_fork(address: str) -> Connection:
 
 def supervise(pid: int, connection: Connection) -> NoReturn:
     """Report the program's exit code, or kill it if the test process exits first."""
-    if connection in wait([connection, os.pidfd_open(pid)]):
+    if connection in wait([connection, pidfd_open(pid)]):
         os.killpg(pid, signal.SIGKILL)
     else:
         connection.send(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))

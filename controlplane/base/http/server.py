@@ -67,13 +67,15 @@ _ACCEPTS_PER_TURN = 128
 # Each costs about a millisecond, and a request on an open connection needs several turns.
 _HANDSHAKES_PER_TURN = 2
 _ACCEPT_RETRY_SECONDS = 0.1
+# From linux/tcp.h. Python builds for old glibc, such as conda's, lack the name.
+_TCP_NOTSENT_LOWAT = 25
 # Accepted sockets inherit these.
 _SOCKET_OPTIONS = (
     # Socket buffers count against a container's memory limit.
     (socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10),
     (socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10),
     # A socket is writable only once all is sent, so that closing it leaves no response in the kernel.
-    (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1),
+    (socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 1),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     # The kernel holds a silent connection back for this many seconds, so a probe comes with its request.
     (socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 3),
