@@ -25,6 +25,7 @@ LOCKS = {
 }
 PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)
 SHELL_TOOLS = "bash cat dirname env flock grep ln mkdir mktemp rm sed tail touch xargs echo"
+LOCKED = "E: Could not get lock /var/lib/dpkg/lock-frontend. It is held by process 7 (unattended-upgr)"
 CHOSE_SYSTEM = "creating the virtual environment .venv with the system's Python"
 CHOSE_CONDA = "creating the virtual environment .venv with the toolchain's Python"
 
@@ -72,6 +73,17 @@ class Clone:
         return subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=60, check=False
         )
+
+    def add_installation(self) -> Path:
+        """Add a working .venv and a build, as a finished setup leaves them. Return a file of the build."""
+        (self.root / ".venv/bin").mkdir(parents=True, exist_ok=True)
+        self.program("../.venv/bin/python", "")
+        (self.root / ".venv/akv-created").touch()
+        (self.root / ".venv/akv-requirements.lock.stamp").touch()
+        (self.root / "build/release").mkdir(exist_ok=True)
+        built = self.root / "build/release/program"
+        built.touch()
+        return built
 
     def apt_calls(self) -> list[str]:
         log = self.root / "apt.log"
@@ -140,6 +152,80 @@ def test_clone_keeps_its_toolchain_until_told_otherwise(clone: Clone) -> None:
     assert (clone.root / "build/release").exists()
     assert CHOSE_SYSTEM in clone.setup(AKV_TOOLCHAIN="system").stdout
     assert not (clone.root / "build/release").exists()
+
+
+@pytest.mark.parametrize(
+    ("program", "argument", "message"),
+    [
+        ("dpkg", "--configure", "dpkg: error: dpkg frontend lock was locked by another process with pid 7"),
+        ("apt-get", "update", LOCKED),
+        ("apt-get", "install", LOCKED),
+    ],
+)
+def test_root_waits_for_another_package_manager(
+    clone: Clone, program: str, argument: str, message: str
+) -> None:
+    unlocked = (clone.root / "bin" / program).read_text()
+    clone.program(
+        program, f"[[ $* != *{argument}* || -e freed ]] || {{ echo '{message}'; exit 2; }}\n{unlocked}"
+    )
+    clone.program("sleep", "[ ! -e slept ] || touch freed; touch slept")
+    output = clone.setup(uid=0, AVAILABLE="libone-dev libtwo-dev").stdout
+    assert output.count(f"waiting for another package manager: {message}") == 1
+    assert CHOSE_SYSTEM in output
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+def test_missing_test_packages_do_not_change_the_toolchain(clone: Clone, uid: int) -> None:
+    (clone.root / "installed").write_text("libone-dev\n")
+    clone.program("cmake", "[[ $* != *AKV_TESTS=ON* ]]")
+    clone.program("apt-get", "exit 100")
+    built = clone.add_installation()
+    clone.setup(uid=uid)
+    assert built.exists()
+    assert not (clone.root / "build/activate").is_symlink()
+
+
+def test_working_installation_is_replaced_only_when_asked(clone: Clone) -> None:
+    built = clone.add_installation()
+    refused = clone.setup()
+    assert refused.returncode == 1
+    assert "Could NOT find One" in refused.stderr
+    assert "AKV_TOOLCHAIN=conda" in refused.stderr
+    assert built.exists()
+    assert (clone.root / ".venv/bin/python").exists()
+    assert CHOSE_CONDA in clone.setup(AKV_TOOLCHAIN="conda").stdout
+    assert not built.exists()
+
+
+@pytest.mark.parametrize("toolchain", ["system", "conda"])
+def test_virtual_environment_of_another_tool_is_not_deleted(clone: Clone, toolchain: str) -> None:
+    (clone.root / "installed").write_text("libone-dev\n")
+    (clone.root / ".venv").mkdir()
+    (clone.root / ".venv/pyvenv.cfg").touch()
+    assert "move it away" in clone.setup(AKV_TOOLCHAIN=toolchain).stderr
+    assert (clone.root / ".venv/pyvenv.cfg").exists()
+
+
+@pytest.mark.parametrize("stamp", [None, "older packages"])
+def test_conda_env_keeps_foreign_files_and_an_environment_that_it_cannot_replace(
+    tmp_path: Path, stamp: str | None
+) -> None:
+    prefix = tmp_path / "environment"
+    prefix.mkdir()
+    (prefix / "file").touch()
+    if stamp:
+        (prefix / "stamp").write_text(stamp)
+    offline = {"AKV_TOOLCHAIN_HOME": str(tmp_path), "AKV_PYTHON": str(tmp_path / "python")}
+    (tmp_path / "python").write_text('#!/bin/sh\n[ "$1" = -c ] || { echo no network >&2; exit 1; }\n')
+    (tmp_path / "python").chmod(0o755)
+    command = [REPO_ROOT / "tools/conda-env", prefix, "package=2"]
+    result = subprocess.run(
+        command, env=os.environ | offline, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 1
+    assert ("no network" if stamp else "move them away") in result.stderr
+    assert (prefix / "file").exists()
 
 
 def test_unknown_argument_and_toolchain_are_rejected(clone: Clone) -> None:
