@@ -1,4 +1,4 @@
-"""Random histories keep every invariant. `make soak` runs more and longer ones."""
+"""Random histories keep every invariant. `make check` and `make soak` run more and longer ones."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.history import format_trace, run_history
 
-HISTORIES, BATCH, FAULTS = 2000, 100, 4
+HISTORIES, BATCH, FAULTS = 200, 50, 4
 
 
 @pytest.mark.parametrize("first_seed", range(0, HISTORIES, BATCH))
