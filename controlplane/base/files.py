@@ -1,4 +1,11 @@
-"""Bounded reads, atomic writes and file locks. All block on file I/O, and a sync can take seconds."""
+"""Bounded reads, atomic writes, file locks and ownership markers.
+
+All block on file I/O, and a sync can take seconds.
+
+akv overwrites, renames and deletes only what it has marked, and marks only what is missing or empty. A marker
+is an empty file that is written before anything else, so an interrupted claim is simply repeated.
+`deploy/install-awide-cluster.sh` writes and obeys the same directory marker.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +13,27 @@ import errno
 import fcntl
 import os
 import stat
+from collections.abc import Collection
 from pathlib import Path
+
+# Not hidden, so that `rm -r DIRECTORY/*` gives up the directory together with its data.
+MARKER = "created-by-akv"
+# A new file system has this directory.
+_LOST_AND_FOUND = "lost+found"
+
+
+class ForeignDataError(OSError):
+    """A setting names a path that holds the data of another program.
+
+    Attributes:
+        setting: The setting to change.
+        path: The foreign file or directory.
+    """
+
+    def __init__(self, setting: str, path: Path, problem: str) -> None:
+        super().__init__(f"{path} {problem}; set {setting} to another directory")
+        self.setting = setting
+        self.path = path
 
 
 class NotReadableError(ValueError):
@@ -130,3 +157,57 @@ def try_lock(path: Path) -> int | None:
             return None
         raise
     return descriptor
+
+
+def check_directory(directory: Path, setting: str) -> None:
+    """Check that a directory is missing, empty or marked. Changes nothing.
+
+    Raises:
+        ForeignDataError: It is none of these, or it is closed to this user.
+        OSError: It cannot be listed for another reason.
+    """
+    try:
+        names = {path.name for path in directory.iterdir()} - {_LOST_AND_FOUND}
+    except FileNotFoundError:
+        return
+    except PermissionError:
+        raise ForeignDataError(setting, directory, "is not readable by this user") from None
+    if names and MARKER not in names:
+        problem = f"is not akv's: it holds {min(names)} but no file {MARKER}"
+        raise ForeignDataError(setting, directory, problem)
+
+
+def claim_directory(directory: Path, setting: str, mode: int = 0o700) -> None:
+    """Take a whole directory for akv, creating it with `mode` if needed. Raises like `check_directory`."""
+    check_directory(directory, setting)
+    directory.mkdir(mode, parents=True, exist_ok=True)
+    _mark(directory / MARKER)
+
+
+def check_files(directory: Path, names: Collection[str], setting: str) -> None:
+    """Check that each name in a shared directory is unused or marked. Raises ForeignDataError."""
+    for name in names:
+        if os.path.lexists(directory / name) and not os.path.lexists(_marker_of(directory, name)):
+            raise ForeignDataError(setting, directory / name, "was not created by akv")
+
+
+def claim_files(directory: Path, names: Collection[str], setting: str) -> None:
+    """Take some names in an existing directory that other programs may use too.
+
+    Raises:
+        ForeignDataError: One of the names is in use, and none was taken.
+        OSError: A marker cannot be written.
+    """
+    check_files(directory, names, setting)
+    for name in names:
+        _mark(_marker_of(directory, name))
+
+
+def _marker_of(directory: Path, name: str) -> Path:
+    return directory / f".{name}.{MARKER}"
+
+
+def _mark(marker: Path) -> None:
+    if not os.path.lexists(marker):
+        marker.touch(0o644)
+        sync_path(marker.parent)

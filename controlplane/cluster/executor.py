@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,6 +30,7 @@ from controlplane.cluster.etcd.runner import (
     EtcdRunner,
     EtcdRunnerError,
     archive_data,
+    delete_data,
 )
 from controlplane.cluster.health.updater import HealthUpdater
 from controlplane.cluster.membership import peer_client
@@ -114,7 +114,7 @@ class Executor:
             actions.RunEtcd: self._run_etcd,
             actions.StopEtcd: self._stop_etcd,
             actions.ArchiveData: lambda a: asyncio.to_thread(_make_room, data_dir, a.membership),
-            actions.DeleteData: lambda _: asyncio.to_thread(shutil.rmtree, data_dir / "member"),
+            actions.DeleteData: lambda _: asyncio.to_thread(delete_data, data_dir),
             actions.RequestMember: lambda a: peer_client.request_member(
                 self.settings, credentials, a.membership, a.peer
             ),

@@ -16,6 +16,7 @@ import grpc
 import typer
 
 from controlplane.base.config.errors import ConfigError
+from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import configure_logging
 from controlplane.base.probes import ProbeAddressError
 from controlplane.base.request_errors import RequestError, Unavailable
@@ -24,7 +25,7 @@ from controlplane.base.version_option import version_option
 from controlplane.cluster.etcd.binary import EtcdBinaryError, install_hint
 from controlplane.cluster.etcd.member_file import MembershipFileError
 from controlplane.cluster.security.host_credentials import HostCredentials
-from controlplane.cluster.service import AlreadyRunningError, ClusterService, lock_state_dir
+from controlplane.cluster.service import AlreadyRunningError, ClusterService, check_directories, lock_state_dir
 from controlplane.cluster.settings import ClusterSettings, load_settings
 from controlplane.fleet.service import Fleet
 
@@ -74,11 +75,12 @@ def run(
         return
     configure_logging(PROGRAM)
     try:
+        check_directories(settings)
         # uvloop is avoided: it forks with gRPC's fork handlers active, which can crash a child before exec.
         # asyncio uses vfork, which runs no handlers.
         with lock_state_dir(settings.state_dir):
             asyncio.run(_serve(settings))
-    except (MembershipFileError, CredentialsError) as error:
+    except (MembershipFileError, CredentialsError, ForeignDataError) as error:
         _exit_with_error(str(error), EXIT_BAD_CONFIG)
     except EtcdBinaryError as error:
         _exit_with_error(f"{error}; {install_hint()}", EXIT_BAD_CONFIG)

@@ -18,8 +18,9 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal, Protocol
 
-from controlplane.base.files import sync_path
+from controlplane.base.files import claim_files, sync_path
 from controlplane.base.logging import get_logger
+from controlplane.cluster.etcd.data_dir import claim_data_dir, claim_idle_data_dir
 from controlplane.cluster.etcd.wal import has_data
 
 LOG_FILE, OUTPUT_FILE = "etcd.log", "etcd.out"
@@ -149,8 +150,9 @@ def _rotation() -> str:
 
 def prepare_directories(config: EtcdConfig) -> None:
     """Create the log directory and a private data directory. Raises OSError."""
+    claim_data_dir(config.data_dir)
     config.log_dir.mkdir(parents=True, exist_ok=True)
-    config.data_dir.mkdir(parents=True, exist_ok=True)
+    claim_files(config.log_dir, (LOG_FILE, OUTPUT_FILE), "AWC_LOG_DIR")
     config.data_dir.chmod(0o700)
 
 
@@ -159,6 +161,7 @@ def archive_data(data_dir: Path) -> None:
 
     One archive is kept, or none if the new member needs the disk space.
     """
+    claim_idle_data_dir(data_dir)
     current, previous = data_dir / "member", data_dir / "member.previous"
     if not current.exists():
         return
@@ -173,6 +176,12 @@ def archive_data(data_dir: Path) -> None:
         log.warning("etcd data removed", path=str(current), reason="not enough disk space to archive it")
     else:
         log.warning("etcd data archived", path=str(previous))
+
+
+def delete_data(data_dir: Path) -> None:
+    """Delete `member` without an archive. Raises OSError."""
+    claim_idle_data_dir(data_dir)
+    shutil.rmtree(data_dir / "member")
 
 
 def free_bytes(path: Path) -> int:

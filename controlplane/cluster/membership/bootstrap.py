@@ -19,6 +19,7 @@ from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, R
 from controlplane.base.security import pki
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
+from controlplane.cluster.etcd.data_dir import check_data_dir
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.local import LocalMember
@@ -94,6 +95,7 @@ class ClusterJoiner:
                 "remove_node first"
             )
         if current is None:
+            self._check_data_dir()
             initial = self._initial_membership(name, str(uuid.uuid4()))
             if self._credentials.secure:
                 self._credentials.create_authority(name, initial.cluster_uuid)
@@ -118,6 +120,7 @@ class ClusterJoiner:
         """
         via = peer_client.parse_via(via_host, default_port=5000, secure=self._credentials.secure)
         join_token = self._read_token(token)
+        self._check_data_dir()
         joining = self._start_join(via, join_token)
         try:
             async with asyncio.timeout(max(seconds / 2, seconds - REPLY_SECONDS)):
@@ -217,6 +220,13 @@ class ClusterJoiner:
     def _initial_membership(self, name: str, cluster_uuid: str) -> Membership:
         host, peer_url = self._settings.host, self._settings.peer_url
         return Membership("creating", host, peer_url, cluster_uuid, name, f"{host}={peer_url}")
+
+    def _check_data_dir(self) -> None:
+        """Repeat the check of the service's start, which may be long ago."""
+        try:
+            check_data_dir(self._settings.data_dir)
+        except OSError as error:
+            raise RequestError(f"{self._settings.host} cannot use AWC_DATA_DIR: {error}") from error
 
     def _start_member(self, initial: Membership) -> None:
         try:

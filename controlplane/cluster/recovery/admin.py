@@ -30,6 +30,7 @@ from controlplane.base.request_errors import (
 from controlplane.base.security import pki
 from controlplane.base.security.credentials import CA_FILE
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, require_cluster
+from controlplane.cluster.etcd.data_dir import claim_data_dir
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.etcd.runner import RESTORED_DIR
 from controlplane.cluster.etcd.wal import MemberIds, read_member_ids
@@ -134,6 +135,10 @@ class RecoveryAdmin:
         """Provide an empty private directory on etcd's file system, and translate file errors."""
         if self._busy:
             raise Unavailable("another backup, restore or recovery is running on this host: wait for it")
+        try:
+            claim_data_dir(self._settings.data_dir)
+        except OSError as error:
+            raise RequestError(f"cannot use AWC_DATA_DIR: {error}") from error
         self._busy, work = True, self._settings.data_dir / WORK_DIR
         try:
             shutil.rmtree(work, ignore_errors=True)

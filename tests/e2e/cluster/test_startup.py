@@ -89,6 +89,24 @@ def test_unwritable_path_fails_at_startup(tmp_path: Path, loopback_net: Loopback
     assert "correct the setting" in text
 
 
+def test_data_of_another_etcd_is_refused(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    host = configured(tmp_path, loopback_net)
+    database = host.data_dir / "member/snap/db"
+    host.start()
+    try:
+        database.parent.mkdir(parents=True)
+        database.write_text("theirs")
+        result = run_cli("--host", host.cli_target, "create_cluster", "--name", "kv-cache")
+    finally:
+        host.stop()
+    assert (result.returncode, "AWC_DATA_DIR" in result.stderr) == (1, True)
+    assert not host.member_file.exists()
+    code, text = run_service("--config-dir", str(tmp_path / "config"))
+    assert (code, "AWC_DATA_DIR" in text) == (2, True)
+    assert [path.name for path in host.data_dir.iterdir()] == ["member"]
+    assert database.read_text() == "theirs"
+
+
 def test_help_and_version() -> None:
     code, text = run_service("--help")
     assert (code, "--config-dir" in text) == (0, True)
