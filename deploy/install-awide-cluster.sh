@@ -20,8 +20,17 @@ readonly user=awide
 readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-softcard akv-nvme akv-agent akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
-readonly data_dirs=(/var/lib/etcd /var/lib/awide-cluster /var/lib/awide-exporter /var/lib/awide-prometheus /var/log/adp
-  /srv/docker/awide/monitoring)
+readonly state_dirs=(/var/lib/awide-cluster /var/lib/awide-exporter /var/lib/awide-prometheus)
+# Directories that an option or a setting can move.
+declare -rA default_dirs=([AWC_DATA_DIR]=/var/lib/etcd [AWC_LOG_DIR]=/var/log/adp
+  [AWC_MONITORING_DIR]=/srv/docker/awide/monitoring)
+declare -rA dir_options=([AWC_DATA_DIR]=--data-dir [AWC_LOG_DIR]=--log-dir [AWC_MONITORING_DIR]=--monitoring-dir)
+readonly sysusers=/usr/lib/sysusers.d/awide.conf
+readonly completion=/usr/share/bash-completion/completions/clustercli
+# akv's directories hold the marker, its files elsewhere hold the stamp, and its links point into a listed venv.
+readonly marker=created-by-akv # keep equal to MARKER in controlplane/base/files.py
+readonly stamp="# Created by akv's installer, which replaces and removes only files with this line."
+readonly venv_list=$serve_state/installer.venvs
 
 action=install
 root=
@@ -41,6 +50,7 @@ dwpd=
 group=
 card_secret=
 drain_seconds=120
+declare -A dirs=()
 cluster=0
 new_secret=
 gateway_ends=0
@@ -64,13 +74,16 @@ cluster. Without drives, those of the last installation are kept.
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
   --host NAME            name of this host in the cluster (default: the machine's)
   --address ADDRESS      IP address to listen on and advertise (default: 127.0.0.1)
+  --data-dir DIR         AWC_DATA_DIR of a new cluster host, for etcd's data (default: /var/lib/etcd)
+  --log-dir DIR          AWC_LOG_DIR of a new cluster host (default: /var/log/adp)
+  --monitoring-dir DIR   AWC_MONITORING_DIR of a new cluster host (default: /srv/docker/awide/monitoring)
   --witness              a host without cards: run the witness exporter instead of the card exporter
   --insecure-loopback    serve without certificates, on loopback addresses only
   --drain-seconds N      time for the dialogs in use to leave a cluster host's cards before they restart (default: 120)
   --no-start             don't enable and start the services; alone, it is for a gateway and installs no etcd
   --root DIR             only write files under DIR; start no service and create no user; needs --venv
   --dry-run              show what would be done, and do nothing
-  --purge                with uninstall: also remove settings, state, etcd data and logs
+  --purge                with uninstall: also remove the settings, state, etcd data and logs that akv created
   -h, --help             show this help
 
 Exit codes: 0 success, 1 failure, 2 usage error.
@@ -101,8 +114,9 @@ act() {
 require_value() { if [ $# -lt 2 ] || [ -z "$2" ]; then fail 2 "$1 needs a value"; fi; }
 
 parse() {
+  local name
   while [ $# -gt 0 ]; do
-    case $1 in --host | --address | --witness | --insecure-loopback | --card-secret) cluster=1 ;; esac
+    case $1 in --host | --address | --witness | --insecure-loopback | --card-secret | --*-dir) cluster=1 ;; esac
     case $1 in
       install | uninstall) action=$1 ;;
       --dry-run) dry_run=1 ;;
@@ -113,6 +127,11 @@ parse() {
       --from | --venv | --host | --address | --root | --capacity | --dwpd | --group)
         require_value "$@"
         printf -v "${1#--}" %s "$2"
+        shift
+        ;;
+      --data-dir | --log-dir | --monitoring-dir)
+        require_value "$@"
+        for name in "${!dir_options[@]}"; do [ "${dir_options[$name]}" != "$1" ] || dirs[$name]=$2; done
         shift
         ;;
       --drain-seconds)
@@ -169,11 +188,28 @@ check_drive_options() {
     fail 2 "--card-secret $card_secret holds no secret: copy $config/card.secret from the first host"
 }
 
+# Completes `dirs` from the settings and the defaults.
+resolve_dirs() {
+  local name current
+  for name in "${!default_dirs[@]}"; do
+    current=$(setting "$name")
+    current=${current:-${default_dirs[$name]}}
+    if [ -e "$root$config/awide-cluster.env" ] && [ "${dirs[$name]:-$current}" != "$current" ]; then
+      fail 2 "${dir_options[$name]} is for a new host: set $name in $config/awide-cluster.env, and run this again"
+    fi
+    dirs[$name]=${dirs[$name]:-$current}
+    [[ ${dirs[$name]} =~ ^(/[A-Za-z0-9._+:@-]+)+/?$ ]] ||
+      fail 2 "$name ${dirs[$name]} is not an absolute path of letters, digits and ._+:@-"
+  done
+  data_dirs=("${dirs[AWC_DATA_DIR]}" "${state_dirs[@]}" "${dirs[AWC_LOG_DIR]}" "${dirs[AWC_MONITORING_DIR]}")
+}
+
 check_options() {
   [[ $root == "" || $root == /* ]] || fail 2 "--root $root is not an absolute path"
   root=${root%/}
   [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge requires uninstall"
   check_drive_options
+  resolve_dirs
   [ "$action" = install ] || return 0
   [[ $address =~ ^[0-9a-fA-F.:]+$ ]] || fail 2 "--address $address is not a literal IPv4 or IPv6 address"
   [[ $host == "" || $host =~ ^[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?$ ]] ||
@@ -199,6 +235,108 @@ check_machine() {
 
 with_systemd() { [ -z "$root" ] && [ -d /run/systemd/system ]; }
 
+# ---- ownership ----------------------------------------------------------------------------------------
+exists() { [ -e "$root$1" ] || [ -L "$root$1" ]; }
+
+# entries DIR [TEST...]: lists the names in a directory, except the marker and a new file system's lost+found.
+entries() { find "$root$1/" -mindepth 1 -maxdepth 1 ! -name lost+found ! -name $marker "${@:2}" -printf '%f\n'; }
+
+is_unused() { ! exists "$1" || { [ -d "$root$1" ] && [ -r "$root$1" ] && [ -z "$(entries "$1")" ]; }; }
+
+# A marker of a third user is stale: another program has taken the directory over.
+is_our_directory() {
+  local owner
+  [ -f "$root$1/$marker" ] || return 1
+  owner=$(stat -c %u "$root$1/$marker")
+  [[ $owner == 0 || $owner == "$EUID" || $owner == "$(id -u "$user" 2>/dev/null)" ]]
+}
+
+# is_our_entry DIR NAME: the marker does not cover what another user has put next to it.
+is_our_entry() {
+  local owner
+  owner=$(stat -c %u "$root$1/$2")
+  [[ $owner == "$(stat -c %u "$root$1/$marker")" || $owner == "$(id -u "$user" 2>/dev/null)" ]]
+}
+
+is_our_file() { [ ! -L "$root$1" ] && grep -qsxF "$stamp" "$root$1"; }
+
+is_our_link() {
+  local target
+  target=$(readlink "$root$links/$1") && grep -qsxF -e "${target%"/bin/$1"}" "$root$venv_list"
+}
+
+refuse() { fail 1 "$1 was not created by akv, so nothing was changed: ${2:-remove or rename it first}"; }
+
+# check_directory DIR [REMEDY]
+check_directory() { is_unused "$1" || is_our_directory "$1" || refuse "the content of $1" "${2:-}"; }
+
+check_cluster_directories() {
+  local name remedy
+  for name in "${state_dirs[@]}"; do check_directory "$name"; done
+  for name in AWC_DATA_DIR AWC_LOG_DIR AWC_MONITORING_DIR; do
+    remedy="choose another $name with ${dir_options[$name]}"
+    ! exists "$config/awide-cluster.env" || remedy="set another $name in $config/awide-cluster.env"
+    check_directory "${dirs[$name]}" "$remedy"
+    if [ $name = AWC_DATA_DIR ] && exists "${dirs[$name]}/member"; then
+      is_our_entry "${dirs[$name]}" member || refuse "${dirs[$name]}/member" "$remedy"
+    fi
+  done
+}
+
+check_secret() {
+  local secret
+  secret=$(setting AWC_DHCHAP_SECRET_FILE)
+  [[ $card_secret != "" && $secret != "" && $secret != "$config"/* ]] || return 0
+  ! exists "$secret" || cmp -s "$card_secret" "$root$secret" ||
+    refuse "$secret" "replace it yourself, or change AWC_DHCHAP_SECRET_FILE"
+}
+
+# The services would hand the cluster's keys to somebody else's account.
+check_user() {
+  local account
+  [ -z "$root" ] || return 0
+  if account=$(getent passwd "$user"); then
+    [ "$(cut -d: -f6 <<<"$account")" = /var/lib/awide-cluster ] || refuse "the user $user"
+  elif getent group "$user" >/dev/null; then
+    refuse "the group $user"
+  fi
+}
+
+# Runs before the first change.
+check_ownership() {
+  local file name
+  [ -n "$venv" ] || check_directory $home "move it away, or install the programs elsewhere and pass --venv"
+  for name in "${commands[@]}"; do
+    ! exists "$links/$name" || is_our_link "$name" ||
+      [ "$(readlink "$root$links/$name")" = "${venv:-$home/venv}/bin/$name" ] || refuse "$links/$name"
+  done
+  for file in "$here"/systemd/*.service; do
+    name=${file##*/}
+    ! exists "$units/$name" || is_our_file "$units/$name" || refuse "$units/$name"
+    for file in {/usr/local,/usr,}/lib/systemd/system/"$name"; do ! exists "$file" || refuse "$file"; done
+  done
+  for file in $sysusers $completion; do ! exists "$file" || is_our_file "$file" || refuse "$file"; done
+  check_user
+  ((cluster)) || return 0
+  check_cluster_directories
+  check_secret
+}
+
+# claim DIR MODE: creates and marks a directory, unless it is in use.
+claim() {
+  if is_unused "$1" && ! is_our_directory "$1"; then act "create $1/$marker" put_marker "$root$1" "$2"; fi
+}
+put_marker() {
+  [ -d "$1" ] || install -d -m "$2" "$1"
+  install -m 0644 /dev/null "$1/$marker"
+  sync "$1/"
+}
+
+stamped() {
+  echo "$stamp"
+  cat "$@"
+}
+
 # ---- files --------------------------------------------------------------------------------------------
 # sync_file SOURCE TARGET MODE: atomically replaces TARGET if it differs from SOURCE.
 sync_file() {
@@ -219,6 +357,15 @@ put_file() {
   mv -f "$2.new" "$2"
 }
 
+# sync_stamped SOURCE TARGET: like sync_file, for a public file that gets the stamp.
+sync_stamped() {
+  local temporary
+  temporary=$(mktemp)
+  stamped "$1" >"$temporary"
+  sync_file "$temporary" "$2" 0644
+  rm -f "$temporary"
+}
+
 # keep_or_create SOURCE TARGET: installs a settings file unless it exists.
 keep_or_create() {
   if [ -e "$root$2" ]; then
@@ -234,9 +381,6 @@ link() {
     say "unchanged $links/$name"
     return
   fi
-  if [ -e "$root$links/$name" ] && [ ! -L "$root$links/$name" ]; then
-    fail 1 "$links/$name exists and is not a symlink: remove or rename it first"
-  fi
   act "link $links/$name -> $wanted" put_link "$wanted" "$root$links/$name"
 }
 put_link() {
@@ -244,23 +388,55 @@ put_link() {
   ln -sfn "$1" "$2"
 }
 
+list_venv() {
+  mkdir -p "$root$serve_state"
+  echo "$venv" >>"$root$venv_list"
+  sync "$root$venv_list"
+}
+
+# Creates a directory for the services' user.
 directory() {
-  local path=$1 mode=$2
-  if [ -d "$root$path" ]; then
-    say "unchanged $path/"
-  else
-    act "create $path/" install -d -m "$mode" "$root$path"
+  local path=$1
+  if is_our_directory "$path"; then say "unchanged $path/"; else claim "$path" 0750; fi
+  if [ -z "$root" ] && ((!dry_run)) && [ "$(stat -c %U "$path/$marker")" != "$user" ]; then
+    act "chown $path/ to $user" give_to_user "$path"
   fi
-  if [ -z "$root" ] && ((!dry_run)) && [ "$(stat -c %U "$path")" != "$user" ]; then
-    act "chown $path/ to $user" chown -R "$user:$user" "$path"
-  fi
+}
+# The marker goes last, so that an interrupted run is repeated.
+give_to_user() {
+  find "$1/" -xdev -mindepth 1 -name lost+found -prune -o -uid "$(stat -c %u "$1/$marker")" ! -name $marker \
+    -exec chown -h "$user:$user" {} +
+  chown -h "$user:$user" "$1/" "$1/$marker"
 }
 
 remove() {
   local path=$1
-  if [ -e "$root$path" ] || [ -L "$root$path" ]; then
-    act "remove $path" rm -rf "$root$path"
+  if exists "$path"; then act "remove $path" rm -f "$root$path"; fi
+}
+
+say_foreign() { ! exists "$1" || say "kept $1, which akv did not create"; }
+
+remove_file() { if is_our_file "$1"; then remove "$1"; else say_foreign "$1"; fi; }
+
+has_mounts_below() { grep -qF " $(realpath "$root$1")/" /proc/self/mounts; }
+
+remove_directory() {
+  if ! is_our_directory "$1"; then
+    say_foreign "$1"
+  elif has_mounts_below "$1"; then
+    say "kept $1, because a file system is mounted below it"
+  else
+    act "remove $1" empty_directory "$1"
   fi
+}
+# The marker goes last. A mount point stays, and so does a link with its target.
+empty_directory() {
+  local name
+  while IFS= read -r name; do
+    if exists "$1/$name" && is_our_entry "$1" "$name"; then rm -rf "${root}${1:?}/$name"; else say_foreign "$1/$name"; fi
+  done < <(entries "$1")
+  rm -f "$root$1/$marker"
+  rmdir "$root$1" 2>/dev/null || true
 }
 
 # ---- install ------------------------------------------------------------------------------------------
@@ -302,6 +478,7 @@ install_program() {
     say "unchanged $venv"
     return
   fi
+  claim $home 0755
   act "install the programs from $from into $venv" put_program "$digest"
 }
 
@@ -327,7 +504,6 @@ choose_toolchain() {
 
 put_program() {
   local python
-  mkdir -p $home
   rm -f $home/source.sha256 # so that an interrupted installation is repeated
   choose_toolchain
   [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
@@ -336,7 +512,7 @@ put_program() {
 }
 
 install_user() {
-  sync_file "$here/sysusers-awide.conf" /usr/lib/sysusers.d/awide.conf 0644
+  sync_stamped "$here/sysusers-awide.conf" $sysusers
   [ -z "$root" ] || return 0
   id "$user" >/dev/null 2>&1 ||
     act "create the user $user" useradd --system --home-dir /var/lib/awide-cluster --shell /usr/sbin/nologin "$user"
@@ -352,10 +528,10 @@ AWC_WITNESS=$witness
 AWC_API_PORT=5000
 AWC_EXPORTER_PORT=7891
 AWC_PING_PORT=9427
-AWC_DATA_DIR=/var/lib/etcd
+AWC_DATA_DIR=${dirs[AWC_DATA_DIR]}
 AWC_STATE_DIR=/var/lib/awide-cluster
-AWC_LOG_DIR=/var/log/adp
-AWC_MONITORING_DIR=/srv/docker/awide/monitoring
+AWC_LOG_DIR=${dirs[AWC_LOG_DIR]}
+AWC_MONITORING_DIR=${dirs[AWC_MONITORING_DIR]}
 # The command that lists this host's cards as JSON.
 AWC_CARD_CLI="akv-softcard list --json"
 END
@@ -376,6 +552,7 @@ exporters_file() {
 
 install_settings() {
   local temporary
+  claim $config 0755 # the operator may have created it, for settings or a secret
   temporary=$(mktemp)
   settings_file >"$temporary"
   keep_or_create "$temporary" "$config/awide-cluster.env"
@@ -383,7 +560,7 @@ install_settings() {
   keep_or_create "$here/settings/adpcli_compat.env" "$config/adpcli_compat.env"
   # A separate file, because the cluster service rejects unknown keys.
   keep_or_create <(exporters_file) "$config/exporters.env"
-  [ -n "$root" ] || ((dry_run)) || chown -R "root:$user" "$config"
+  [ -n "$root" ] || ((dry_run)) || chgrp -h "$user" "$config"/{awide-cluster,adpcli_compat,exporters}.env
 }
 
 # Fills in node_id and address. The operator completes the rest.
@@ -391,7 +568,10 @@ agent_file() {
   sed -e "s/^node_id: [^ ]*/node_id: ${host:-$(uname -n)}/" -e "s/^address: [^ ]*/address: $address/" \
     "$here/settings/agent.yaml"
 }
-install_agent_settings() { keep_or_create <(agent_file) "$agent_config/agent.yaml"; }
+install_agent_settings() {
+  keep_or_create <(agent_file | stamped) "$agent_config/agent.yaml"
+  claim $agent_config/agent 0700
+}
 
 # ---- cards --------------------------------------------------------------------------------------------
 prepare_drives() {
@@ -436,20 +616,24 @@ create_secret() {
 
 configure_cluster_cards() {
   has_cards || [ -n "$card_secret" ] || return 0
-  local secret listen
+  local secret listen secret_is_new=0
   secret=$(setting AWC_DHCHAP_SECRET_FILE)
   if [ -z "$secret" ]; then
     secret=$config/card.secret
     act "add AWC_DHCHAP_SECRET_FILE to $config/awide-cluster.env" \
       put_setting "$root$config/awide-cluster.env" AWC_DHCHAP_SECRET_FILE "$secret"
   fi
+  exists "$secret" || secret_is_new=1
   if [ -n "$card_secret" ]; then
     sync_file "$card_secret" "$secret" 0640
   elif [ ! -e "$root$secret" ]; then
     act "create $secret" create_secret "$root$secret"
     new_secret=$secret
   fi
-  [ -n "$root" ] || ((dry_run)) || chgrp "$user" "$secret"
+  # The operator's own file elsewhere keeps its group.
+  if [ -z "$root" ] && ((!dry_run)) && [[ $secret == "$config"/* || $secret_is_new == 1 ]]; then
+    chgrp -h "$user" "$secret"
+  fi
   if has_cards && ! grep -qse --cluster-address "$root$serve_settings"; then
     [ ! -e "$root$serve_settings" ] || gateway_ends=1
     listen=$(setting AWC_LISTEN_ADDRESS)
@@ -459,10 +643,18 @@ configure_cluster_cards() {
 }
 
 # ---- services -----------------------------------------------------------------------------------------
+# Prints a unit whose sandbox follows the directories in the settings.
+unit_file() {
+  local name script=()
+  for name in "${!dirs[@]}"; do script+=(-e "/^[A-Za-z]*Paths=/s|${default_dirs[$name]}|<$name>|"); done
+  for name in "${!dirs[@]}"; do script+=(-e "s|<$name>|${dirs[$name]}|"); done
+  sed "${script[@]}" "$1"
+}
+
 install_units() {
   local file
   for file in "$here"/systemd/*.service; do
-    sync_file "$file" "$units/${file##*/}" 0644
+    sync_stamped <(unit_file "$file") "$units/${file##*/}"
   done
 }
 
@@ -520,9 +712,9 @@ install_completion() {
   local temporary
   temporary=$(mktemp)
   if ((dry_run)) && [ ! -x "$venv/bin/clustercli" ]; then
-    say "would create /usr/share/bash-completion/completions/clustercli"
+    say "would create $completion"
   elif _CLUSTERCLI_COMPLETE=source_bash "$venv/bin/clustercli" >"$temporary" && [ -s "$temporary" ]; then
-    sync_file "$temporary" /usr/share/bash-completion/completions/clustercli 0644
+    sync_stamped "$temporary" $completion
   else
     rm -f "$temporary"
     fail 1 "$venv/bin/clustercli did not print a completion script: reinstall it"
@@ -564,7 +756,7 @@ say_next_steps() {
 install_cluster_host() {
   local name
   install_etcd
-  for name in "${data_dirs[@]}"; do directory "$name" 0750; done
+  for name in "${data_dirs[@]}"; do directory "$name"; done
   install_settings
   read_witness_setting
   install_agent_settings
@@ -572,9 +764,11 @@ install_cluster_host() {
 }
 
 install_all() {
+  check_ownership
   install_program
   prepare_drives
   local name
+  grep -qsxF "$venv" "$root$venv_list" || act "update $venv_list" list_venv
   for name in "${commands[@]}"; do link "$name" "$venv"; done
   install_user
   if ((cluster)); then install_cluster_host; else configure_single_server; fi
@@ -600,28 +794,29 @@ uninstall_all() {
   local file name
   for file in "$here"/systemd/*.service; do
     name=${file##*/}
-    if with_systemd && [ -e "$units/$name" ]; then
+    if with_systemd && is_our_file "$units/$name"; then
       act "stop and disable $name" stop_unit "$name"
     fi
-    remove "$units/$name"
+    remove_file "$units/$name"
   done
   if with_systemd && ((changed)); then act "reload systemd" systemctl daemon-reload; fi
   for name in "${commands[@]}"; do
-    [ ! -L "$root$links/$name" ] || remove "$links/$name"
+    if is_our_link "$name"; then remove "$links/$name"; else say_foreign "$links/$name"; fi
   done
-  remove /usr/share/bash-completion/completions/clustercli
-  remove /usr/lib/sysusers.d/awide.conf
-  remove "$home"
+  remove $venv_list
+  remove_file $completion
+  remove_file $sysusers
+  remove_directory $home
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
     for name in "$serve_settings" "$serve_state"/{drives.json,wear.json,serve.secret,serve.lock,serve.log,serve.log.1}; do
       remove "$name"
     done
-    for name in "$config" "$agent_config/agent.yaml" "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}"; do
-      remove "$name"
-    done
+    remove_file "$agent_config/agent.yaml"
+    # The settings go last, because they name the other directories.
+    for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
   elif [ -d "$root$config" ]; then
-    say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes them)"
+    say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes what akv created)"
   fi
   ((changed)) || say "nothing to do: it is not installed"
 }

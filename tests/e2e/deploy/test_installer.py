@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from controlplane.agent.settings import AgentConfig
+from controlplane.base.files import MARKER
 from tests.support.paths import REPO_ROOT
 
 SCRIPT = REPO_ROOT / "deploy" / "install-awide-cluster.sh"
@@ -97,7 +98,7 @@ def test_reinstall_keeps_settings_and_replaces_units(root: Path) -> None:
     install(root)
     settings, unit = root / CONFIG / "awide-cluster.env", root / "etc/systemd/system/awide-cluster.service"
     settings.write_text("AWC_HOST=mine\n")
-    unit.write_text("[Service]\n")
+    unit.write_text(unit.read_text().replace("User=awide", "User=outdated"))
     lines = install(root)
     assert settings.read_text() == "AWC_HOST=mine\n"
     assert "update /etc/systemd/system/awide-cluster.service" in lines
@@ -162,6 +163,7 @@ def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
     weights.mkdir(parents=True)
     (weights / "a.safetensors").write_text("weights")
     (root / "var/lib/akv/agent").mkdir()
+    (root / "var/lib/akv/agent" / MARKER).touch()
     (root / "var/lib/akv/agent/incarnation").write_text("1")
     unrelated = root / "usr/local/bin/other"
     unrelated.write_text("")
@@ -172,6 +174,7 @@ def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
     assert {f"{CONFIG}/awide-cluster.env", "var/lib/etcd/member/db", "usr/local/bin/other"} <= left
     assert not any("systemd" in name or name.startswith("usr/share") for name in left)
 
+    install(root)
     assert run("uninstall", "--root", root, "--purge").returncode == 0
     assert files(root) == {"usr/local/bin/other", "var/lib/akv/weights/model/a.safetensors"}
     assert run("uninstall", "--root", root).stdout == "nothing to do: it is not installed\n"
@@ -261,7 +264,8 @@ def test_an_upgrade_drains_running_cards_first_and_survives_a_failed_drain(machi
     step = "drain the cards of this host"
     assert step not in on_machine(machine, *install)[0]
     subprocess.run([machine / "bin/systemctl", "enable", "akv-serve.service"], check=True)
-    (machine / "etc/systemd/system/awide-cluster.service").write_text("outdated")
+    unit = machine / "etc/systemd/system/awide-cluster.service"
+    unit.write_text(unit.read_text() + "# outdated\n")
     assert f"would {step}" not in on_machine(machine, *install, "--dry-run", "--drain-seconds", "0")[0]
     lines, _ = on_machine(machine, *install)
     assert lines.index(step) < lines.index("restart awide-cluster.service")
@@ -297,14 +301,92 @@ def test_uninstall_stops_all_units_and_template_instances(machine: Path) -> None
     assert not list((machine / "etc/systemd/system").glob("akv-*"))
 
 
-def test_foreign_program_is_not_overwritten(root: Path) -> None:
-    other = root / "usr/local/bin/clustercli"
-    other.parent.mkdir(parents=True)
-    other.write_text("theirs")
+def put_foreign(root: Path, name: str) -> Path:
+    path = root / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("theirs")
+    return path
+
+
+def purge(root: Path) -> None:
+    result = run("uninstall", "--root", root, "--purge")
+    assert result.returncode == 0, result.stderr
+
+
+def test_purge_of_a_single_server_keeps_foreign_data(root: Path, tmp_path: Path) -> None:
+    foreign = {
+        "var/lib/etcd/member/snap/db",
+        "var/log/adp/card.log",
+        "opt/awide/driver",
+        "etc/akv/agent.yaml",
+        "var/lib/akv/engines/theirs",
+    }
+    for name in foreign:
+        put_foreign(root, name)
+    assert run("--root", root, "--venv", VENV, "--capacity", "16M", tmp_path / "card").returncode == 0
+    purge(root)
+    assert files(root) == foreign
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("var/lib/etcd/member/snap/db", "AWC_DATA_DIR with --data-dir"),
+        ("var/log/adp/card.log", "AWC_LOG_DIR with --log-dir"),
+        ("srv/docker/awide/monitoring/prometheus.yml", "AWC_MONITORING_DIR with --monitoring-dir"),
+        ("var/lib/awide-prometheus/wal", "rename it"),
+        ("usr/local/bin/clustercli", "rename it"),
+        ("etc/systemd/system/awide-cluster.service", "rename it"),
+        ("usr/lib/systemd/system/akv-agent.service", "rename it"),
+        ("usr/lib/sysusers.d/awide.conf", "rename it"),
+        ("usr/share/bash-completion/completions/clustercli", "rename it"),
+    ],
+)
+def test_foreign_path_is_refused_before_any_change(root: Path, name: str, remedy: str) -> None:
+    foreign = put_foreign(root, name)
     result = run("--root", root, "--venv", VENV, "--insecure-loopback")
     assert result.returncode == 1
-    assert "remove or rename it first" in result.stderr
-    assert other.read_text() == "theirs"
+    assert remedy in result.stderr
+    assert files(root) == {name}
+    purge(root)
+    assert foreign.read_text() == "theirs"
+
+
+def test_foreign_link_is_neither_replaced_nor_removed(root: Path) -> None:
+    link = root / "usr/local/bin/akv"
+    link.parent.mkdir(parents=True)
+    link.symlink_to("/opt/pipx/venvs/akv/bin/akv")
+    assert run("--root", root, "--venv", VENV, "--insecure-loopback").returncode == 1
+    purge(root)
+    assert link.readlink() == Path("/opt/pipx/venvs/akv/bin/akv")
+
+
+def test_data_directory_can_be_a_link_to_a_new_volume(root: Path) -> None:
+    foreign = {"var/lib/etcd/member/snap/db", "volume/lost+found/1"}
+    for name in foreign:
+        put_foreign(root, name)
+    (root / "data").symlink_to("volume")
+    install(root, "--data-dir", "/data")
+    assert "AWC_DATA_DIR=/data" in (root / CONFIG / "awide-cluster.env").read_text().splitlines()
+    unit = (root / "etc/systemd/system/awide-cluster.service").read_text()
+    assert "ReadWritePaths=/var/lib/awide-exporter /data /var/log/adp" in unit
+    (root / "data/member").mkdir()
+    (root / "data/member/db").touch()
+    assert install(root)[-1] == "nothing to do: the installation is complete"
+    assert run("--root", root, "--venv", VENV, "--data-dir", "/other").returncode == 2
+    purge(root)
+    assert files(root) == foreign
+
+
+@pytest.mark.root
+def test_stale_marker_does_not_cover_the_data_of_another_user(root: Path) -> None:
+    install(root)
+    put_foreign(root, "var/lib/etcd/member/db")
+    os.chown(root / "var/lib/etcd/member", 4242, 4242)
+    result = run("--root", root, "--venv", VENV)
+    assert (result.returncode, "AWC_DATA_DIR" in result.stderr) == (1, True)
+    purge(root)
+    assert files(root) == {"var/lib/etcd/member/db"}
 
 
 @pytest.mark.parametrize(
