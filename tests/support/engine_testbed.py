@@ -97,14 +97,14 @@ class EngineTestbed:
             if self.cluster.gateway.dataplane.running and " error" in fault:
                 self.cluster.wait_active()
 
+    def affected_cards(self) -> list[LocalCard]:
+        """Return the cards on which the injected fault has affected a command."""
+        return [card for card, count in self._fault_counts.items() if card.stats()["faults"] > count]
+
     def wait_for_fault(self) -> LocalCard:
         """Wait until the injected fault affects a command, and return that command's card."""
-
-        def affected() -> list[LocalCard]:
-            return [card for card, count in self._fault_counts.items() if card.stats()["faults"] > count]
-
-        self.cluster.wait_until(affected, "a command to reach a card")
-        return affected()[0]
+        self.cluster.wait_until(self.affected_cards, "a command to reach a card")
+        return self.affected_cards()[0]
 
     def recover(self) -> None:
         """Restart or resume the cards and the gateway."""

@@ -5,6 +5,7 @@ host memory pinning, the linear attention kernels, and the copies between device
 scheduler, radix tree, cache controller and host pools are unchanged.
 """
 
+import ctypes
 import os
 import pkgutil
 import sys
@@ -76,6 +77,40 @@ def back_up_layers(
         dst_ptrs[part][dst_indices // page_size, layer, dst_indices % page_size] = device[src_indices]
 
 
+def load_page_first_layer(
+    src_k: Any,
+    dst_k: Any,
+    src_v: Any,
+    dst_v: Any,
+    src_indices: Any,
+    dst_indices: Any,
+    layer_id: int,
+    **_: int,
+) -> None:
+    """Copy one layer from a host pool in the default layout, `page_first`, indexed by [token, layer]."""
+    dst_k[dst_indices] = src_k[src_indices, layer_id]
+    dst_v[dst_indices] = src_v[src_indices, layer_id]
+
+
+def back_up_page_first_layers(
+    src_k_layers: Any,
+    dst_k: Any,
+    src_v_layers: Any,
+    dst_v: Any,
+    src_indices: Any,
+    dst_indices: Any,
+    item_size: int,
+    **_: int,
+) -> None:
+    """Copy all layers to a `page_first` host pool. The kernel gets only the addresses of the device's."""
+    device_bytes = (int(src_indices.max()) + 1) * item_size
+    for addresses, host in ((src_k_layers, dst_k), (src_v_layers, dst_v)):
+        for layer, address in enumerate(addresses.tolist()):
+            memory = (ctypes.c_ubyte * device_bytes).from_address(address)
+            device = torch.frombuffer(memory, dtype=host.dtype).view(-1, *host.shape[2:])
+            host[dst_indices, layer] = device[src_indices]
+
+
 def replace_host_transfers() -> None:
     torch.Tensor.pin_memory = lambda tensor: tensor
     package = "sglang.srt.mem_cache.pool_host"
@@ -85,6 +120,10 @@ def replace_host_transfers() -> None:
         vars(import_module(f"{package}.{pool}")).update(
             transfer_kv_per_layer_direct_pf_lf=load_layer, transfer_kv_all_layer_direct_lf_pf=back_up_layers
         )
+    vars(import_module(f"{package}.mha")).update(
+        transfer_kv_per_layer_pf_lf=load_page_first_layer,
+        transfer_kv_all_layer_lf_pf=back_up_page_first_layers,
+    )
 
 
 def gated_delta_rule(layer: Any, inputs: Any, a: Any, b: Any, conv: Any, state: Any) -> Any:

@@ -9,12 +9,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from akvcli.local.process import wait_until
 from bench.vllm.server import Completion
 from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
-from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception, assert_same_output
+from tests.support.engine_prompts import TOKENS
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 from tests.support.fork_server import ForkServer
 
 PAGE = 16
-PAGES = 24  # SGLang does not prefetch fewer than 256 tokens.
-TOKENS = PAGES * PAGE
+PAGES = TOKENS // PAGE
 BACKEND = {
     "backend_name": "akv",
     "module_path": "akv_client.sglang",
@@ -25,11 +25,16 @@ BACKEND = {
 }
 # A request outwaits io_timeout, so that a slow machine causes no miss.
 _HICACHE = {"hicache_storage_pass_prefix_keys": True, "prefetch_timeout_base": TIMEOUTS["io_timeout"] + 2}
+# What a tiny model on a CPU needs, and what the tests observe it with. None of them configures the cache.
 _FLAGS = [
     *("--device=cpu", "--attention-backend=torch_native", "--dtype=float32", "--grammar-backend=none"),
     *("--skip-tokenizer-init", "--skip-server-warmup", "--disable-overlap-schedule", "--sleep-on-idle"),
-    *(f"--host={HOST}", f"--page-size={PAGE}", "--max-total-tokens=2048", "--chunked-prefill-size=512"),
-    *("--enable-metrics", "--enable-hierarchical-cache", "--hicache-ratio=2", f"--admin-api-key={ADMIN_KEY}"),
+    *("--max-total-tokens=2048", "--chunked-prefill-size=512"),
+    *(f"--host={HOST}", "--enable-metrics", f"--admin-api-key={ADMIN_KEY}"),
+]
+# For tests that count hits. This layout is the one that `sglang_cpu` can copy for every kind of pool.
+CACHE_FLAGS = [
+    *(f"--page-size={PAGE}", "--enable-hierarchical-cache", "--hicache-ratio=2"),
     *("--hicache-io-backend=direct", "--hicache-mem-layout=page_first_direct"),
     *("--hicache-storage-backend=dynamic", "--hicache-storage-backend-extra-config"),
     json.dumps(BACKEND | _HICACHE),
@@ -37,6 +42,8 @@ _FLAGS = [
 
 
 class SglangServer(EngineProcess):
+    """`sglang serve`. The `flags` must configure its cache, as `CACHE_FLAGS` or the manual's do."""
+
     def __init__(self, testbed: EngineTestbed, fork_server: ForkServer, model: Path, *flags: str) -> None:
         arguments = ["serve", f"--model-path={model}", *_FLAGS, *flags, "--port"]
         super().__init__(
@@ -76,7 +83,7 @@ class SglangServer(EngineProcess):
             cached_tokens=reply["meta_info"]["cached_tokens"],
         )
 
-    def evict(self) -> None:
+    def drop_local_cache(self) -> None:
         """Wait until no transfer holds a page, then empty the device pool and the host pool."""
         self.call("POST", "/flush_cache?timeout=120")
 
@@ -87,25 +94,3 @@ class SglangServer(EngineProcess):
         ]
         families = text_string_to_metric_families("\n".join(lines))
         return sum(sample.value for family in families for sample in family.samples)
-
-
-class StoredPrompt:
-    """A new prompt whose pages are on the cards but not in the server's memory."""
-
-    def __init__(self, testbed: EngineTestbed, server: SglangServer) -> None:
-        self._server = server
-        self.tokens = testbed.tokens(TOKENS + 5)
-        self._computed = server.complete(self.tokens)
-        assert self._computed.cached_tokens == 0
-        server.evict()
-
-    def repeat(self, **fields: object) -> int:
-        """Require the same output again, and return the number of cached tokens."""
-        completion = self._server.complete(self.tokens, 4, **fields)
-        assert_same_output(completion, self._computed)
-        return completion.cached_tokens
-
-
-def wait_until_caching(testbed: EngineTestbed, server: SglangServer) -> None:
-    wait_until(lambda: StoredPrompt(testbed, server).repeat() == TOKENS, "SGLang to use akv")
-    server.evict()

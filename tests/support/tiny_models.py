@@ -115,7 +115,6 @@ if __name__ == "__main__":
     root = Path(sys.argv[1])
     write_model(root / "llama", "llama", seed=1, num_key_value_heads=2)
     write_model(root / "retrained/llama", "llama", seed=2, num_key_value_heads=2)
-    write_model(root / "sliding", "mistral", seed=3, num_key_value_heads=2, sliding_window=128)
     write_model(
         root / "mla",
         "deepseek_v2",

@@ -25,6 +25,10 @@ BLOCK = 32
 # Of the llama model: K and V x 2 layers x 2 heads x 32 dimensions x float32.
 BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
 CHECKPOINT_INTERVAL = 4 * BLOCK
+SERVER_ENVIRONMENT: dict[str, object] = {
+    "OMP_NUM_THREADS": 1,
+    "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # As on a GPU. It is safe with one OpenMP thread.
+}
 _HYBRID: dict[str, object] = {"num_gpu_blocks_override": 256}
 _MODEL_FLAGS: dict[str, dict[str, object]] = {
     "gemma3": _HYBRID,
@@ -73,11 +77,7 @@ class VllmTestbed(EngineTestbed):
             shm_size: Gives a forked server a /dev/shm of its own, as a container or another node has.
             forked: False starts a new interpreter, for an `environment` that affects vLLM's imports.
         """
-        variables = {
-            "AKV_GATEWAY_SOCKET": self.cluster.gateways[gateway].socket,
-            "OMP_NUM_THREADS": 1,
-            "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # As on a GPU. It is safe with one OpenMP thread.
-        }
+        variables = SERVER_ENVIRONMENT | {"AKV_GATEWAY_SOCKET": self.cluster.gateways[gateway].socket}
         defaults: dict[str, Any] = {
             "tokenizer": self.directory / "tokenizer",
             "max_model_len": 1024,

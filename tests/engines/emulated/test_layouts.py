@@ -57,3 +57,18 @@ def test_other_tensor_parallel_size_gets_its_own_heads(
     reader = testbed.engine(DENSE, ranks=reader_ranks, gateway=1)
     assert reader.complete(prompt).computed_tokens == 5
     assert reader.stats().checked_bytes == STORED // DENSE.block_size * reader.block_bytes() * reader_ranks
+
+
+@pytest.mark.parametrize(("path", "reads"), [("pool", 1), ("staged", 2)])
+def test_mla_blocks_are_written_once_for_all_ranks(
+    testbed: EmulatedTestbed, path: IoPath, reads: int
+) -> None:
+    layout = LAYOUTS["mla"]
+    engine = testbed.engine(layout, path, ranks=2)
+    prompt = testbed.tokens(STORED + 5)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    assert engine.complete(prompt).computed_tokens == 5
+    size = STORED // layout.block_size * engine.block_bytes()
+    metrics = engine.stats().metrics
+    assert (metrics["akv_store_bytes"], metrics["akv_load_bytes"]) == (size, reads * size)

@@ -1,5 +1,7 @@
 """The overload benchmark runs to completion."""
 
+import pytest
+
 from bench.overload import report
 from bench.overload.models import MODELS
 from bench.results import Result
@@ -7,7 +9,7 @@ from bench.suites.overload import measure
 from bench.vllm.emulated.client import Emulator
 from tests.support.links import REQUIRES_LINKS
 
-pytestmark = REQUIRES_LINKS
+pytestmark = [*REQUIRES_LINKS, pytest.mark.nightly]
 
 
 def test_quick_run(emulator: Emulator) -> None:

@@ -5,9 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
-from tests.support.sglang_server import PAGES, TOKENS, SglangServer, StoredPrompt, wait_until_caching
+from tests.support.sglang_server import CACHE_FLAGS, PAGES, SglangServer
+
+pytestmark = pytest.mark.nightly
 
 FLAGS = {
     "gemma3": ["--tp-size=2"],
@@ -26,7 +29,7 @@ def model(request: pytest.FixtureRequest) -> str:
 def server(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path, model: str
 ) -> Iterator[SglangServer]:
-    with SglangServer(testbed, fork_server, models / model, *FLAGS[model]) as process:
+    with SglangServer(testbed, fork_server, models / model, *CACHE_FLAGS, *FLAGS[model]) as process:
         yield process.wait_ready()
         process.check_log()
 
@@ -37,7 +40,7 @@ def test_growing_chat_is_restored_from_one_card(testbed: EngineTestbed, server: 
         chat += testbed.tokens(TURN)
         restored = server.complete(chat)
         assert restored.cached_tokens == turn * TURN
-        server.evict()
+        server.drop_local_cache()
     assert sum(count > puts[card] for card, count in testbed.cluster.gateway.puts_by_card().items()) == 1
     assert_same_output(restored, server.complete(chat, cache_salt="recompute"))
 

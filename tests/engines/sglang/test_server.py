@@ -7,14 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
-from tests.support.sglang_server import PAGE, PAGES, TOKENS, SglangServer, StoredPrompt, wait_until_caching
+from tests.support.sglang_server import CACHE_FLAGS, PAGE, PAGES, SglangServer
+
+pytestmark = pytest.mark.nightly
 
 
 @pytest.fixture(scope="module")
 def server(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:
-    with SglangServer(testbed, fork_server, models / "llama") as process:
+    with SglangServer(testbed, fork_server, models / "llama", *CACHE_FLAGS) as process:
         yield process.wait_ready()
 
 
@@ -32,7 +35,7 @@ def prompt(testbed: EngineTestbed, engine: SglangServer) -> StoredPrompt:
     return StoredPrompt(testbed, engine)
 
 
-def test_long_prompt_and_chats_survive_a_restart(testbed: EngineTestbed, engine: SglangServer) -> None:
+def test_long_prompt_and_chats_are_restored(testbed: EngineTestbed, engine: SglangServer) -> None:
     long_prompt = testbed.tokens(1900)
     computed = engine.complete(long_prompt)
     chats: list[list[int]] = [[] for _ in range(4)]
@@ -40,13 +43,9 @@ def test_long_prompt_and_chats_survive_a_restart(testbed: EngineTestbed, engine:
         for chat in chats:
             chat.extend(testbed.tokens(turn_tokens))
             chat.extend(engine.complete(chat, max_tokens=20).token_ids)
-    engine.evict()
-    engine.check_log()
+    engine.drop_local_cache()
 
-    engine.kill()
-    engine.start()
-    restored = engine.wait_ready().complete(long_prompt)
-
+    restored = engine.complete(long_prompt)
     assert restored.cached_tokens == len(long_prompt) // PAGE * PAGE
     assert_same_output(restored, computed)
     for chat in chats:
@@ -69,24 +68,16 @@ def test_chat_stays_on_one_card(testbed: EngineTestbed, engine: SglangServer) ->
         for _ in range(6):
             chat += testbed.tokens(PAGE)
             engine.complete(chat)
-        engine.evict()
+        engine.drop_local_cache()
     assert "akv: set" not in engine.read_log()
 
 
-def test_salt_and_extra_key(engine: SglangServer, prompt: StoredPrompt) -> None:
-    for cached in (0, TOKENS):
-        for fields in ({"cache_salt": "alice"}, {"cache_salt": "bob"}, {"extra_key": "alice"}):
-            assert prompt.repeat(**fields) == cached
-            engine.evict()
-
-
-@pytest.mark.parametrize("fault", ["error", "error after=41", "corrupt after=41 count=1"])
 def test_failed_retrieve_is_recomputed(
-    testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt, fault: str
+    testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
 ) -> None:
     StoredPrompt(testbed, engine)  # Overwrites the host pages that still hold the right bytes.
     failures = engine.metric("akv_load_failed_blocks_total")
-    with testbed.card_fault(f"retrieve {fault}"):
+    with testbed.card_fault("retrieve error after=41"):
         assert prompt.repeat() < TOKENS
     assert engine.metric("akv_load_failed_blocks_total") > failures
 
@@ -118,7 +109,7 @@ def test_gateway_frozen_during_a_prefetch(
         testbed.wait_for_fault()
         testbed.cluster.gateway.dataplane.suspend()
         assert cached.result() == 0
-    engine.evict()  # SGLang exits if a flush finds its backend blocked.
+    engine.drop_local_cache()  # SGLang exits if a flush finds its backend blocked.
     other = testbed.tokens(TOKENS + 5)
     computed = engine.complete(other)
     engine.complete(testbed.tokens(2000))  # Leaves `other` only in the host pool.
@@ -135,13 +126,7 @@ def test_clear(engine: SglangServer, prompt: StoredPrompt) -> None:
     assert prompt.repeat() == 0
 
 
-def test_weight_update_changes_the_keys(engine: SglangServer, prompt: StoredPrompt, models: Path) -> None:
-    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/retrained/llama"})
-    assert engine.complete(prompt.tokens).cached_tokens == 0
-    engine.evict()
-    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
-    assert prompt.repeat() == TOKENS
-    engine.evict()
+def test_weight_version_changes_the_keys(engine: SglangServer, prompt: StoredPrompt, models: Path) -> None:
     engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama", "weight_version": "2"})
     assert prompt.repeat() == 0
 
@@ -163,7 +148,7 @@ def test_updated_weights_count_by_content(
         assert completion.cached_tokens == cached
         assert_same_output(completion, engine.complete(prompt.tokens, cache_salt=f"{weights} {directory}"))
         assert engine.metric("akv_fingerprint_info") == parts > 0
-        engine.evict()
+        engine.drop_local_cache()
 
 
 def test_pages_of_old_weights_are_not_stored_under_new_keys(
@@ -174,18 +159,20 @@ def test_pages_of_old_weights_are_not_stored_under_new_keys(
     update = {"model_path": f"{models}/retrained/llama", "flush_cache": False}
     engine.call("POST", "/update_weights_from_disk", update)
     assert engine.complete(chat).cached_tokens == TOKENS // 2  # The second half builds on old pages.
-    engine.evict()
+    engine.drop_local_cache()
     engine.complete(chat[: TOKENS // 2])
-    engine.evict()
+    engine.drop_local_cache()
     assert_same_output(engine.complete(chat), engine.complete(chat, cache_salt="recompute"))
-    engine.evict()
+    engine.drop_local_cache()
     engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
 
 
 def test_mla_is_written_once_per_pipeline_stage(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path
 ) -> None:
-    with SglangServer(testbed, fork_server, models / "mla", "--tp-size=2", "--pp-size=2") as server:
+    with SglangServer(
+        testbed, fork_server, models / "mla", *CACHE_FLAGS, "--tp-size=2", "--pp-size=2"
+    ) as server:
         puts, hits = testbed.counter("puts"), testbed.counter("hits")
         assert StoredPrompt(testbed, server.wait_ready()).repeat() == TOKENS
         assert testbed.counter("puts") - puts == 2 * PAGES

@@ -11,6 +11,8 @@ from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.root
 def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) -> None:
@@ -46,10 +48,9 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
 
 
 def test_pipeline_stages_of_different_sizes_share_a_pool(testbed: VllmTestbed) -> None:
-    """This server is not forked, so it also shows that a plain `vllm serve` starts with the connector."""
     partition = {"VLLM_PP_LAYER_PARTITION": "1,3"}
     with testbed.connector_server(
-        "pp2", "gpt_oss", pipeline_parallel_size=2, environment=partition, forked=False
+        "pp2", "gpt_oss", pipeline_parallel_size=2, environment=partition
     ) as server:
         assert "host pool" in server.wait_ready().read_log()
         prompt = testbed.tokens(1000)
@@ -60,13 +61,8 @@ def test_pipeline_stages_of_different_sizes_share_a_pool(testbed: VllmTestbed) -
         assert_same_output(warm, cold, tolerance=0.05)  # It varies this much even without akv.
 
 
-@pytest.mark.parametrize(
-    ("options", "reads_per_write"), [({}, 1), ({"cpu_bytes_to_use": 1 << 20}, 2)], ids=["pool", "staged"]
-)
-def test_mla_blocks_are_written_once_for_all_ranks(
-    testbed: VllmTestbed, options: dict[str, object], reads_per_write: int
-) -> None:
-    with testbed.connector_server("mla", "mla", options, tensor_parallel_size=2) as server:
+def test_mla_blocks_are_written_once_for_all_ranks(testbed: VllmTestbed) -> None:
+    with testbed.connector_server("mla", "mla", tensor_parallel_size=2) as server:
         prompt = testbed.tokens(4 * BLOCK + 1)
         cold = server.wait_ready().complete(prompt)
         testbed.evict(server)
@@ -74,7 +70,7 @@ def test_mla_blocks_are_written_once_for_all_ranks(
         assert (cold.cached_tokens, warm.cached_tokens) == (0, 4 * BLOCK)
         assert_same_output(warm, cold)
         size = 4 * BLOCK * 2 * 576 * 4  # 2 layers x 576 dimensions x float32.
-        testbed.expect_metrics(server, store_bytes_total=size, load_bytes_total=reads_per_write * size)
+        testbed.expect_metrics(server, store_bytes_total=size, load_bytes_total=size)
         predicted = testbed.predict(server, [Request(len(prompt), (range(len(prompt)),))] * 2, ranks=2)
         assert predicted == (warm.cached_tokens, {"store_bytes_total": size, "load_bytes_total": size})
 

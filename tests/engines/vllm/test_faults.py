@@ -1,17 +1,21 @@
-"""Cards and gateways fail under requests. The `engine` fixture checks recovery and leaks after each test."""
+"""Cards and gateways fail under requests. The `engine` fixture checks recovery and leaks after each test.
+
+The cases are spread over the models, because the emulated histories inject faults into every layout and path.
+"""
 
 import pytest
 
 from bench.vllm.server import VllmServer
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
-pytestmark = pytest.mark.parametrize("engine", ["dense", "state", "window"], indirect=True)
+pytestmark = pytest.mark.nightly
 
 
 def load_failures(engine: VllmServer) -> float:
     return engine.metric("akv_load_failed_blocks_total")
 
 
+@pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     # A single batch, so that no other card has a copy of the prompt's start.
     prompt, failures = testbed.stored_prompt(engine, blocks=2), load_failures(engine)
@@ -39,6 +43,8 @@ def test_gateway_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) 
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
 
 
+# The pool and the staging buffer each withhold the memory of an abandoned read in their own way.
+@pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
 def test_gateway_frozen_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
     other = testbed.tokens(30 * BLOCK + 5)
@@ -70,6 +76,7 @@ def test_engine_sleeps_while_a_frozen_gateway_holds_its_memory(
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
 
 
+@pytest.mark.parametrize("engine", ["window"], indirect=True)
 def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt = testbed.tokens(10 * BLOCK + 5)
     with testbed.card_fault("store hang"):
@@ -82,7 +89,13 @@ def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer)
 
 
 @pytest.mark.parametrize(
-    "fault", ["retrieve error", "retrieve error after=2", "retrieve corrupt after=2 count=1"]
+    ("engine", "fault"),
+    [
+        ("dense", "retrieve error"),
+        ("state", "retrieve error after=2"),
+        ("window", "retrieve corrupt after=2 count=1"),
+    ],
+    indirect=["engine"],
 )
 def test_failed_load_is_recomputed_and_not_retried(
     testbed: VllmTestbed, engine: VllmServer, fault: str
@@ -99,6 +112,7 @@ def test_failed_load_is_recomputed_and_not_retried(
     assert testbed.counter("gets") - reads <= reads - start
 
 
+@pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt = testbed.tokens(6 * BLOCK + 5)
     with testbed.card_fault("store error"):

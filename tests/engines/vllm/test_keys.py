@@ -12,23 +12,9 @@ from tests.support.akv_command import run_verify
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
 
+pytestmark = pytest.mark.nightly
+
 HALF_PRECISION_TOLERANCE = 0.05
-
-
-def load_weights(testbed: VllmTestbed, engine: VllmServer, model: str) -> None:
-    """Update the weights in place. As in vLLM's own procedure, the reset comes before the update."""
-    engine.post("/pause")
-    weights = {"weights_path": str(testbed.directory / model)}
-    engine.post("/collective_rpc", {"method": "reload_weights", "kwargs": weights})
-    engine.post("/resume")
-
-
-@pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
-def test_cache_salt(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt = testbed.stored_prompt(engine)
-    for salt, cached in [("alice", 0), ("bob", 0), ("alice", 10 * BLOCK)]:
-        assert testbed.verify(engine, prompt, cache_salt=salt).cached_tokens == cached
-        testbed.evict(engine)
 
 
 @pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
@@ -38,23 +24,6 @@ def test_sleep_keeps_the_hits_of_all_replicas(testbed: VllmTestbed, engine: Vllm
     engine.post("/wake_up")
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
     assert testbed.counter("namespace_clears") == clears
-
-
-def test_updated_weights_neither_read_nor_replace_old_blocks(
-    testbed: VllmTestbed, engine: VllmServer
-) -> None:
-    prompt = testbed.stored_prompt(engine)
-    load_weights(testbed, engine, "retrained/llama")
-    try:
-        cold = engine.complete(prompt)
-        testbed.evict(engine)
-        warm = engine.complete(prompt)
-        assert (cold.cached_tokens, warm.cached_tokens) == (0, 10 * BLOCK)
-        assert cold.token_ids != testbed.uncached(engine, prompt).token_ids
-        assert_same_output(warm, cold)
-    finally:
-        load_weights(testbed, engine, "llama")
-    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
 
 
 def test_engines_of_different_sizes_share_blocks_through_different_gateways(
@@ -91,28 +60,20 @@ def describe_image(server: VllmServer, pixels: bytes, uuid: str | None = None) -
     )
 
 
-def test_images_and_their_processor_count_by_content(testbed: VllmTestbed) -> None:
+def test_images_count_by_content(testbed: VllmTestbed) -> None:
     image, other_image = (testbed.random.randbytes(8 * 8 * 3) for _ in range(2))
-    model = shutil.copytree(testbed.directory / "llava", testbed.directory / "edited/llava")
-    with testbed.connector_server("llava", "edited/llava", tokenizer=None) as server:
-        original = describe_image(server.wait_ready(), image)
-        describe_image(server, image, uuid="photo")
-        testbed.evict(server)
-
-    config = model / "preprocessor_config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"image_mean": [0.1, 0.9, 0.1]}))
     with (
-        testbed.connector_server("llava-edited", "edited/llava", tokenizer=None) as edited,
-        testbed.connector_server("llava-copy", "llava", tokenizer=None) as copy,
+        testbed.connector_server("llava-writer", "llava", tokenizer=None) as writer,
+        testbed.connector_server("llava-reader", "llava", tokenizer=None) as reader,
     ):
-        recomputed = describe_image(edited.wait_ready(), image)
-        assert recomputed.cached_tokens == 0
-        assert recomputed.logprobs != pytest.approx(original.logprobs, abs=0.01)
+        original = describe_image(writer.wait_ready(), image)
+        describe_image(writer, image, uuid="photo")
+        testbed.evict(writer)
 
-        restored = describe_image(copy.wait_ready(), image)
+        restored = describe_image(reader.wait_ready(), image)
         assert restored.cached_tokens == 12 * BLOCK
         assert_same_output(restored, original)
-        assert describe_image(copy, other_image, uuid="photo").cached_tokens == 0
+        assert describe_image(reader, other_image, uuid="photo").cached_tokens == 0
 
 
 def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: VllmServer) -> None:

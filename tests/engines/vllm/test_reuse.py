@@ -13,6 +13,8 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics
 
+pytestmark = pytest.mark.nightly
+
 all_engines = pytest.mark.parametrize("engine", ["dense", "state", "window"], indirect=True)
 hybrid_engines = pytest.mark.parametrize("engine", ["state", "window"], indirect=True)
 
@@ -42,7 +44,7 @@ def test_output_comparison_detects_a_corrupted_state(testbed: VllmTestbed, engin
         assert_same_output(corrupted, testbed.uncached(engine, prompt))
 
 
-@pytest.mark.parametrize("engine", ["dense", "state"], indirect=True)
+@pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_growing_chats_survive_a_killed_engine(testbed: VllmTestbed, engine: VllmServer) -> None:
     chats: list[list[int]] = [[] for _ in range(8)]
     for turn_tokens in (70, 130, 190):
@@ -59,7 +61,8 @@ def test_growing_chats_survive_a_killed_engine(testbed: VllmTestbed, engine: Vll
     engine.start()
     engine.wait_ready()
 
-    hits, states = testbed.counter("hits"), 3 if engine.name == "state" else 0
+    hits = testbed.counter("hits")
+    states = 3
     for chat in chats:
         assert testbed.verify(engine, chat + testbed.tokens(50)).cached_tokens == len(chat) // BLOCK * BLOCK
     assert testbed.counter("hits") - hits == sum(
@@ -125,7 +128,7 @@ def test_concurrent_requests_read_and_hold_a_prefix_once(testbed: VllmTestbed, e
     assert_same_output(results[-1], reference.complete([*prefix, 15], 2))
 
 
-@all_engines
+@hybrid_engines
 def test_chat_stays_on_one_card(testbed: VllmTestbed, engine: VllmServer) -> None:
     chat = testbed.tokens(8 * BLOCK + 5)
     with testbed.stores_on_one_card(20):

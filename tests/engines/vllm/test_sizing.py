@@ -8,11 +8,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from akvcli.sizing.config_file import read_files
 from akvcli.sizing.footprint import AUTO, derive_footprint
 from akvcli.sizing.layout import Engine
 from tests.support.engine_command import engine_command
 from tests.support.model_configs import CONFIGS, FP8_DECLARATIONS, write_model
+
+pytestmark = pytest.mark.nightly
 
 # The model, its class, the tensor parallel size and the dtype.
 CASES = (

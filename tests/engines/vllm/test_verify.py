@@ -14,6 +14,8 @@ from tests.support.akv_command import run_akv, run_verify
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
+pytestmark = pytest.mark.nightly
+
 ONE_LENGTH = ("--max-context", 3 * BLOCK)
 
 

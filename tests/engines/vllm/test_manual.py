@@ -1,0 +1,95 @@
+"""The one real vLLM server in CI, with the command of docs/vllm.md. See `engine_manual`."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from akvcli.local import LocalCluster
+from bench.vllm.server import VllmServer
+from tests.support import engine_manual
+from tests.support.akv_command import run_verify
+from tests.support.engine_prompts import TOKENS
+from tests.support.engine_testbed import EngineTestbed, assert_no_exception
+from tests.support.vllm_testbed import SERVER_ENVIRONMENT
+
+
+@pytest.fixture(scope="module")
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]:
+    with LocalCluster(cards=2) as cluster:
+        yield EngineTestbed(cluster, tmp_path_factory.mktemp("engine"))
+
+
+@pytest.fixture(scope="module")
+def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
+    """Not forked, so that it also shows that a plain `vllm serve` can import the connector."""
+    server = VllmServer(
+        "manual",
+        models / "llama",
+        testbed.directory,
+        SERVER_ENVIRONMENT,
+        tokenizer=models / "tokenizer",
+        max_model_len=1024,
+        kv_cache_memory_bytes=4 << 20,
+    )
+    server.command = [*server.command, *engine_manual.manual_flags("vllm.md", testbed.cluster.gateway.socket)]
+    with server:
+        yield server.wait_ready()
+
+
+@pytest.fixture
+def engine(testbed: EngineTestbed, server: VllmServer) -> Iterator[VllmServer]:
+    """The shared server, which must log no exception."""
+    log_length = len(server.read_log())
+    yield server
+    testbed.recover()
+    assert_no_exception(server.read_log()[log_length:])
+
+
+def test_prompt_survives_a_killed_engine(testbed: EngineTestbed, engine: VllmServer) -> None:
+    def restart() -> None:
+        engine.kill()
+        engine.start()
+        engine.wait_ready()
+
+    engine_manual.check_restart(testbed, engine, restart)
+
+
+def test_hit_ends_at_a_changed_token(testbed: EngineTestbed, engine: VllmServer) -> None:
+    engine_manual.check_changed_token(testbed, engine)
+
+
+def test_other_salt_misses(testbed: EngineTestbed, engine: VllmServer) -> None:
+    engine_manual.check_isolation(testbed, engine, "cache_salt")
+
+
+def test_other_weights_miss(testbed: EngineTestbed, engine: VllmServer, models: Path) -> None:
+    def load_weights(model: str) -> None:
+        # As in vLLM's own procedure, the reset comes before the update.
+        engine.post("/pause")
+        weights = {"weights_path": str(models / model)}
+        engine.post("/collective_rpc", {"method": "reload_weights", "kwargs": weights})
+        engine.post("/resume")
+
+    engine_manual.check_weight_update(testbed, engine, load_weights)
+
+
+def test_akv_verify_passes(testbed: EngineTestbed, engine: VllmServer) -> None:
+    def passes() -> bool:
+        passed, causes = run_verify(engine.url, "--max-context", TOKENS)
+        assert "outputs" not in causes
+        return passed == {"connection", "source", "outputs"}
+
+    testbed.cluster.wait_until(passes, "akv verify to see its restores")
+
+
+def test_corrupted_block_is_recomputed(testbed: EngineTestbed, engine: VllmServer) -> None:
+    engine_manual.check_corrupted_block(testbed, engine, engine.metric)
+
+
+def test_requests_outlive_the_cards(testbed: EngineTestbed, engine: VllmServer) -> None:
+    engine_manual.check_dead_cards(testbed, engine)
+
+
+def test_requests_outlive_the_gateway(testbed: EngineTestbed, engine: VllmServer) -> None:
+    engine_manual.check_dead_gateway(testbed, engine)
