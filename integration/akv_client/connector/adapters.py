@@ -4,18 +4,29 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.model_files import file_versions, hash_files
 
 
+def _placement_times_ns(path: Path) -> Iterator[int]:
+    """Yield the times at which the symbolic links and renamed directories that lead to a path were placed."""
+    for step in (path, *path.parents):
+        stat = step.lstat()
+        if step.is_symlink():
+            yield stat.st_ctime_ns
+            yield from _placement_times_ns(step.parent / step.readlink())
+        elif stat.st_ctime_ns > stat.st_mtime_ns:  # A rename. A new entry, as in /tmp, sets both times.
+            yield stat.st_ctime_ns
+
+
 def _last_change_ns(directory: Path, files: Collection[Path]) -> int:
     """Return when the files were last written, or put in place by a rename or a symbolic link."""
-    links = [path for path in (directory, *directory.parents) if path.is_symlink()]
-    stats = [path.stat() for path in (directory, *files)] + [link.lstat() for link in links]
-    return max(stat.st_ctime_ns for stat in stats)
+    written = [path.stat().st_ctime_ns for path in (directory, *files)]
+    placed = [time_ns for file in files for time_ns in _placement_times_ns(file)]
+    return max(written + placed)
 
 
 class AdapterFingerprints:

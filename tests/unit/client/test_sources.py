@@ -2,14 +2,18 @@
 
 import json
 import logging
+import os
 import shutil
+import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from akv_client.connector.adapters import AdapterFingerprints
 from akv_client.connector.keys import fingerprint
-from akv_client.connector.sources import LARGE_FILE_BYTES, Sources
+from akv_client.connector.sources import LARGE_FILE_BYTES, Sources, describe_load_format, describe_remote_code
 
 from akvcli.local.process import wait_until
 
@@ -137,6 +141,52 @@ def test_unreadable_weights_need_a_name() -> None:
     assert named.auxiliary_model("s3://bucket/draft") != named.auxiliary_model("s3://bucket/other")
 
 
+def test_files_of_one_name_in_different_directories_all_count(model: Path) -> None:
+    files = [write(model / tower / "model.safetensors", 0) for tower in ("audio", "vision")]
+    fingerprints = {identify(model)}
+    for file in files:
+        write(file, 1)
+        fingerprints.add(identify(model))
+    assert len(fingerprints) == 3
+
+
+def test_seed_counts_only_for_made_up_weights() -> None:
+    assert describe_load_format("dummy", seed=1) != describe_load_format("dummy", seed=2)
+    assert describe_load_format("pt", seed=1) == describe_load_format("pt", seed=2)
+    assert describe_load_format("pt", seed=1) != describe_load_format("auto", seed=1)
+
+
+@pytest.fixture
+def hub(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The commits in the Hugging Face cache by branch, for any repository."""
+    commits = {"main": "1111", "tuned": "2222"}
+
+    def snapshot_download(repository: str, revision: str | None, **_: object) -> str:
+        return f"/cache/{repository}/snapshots/{commits[revision or 'main']}"
+
+    monkeypatch.setitem(sys.modules, "huggingface_hub", SimpleNamespace(snapshot_download=snapshot_download))
+    return commits
+
+
+@pytest.mark.parametrize("describe", [Sources.weights, Sources.files, Sources.auxiliary_model])
+def test_hub_model_counts_by_the_commit_of_its_revision(
+    hub: dict[str, str], describe: Callable[[Sources, str, str], object]
+) -> None:
+    def identify_branch(branch: str) -> object:
+        return describe(Sources(None, LOGGER), "someone/model", branch)
+
+    assert identify_branch("tuned") != identify_branch("main")
+    hub["main"] = hub["tuned"]
+    assert identify_branch("tuned") == identify_branch("main")
+
+
+def test_code_from_another_repository_counts_by_its_commit(hub: dict[str, str]) -> None:
+    auto_map = {"AutoModel": "someone/code--modeling.Model"}
+    original = describe_remote_code(auto_map, "someone/model", None)
+    hub["main"] = "3333"
+    assert describe_remote_code(auto_map, "someone/model", None) != original
+
+
 def start_engine(directory: Path) -> AdapterFingerprints:
     """Return once new files get a later time than the engine's start. File times lag the clock by a tick."""
     now = time.time_ns()
@@ -173,3 +223,50 @@ def test_adapter_that_changes_before_its_first_request_is_not_shared(tmp_path: P
     private = adapters.get(str(old))
     assert private not in (None, start_engine(tmp_path).get(str(old)))
     assert adapters.get(str(old)) == private
+
+
+def test_configuration_of_an_adapter_counts(tmp_path: Path) -> None:
+    for alpha in ("8", "16"):
+        write(tmp_path / alpha / "adapter_model.safetensors", 1)
+        write(tmp_path / alpha / "adapter_config.json", {"lora_alpha": alpha})
+    adapters = start_engine(tmp_path)
+    assert adapters.get(str(tmp_path / "8")) != adapters.get(str(tmp_path / "16"))
+
+
+def test_change_of_an_adapter_is_noticed_although_its_size_and_mtime_stay(tmp_path: Path) -> None:
+    file = write(tmp_path / "adapter/adapter_model.safetensors", 1)
+    before = file.stat()
+    adapters = start_engine(tmp_path)
+    assert adapters.get(str(file.parent)) is not None
+    write(file, 2)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert adapters.get(str(file.parent)) is None
+
+
+@pytest.mark.parametrize("change", ["link", "rename"])
+@pytest.mark.parametrize("path", ["current/adapter", "link_to_parent/adapter", "link", "linked_files"])
+def test_adapter_whose_parent_is_replaced_before_its_first_request_is_not_shared(
+    tmp_path: Path, path: str, change: str
+) -> None:
+    for release in ("current", "next"):
+        write(tmp_path / release / "adapter/adapter_model.bin", release)
+    (tmp_path / "link_to_parent").symlink_to("current")
+    (tmp_path / "link").symlink_to("current/adapter")
+    (tmp_path / "linked_files").mkdir()
+    (tmp_path / "linked_files/adapter_model.bin").symlink_to("../current/adapter/adapter_model.bin")
+    adapters = start_engine(tmp_path)
+
+    (tmp_path / "current").rename(tmp_path / "previous")
+    if change == "link":
+        (tmp_path / "current").symlink_to("next")
+    else:
+        (tmp_path / "next").rename(tmp_path / "current")
+    restarted = start_engine(tmp_path)
+    assert adapters.get(str(tmp_path / path)) not in (None, restarted.get(str(tmp_path / path)))
+
+
+def test_new_neighbour_does_not_keep_an_adapter_from_being_shared(tmp_path: Path) -> None:
+    adapter = write(tmp_path / "adapters/first/adapter_model.bin", 1).parent
+    adapters = start_engine(tmp_path)
+    write(tmp_path / "adapters/second/adapter_model.bin", 2)
+    assert adapters.get(str(adapter)) == start_engine(tmp_path).get(str(adapter))
