@@ -31,7 +31,7 @@ class ForeignDataError(OSError):
     """
 
     def __init__(self, setting: str, path: Path, problem: str) -> None:
-        super().__init__(f"{path} {problem}; set {setting} to another directory")
+        super().__init__(f"{path} {problem}; set {setting} to another path")
         self.setting = setting
         self.path = path
 
@@ -192,7 +192,7 @@ def check_files(directory: Path, names: Collection[str], setting: str) -> None:
 
 
 def claim_files(directory: Path, names: Collection[str], setting: str) -> None:
-    """Take some names in an existing directory that other programs may use too.
+    """Take some relative paths in an existing directory that other programs may use too.
 
     Raises:
         ForeignDataError: One of the names is in use, and none was taken.
@@ -204,10 +204,10 @@ def claim_files(directory: Path, names: Collection[str], setting: str) -> None:
 
 
 def _marker_of(directory: Path, name: str) -> Path:
-    return directory / f".{name}.{MARKER}"
+    return directory / f".{name.replace('/', '-')}.{MARKER}"
 
 
 def _mark(marker: Path) -> None:
     if not os.path.lexists(marker):
-        marker.touch(0o644)
+        marker.touch(0o600)
         sync_path(marker.parent)

@@ -25,7 +25,12 @@ from controlplane.base.version_option import version_option
 from controlplane.cluster.etcd.binary import EtcdBinaryError, install_hint
 from controlplane.cluster.etcd.member_file import MembershipFileError
 from controlplane.cluster.security.host_credentials import HostCredentials
-from controlplane.cluster.service import AlreadyRunningError, ClusterService, check_directories, lock_state_dir
+from controlplane.cluster.service import (
+    AlreadyRunningError,
+    ClusterService,
+    check_directories,
+    lock_state_dir,
+)
 from controlplane.cluster.settings import ClusterSettings, load_settings
 from controlplane.fleet.service import Fleet
 

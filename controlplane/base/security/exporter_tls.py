@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from controlplane.base.files import write_atomically
+from controlplane.base.files import claim_files, write_atomically
 from controlplane.base.security import pki
 from controlplane.base.security.credentials import CredentialFiles, write_file
 from controlplane.base.security.http_tls import HttpTls
@@ -35,7 +35,7 @@ def write_exporter_credentials(cluster: pki.Authority, host: CredentialFiles, di
     """Let a host verify all exporters, and give its own a new key and certificate in `directory`.
 
     Raises:
-        OSError: A file cannot be read or written.
+        OSError: A file cannot be read or written, or is another program's.
         PkiError: The host's certificate is malformed.
     """
     authority = pki.exporter_authority(cluster)
@@ -44,6 +44,9 @@ def write_exporter_credentials(cluster: pki.Authority, host: CredentialFiles, di
     host_certificate = pki.load_certificate(host.certificate.read_bytes())
     certificate = pki.issue_exporter(authority, key.public_key(), host_certificate)
     files = CredentialFiles.in_directory(directory)
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    names = (_CLIENT_CA_FILE, files.ca.name, files.key.name, files.certificate.name)
+    claim_files(directory, names, "AWC_EXPORTER_TLS_DIR")
     write_file(directory / _CLIENT_CA_FILE, cluster.certificate_pem, private=False)
     write_file(files.ca, authority.certificate_pem, private=False)
     # Exporters run as another user of our group. They keep their previous pair until both files match.

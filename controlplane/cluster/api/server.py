@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from controlplane.base.addresses import unix_target
+from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import get_logger
 from controlplane.base.security.credentials import CredentialsError, CredentialsValidityError
 from controlplane.base.security.tls import server_credentials
@@ -195,6 +197,7 @@ class Listeners:
 
     async def _serve_socket(self, path: Path) -> None:
         """Listen on a Unix socket that only the service's user can open."""
+        _require_unused(path)
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         previous_umask = os.umask(0o177)
         try:
@@ -202,3 +205,16 @@ class Listeners:
             await self._serve(unix_target(str(path)), local)
         finally:
             os.umask(previous_umask)
+
+
+def _require_unused(path: Path) -> None:
+    """gRPC replaces any socket at its path, even one on which another program listens."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(str(path))
+        except BlockingIOError:  # its backlog is full
+            pass
+        except OSError:
+            return
+    raise ForeignDataError("AWC_ADMIN_SOCKET", path, "is in use by another program")

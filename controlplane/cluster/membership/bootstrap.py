@@ -191,6 +191,7 @@ class ClusterJoiner:
     async def _enroll_and_join(self, via: HostPort, token: JoinToken | None) -> cluster_pb2.AddNodeResponse:
         """Exchange the token for a certificate, unless already a member, and then join."""
         if token is not None and self._local.membership is None:
+            self._credentials.check_replaceable()  # before the token is used up
             enrolled = await enroll(via.host, token, self._settings.host, self._settings.address)
             self._credentials.install(
                 enrolled.ca_pem, enrolled.certificate_pem, enrolled.key_pem, enrolled.ca_key_pem

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.base.addresses import AddressError, canonical_address, is_ip_address
-from controlplane.base.files import write_atomically
+from controlplane.base.files import claim_files, write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.base.security.credentials import CredentialFiles
@@ -201,6 +201,7 @@ def write_changed(directory: Path, files: Mapping[str, str]) -> list[str]:
         The paths that were written.
 
     Raises:
+        ForeignDataError: One of the files is another program's, so none was written.
         OSError: The directory is missing or a write failed.
     """
     if not directory.is_dir():
@@ -208,6 +209,7 @@ def write_changed(directory: Path, files: Mapping[str, str]) -> list[str]:
             f"AWC_MONITORING_DIR={directory} is not a directory: create it, or set the directory that "
             "Prometheus reads"
         )
+    claim_files(directory, files, "AWC_MONITORING_DIR")
     changed = []
     for name, content in files.items():
         path = directory / name

@@ -14,6 +14,7 @@ from datetime import datetime
 import grpc
 
 from controlplane.base.addresses import AddressError
+from controlplane.base.files import ForeignDataError, check_files, claim_files
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security import pki
@@ -66,6 +67,7 @@ class HostCredentials:
         self._host = settings.host
         self._address = settings.address
         self._ca_key = settings.pki_dir / CA_KEY_FILE
+        self._names = (CA_KEY_FILE, self.files.ca.name, self.files.certificate.name, self.files.key.name)
         self._exporter_dir = settings.exporter_tls_dir
         self._last_exported: int | None = None
         self._export_log_dedup = ChangeDetector()
@@ -170,8 +172,18 @@ class HostCredentials:
         identity = pki.Identity(pki.Role.HOST, host)
         return pki.issue(authority, key, identity, self._now(), self._days, addresses=[address])
 
+    def check_replaceable(self) -> None:
+        """Check that new credentials would overwrite no other program's. Raises RequestError."""
+        try:
+            check_files(self._ca_key.parent, self._names, "AWC_PKI_DIR")
+        except ForeignDataError as error:
+            raise RequestError(str(error)) from error
+
     def install(self, ca_pem: bytes, certificate_pem: bytes, key_pem: bytes, ca_key_pem: bytes) -> None:
-        """Write new credentials and start using them. Raises OSError."""
+        """Write new credentials and start using them. Raises RequestError or OSError."""
+        self.check_replaceable()
+        self._ca_key.parent.mkdir(0o700, parents=True, exist_ok=True)
+        claim_files(self._ca_key.parent, self._names, "AWC_PKI_DIR")
         # After a crash, an incomplete set is replaced, whereas a mismatched one would stop the service.
         self.files.certificate.unlink(missing_ok=True)
         write_file(self._ca_key, ca_key_pem, private=True)

@@ -107,6 +107,18 @@ def test_data_of_another_etcd_is_refused(tmp_path: Path, loopback_net: LoopbackN
     assert database.read_text() == "theirs"
 
 
+def test_socket_of_another_program_is_not_replaced(
+    tmp_path: Path, short_path: Path, loopback_net: LoopbackNet
+) -> None:
+    path = short_path / "theirs.sock"
+    configured(tmp_path, loopback_net, AWC_SECURITY="mtls", AWC_ADMIN_SOCKET=str(path))
+    with socket.create_server(str(path), family=socket.AF_UNIX):
+        inode = path.stat().st_ino
+        code, text = run_service("--config-dir", str(tmp_path / "config"))
+    assert (code, "AWC_ADMIN_SOCKET" in text) == (2, True)
+    assert path.stat().st_ino == inode
+
+
 def test_help_and_version() -> None:
     code, text = run_service("--help")
     assert (code, "--config-dir" in text) == (0, True)

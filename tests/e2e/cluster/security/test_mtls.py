@@ -187,7 +187,7 @@ def test_preflight_probes_a_host_without_a_certificate(hosts: list[ClusterHost],
 
 def test_keys_and_admin_socket_are_private(hosts: list[ClusterHost]) -> None:
     for host in hosts:
-        modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in host.pki_dir.iterdir()}
+        modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in host.pki_dir.glob("[!.]*")}
         public = dict.fromkeys(("ca.pem", "cert.pem", "exporter-ca.pem", "revoked.crl"), 0o644)
         assert modes == {**public, "key.pem": 0o600, "ca.key": 0o600}
         assert stat.S_IMODE(host.pki_dir.stat().st_mode) == 0o700

@@ -204,7 +204,12 @@ def test_files_are_replaced_only_when_they_differ_and_are_readable_by_prometheus
     assert write_changed(tmp_path, {**files, "targets/cards.json": "[1]\n"}) == ["targets/cards.json"]
     assert (tmp_path / "prometheus.yml").stat().st_ino == before
     assert (tmp_path / "prometheus.yml").stat().st_mode & 0o777 == 0o644
-    assert sorted(path.name for path in tmp_path.rglob("*")) == ["cards.json", "prometheus.yml", "targets"]
+    assert sorted(path.name for path in tmp_path.rglob("[!.]*")) == [
+        "cards.json",
+        "prometheus.yml",
+        "targets",
+    ]
+    assert not list(tmp_path.rglob("*.new"))
 
 
 def test_missing_directory_is_not_created(tmp_path: Path) -> None:
