@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from controlplane.agent.files import DocumentError, read_document, write_document
-from controlplane.base.files import try_lock
+from controlplane.base.files import ForeignDataError, claim_directory, try_lock
 from controlplane.base.logging import get_logger
 
 LOCK, FILE = "agent.lock", "incarnation.json"
@@ -32,14 +32,16 @@ class AgentState:
     """Context manager that holds an exclusive lock on the state directory.
 
     Raises:
-        StateError: The directory is unusable or locked by another agent.
+        StateError: The directory is unusable, holds foreign data, or is locked by another agent.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            claim_directory(path, "state_dir")
             lock = try_lock(path / LOCK)
+        except ForeignDataError as error:
+            raise StateError(str(error)) from error
         except OSError as error:
             raise StateError(
                 f"state_dir: {path} can't be used: {error.strerror}; change state_dir"

@@ -32,7 +32,7 @@ from controlplane.agent.engines.recipes import EngineRecipe, Variant
 from controlplane.agent.shards.spec_builder import InstalledEngine, version_key
 from controlplane.agent.tasks import StepError, run_step
 from controlplane.base.backoff import Backoff
-from controlplane.base.files import try_lock
+from controlplane.base.files import claim_directory, try_lock
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import wait_for_event
 
@@ -140,6 +140,7 @@ class Provisioner:
         desired = replace(desired, variant=variant)
         environment = Environment(self._root, desired)
         try:
+            claim_directory(self._root, "engines_dir", 0o755)
             if not environment.is_complete():
                 await self._install(recipe, environment)
         except (StepError, VerificationError, OSError) as error:

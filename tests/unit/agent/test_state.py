@@ -76,3 +76,10 @@ def test_agents_that_start_in_the_same_second_get_different_incarnations(
         with AgentState(tmp_path / name) as state:
             incarnations.add(state.next_incarnation())
     assert len(incarnations) == 2
+
+
+def test_directory_of_another_program_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "shards/0").mkdir(parents=True)
+    with pytest.raises(StateError, match="state_dir"):
+        AgentState(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["shards"]

@@ -20,6 +20,7 @@ from controlplane.agent.engines.environment import DesiredEngine, Environment, V
 from controlplane.agent.engines.provisioner import DETAIL_CHARACTERS, Provisioner
 from controlplane.agent.engines.recipes import EngineRecipe, Variant
 from controlplane.base.backoff import Backoff
+from controlplane.base.files import claim_directory
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 from tests.support.wheels import make_wheel
@@ -69,6 +70,7 @@ async def wait_state(installer: Provisioner, state: str, detail: str = "") -> st
 
 def mark_installed(root: Path, version: str) -> None:
     """Create an environment that has only a manifest and an interpreter."""
+    claim_directory(root, "engines_dir")
     environment = Environment(root, DesiredEngine("tiny", version))
     (environment.path / "bin").mkdir(parents=True)
     environment.python.touch()
@@ -134,6 +136,16 @@ async def test_failed_install_is_retried_and_unused_versions_are_pruned(
         assert set(installer.installed["tiny"]) == {"1.0", "5.0", "9.0"}
         versions = {path.name for path in (root / "tiny").iterdir() if path.is_dir()}
         assert versions == {"1.0", "5.0", "9.0"}, "retired versions are deleted"
+
+
+async def test_environments_of_another_program_are_kept(tmp_path: Path) -> None:
+    theirs = tmp_path / "engines/tiny/1.0/pyvenv.cfg"
+    theirs.parent.mkdir(parents=True)
+    theirs.write_text("theirs")
+    async with provisioner(tmp_path / "engines", recipe(tmp_path)) as installer:
+        installer.set_desired([DesiredEngine("tiny", "1.0")])
+        await wait_state(installer, "failed", "engines_dir")
+    assert theirs.read_text() == "theirs"
 
 
 async def test_unlisted_engine_stays_installed_and_is_not_retried(
