@@ -18,6 +18,7 @@ from akvcli.server.budget import plan_budget, this_machine
 from akvcli.server.card import Card
 from akvcli.server.child import Child, Output
 from akvcli.server.drives import Drive
+from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
@@ -32,6 +33,8 @@ from controlplane.model.alarms import DRIVE_FAILED
 _FIRST_CARD_PORT = 4420
 _METRICS_PORT = 9557
 _PROBES_PORT = 9558
+# What softcard/cli/state_dir.cpp puts into its directory.
+_CARD_RECORDS = ("*.card.*", "starting.lock")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +68,7 @@ class Server:
     Raises:
         ConfigError: The gateway's settings are invalid, for example because of an `AKV_CONFIG_*` variable.
         OSError: A file cannot be written.
+        ServerError: The directory of the cards' records holds other files.
     """
 
     def __init__(self, drives: Sequence[Drive], options: ServerOptions, output: Output) -> None:
@@ -136,9 +140,14 @@ class Server:
 
     def _prepare_card_records(self) -> None:
         self.paths.card_records.mkdir(mode=0o750, exist_ok=True)  # the exporter reads as the group
-        self._give_to_cards(self.paths.card_records)
+        if self.options.card_user is None:
+            return
         # An earlier run may have left files of another user.
-        for path in self.paths.card_records.iterdir():
+        records = list(self.paths.card_records.iterdir())
+        for path in records:
+            if not any(map(path.match, _CARD_RECORDS)):
+                raise ServerError(f"{path} was not created by akv; move it away or pass another --dir")
+        for path in (self.paths.card_records, *records):
             self._give_to_cards(path)
 
     def _give_to_cards(self, path: Path) -> None:

@@ -6,12 +6,12 @@ import random
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 from akvcli.local import LocalCluster, LocalClusterError
+from bench.results import REPO_ROOT
 from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
 
-_LOG_DIR = Path("build/engines/demo")
+_LOG_DIR = REPO_ROOT / "build/engines/demo"
 _VERIFY_TIMEOUT = 1800
 _ROW = "{:<34}{:>9}{:>18}   {}"
 

@@ -33,6 +33,8 @@ def backup(
     """Save etcd's data and the CA, including its unencrypted private key, to a file on this machine."""
     session = session_of(context)
     try:
+        if file.exists() and not file.is_file():
+            raise CallError(f"backup: {file} would be replaced; name a regular file", EXIT_FAILED)
         # An earlier backup at this path survives unless the new one is complete.
         with tempfile.TemporaryDirectory(prefix=f".{file.name}.", dir=file.parent) as directory:
             partial = Path(directory) / file.name

@@ -151,6 +151,8 @@ def check_directories(config: GatewayConfig) -> list[str]:
     ]
     if Path(config.status_file).is_dir():
         problems.append(f"status_file: {config.status_file!r} is a directory; name a file in it")
+    elif Path(config.status_file).exists() and not Path(config.status_file).is_file():
+        problems.append(f"status_file: {config.status_file!r} would be replaced; name a regular file")
     return problems
 
 

@@ -62,6 +62,7 @@ MACHINE_PROBLEMS = [
         "cluster_hostname: 192.0.2.1 is not a loopback address",
     ),
     ({"status_file": "/tmp/"}, "status_file: '/tmp/' is a directory; name a file in it"),
+    ({"status_file": "/dev/null"}, "status_file: '/dev/null' would be replaced; name a regular file"),
     (
         {"bind_address": "0.0.0.0"},
         "bind_address: '0.0.0.0' lets every host use the cache; set namespace_secrets",
