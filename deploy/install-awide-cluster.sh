@@ -241,22 +241,25 @@ exists() { [ -e "$root$1" ] || [ -L "$root$1" ]; }
 # entries DIR [TEST...]: lists the names in a directory, except the marker and a new file system's lost+found.
 entries() { find "$root$1/" -mindepth 1 -maxdepth 1 ! -name lost+found ! -name $marker "${@:2}" -printf '%f\n'; }
 
-is_unused() { ! exists "$1" || { [ -d "$root$1" ] && [ -r "$root$1" ] && [ -z "$(entries "$1")" ]; }; }
+owner_of() { stat -c %u "$root$1" 2>/dev/null; }
+service_uid() { id -u "$user" 2>/dev/null || echo none; }
+
+# True for a missing directory, an empty one of root, and one of the services that was emptied and used again.
+is_claimable() {
+  exists "$1" || return 0
+  [ -d "$root$1" ] || return 1
+  case $(owner_of "$1/") in
+    "$(service_uid)") return 0 ;;
+    0 | "$EUID") [ -r "$root$1" ] && [ -z "$(entries "$1")" ] ;;
+    *) return 1 ;;
+  esac
+}
 
 # A marker of a third user is stale: another program has taken the directory over.
-is_our_directory() {
-  local owner
-  [ -f "$root$1/$marker" ] || return 1
-  owner=$(stat -c %u "$root$1/$marker")
-  [[ $owner == 0 || $owner == "$EUID" || $owner == "$(id -u "$user" 2>/dev/null)" ]]
-}
+is_our_directory() { [[ $(owner_of "$1/$marker") =~ ^(0|$EUID|$(service_uid))$ ]]; }
 
 # is_our_entry DIR NAME: the marker does not cover what another user has put next to it.
-is_our_entry() {
-  local owner
-  owner=$(stat -c %u "$root$1/$2")
-  [[ $owner == "$(stat -c %u "$root$1/$marker")" || $owner == "$(id -u "$user" 2>/dev/null)" ]]
-}
+is_our_entry() { exists "$1/$2" && [[ $(owner_of "$1/$2") =~ ^($(owner_of "$1/$marker")|$(service_uid))$ ]]; }
 
 is_our_file() { [ ! -L "$root$1" ] && grep -qsxF "$stamp" "$root$1"; }
 
@@ -268,7 +271,7 @@ is_our_link() {
 refuse() { fail 1 "$1 was not created by akv, so nothing was changed: ${2:-remove or rename it first}"; }
 
 # check_directory DIR [REMEDY]
-check_directory() { is_unused "$1" || is_our_directory "$1" || refuse "the content of $1" "${2:-}"; }
+check_directory() { is_our_directory "$1" || is_claimable "$1" || refuse "$1" "${2:-}"; }
 
 check_cluster_directories() {
   local name remedy
@@ -304,7 +307,7 @@ check_user() {
 
 # Runs before the first change.
 check_ownership() {
-  local file name
+  local file name packaged
   [ -n "$venv" ] || check_directory $home "move it away, or install the programs elsewhere and pass --venv"
   for name in "${commands[@]}"; do
     ! exists "$links/$name" || is_our_link "$name" ||
@@ -313,9 +316,11 @@ check_ownership() {
   for file in "$here"/systemd/*.service; do
     name=${file##*/}
     ! exists "$units/$name" || is_our_file "$units/$name" || refuse "$units/$name"
-    for file in {/usr/local,/usr,}/lib/systemd/system/"$name"; do ! exists "$file" || refuse "$file"; done
+    for packaged in {/usr/local,/usr,}/lib/systemd/system/"$name"; do ! exists "$packaged" || refuse "$packaged"; done
   done
   for file in $sysusers $completion; do ! exists "$file" || is_our_file "$file" || refuse "$file"; done
+  # systemd would chown a state directory of another user, with all that is in it.
+  ! exists $serve_state || [[ $(owner_of $serve_state/) =~ ^(0|$EUID)$ ]] || refuse $serve_state "give it to root"
   check_user
   ((cluster)) || return 0
   check_cluster_directories
@@ -324,11 +329,11 @@ check_ownership() {
 
 # claim DIR MODE: creates and marks a directory, unless it is in use.
 claim() {
-  if is_unused "$1" && ! is_our_directory "$1"; then act "create $1/$marker" put_marker "$root$1" "$2"; fi
+  if ! is_our_directory "$1" && is_claimable "$1"; then act "create $1/$marker" put_marker "$root$1" "$2"; fi
 }
 put_marker() {
   [ -d "$1" ] || install -d -m "$2" "$1"
-  install -m 0644 /dev/null "$1/$marker"
+  install -m 0644 -o "$(stat -c %u "$1/")" /dev/null "$1/$marker"
   sync "$1/"
 }
 
@@ -404,7 +409,7 @@ directory() {
 }
 # The marker goes last, so that an interrupted run is repeated.
 give_to_user() {
-  find "$1/" -xdev -mindepth 1 -name lost+found -prune -o -uid "$(stat -c %u "$1/$marker")" ! -name $marker \
+  find "$1/" -xdev -mindepth 1 -name lost+found -prune -o -uid "$(owner_of "$1/$marker")" ! -name $marker \
     -exec chown -h "$user:$user" {} +
   chown -h "$user:$user" "$1/" "$1/$marker"
 }
@@ -422,7 +427,7 @@ has_mounts_below() { grep -qF " $(realpath "$root$1")/" /proc/self/mounts; }
 
 remove_directory() {
   if ! is_our_directory "$1"; then
-    say_foreign "$1"
+    [ -z "$(entries "$1" 2>/dev/null)" ] || say_foreign "$1"
   elif has_mounts_below "$1"; then
     say "kept $1, because a file system is mounted below it"
   else
@@ -433,7 +438,7 @@ remove_directory() {
 empty_directory() {
   local name
   while IFS= read -r name; do
-    if exists "$1/$name" && is_our_entry "$1" "$name"; then rm -rf "${root}${1:?}/$name"; else say_foreign "$1/$name"; fi
+    if is_our_entry "$1" "$name"; then rm -rf "${root}${1:?}/$name"; else say_foreign "$1/$name"; fi
   done < <(entries "$1")
   rm -f "$root$1/$marker"
   rmdir "$root$1" 2>/dev/null || true
@@ -755,7 +760,6 @@ say_next_steps() {
 
 install_cluster_host() {
   local name
-  install_etcd
   for name in "${data_dirs[@]}"; do directory "$name"; done
   install_settings
   read_witness_setting
@@ -766,6 +770,7 @@ install_cluster_host() {
 install_all() {
   check_ownership
   install_program
+  if ((cluster)); then install_etcd; fi
   prepare_drives
   local name
   grep -qsxF "$venv" "$root$venv_list" || act "update $venv_list" list_venv

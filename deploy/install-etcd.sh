@@ -6,7 +6,7 @@
 #
 # Does nothing if BIN_DIR already has a supported etcd. Otherwise takes the first that works: the etcd on PATH;
 # on Debian, a newer release's packages from apt's mirror; etcd's own release, checked against its SHA256SUMS.
-# No package is installed, no service is started, and root is not required.
+# It replaces only programs that it installed itself, installs no package, starts no service and needs no root.
 #
 # AKV_ETCD_MIRROR=URL downloads etcd's release from URL/vVERSION/ instead, also on Debian.
 #
@@ -82,6 +82,13 @@ case $#:${1:-} in
 esac
 if is_supported "$bin_dir/etcd"; then exit 0; fi
 
+# The same markers as claim_files() in controlplane/base/files.py.
+for name in etcd etcdctl etcdutl; do
+  if [[ -e $bin_dir/$name || -L $bin_dir/$name ]] && [ ! -e "$bin_dir/.$name.created-by-akv" ]; then
+    fail "$bin_dir/$name was not installed by akv: remove it, or set AWC_ETCD_BINARY to another etcd"
+  fi
+done
+
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 if on_path=$(command -v etcd) && is_supported "$on_path"; then
@@ -97,6 +104,7 @@ fi
 # etcd is renamed into place last, so an interrupted run is repeated in full.
 for name in etcdctl etcdutl etcd; do
   install -D -m 0755 "$source_dir/$name" "$bin_dir/$name.$$"
+  touch "$bin_dir/.$name.created-by-akv"
   mv -f "$bin_dir/$name.$$" "$bin_dir/$name"
 done
 echo "installed etcd, etcdctl and etcdutl in $bin_dir"

@@ -379,6 +379,19 @@ def test_data_directory_can_be_a_link_to_a_new_volume(root: Path) -> None:
 
 
 @pytest.mark.root
+def test_services_keep_a_directory_that_was_emptied_with_its_marker(machine: Path) -> None:
+    on_machine(machine, "--venv", str(VENV))
+    logs = machine / "var/log/adp"
+    assert (logs / MARKER).stat().st_uid == logs.stat().st_uid != 0
+    (logs / MARKER).rename(logs / "etcd.log")
+    put_foreign(logs, "notes")
+    on_machine(machine, "--venv", str(VENV))
+    on_machine(machine, "uninstall", "--purge")
+    assert files(logs) == {"notes"}
+    assert not (machine / "var/lib/etcd").exists()
+
+
+@pytest.mark.root
 def test_stale_marker_does_not_cover_the_data_of_another_user(root: Path) -> None:
     install(root)
     put_foreign(root, "var/lib/etcd/member/db")

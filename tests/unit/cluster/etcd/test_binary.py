@@ -70,7 +70,7 @@ def test_search_order_is_virtual_environment_then_path(
     assert find_etcd().path == in_venv
 
 
-def test_install_script_replaces_an_old_etcd_from_path(tmp_path: Path) -> None:
+def test_install_script_replaces_only_its_own_old_etcd(tmp_path: Path) -> None:
     def install(*options: str) -> int:
         command = [str(REPO_ROOT / "deploy/install-etcd.sh"), *options, str(tmp_path / "venv")]
         environment = {"PATH": f"{tmp_path / 'bin'}:/usr/bin:/bin"}
@@ -80,6 +80,11 @@ def test_install_script_replaces_an_old_etcd_from_path(tmp_path: Path) -> None:
     target = program(tmp_path / "venv", f"{major}.{minor}.{patch - 1}")
     for name in ("etcd", "etcdctl", "etcdutl"):
         program(tmp_path / "bin", f"{major}.{minor}.{patch}", name)
+    foreign = target.read_text()
+    assert (install(), target.read_text()) == (1, foreign)
+    target.unlink()
+    assert install() == 0
+    target.write_text(foreign)
     assert [install("--check"), install(), install("--check")] == [1, 0, 0]
     assert find_etcd(target).version == MIN_VERSION
     assert target.with_name("etcdctl").exists()
