@@ -61,6 +61,7 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
     testbed.cluster.wait_until(restores_a_long_prompt, "the engine to cache again")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("bug", "scenario"),
     [
