@@ -219,7 +219,7 @@ def test_conda_env_keeps_foreign_files_and_an_environment_that_it_cannot_replace
     offline = {"AKV_TOOLCHAIN_HOME": str(tmp_path), "AKV_PYTHON": str(tmp_path / "python")}
     (tmp_path / "python").write_text('#!/bin/sh\n[ "$1" = -c ] || { echo no network >&2; exit 1; }\n')
     (tmp_path / "python").chmod(0o755)
-    command = [REPO_ROOT / "tools/conda-env", prefix, "package=2"]
+    command: list[str | Path] = [REPO_ROOT / "tools/conda-env", prefix, "package=2"]
     result = subprocess.run(
         command, env=os.environ | offline, capture_output=True, text=True, timeout=60, check=False
     )
