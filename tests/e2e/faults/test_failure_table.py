@@ -24,7 +24,7 @@ from tests.support.netns_cluster.host import CardSpec, StorageHost
 from tests.support.softcard import card_cli
 
 pytestmark = list(REQUIRES_NETNS)
-MONITORED = True
+MONITORED = SECURE = True
 
 VICTIM = "L1P0"
 OTHERS = {"L0P0", "L2P0"}

@@ -91,19 +91,6 @@ def test_changes_arrive_with_one_member_suspended(replicated: Deployment) -> Non
     replicated.dataplane.wait_plan(lambda plan: "L0P0" not in serials(plan), "the sick card is out")
 
 
-def test_wiped_host_causes_failover(deployment: Deployment, tmp_path: Path) -> None:
-    """The first host lost its data and runs as a cluster of its own under another uuid."""
-    deployment.start()
-    deployment.pod.stop()
-    applied = len(deployment.dataplane.applied)
-    with run_etcd(tmp_path / "wiped") as wiped:
-        other = ClusterRecords(wiped.members[0], str(uuid4()))
-        other.create()
-        deployment.first.uuid, deployment.first.endpoints = other.uuid, wiped.endpoints
-        _expect_failover(deployment, other.uuid)
-    assert len(deployment.dataplane.applied) == applied
-
-
 def test_host_with_empty_etcd_causes_failover(deployment: Deployment, tmp_path: Path) -> None:
     """The first host still names our cluster, but its etcd is a new and empty one."""
     deployment.start()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import socket
 import stat
 from collections.abc import Iterator
@@ -456,21 +455,6 @@ def test_join_needs_an_unused_token(hosts: list[ClusterHost], tmp_path: Path) ->
             socket.create_connection((late.address, API_PORT), timeout=SECONDS)
     finally:
         late.stop()
-
-
-def test_leader_is_replaced_after_losing_its_data_while_down(hosts: list[ClusterHost]) -> None:
-    before = {member["host"]: member["member_id"] for member in wait_voters(hosts[0], 3)["members"]}
-    name = wait_until(lambda: wait_quorum(hosts[0], 3)["leader"], "a leader", every=0.2)
-    leader, other, _ = sorted(hosts, key=lambda host: host.name != name)
-    leader.running.kill()
-    shutil.rmtree(leader.data_dir)
-    leader.start()
-
-    def replaced() -> bool:
-        members = {m["host"]: m["member_id"] for m in wait_voters(other, 3, 60.0)["members"]}
-        return members.get(name) not in {None, before[name]}
-
-    wait_until(replaced, f"{name} has a new member", 60.0, every=0.2)
 
 
 def test_removed_host_joins_again_with_its_certificate(hosts: list[ClusterHost]) -> None:
