@@ -5,14 +5,17 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems test-races
+.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems test-fallback test-nightly
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
 # More workers than cores, because most tests wait for other processes.
 TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
+E2E_WORKERS := $(shell echo $$(($$(nproc) + 4)))
 SECONDS_EACH = $(or $(SECONDS),60)
 PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
+WITH_HELM := PATH="$$PATH:$(CURDIR)/build/k8s/bin"
+CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
 CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
@@ -57,16 +60,23 @@ native-tests: setup ## C++ tests
 	@tools/native-tests release
 
 test: lint native-tests ## Lint, native, unit, simulation and integration tests
-	@$(PYTEST) tests/simulation tests/unit tests/integration
+	@$(PYTEST) -x tests/simulation tests/unit tests/integration
 
-# One worker fewer, because each of these tests runs a whole cluster.
-test-e2e: setup ## Fault injection, packaging, and the C++ tests and the client's bindings under ASan and UBSan
-	@$(PYTEST) -n $$(($(TEST_WORKERS) - 1)) tests/e2e
-	@tools/native-tests asan
-	@tools/client-asan
+test-e2e: ## CI's end-to-end tests: the chart, daemons, the failure table, emulated engines, one vLLM and one SGLang
+	@tools/setup e2e
+	@tools/setup-k8s helm
+	@tools/setup-engines --all
+	@$(BIN)/python -m tools.check_vllm
+	@$(WITH_HELM) $(PYTEST) -n $(E2E_WORKERS) -x -m 'not nightly and not gpu_runner' tests/e2e tests/engines $(CHART_TESTS)
 
-test-races: setup ## The threaded card, the gateway's workers and the client under ThreadSanitizer
-	@tools/native-tests tsan threaded_tests --run
+test-fallback: setup ## The README's commands in a second clone, as an ordinary user on the fallback toolchain
+	@$(BIN)/python -m pytest -v -x tests/fallback
+
+test-nightly: ## The end-to-end and engine tests that do not fit into CI, and 2,000 simulated histories
+	@tools/setup check
+	@tools/setup-engines --all
+	@$(PYTEST) --timeout 1800 -m 'nightly and not gpu_runner' tests/e2e tests/engines
+	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
 
 # Two workers, because most of the time goes into starting engines, which uses one core.
 test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU (VLLM=VERSION|latest tries another release)
@@ -80,10 +90,11 @@ test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data
 
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm
-	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" $(BIN)/python -m pytest tests/k8s/test_chart*.py
+	@$(WITH_HELM) $(BIN)/python -m pytest $(CHART_TESTS)
 
-test-systems: ## The demo and tests without root, compiler or dpkg, and the demo on Debian 13, as root
+test-systems: ## The demo and tests without root, compiler or dpkg, and on Debian 11 and 13, as root
 	@tools/check-system bare demo test
+	@tools/check-system debian11 demo test demo-vllm
 	@tools/check-system debian13 demo
 
 test-k8s: MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
@@ -98,7 +109,7 @@ test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd,
 
 dist: ## Build a release into dist/: manylinux wheels of both packages, the chart and checksums
 	@tools/setup-k8s helm
-	@PATH="$$PATH:$(CURDIR)/build/k8s/bin" tools/dist
+	@$(WITH_HELM) tools/dist
 
 dist-host: setup ## The same with this host's compiler and libraries (AKV_SPDK=on requires kv-spdk)
 	@tools/setup-k8s helm
@@ -132,7 +143,7 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 properties: setup ## Property tests with fresh random examples
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-check: test test-e2e tsan tidy fuzz properties ## test and test-e2e, plus TSan, clang-tidy and fuzzing
+check: test-nightly asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list them
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \

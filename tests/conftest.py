@@ -16,6 +16,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
+from tests.support.cpu_report import CpuReport
 from tests.support.dns import FakeDns
 from tests.support.etcd import EtcdCluster, run_etcd
 from tests.support.paths import REPO_ROOT
@@ -45,38 +46,30 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# Each fault module runs a whole cluster under traffic, so more than two at once starve each other of CPU.
-# These two take about as long as the other modules together.
-_FAULTS = "tests/e2e/faults/"
-_LONG_FAULTS = (f"{_FAULTS}test_partitions", f"{_FAULTS}test_random")
-# vLLM's modules share servers, which one worker then starts only once. The deployments have their own.
-_VLLM = "tests/engines/vllm/"
-_DEPLOYMENTS = f"{_VLLM}test_deployments"
-# The engines of each of these folders fork from one process, which imports them once.
-_EMULATED = "tests/engines/emulated/"
-_SGLANG = "tests/engines/sglang/"
-# These start first, in this order. vLLM's group takes half of its tier, so a worker must begin with it.
-_LONGEST = (_EMULATED, _VLLM, _SGLANG, "tests/e2e/akvcli/", "tests/e2e/deploy/", _FAULTS)
+# One worker runs all files of each of these folders. They take longest, so they start first.
+_SERIAL_FOLDERS = (
+    "tests/e2e/faults/",  # A cluster under traffic burns CPU for as long as it lives.
+    "tests/engines/vllm/",  # These share their servers, or the process that they fork from.
+    "tests/engines/sglang/",
+    "tests/engines/emulated/",
+)
 
 
-class _FaultAwareScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
-    """Distributes tests by file, but confines the fault modules to two workers and groups vLLM's."""
+class _FolderScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
+    """Distributes tests by file, except those of the serial folders."""
 
     def _split_scope(self, nodeid: str) -> str:
-        if nodeid.startswith(_VLLM) and not nodeid.startswith(_DEPLOYMENTS):
-            return _VLLM
-        if nodeid.startswith(_EMULATED):
-            return _EMULATED
-        if nodeid.startswith(_SGLANG):
-            return _SGLANG
-        if nodeid.startswith(_LONG_FAULTS):
-            return _LONG_FAULTS[0]
-        return _FAULTS if nodeid.startswith(_FAULTS) else super()._split_scope(nodeid)
+        serial = [folder for folder in _SERIAL_FOLDERS if nodeid.startswith(folder)]
+        return serial[0] if serial else super()._split_scope(nodeid)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(CpuReport())
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _FaultAwareScheduling:
-    return _FaultAwareScheduling(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _FolderScheduling:
+    return _FolderScheduling(config, log)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -85,7 +78,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start the longest tests first, so that no worker is left running alone at the end."""
-    items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in _LONGEST])
+    items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in _SERIAL_FOLDERS])
 
 
 @pytest.fixture(params=["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)])

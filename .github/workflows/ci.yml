@@ -6,6 +6,7 @@ on:
     tags: ["v*"]
   pull_request:
   schedule:
+    - cron: "17 1 * * *"
     - cron: "17 4 * * 1"
 
 permissions:
@@ -14,7 +15,7 @@ permissions:
 jobs:
   test-and-build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 60 }}
     container:
       image: buildpack-deps:bookworm
       # The tests create network namespaces and use io_uring, and killed processes need an init to reap them.
@@ -28,8 +29,13 @@ jobs:
           persist-credentials: false
       - name: Trust the checkout, which belongs to the runner's user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Try the newest vLLM
-        if: github.event_name == 'schedule'
+      - name: Run all that CI leaves out, every night
+        if: github.event.schedule == '17 1 * * *'
+        run: make --keep-going check
+        env:
+          AKV_CI: "1"
+      - name: Try the newest vLLM, every week
+        if: github.event.schedule == '17 4 * * 1'
         run: make test-engines VLLM=latest
       - run: .ci/run && make test-dist
         if: github.event_name != 'schedule'

@@ -36,14 +36,6 @@ endforeach()
 # The power-cut test observes what the store really writes and syncs.
 target_link_options(softcard_tests PRIVATE LINKER:--wrap=pwritev LINKER:--wrap=fdatasync)
 
-# The tests that CI runs under ThreadSanitizer, as one program that compiles faster than their three suites.
-add_executable(threaded_tests EXCLUDE_FROM_ALL
-               client/memory_test.cpp client/transport_test.cpp gateway/dataplane_test.cpp
-               softcard/async_store_test.cpp softcard/io_ring_test.cpp softcard/target_test.cpp)
-target_include_directories(threaded_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
-target_link_libraries(threaded_tests PRIVATE akv_client akv_gateway akv_softcard akv_test_paths GTest::gtest_main)
-akv_unity_build(threaded_tests 10)
-
 # Compiles the fuzz targets to catch API changes. Linking them needs Clang; see tools/fuzz.
 file(GLOB sources CONFIGURE_DEPENDS ${CMAKE_SOURCE_DIR}/tests/fuzz/*_fuzz.cpp)
 add_library(fuzz_objects OBJECT ${sources})

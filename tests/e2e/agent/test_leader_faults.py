@@ -19,6 +19,8 @@ from tests.support.pki import run_authority
 from tests.support.procs import Program, python_module
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.nightly
+
 
 async def test_fails_over_from_suspended_leader(
     agent_folder: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch

@@ -13,6 +13,8 @@ from akvcli.commands.demo import CHECK_NAMES, Report
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 from tests.support.guide import follow_guide, open_terminal
 
+pytestmark = pytest.mark.nightly
+
 DEMO = ("demo", "--requests", "60", "--block-bytes", "4096")
 
 

@@ -14,6 +14,8 @@ from bench.peers.install import run_command
 from bench.results import BenchmarkError, Result
 from tests.support.prerequisites import require_programs
 
+pytestmark = pytest.mark.nightly
+
 _NEED_DOWNLOADS = ("peers", "failures", "vllm-ttft", "serving", "overload")
 _TOO_SLOW = ("rolling-restart",)
 

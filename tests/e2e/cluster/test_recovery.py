@@ -5,6 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
@@ -16,6 +18,8 @@ from tests.support.cluster_hosts import (
     join_all,
 )
 from tests.support.procs import wait_until
+
+pytestmark = pytest.mark.nightly
 
 TIMEOUT = 120.0
 

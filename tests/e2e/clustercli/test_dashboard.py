@@ -30,6 +30,8 @@ from tests.support.ibsim import simulated_fabric
 from tests.support.prerequisites import require_programs
 from tests.support.procs import Program, python_module, suspend, wait_until
 
+pytestmark = pytest.mark.nightly
+
 HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
 HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
 HOSTILE_FABRIC = "<script>alert(1)</script>"

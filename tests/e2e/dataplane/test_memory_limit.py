@@ -18,7 +18,7 @@ from tests.support.nvme_wire import Options
 from tests.support.procs import wait_until
 from tests.support.softcard import Card
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.nightly]
 
 LIMIT = 1048 * MIB  # exactly three arenas fit
 BLOCK = 2 * MIB

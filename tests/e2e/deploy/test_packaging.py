@@ -36,7 +36,7 @@ CHART = f"akv-{VERSION}.tgz"
 TOOLS = Path(sys.executable).parent
 SCENARIOS = REPO_ROOT / "tests/e2e/client/engine_scenarios.py"
 
-pytestmark = [pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.nightly]
 
 
 def clean_environment() -> dict[str, str]:

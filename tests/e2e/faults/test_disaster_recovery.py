@@ -18,7 +18,7 @@ SECURE = True
 HOST_SETTINGS = {"AWC_CYCLE_SECONDS": "1"}
 PAUSE_SECONDS = 0.08
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200)]
+pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200), pytest.mark.nightly]
 
 
 def issue(cluster: ClusterFixture, host: StorageHost, name: str) -> None:

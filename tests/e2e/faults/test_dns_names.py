@@ -22,7 +22,7 @@ from tests.support.netns_cluster.fixture import (
 )
 from tests.support.netns_cluster.host import CardSpec, StorageHost
 
-pytestmark = list(REQUIRES_NETNS)
+pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
 
 # Resolves to every host, like a headless Service.
 SERVICE = "storage.akv.test"

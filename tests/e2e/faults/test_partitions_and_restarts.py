@@ -19,7 +19,7 @@ from tests.support.netns_cluster.fixture import CLUSTER, REQUIRES_NETNS, Cluster
 from tests.support.netns_cluster.gateway import is_fresh
 from tests.support.netns_cluster.host import StorageHost, running
 
-pytestmark = list(REQUIRES_NETNS)
+pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
 SECURE = True
 
 

@@ -19,6 +19,8 @@ from akvcli.local.cluster import LocalCluster
 from akvcli.local.process import Process
 from akvcli.replay.replayer import block_value
 
+pytestmark = pytest.mark.nightly
+
 KILLS = int(os.environ.get("AKV_TENANT_KILLS", "9"))
 SEED = int(os.environ.get("AKV_FAULT_SEED", "1"))
 BLOCK_BYTES = 32 << 10

@@ -14,7 +14,7 @@ from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS
 from tests.support.procs import Program, python_environment, wait_until
 
-pytestmark = list(REQUIRES_NETNS)
+pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
 
 PORT, CONTROL_PORT = 4420, 2379
 _LISTEN = """

@@ -21,6 +21,8 @@ from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdCluster, EtcdMember, run_etcd
 from tests.support.procs import wait_until
 
+pytestmark = pytest.mark.nightly
+
 KEY = base64.b64encode(b"/key").decode()
 UNHEALTHY, NOT_IN_SYNC, NO_SPACE = "unhealthy cluster", "in sync with leader", "database space exceeded"
 # etcd refuses membership changes until its peers have been connected for this long.

@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
+import pytest
+
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.store import kv
@@ -27,6 +29,8 @@ from tests.support.cluster_hosts import (
 )
 from tests.support.procs import wait_until
 from tests.support.runbook import follow_runbook
+
+pytestmark = pytest.mark.nightly
 
 QUOTA = 2 << 20
 

@@ -29,6 +29,8 @@ from tests.support.cluster_hosts import (
 )
 from tests.support.procs import suspend, wait_until
 
+pytestmark = pytest.mark.nightly
+
 CARDS = {"L0P1", "L0P2", "L0P3"}
 
 

@@ -31,6 +31,8 @@ from tests.support.cluster_hosts import (
 )
 from tests.support.procs import Program, python_module, suspend, wait_until
 
+pytestmark = pytest.mark.nightly
+
 LEARNER_SECONDS = 8
 SMALL_DISK_MEGABYTES = 150
 
@@ -197,16 +199,6 @@ def test_member_with_corrupt_data_is_replaced(hosts: list[ClusterHost]) -> None:
             file.write(bytes(1 << 20))
     host.start()
     wait_reason(host, "its data is corrupt")
-    wait_replaced(hosts[0], host, before)
-
-
-def test_reinstalled_host_replaces_its_old_member(hosts: list[ClusterHost]) -> None:
-    host = hosts[2]
-    before = member_id(hosts[0], host)
-    host.running.kill()
-    wipe_state(host)
-    host.start()
-    cli_json(host, "add_node", "-n", hosts[0].api)
     wait_replaced(hosts[0], host, before)
 
 

@@ -21,6 +21,8 @@ from tests.support.pod import Pod
 from tests.support.procs import Program, python_module, wait_until
 from tests.support.runbook import follow_runbook
 
+pytestmark = pytest.mark.nightly
+
 LIFETIME_SECONDS = 30
 TIMEOUT = 120.0
 
