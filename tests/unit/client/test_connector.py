@@ -1,5 +1,6 @@
 """Engine-neutral connector logic: keys and options."""
 
+import enum
 import os
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from akv_client.connector.options import ConnectorOptions
 
 def test_parts_of_blocks_have_distinct_keys() -> None:
     pairs = [(b"a", b"0/1"), (b"a", b"0/10"), (b"a", b"01/0"), (b"a0", b"/1"), (b"b", b"0/1")]
+    pairs.append((b"0a", b"0/1"))  # Its part and hash concatenate as those of the second pair do.
     assert len({part_key(*pair) for pair in pairs}) == len(pairs)
 
 
@@ -24,6 +26,12 @@ def test_fingerprint_is_the_same_in_every_process(seed: str) -> None:
         [sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": seed}
     )
     assert output.decode().strip() == fingerprint({"a": b"1", "b": set("uvwxyz")}).hex()
+
+
+def test_different_settings_have_different_fingerprints() -> None:
+    dtype = enum.Enum("dtype", ["float16", "bfloat16"])
+    values = [None, 0, 1, 1.5, "1", "31", b"1", b"2", [1, 2], [2, 1], {1}, {2}, {"a": 1}, {"b": 1}, *dtype]
+    assert len({fingerprint({"setting": value}) for value in values}) == len(values)
 
 
 def test_fingerprint_refuses_an_address() -> None:

@@ -10,6 +10,7 @@ from akv_client.offload.fingerprint import EngineFingerprint, WeightChecksum
 from akv_client.offload.flush import Flush, StoreSource, plan_flush
 from akv_client.offload.memory import host_memory
 from akv_client.offload.options import OffloadOptions, parse_options
+from akv_client.offload.probe import ProbeSalt
 
 from akvcli.sizing.layout import Engine
 
@@ -102,6 +103,45 @@ def test_fingerprint_is_unknown_until_all_workers_answer_the_last_reset(weights:
     assert not fingerprint.add_checksum(WeightChecksum(2, 0, b"a"))
     assert fingerprint.add_checksum(WeightChecksum(2, 1, weights))
     assert (fingerprint.value == initial) == (weights == b"b")
+
+
+def update_weights(fingerprint: EngineFingerprint, checksums: list[bytes]) -> bytes | None:
+    """Reset the engine and let each rank answer. Until the last one has, no key may be derived."""
+    fingerprint.reset()
+    fingerprint.request_check()
+    resets = fingerprint.take_check()
+    assert resets is not None
+    for rank, checksum in enumerate(checksums):
+        assert fingerprint.value is None
+        fingerprint.add_checksum(WeightChecksum(resets, rank, checksum))
+    return fingerprint.value
+
+
+def test_each_version_of_the_weights_has_its_own_fingerprint() -> None:
+    engine, replica = (EngineFingerprint({"model": 1}, {0: b"a", 1: b"b"}, workers=2) for _ in range(2))
+    initial = engine.value
+    versions = [[b"x", b"b"], [b"a", b"x"], [b"x", b"y"], [b"y", b"x"]]
+    updated = [update_weights(engine, version) for version in versions]
+    assert len({None, initial, *updated}) == len(versions) + 2
+    assert update_weights(replica, versions[-1]) == updated[-1]
+    assert update_weights(engine, [b"a", b"b"]) == initial
+
+
+def test_settings_still_count_after_a_weight_update() -> None:
+    first, second = (EngineFingerprint({"dtype": dtype}, {0: b"a"}, workers=1) for dtype in ("fp8", "auto"))
+    assert update_weights(first, [b"x"]) != update_weights(second, [b"x"])
+
+
+def test_probes_share_blocks_on_the_cards_only_by_their_shared_salt() -> None:
+    probe = ProbeSalt()
+    assert ProbeSalt.parse(probe.for_engine) == probe
+    assert ProbeSalt(probe.shared).for_cards == probe.for_cards
+    assert ProbeSalt(local=probe.local).for_cards != probe.for_cards
+
+
+@pytest.mark.parametrize("salt", ["", "tenant", "{}-tenant", "tenant-{}"])
+def test_other_salts_are_not_taken_for_a_probe(salt: str) -> None:
+    assert ProbeSalt.parse(salt.format(ProbeSalt().for_engine)) is None
 
 
 @pytest.mark.parametrize("options", [{"checkpoint_interval": -1}, {"checkpoint_interval": "1k"}, {"typo": 1}])

@@ -270,3 +270,11 @@ def test_new_neighbour_does_not_keep_an_adapter_from_being_shared(tmp_path: Path
     adapters = start_engine(tmp_path)
     write(tmp_path / "adapters/second/adapter_model.bin", 2)
     assert adapters.get(str(adapter)) == start_engine(tmp_path).get(str(adapter))
+
+
+def test_adapter_that_loses_a_file_before_its_first_request_is_not_shared(tmp_path: Path) -> None:
+    write(tmp_path / "adapter/adapter_model.bin", 1)
+    loaded = write(tmp_path / "adapter/adapter_model.safetensors", 2)
+    adapters = start_engine(tmp_path)
+    loaded.unlink()
+    assert adapters.get(str(loaded.parent)) not in (None, start_engine(tmp_path).get(str(loaded.parent)))
