@@ -9,6 +9,7 @@ from akv_client import AuthenticationError, Status
 
 from tests.support.blocks import MISS, assert_round_trip, count_hits, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
+from tests.support.softcard import Card
 
 CARDS = [TestCard("M0"), TestCard("M1"), TestCard("M2")]
 
@@ -44,6 +45,24 @@ def test_namespaces_are_separate(dataplane: Dataplane) -> None:
         assert second.exists(list(block)) == [False]
         assert second.put(list(block), [b"other"]) == [Status.OK]
         assert count_hits(first, block) == 1
+
+
+def test_value_of_another_namespace_is_a_miss_although_its_key_and_checksums_match(tmp_path: Path) -> None:
+    with (
+        Card(tmp_path / "card", "127.0.0.1") as card,
+        Dataplane(tmp_path) as dataplane,
+        card.host() as host,
+    ):
+        dataplane.apply([TestCard.of(card)])
+        queue = host.queue()
+        with dataplane.client("first") as first, dataplane.client("second") as second:
+            assert first.put(["key"], [b"first"]) == [Status.OK]
+            [source] = queue.list_keys(buffer=4096)
+            assert second.put(["key"], [b"other"]) == [Status.OK]
+            [target] = set(queue.list_keys(buffer=4096)) - {source}
+            queue.store(target, queue.retrieve(source, 4096).data)
+            assert second.get(["key"], [bytearray(5)]) == [MISS]
+        assert dataplane.counter("miss_envelope_namespace") == 1
 
 
 def test_calls_miss_without_a_plan(tmp_path: Path) -> None:
