@@ -67,7 +67,8 @@ test-e2e: ## CI's end-to-end tests: the chart, daemons, the failure table, emula
 	@tools/setup-k8s helm
 	@tools/setup-engines --all
 	@$(BIN)/python -m tools.check_vllm
-	@$(WITH_HELM) $(PYTEST) -n $(E2E_WORKERS) -x -m 'not nightly and not gpu_runner' tests/e2e tests/engines $(CHART_TESTS)
+	@$(WITH_HELM) $(PYTEST) -n $(E2E_WORKERS) -x --timeout 1800 -m 'not nightly and not gpu_runner' \
+	  tests/e2e tests/engines $(CHART_TESTS)
 
 test-fallback: setup ## The README's commands in a second clone, as an ordinary user on the fallback toolchain
 	@$(BIN)/python -m pytest -v -x tests/fallback
