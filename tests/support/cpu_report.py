@@ -6,7 +6,7 @@ that later files share. A process that outlives its parent is not counted.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Generator
 from contextlib import suppress
 
@@ -33,7 +33,7 @@ class CpuReport:
 
     def __init__(self) -> None:
         self._charged = 0.0
-        self._by_file: Counter[str] = Counter()
+        self._by_file: defaultdict[str, float] = defaultdict(float)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtestloop(self) -> Generator[None, object, object]:
@@ -45,12 +45,12 @@ class CpuReport:
         yield
         if nextitem is None or nextitem.path != item.path:
             used = cpu_seconds()
-            item.user_properties.append((_PROPERTY, round(used - self._charged)))
+            item.user_properties.append((_PROPERTY, used - self._charged))
             self._charged = used
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         for name, seconds in report.user_properties:
-            if name == _PROPERTY and isinstance(seconds, int):
+            if name == _PROPERTY and isinstance(seconds, float):
                 self._by_file[report.fspath] += seconds
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
@@ -58,6 +58,6 @@ class CpuReport:
             return
         terminalreporter.section("CPU seconds of the costliest files")
         shown = None if terminalreporter.config.get_verbosity() > 0 else _FILES_SHOWN
-        for path, seconds in self._by_file.most_common(shown):
-            terminalreporter.line(f"{seconds:6} {path}")
-        terminalreporter.line(f"{self._by_file.total():6} in all {len(self._by_file)} files")
+        for path, seconds in sorted(self._by_file.items(), key=lambda entry: -entry[1])[:shown]:
+            terminalreporter.line(f"{seconds:6.0f} {path}")
+        terminalreporter.line(f"{sum(self._by_file.values()):6.0f} in all {len(self._by_file)} files")
