@@ -11,6 +11,7 @@ import pytest
 from akv.v1 import agent_pb2 as pb
 
 from controlplane.agent.weights import fetch as fetch_module
+from controlplane.base.files import claim_directory
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.agent_leader import Leader, Stream, run_leader
 from tests.support.agents import agent, write_config
@@ -122,7 +123,8 @@ async def test_corrupt_record_is_discarded(
     agent_folder: Path, store: Store, loopback_net: LoopbackNet, damage: str
 ) -> None:
     waiting = agent_folder / "state" / "waiting"
-    waiting.mkdir(parents=True)
+    claim_directory(waiting.parent, "state_dir")
+    waiting.mkdir()
     (waiting / "m-0-0.json").write_text(damage)
     (waiting / "other.txt").write_text("not ours")
     async with run_leader(loopback_net.host(1)) as leader, agent(config(agent_folder, leader)):
