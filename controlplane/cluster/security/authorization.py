@@ -265,6 +265,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
                 async with self._admit(call):
                     call.request = requests if handler.request_streaming else await _read(call, handler)
                     await self._authorize(call)
+                    if handler.response_streaming:
+                        await self._send_headers(call)
                     return await self._run(call, handler)
         except RequestError as error:
             refusal = error
@@ -317,6 +319,16 @@ class Authorizer(grpc.aio.ServerInterceptor):
             await self._revoked.confirm(call.identity.name)
         if (problem := self._certificate_error(call)) is not None:
             raise problem
+
+    async def _send_headers(self, call: _Call) -> None:
+        """Send a stream's headers out of the reach of `end_unauthorized_calls`.
+
+        gRPC would send them with the first write. If that is cancelled, `abort` sends them again and fails,
+        which leaves the stream open.
+        """
+        self._calls.discard(call)
+        await call.context.send_initial_metadata(())
+        self._calls.add(call)
 
     def _certificate_error(self, call: _Call) -> RequestError | None:
         if call.identity is not None and call.identity.name in self._revoked:

@@ -47,9 +47,21 @@ class Api:
             [
                 ClusterServicer("host-1", handlers, handlers, handlers).register,
                 PkiServicer("host-1", handlers).register,
+                self._register_stream,
             ],
             server_credentials(self.authority.issue(Role.HOST, "host-1")),
         )
+
+    def _register_stream(self, server: grpc.aio.Server) -> str:
+        async def revoke_and_write(_request: bytes, context: Any) -> None:
+            self.revoked.add("mallory")
+            await self.authorizer.end_unauthorized_calls()
+            await context.write(b"")
+            await self.release.wait()
+
+        methods: Any = {"RevokeAndWrite": grpc.unary_stream_rpc_method_handler(revoke_and_write, bytes)}
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Test", methods)])
+        return "Test"
 
     async def connect(self, role: Role, name: str) -> Any:
         credentials = channel_credentials(self.authority.issue(role, name).load())
@@ -191,6 +203,14 @@ async def test_revocation_ends_open_calls_and_streams(api: Api) -> None:
     assert (await calls[0], await stream.code()) == (StatusCode.PERMISSION_DENIED,) * 2
     api.release.set()
     assert await calls[1] is StatusCode.OK
+
+
+async def test_revocation_ends_a_stream_during_its_first_write(api: Api) -> None:
+    channel = await api.connect(Role.ADMIN, "mallory")
+    stream = channel.unary_stream("/Test/RevokeAndWrite")(b"", timeout=SECONDS)
+    with pytest.raises(grpc.aio.AioRpcError) as ended:
+        _ = [message async for message in stream]
+    assert ended.value.code() is StatusCode.PERMISSION_DENIED
 
 
 async def test_expiry_ends_streams_and_calls_on_an_open_connection(
