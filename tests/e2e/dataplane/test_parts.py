@@ -20,6 +20,8 @@ from akv_client.connector.store import BlockStore
 from akvcli.local import LocalCluster
 from bench.chats import BLOCK_TOKENS, generate_chats
 
+pytestmark = pytest.mark.nightly
+
 Prompt = list[bytes]
 
 KIB, MIB = 1 << 10, 1 << 20

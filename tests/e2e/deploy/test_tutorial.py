@@ -7,6 +7,8 @@ import pytest
 from tests.support.addresses import LoopbackNet
 from tests.support.guide import follow_guide, open_terminal
 
+pytestmark = pytest.mark.nightly
+
 VARYING = {
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "UUID",
     r"akv1\.\S+": "TOKEN",

@@ -37,6 +37,8 @@ from tests.support.cluster_hosts import (
 from tests.support.procs import Program, python_module, wait_until
 from tests.support.shards import ENGINE, kill_shards
 
+pytestmark = pytest.mark.nightly
+
 SECONDS = 60.0
 
 

@@ -5,6 +5,8 @@ import pytest
 from bench.vllm.emulated.layouts import DEEPSEEK_V4, WINDOW, Layout
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize("path", IO_PATHS)
 @pytest.mark.parametrize(

@@ -9,6 +9,8 @@ import socket
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from controlplane.cluster.doctor.docker_check import check_docker
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
@@ -100,6 +102,7 @@ def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net
             assert word in outcome.stdout
 
 
+@pytest.mark.nightly
 def test_hung_peer_is_an_alarm_and_the_checks_still_run(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     alarm = ("service-unreachable", "host-1")
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):

@@ -14,6 +14,8 @@ from tests.support.cli import run_cli, run_program
 from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_members, wait_voters
 from tests.support.procs import wait_until
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]]:
