@@ -198,6 +198,14 @@ def test_working_installation_is_replaced_only_when_asked(clone: Clone) -> None:
     assert not built.exists()
 
 
+def test_installation_whose_python_fails_in_this_shell_is_kept(clone: Clone) -> None:
+    (clone.root / "installed").write_text("libone-dev\n")
+    clone.add_installation()
+    clone.program("../.venv/bin/python", "echo no module named encodings >&2; exit 1")
+    assert "no module named encodings" in clone.setup().stderr
+    assert (clone.root / ".venv/bin/python").exists()
+
+
 @pytest.mark.parametrize("toolchain", ["system", "conda"])
 def test_virtual_environment_of_another_tool_is_not_deleted(clone: Clone, toolchain: str) -> None:
     (clone.root / "installed").write_text("libone-dev\n")
