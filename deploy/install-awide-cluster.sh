@@ -202,6 +202,8 @@ resolve_dirs() {
       fail 2 "$name ${dirs[$name]} is not an absolute path of letters, digits and ._+:@-"
   done
   data_dirs=("${dirs[AWC_DATA_DIR]}" "${state_dirs[@]}" "${dirs[AWC_LOG_DIR]}" "${dirs[AWC_MONITORING_DIR]}")
+  # A gateway runs no etcd, and its host may have another program's.
+  if ((gateway_only)) && [ "$action" = install ]; then data_dirs=("${state_dirs[@]}"); fi
 }
 
 check_options() {
@@ -271,11 +273,17 @@ is_our_link() {
 refuse() { fail 1 "$1 was not created by akv, so nothing was changed: ${2:-remove or rename it first}"; }
 
 # check_directory DIR [REMEDY]
-check_directory() { is_our_directory "$1" || is_claimable "$1" || refuse "$1" "${2:-}"; }
+check_directory() {
+  if is_our_directory "$1" || is_claimable "$1"; then return; fi
+  ! exists "$1/$marker" ||
+    fail 1 "$1 has akv's marker but another owner, so nothing was changed: chown -R it to root if its data is akv's${2:+, or $2}"
+  refuse "$1" "${2:-}"
+}
 
 check_cluster_directories() {
   local name remedy
   for name in "${state_dirs[@]}"; do check_directory "$name"; done
+  ((!gateway_only)) || return 0
   for name in AWC_DATA_DIR AWC_LOG_DIR AWC_MONITORING_DIR; do
     remedy="choose another $name with ${dir_options[$name]}"
     ! exists "$config/awide-cluster.env" || remedy="set another $name in $config/awide-cluster.env"
@@ -434,11 +442,18 @@ remove_directory() {
     act "remove $1" empty_directory "$1"
   fi
 }
+holds_drive() { grep -qsF -e "\"$root$1\"" -e "\"$root$1/" "$root$serve_state/drives.json"; }
 # The marker goes last. A mount point stays, and so does a link with its target.
 empty_directory() {
   local name
   while IFS= read -r name; do
-    if is_our_entry "$1" "$name"; then rm -rf "${root}${1:?}/$name"; else say_foreign "$1/$name"; fi
+    if holds_drive "${1%/}/$name"; then
+      say "kept $1/$name, which holds a card"
+    elif is_our_entry "$1" "$name"; then
+      rm -rf "${root}${1:?}/$name"
+    else
+      say_foreign "$1/$name"
+    fi
   done < <(entries "$1")
   rm -f "$root$1/$marker"
   rmdir "$root$1" 2>/dev/null || true
@@ -814,12 +829,12 @@ uninstall_all() {
   remove_directory $home
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
+    remove_file "$agent_config/agent.yaml"
+    # The settings and the list of drives go last, because they name what to remove and what to keep.
+    for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
     for name in "$serve_settings" "$serve_state"/{drives.json,wear.json,serve.secret,serve.lock,serve.log,serve.log.1}; do
       remove "$name"
     done
-    remove_file "$agent_config/agent.yaml"
-    # The settings go last, because they name the other directories.
-    for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
   elif [ -d "$root$config" ]; then
     say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes what akv created)"
   fi

@@ -352,6 +352,24 @@ def test_foreign_path_is_refused_before_any_change(root: Path, name: str, remedy
     assert foreign.read_text() == "theirs"
 
 
+def test_gateway_installs_beside_a_foreign_etcd(root: Path) -> None:
+    database = root / "var/lib/etcd/member/snap/db"
+    database.parent.mkdir(parents=True)
+    database.write_text("kubeadm's")
+    result = run("--root", root, "--venv", VENV, "--no-start")
+    assert result.returncode == 0, result.stderr
+    assert files(root / "var/lib/etcd") == {"member/snap/db"}
+    assert run("uninstall", "--root", root, "--purge").returncode == 0
+    assert files(root) == {"var/lib/etcd/member/snap/db"}
+
+
+def test_purge_keeps_a_card_in_one_of_akvs_directories(root: Path) -> None:
+    install(root, "--log-dir", "/srv/nvme")
+    install(root, "--capacity", "256M", str(root / "srv/nvme"))
+    assert run("uninstall", "--root", root, "--purge").returncode == 0
+    assert files(root) == {"srv/nvme/akv.card"}
+
+
 def test_foreign_link_is_neither_replaced_nor_removed(root: Path) -> None:
     link = root / "usr/local/bin/akv"
     link.parent.mkdir(parents=True)
