@@ -14,7 +14,7 @@ from typing import Protocol
 import grpc
 
 from controlplane.base.card_cli import CardCli
-from controlplane.base.files import check_files, try_lock
+from controlplane.base.files import try_lock
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
@@ -43,7 +43,7 @@ from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.data_dir import check_data_dir
 from controlplane.cluster.etcd.member_file import MembershipFile
-from controlplane.cluster.etcd.runner import LOG_FILE, OUTPUT_FILE, EtcdRunner, ProcessRunner
+from controlplane.cluster.etcd.runner import EtcdRunner, ProcessRunner, check_log_dir
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.executor import Executor
 from controlplane.cluster.health.updater import HealthUpdater
@@ -101,7 +101,7 @@ class AlreadyRunningError(Exception):
 def check_directories(settings: ClusterSettings) -> None:
     """Check that the service would change no data of another program. Raises ForeignDataError or OSError."""
     check_data_dir(settings.data_dir)
-    check_files(settings.log_dir, (LOG_FILE, OUTPUT_FILE), "AWC_LOG_DIR")
+    check_log_dir(settings.log_dir)
 
 
 @contextlib.contextmanager

@@ -18,7 +18,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal, Protocol
 
-from controlplane.base.files import claim_files, sync_path
+from controlplane.base.files import check_files, claim_files, sync_path
 from controlplane.base.logging import get_logger
 from controlplane.cluster.etcd.data_dir import claim_data_dir, claim_idle_data_dir
 from controlplane.cluster.etcd.wal import has_data
@@ -148,11 +148,29 @@ def _rotation() -> str:
     return json.dumps({**bounds, "localtime": False}, separators=(",", ":"))
 
 
+def _logs_to_claim(log_dir: Path) -> list[str]:
+    """Return the log files that need a marker.
+
+    Those of the service's own account need none, because a cleanup of old logs deletes markers too.
+    """
+    user = os.geteuid()
+
+    def is_own(path: Path) -> bool:
+        return user != 0 and path.exists() and path.lstat().st_uid == user
+
+    return [name for name in (LOG_FILE, OUTPUT_FILE) if not is_own(log_dir / name)]
+
+
+def check_log_dir(log_dir: Path) -> None:
+    """Check that etcd's logs would replace no other program's. Raises ForeignDataError or OSError."""
+    check_files(log_dir, _logs_to_claim(log_dir), "AWC_LOG_DIR")
+
+
 def prepare_directories(config: EtcdConfig) -> None:
     """Create the log directory and a private data directory. Raises OSError."""
     claim_data_dir(config.data_dir)
     config.log_dir.mkdir(parents=True, exist_ok=True)
-    claim_files(config.log_dir, (LOG_FILE, OUTPUT_FILE), "AWC_LOG_DIR")
+    claim_files(config.log_dir, _logs_to_claim(config.log_dir), "AWC_LOG_DIR")
     config.data_dir.chmod(0o700)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -64,8 +65,18 @@ def test_new_volume_and_emptied_directory_are_taken(tmp_path: Path) -> None:
     assert (data_dir / MARKER).exists()
 
 
-def test_log_directory_is_shared_but_not_its_files(tmp_path: Path) -> None:
+def test_own_log_survives_the_cleanup_of_its_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = put_foreign(tmp_path / "log/etcd.log")
+    if os.geteuid() == 0:
+        os.chown(log, 1000, 1000)
+        monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    prepare(tmp_path / "etcd")
+    assert (tmp_path / "etcd" / MARKER).exists()
+
+
+def test_log_directory_is_shared_but_not_its_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = put_foreign(tmp_path / "log/etcd.log")
+    monkeypatch.setattr(os, "geteuid", lambda: log.parent.stat().st_uid + 1)
     with pytest.raises(ForeignDataError) as raised:
         prepare(tmp_path / "etcd")
     assert (raised.value.setting, raised.value.path) == ("AWC_LOG_DIR", log)

@@ -168,7 +168,12 @@ async def test_exporters_get_their_own_key_and_follow_renewals(
     files = CredentialFiles.in_directory(directory)
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     first = files.load(clock)
-    assert {path.name for path in directory.glob("[!.]*")} == {"ca.pem", "cert.pem", "key.pem", "client-ca.pem"}
+    assert {path.name for path in directory.glob("[!.]*")} == {
+        "ca.pem",
+        "cert.pem",
+        "key.pem",
+        "client-ca.pem",
+    }
     assert first.key_pem != host_credentials.load().key_pem
     host_credentials.renew_when_due()
     assert files.load(clock) == first
